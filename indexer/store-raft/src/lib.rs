@@ -21,6 +21,8 @@ mod admission;
 mod cluster;
 pub mod disk;
 mod elections;
+#[cfg(test)]
+mod golden;
 mod health;
 mod leadership_transfer;
 mod membership;

@@ -55,7 +55,7 @@ enum EntryKind {
 }
 
 /// Which snapshot it is whose pieces follow.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: Vote<NodeId>,
     pub(crate) meta: SnapshotMeta<NodeId, RaftNode>,

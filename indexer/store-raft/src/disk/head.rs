@@ -89,6 +89,7 @@ mod tests {
     use openraft::CommittedLeaderId;
 
     use super::*;
+    use crate::golden;
 
     #[test]
     fn a_head_is_written_as_format_3_has_it() {
@@ -104,6 +105,33 @@ mod tests {
         let bytes = head.encode().expect("plain data");
         let expected = [3, 5, 1, 7, 9, 1, 2, 1, 0, 0, 4, 1, 2, 1, 6, 0, 0];
         assert_eq!(bytes[8..], expected);
+        assert_eq!(Head::decode(&bytes), Some(head));
+    }
+
+    #[test]
+    fn a_head_with_a_snapshot_is_written_as_format_3_has_it() {
+        let (meta, meta_bytes) = golden::snapshot_meta();
+        let head = Head {
+            identity: DirectoryId(5),
+            purged: Some(golden::log_id(4)),
+            committed: Some(golden::log_id(8)),
+            snapshot: Some(StoredSnapshot {
+                meta,
+                cluster: Some(ClusterId(7)),
+                revision: Revision(20),
+                bytes: 21,
+                generation: 22,
+                chunks: 23,
+            }),
+            ..Head::of(3)
+        };
+        let bytes = head.encode().expect("plain data");
+        let expected = [
+            &[3, 5, 0, 0, 0, 1, 3, 2, 4, 0, 0, 1, 3, 2, 8, 1],
+            &meta_bytes[..],
+            &[1, 7, 20, 21, 22, 23],
+        ];
+        assert_eq!(bytes[8..], expected.concat());
         assert_eq!(Head::decode(&bytes), Some(head));
     }
 }

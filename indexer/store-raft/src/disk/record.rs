@@ -126,6 +126,21 @@ pub(super) fn read_chunk(chunk: &[u8], generation: u64, number: u32) -> Option<&
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
+
+    #[test]
+    fn entries_are_written_as_format_3_has_them() {
+        let expected: [&[u8]; 4] = [
+            &[3, 2, 5, 0],
+            &[&[3, 2, 6, 2], golden::MEMBERSHIP].concat(),
+            &[3, 2, 7, 1, 0, 9, 0x80, 8],
+            &[3, 2, 8, 1, 1, 2, 3, b'a', b'b', b'c', 0],
+        ];
+        for (entry, bytes) in golden::entries().into_iter().zip(expected) {
+            assert_eq!(encode(&entry).expect("plain data"), bytes);
+            assert_eq!(decode(bytes), Ok(entry));
+        }
+    }
 
     #[test]
     fn every_flipped_bit_shows() {

@@ -1,0 +1,156 @@
+//! The bytes of messages of version 3, and values that the tests of stored formats share.
+//!
+//! Postcard writes no names. A field that openraft adds, drops or moves changes these bytes, and
+//! nodes of different releases would misread each other. Other bytes need another
+//! [`wire::VERSION`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::{
+    CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership, Vote,
+};
+use proto_api::v1::RaftHeader;
+use proto_model::Revision;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::elections::PreVote;
+use crate::types::{ClusterId, DirectoryId, NodeId, Proposal, RaftNode, TypeConfig};
+use crate::wire::{self, SnapshotHead};
+
+/// Of term 3 and node 2: the bytes are `3, 2, index`.
+pub(crate) fn log_id(index: u64) -> LogId<NodeId> {
+    LogId::new(CommittedLeaderId::new(3, 2), index)
+}
+
+/// A joint configuration, with node 3 as a learner.
+fn membership() -> Membership<NodeId, RaftNode> {
+    let nodes = [1, 2, 3].map(|id| {
+        let (addr, directory) = (format!("n:{id}"), DirectoryId(10 + id));
+        (id, RaftNode { addr, directory })
+    });
+    let voters = vec![BTreeSet::from([2]), BTreeSet::from([1, 2])];
+    Membership::new(voters, BTreeMap::from(nodes))
+}
+
+pub(crate) const MEMBERSHIP: &[u8] = &[
+    2, 1, 2, 2, 1, 2, // two sets of voters
+    3, // three nodes: id, address, directory
+    1, 3, b'n', b':', b'1', 11, // voter
+    2, 3, b'n', b':', b'2', 12, // voter
+    3, 3, b'n', b':', b'3', 13, // learner
+];
+
+/// Entries 5 to 8, one of each kind.
+pub(crate) fn entries() -> [Entry<TypeConfig>; 4] {
+    let begin = Proposal::Begin {
+        cluster: ClusterId(9),
+        revision: Revision(1024),
+    };
+    let batches = Proposal::Batches(vec![Bytes::from_static(b"abc"), Bytes::new()]);
+    let payloads = [
+        (5, EntryPayload::Blank),
+        (6, EntryPayload::Membership(membership())),
+        (7, EntryPayload::Normal(begin)),
+        (8, EntryPayload::Normal(batches)),
+    ];
+    payloads.map(|(index, payload)| Entry {
+        log_id: log_id(index),
+        payload,
+    })
+}
+
+/// A snapshot's metadata and its bytes. The id must survive: `recovery` reads the origin of the
+/// cluster from it.
+pub(crate) fn snapshot_meta() -> (SnapshotMeta<NodeId, RaftNode>, Vec<u8>) {
+    let id = "recovered-from-00000000000000ab";
+    let meta = SnapshotMeta {
+        last_log_id: Some(log_id(8)),
+        last_membership: StoredMembership::new(Some(log_id(6)), membership()),
+        snapshot_id: id.to_owned(),
+    };
+    let bytes = [&[1, 3, 2, 8, 1, 3, 2, 6], MEMBERSHIP, &[31], id.as_bytes()];
+    (meta, bytes.concat())
+}
+
+#[track_caller]
+fn assert_bytes<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, bytes: &[u8]) {
+    assert_eq!(wire::encode(value), bytes, "{value:?}");
+    assert_eq!(&wire::decode::<T>(bytes).expect("read"), value);
+}
+
+#[test]
+fn append_request() {
+    let request = AppendEntriesRequest {
+        vote: Vote::new_committed(3, 2),
+        prev_log_id: Some(log_id(4)),
+        leader_commit: Some(log_id(1)),
+        entries: entries().into(),
+    };
+    let expected = [
+        &[3, 2, 1, 1, 3, 2, 4, 1, 3, 2, 1, 4][..],
+        &[3, 2, 5, 0],
+        &[3, 2, 6, 1],
+        MEMBERSHIP,
+        &[3, 2, 7, 2, 9, 0x80, 8],
+        &[3, 2, 8, 3, 2],
+    ]
+    .concat();
+    let header = RaftHeader::default();
+    let (message, _) = wire::append_request(header, request.clone(), wire::APPEND_BYTES, None);
+    assert_eq!(message.payload, expected);
+    assert_eq!(message.batches, ["abc", ""]);
+    let read = wire::append_entries(&expected, message.batches).expect("read");
+    assert_eq!(read.vote, request.vote);
+    assert_eq!(read.prev_log_id, request.prev_log_id);
+    assert_eq!(read.leader_commit, request.leader_commit);
+    assert_eq!(read.entries, request.entries);
+}
+
+#[test]
+fn append_responses() {
+    type Response = AppendEntriesResponse<NodeId>;
+    assert_bytes(&Response::Success, &[0]);
+    assert_bytes(&Response::PartialSuccess(Some(log_id(8))), &[1, 1, 3, 2, 8]);
+    assert_bytes(&Response::Conflict, &[2]);
+    assert_bytes(&Response::HigherVote(Vote::new(4, 2)), &[3, 4, 2, 0]);
+}
+
+#[test]
+fn vote_request_and_responses() {
+    let (vote, last) = (Vote::new(4, 2), Some(log_id(8)));
+    assert_bytes(&VoteRequest::new(vote, last), &[4, 2, 0, 1, 3, 2, 8]);
+    let refused = VoteResponse::new(vote, last, false);
+    assert_bytes(&refused, &[4, 2, 0, 0, 1, 3, 2, 8]);
+    assert_bytes(&VoteResponse::new(vote, None, true), &[4, 2, 0, 1, 0]);
+}
+
+/// `Canvass` and `StandForElection` both carry the end of the sender's log.
+#[test]
+fn pre_vote_and_leadership_transfer() {
+    assert_bytes(&Some(log_id(300)), &[1, 3, 2, 0xac, 2]);
+    assert_bytes(&None::<LogId<NodeId>>, &[0]);
+    assert_bytes(&PreVote::Granted, &[0]);
+    assert_bytes(&PreVote::LeaderHeard, &[1]);
+    assert_bytes(&PreVote::LogBehind, &[2]);
+    assert_bytes(&PreVote::NoVoter, &[3]);
+}
+
+#[test]
+fn snapshot_head_and_response() {
+    let (meta, meta_bytes) = snapshot_meta();
+    let head = SnapshotHead {
+        vote: Vote::new_committed(3, 2),
+        meta,
+        cluster: Some(ClusterId(9)),
+        revision: Revision(1024),
+    };
+    let expected = [&[3, 2, 1], &meta_bytes[..], &[1, 9, 0x80, 8]];
+    assert_bytes(&head, &expected.concat());
+    assert_bytes(&SnapshotResponse::new(head.vote), &[3, 2, 1]);
+}
