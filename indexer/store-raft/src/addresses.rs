@@ -1,4 +1,4 @@
-//! Nodes that are no longer reached where the membership says.
+//! Nodes that are not reached where the membership says.
 //!
 //! A node that returns under another address asks the others while it hears no leader. Every
 //! message carries its sender's address, and every report those that the reporting node uses. An
@@ -10,82 +10,22 @@
 //! the membership, whose form is the same; so a new leader makes a moved node known to all, and an
 //! older leader does not find it until one of the new nodes leads.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use indexer_store::host_and_port;
 use openraft::ChangeMembers;
-use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::peers::Peer;
-use crate::types::{DirectoryId, NodeId, RaftNode};
+use crate::types::RaftNode;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// How long the membership may take to be committed before it is tried again.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Addresses of members beside those of the membership. Only members are entered.
-#[derive(Debug, Default)]
-pub(crate) struct AddressBook {
-    /// Where nodes say that they, or others, are reached.
-    claims: Mutex<HashMap<NodeId, String>>,
-    /// Nodes that were found elsewhere.
-    moves: Mutex<HashMap<NodeId, Move>>,
-}
-
-#[derive(Debug)]
-struct Move {
-    /// The address in the membership. With another one there, the move is out of date.
-    from: String,
-    to: String,
-}
-
-impl AddressBook {
-    /// A node is said to be reached at this address.
-    pub(crate) fn claim(&self, id: NodeId, address: &str) {
-        let mut claims = self.claims.lock();
-        let known = claims.get(&id).is_some_and(|known| known == address);
-        if !known && host_and_port(address).is_some() {
-            claims.insert(id, address.to_owned());
-        }
-    }
-
-    /// Where the node is reached, as far as is known.
-    pub(crate) fn current(&self, node: &Peer) -> String {
-        let moves = self.moves.lock();
-        let moved = moves.get(&node.id).filter(|moved| {
-            let member = node.directory != DirectoryId::default();
-            member && moved.from == node.address
-        });
-        moved.map_or(&node.address, |moved| &moved.to).clone()
-    }
-
-    /// From now on the member is reached at `to`.
-    pub(crate) fn relocate(&self, member: &Peer, to: String) {
-        let from = member.address.clone();
-        self.moves.lock().insert(member.id, Move { from, to });
-    }
-
-    /// An address that the member is said to have and that is not in use.
-    fn claimed(&self, member: &Peer) -> Option<String> {
-        let claim = self.claims.lock().get(&member.id).cloned();
-        claim.filter(|claim| *claim != self.current(member))
-    }
-
-    /// Forgets the moves that the membership has, or has left behind.
-    fn retain(&self, members: &[Peer]) {
-        let in_force = |id: &NodeId, moved: &mut Move| {
-            let mut members = members.iter();
-            members.any(|member| member.id == *id && member.address == moved.from)
-        };
-        self.moves.lock().retain(in_force);
-    }
-}
 
 /// Finds nodes that have moved, this one included, until the node stops.
 pub(crate) async fn follow_addresses(node: Arc<Node>) {
@@ -132,7 +72,7 @@ async fn check_claim(cluster: &Cluster, member: &Peer) {
         return;
     };
     let current = addresses.current(member);
-    if is_at(cluster, member, &current).await || !is_at(cluster, member, &claimed).await {
+    if cluster.is_at(member, &current).await || !cluster.is_at(member, &claimed).await {
         return;
     }
     tracing::info!(
@@ -142,22 +82,6 @@ async fn check_claim(cluster: &Cluster, member: &Peer) {
         "a node has moved"
     );
     addresses.relocate(member, claimed);
-}
-
-/// Whether this member answers at the address. Another node may have got it.
-pub(crate) async fn is_at(cluster: &Cluster, member: &Peer, address: &str) -> bool {
-    let there = Peer {
-        id: member.id,
-        address: address.to_owned(),
-        directory: DirectoryId::default(),
-    };
-    let report = cluster.peers.inspect(&there).await;
-    // A restarted node may not know its cluster's number before a leader is heard.
-    let mine = cluster.health.cluster().map(|cluster| cluster.0);
-    report.is_ok_and(|report| {
-        let known = mine.zip(report.cluster);
-        report.node_id == member.id && known.is_none_or(|(mine, theirs)| mine == theirs)
-    })
 }
 
 /// Writes the addresses in use into the membership. Directories and votes stay, so no other node

@@ -25,7 +25,6 @@ use tonic::server::NamedService;
 
 use crate::node::Node;
 use crate::peers::{CLUSTER, DIRECTORY, replaced};
-use crate::recovery::goes_on_from;
 use crate::service::RaftService;
 use crate::types::ClusterId;
 use crate::wire::MESSAGE_BYTES_MAX;
@@ -92,7 +91,7 @@ impl AdmittedService {
         let id = cluster.settings.node_id;
         let theirs = number(request, CLUSTER).map(ClusterId);
         if let (Some(mine), Some(theirs)) = (cluster.health.cluster(), theirs)
-            && goes_on_from(&self.node.machine.disk, theirs)
+            && self.node.machine.disk.recovered_from() == Some(theirs.to_string())
         {
             return replaced(theirs, mine, id);
         }

@@ -9,7 +9,7 @@ use proto_api::v1::RaftHeader;
 use crate::health::NodeHealth;
 use crate::peers::{Peer, Peers};
 use crate::settings::RaftSettings;
-use crate::types::{NodeId, RaftNode, TypeConfig};
+use crate::types::{DirectoryId, NodeId, RaftNode, TypeConfig};
 
 /// Clones are the same.
 #[derive(Clone)]
@@ -95,6 +95,22 @@ impl Cluster {
         let replication = metrics.replication.unwrap_or_default();
         let lags = replication.into_iter();
         lags.map(|(id, matching)| (id, lag(matching))).collect()
+    }
+
+    /// Whether this member answers at the address. Another node may have got it.
+    pub(crate) async fn is_at(&self, member: &Peer, address: &str) -> bool {
+        let there = Peer {
+            id: member.id,
+            address: address.to_owned(),
+            directory: DirectoryId::default(),
+        };
+        let report = self.peers.inspect(&there).await;
+        // A restarted node may not know its cluster's number before a leader is heard.
+        let mine = self.health.cluster().map(|cluster| cluster.0);
+        report.is_ok_and(|report| {
+            let known = mine.zip(report.cluster);
+            report.node_id == member.id && known.is_none_or(|(mine, theirs)| mine == theirs)
+        })
     }
 }
 

@@ -115,7 +115,18 @@ impl Trees {
     }
 }
 
+/// How the id of a recovered node's first snapshot begins. The number of the old cluster follows.
+/// Ids of later snapshots end with both.
+pub(crate) const RECOVERED_FROM: &str = "recovered-from-";
+
 impl Disk {
+    /// The number of the cluster that this node's cluster was recovered from.
+    pub(crate) fn recovered_from(&self) -> Option<String> {
+        let saved = self.snapshot()?;
+        let (_, cluster) = saved.meta.snapshot_id.rsplit_once(RECOVERED_FROM)?;
+        Some(cluster.to_owned())
+    }
+
     /// Opens or makes the storage of node `node` in `directory`. Blocks: reads and
     /// checks the whole log, and waits up to `settings.lock_wait` for a process
     /// that is just leaving.

@@ -6,11 +6,10 @@
 //! the lowest:
 //!
 //! ```text
-//!  types ─ disk ─ health ─ peers ─ network, state_machine     what openraft needs
+//!  types ─ disk ─ health ─ peers ─ network, state_machine                    what openraft needs
 //!  cluster ─ proposals, elections, leadership_transfer, membership, watch    what a node does
-//!  addresses                                            nodes that have moved
-//!  node ─ tasks, service, admission, admin ─ store                joined and served
-//!  recovery                                                     one node becomes a new cluster
+//!  node ─ tasks, addresses, service, admission, admin ─ store                joined and served
+//!  recovery                                                                  one node, a new cluster
 //! ```
 //!
 //! How it works is in `docs/state.md`, what operators can rely on in `docs/store.md`.

@@ -10,7 +10,6 @@ use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 
-use crate::addresses;
 use crate::cluster::Cluster;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::peers::{Peer, within};
@@ -157,7 +156,7 @@ impl MembershipChanges {
         check_member(&member)?;
         let StoreMember { node_id, address } = member;
         let known = self.must_know(node_id)?;
-        if !addresses::is_at(&self.cluster, &known, &address).await {
+        if !self.cluster.is_at(&known, &address).await {
             return refuse(
                 StoreRefusalReason::BadNode,
                 format!("node {node_id} of this cluster does not answer at {address}"),

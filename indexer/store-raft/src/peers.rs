@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indexer_store::grpc::call_failure;
+use indexer_store::host_and_port;
 use parking_lot::Mutex;
 use proto_api::v1::store_raft_client::StoreRaftClient;
 use proto_api::v1::{RaftCall, RaftCommitted, RaftHeader, StoreNode};
@@ -13,7 +14,6 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::addresses::AddressBook;
 use crate::disk::Disk;
 use crate::health::NodeHealth;
 use crate::settings::RaftSettings;
@@ -257,4 +257,62 @@ pub(crate) fn older_directory(id: NodeId) -> String {
          was put back, or its disk lost writes; remove node {id} from the cluster, then join it \
          again with an empty directory"
     )
+}
+
+/// Addresses of members beside those of the membership. Only members are entered.
+#[derive(Debug, Default)]
+pub(crate) struct AddressBook {
+    /// Where nodes say that they, or others, are reached.
+    claims: Mutex<HashMap<NodeId, String>>,
+    /// Nodes that were found elsewhere.
+    moves: Mutex<HashMap<NodeId, Move>>,
+}
+
+#[derive(Debug)]
+struct Move {
+    /// The address in the membership. With another one there, the move is out of date.
+    from: String,
+    to: String,
+}
+
+impl AddressBook {
+    /// A node is said to be reached at this address.
+    pub(crate) fn claim(&self, id: NodeId, address: &str) {
+        let mut claims = self.claims.lock();
+        let known = claims.get(&id).is_some_and(|known| known == address);
+        if !known && host_and_port(address).is_some() {
+            claims.insert(id, address.to_owned());
+        }
+    }
+
+    /// Where the node is reached, as far as is known.
+    pub(crate) fn current(&self, node: &Peer) -> String {
+        let moves = self.moves.lock();
+        let moved = moves.get(&node.id).filter(|moved| {
+            let member = node.directory != DirectoryId::default();
+            member && moved.from == node.address
+        });
+        moved.map_or(&node.address, |moved| &moved.to).clone()
+    }
+
+    /// From now on the member is reached at `to`.
+    pub(crate) fn relocate(&self, member: &Peer, to: String) {
+        let from = member.address.clone();
+        self.moves.lock().insert(member.id, Move { from, to });
+    }
+
+    /// An address that the member is said to have and that is not in use.
+    pub(crate) fn claimed(&self, member: &Peer) -> Option<String> {
+        let claim = self.claims.lock().get(&member.id).cloned();
+        claim.filter(|claim| *claim != self.current(member))
+    }
+
+    /// Forgets the moves that the membership has, or has left behind.
+    pub(crate) fn retain(&self, members: &[Peer]) {
+        let in_force = |id: &NodeId, moved: &mut Move| {
+            let mut members = members.iter();
+            members.any(|member| member.id == *id && member.address == moved.from)
+        };
+        self.moves.lock().retain(in_force);
+    }
 }

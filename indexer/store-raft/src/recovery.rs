@@ -18,39 +18,11 @@ use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::Revision;
 
-use crate::disk::Disk;
+use crate::disk::{Disk, RECOVERED_FROM};
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
 use crate::types::{ClusterId, NodeId, RaftNode, SnapshotImage, next_index, random_id};
-
-/// How the id of a snapshot begins that was made here. Ids of later ones end with it and the old
-/// cluster's number.
-const SNAPSHOT: &str = "recovered-from-";
-
-/// The cluster that the one of this snapshot goes on from.
-fn origin(snapshot_id: &str) -> Option<&str> {
-    let (_, cluster) = snapshot_id.rsplit_once(SNAPSHOT)?;
-    Some(cluster)
-}
-
-/// What the next snapshot's id ends with, so that the origin stays known.
-pub(crate) fn origin_mark(disk: &Disk) -> String {
-    let saved = disk.snapshot();
-    let cluster = saved
-        .as_ref()
-        .and_then(|saved| origin(&saved.meta.snapshot_id));
-    cluster.map_or_else(String::new, |cluster| format!("-{SNAPSHOT}{cluster}"))
-}
-
-/// Whether the cluster of this node goes on from that one.
-pub(crate) fn goes_on_from(disk: &Disk, cluster: ClusterId) -> bool {
-    let saved = disk.snapshot();
-    let known = saved
-        .as_ref()
-        .and_then(|saved| origin(&saved.meta.snapshot_id));
-    known == Some(cluster.to_string().as_str())
-}
 
 /// What was taken over.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +67,7 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     let (revision, state) = history.state();
     let revision = History::fresh_revision().max(Revision(revision.0 + 1));
     let snapshot_id = match origin {
-        Some(origin) => format!("{SNAPSHOT}{origin}"),
+        Some(origin) => format!("{RECOVERED_FROM}{origin}"),
         None => "from-a-standalone".to_owned(),
     };
     let meta = first_snapshot(settings, &target, snapshot_id);
@@ -161,15 +133,5 @@ fn first_snapshot(
         last_log_id: first,
         last_membership: StoredMembership::new(first, membership),
         snapshot_id,
-    }
-}
-
-/// Logs that the node goes on from one of an earlier cluster, until a later snapshot counts.
-pub(crate) fn log_origin(snapshot: &SnapshotMeta<NodeId, RaftNode>) {
-    if let Some(cluster) = snapshot.snapshot_id.strip_prefix(SNAPSHOT) {
-        tracing::warn!(
-            cluster,
-            "this node was recovered from one node of this cluster; what only the others had is lost"
-        );
     }
 }

@@ -22,9 +22,8 @@ use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 use tokio::sync::Notify;
 
-use crate::disk::Disk;
+use crate::disk::{Disk, RECOVERED_FROM};
 use crate::health::NodeHealth;
-use crate::recovery::origin_mark;
 use crate::types::{
     Applied, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
 };
@@ -169,7 +168,9 @@ impl MachineShared {
                     "{}-{index}-{}{}",
                     self.disk.node(),
                     revision.0,
-                    origin_mark(&self.disk)
+                    self.disk
+                        .recovered_from()
+                        .map_or_else(String::new, |old| format!("-{RECOVERED_FROM}{old}"))
                 ),
             },
             snapshot: Box::new(SnapshotImage {

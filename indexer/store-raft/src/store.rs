@@ -23,7 +23,7 @@ use crate::addresses::follow_addresses;
 use crate::admin::{AdminService, ClusterStatus};
 use crate::admission::AdmittedService;
 use crate::cluster::Cluster;
-use crate::disk::{Disk, DiskSettings, OpenError};
+use crate::disk::{Disk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::elections::campaign;
 use crate::health::{NodeHealth, millis};
 use crate::leadership_transfer::LeadershipTransfer;
@@ -33,7 +33,6 @@ use crate::network::Links;
 use crate::node::Node;
 use crate::peers::Peers;
 use crate::proposals::Proposals;
-use crate::recovery;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
@@ -192,7 +191,12 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let shared = Arc::clone(&machine.shared);
     let (disk, health) = (shared.disk.clone(), Arc::clone(&shared.health));
     if let Some(saved) = disk.snapshot() {
-        recovery::log_origin(&saved.meta);
+        if let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM) {
+            tracing::warn!(
+                cluster,
+                "this node was recovered from one node of this cluster; what only the others had is lost"
+            );
+        }
     }
     settings.disk.progress.plan(disk.stats().log_bytes);
     let peers = Peers::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
