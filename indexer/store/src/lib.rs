@@ -6,7 +6,6 @@
 //! watchers. [`conformance`] tests every implementation. How the embedded store works,
 //! and its files, are in `docs/state.md`.
 
-mod backoff;
 mod batch;
 pub mod conformance;
 mod disk;
@@ -16,7 +15,6 @@ mod history;
 pub mod seam;
 mod settings;
 
-pub use backoff::Backoff;
 pub use batch::{batch_weight, clock, leaves_times, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
@@ -24,6 +22,7 @@ pub use history::{History, HistoryStats};
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, WatchError, WatchItem, WatchStream,
 };
+pub use services_edge::backoff::Backoff;
 pub use settings::{
     EmbeddedSettings, HistorySettings, InvalidSettings, JournalSettings, LoadProgress,
     host_and_port,

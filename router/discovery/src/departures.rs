@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -40,8 +41,8 @@ pub(crate) struct Book {
 struct Absent {
     name: String,
     due: Instant,
-    /// How long it was waited for last.
-    wait: Duration,
+    /// How often it has been waited for.
+    waits: u32,
 }
 
 impl Book {
@@ -86,7 +87,7 @@ impl Book {
             let absent = Absent {
                 name,
                 due: now + grace,
-                wait: grace,
+                waits: 1,
             };
             self.absent.insert(address, absent);
         }
@@ -125,8 +126,9 @@ impl Book {
     /// after twice as long.
     pub(crate) fn postpone(&mut self, now: Instant, address: SocketAddr) {
         if let Some(absent) = self.absent.get_mut(&address) {
-            absent.wait = (absent.wait * 2).clamp(self.grace, LONGEST_WAIT.max(self.grace));
-            absent.due = now + absent.wait;
+            let (min, max) = (self.grace, LONGEST_WAIT.max(self.grace));
+            absent.waits += 1;
+            absent.due = now + Backoff { min, max }.longest(absent.waits);
         }
     }
 

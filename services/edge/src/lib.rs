@@ -6,6 +6,7 @@
 pub mod access;
 pub mod admin;
 pub mod audit;
+pub mod backoff;
 pub mod config;
 pub mod diagnosis;
 pub mod drain;

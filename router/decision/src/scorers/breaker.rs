@@ -2,11 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The first pause of a scorer that is left out.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-
-/// The longest pause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+use services_edge::backoff::Backoff;
 
 /// A scorer with so many points is left out.
 const LIMIT: u32 = 12;
@@ -91,10 +87,8 @@ impl Breaker {
     }
 
     fn leave_out(&mut self, now: Instant, jitter: f64) {
-        let whole = FIRST_PAUSE
-            .saturating_mul(1 << self.pauses.min(16))
-            .min(LONGEST_PAUSE);
         self.pauses = self.pauses.saturating_add(1);
+        let whole = Backoff::default().longest(self.pauses);
         self.out_until = Some(now + whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0)));
     }
 }
@@ -134,7 +128,7 @@ mod tests {
         let mut now = Instant::now();
         let mut breaker = Breaker::default();
         breaker.failed(Trouble::Away, now, 1.0);
-        let mut pause = FIRST_PAUSE;
+        let mut pause = Backoff::default().min;
         for _ in 0..20 {
             assert!(!breaker.wants_probe(now + pause - Duration::from_millis(1)));
             now += pause;
@@ -142,9 +136,9 @@ mod tests {
             assert!(!breaker.wants_probe(now), "one probe at a time");
             breaker.probed(false, now, 1.0);
             assert!(!breaker.is_closed());
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(Backoff::default().max);
         }
-        assert!(breaker.wants_probe(now + LONGEST_PAUSE));
+        assert!(breaker.wants_probe(now + Backoff::default().max));
         breaker.probed(true, now, 1.0);
         assert!(breaker.is_closed());
     }
@@ -156,7 +150,7 @@ mod tests {
         breaker.failed(Trouble::Away, now, 1.0);
         breaker.probed(true, now, 1.0);
         breaker.failed(Trouble::Away, now, 1.0);
-        assert!(!breaker.wants_probe(now + FIRST_PAUSE));
-        assert!(breaker.wants_probe(now + FIRST_PAUSE * 2));
+        assert!(!breaker.wants_probe(now + Backoff::default().min));
+        assert!(breaker.wants_probe(now + Backoff::default().min * 2));
     }
 }

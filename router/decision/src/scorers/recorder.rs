@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use proto_api::v1;
+use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -23,13 +24,15 @@ const IN_FLIGHT: usize = 32;
 const GATHERING: Duration = Duration::from_millis(10);
 
 /// How long a record without a lifetime of its own is tried.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(1);
 
-/// The first pause between two attempts; doubled each time, to [`ATTEMPT`].
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const RETRY: Backoff = Backoff {
+    min: Duration::from_millis(20),
+    max: ATTEMPT,
+};
 
 /// A record that waits.
 pub(super) struct Waiting {
@@ -68,11 +71,11 @@ pub(super) async fn run(
 /// Whether a scorer took it in its lifetime.
 async fn record(shared: &Shared, waiting: Waiting) -> bool {
     let lifetime = match waiting.request.lifetime_ms {
-        0 => PATIENCE,
+        0 => RECORD_TIMEOUT,
         millis => Duration::from_millis(u64::from(millis)),
     };
     let until = waiting.since + lifetime;
-    let mut pause = FIRST_PAUSE;
+    let mut failures = 0;
     let mut failed = None;
     loop {
         let left = until.saturating_duration_since(Instant::now());
@@ -92,7 +95,7 @@ async fn record(shared: &Shared, waiting: Waiting) -> bool {
                 }
             }
         }
-        sleep(pause.min(left)).await;
-        pause = (pause * 2).min(ATTEMPT);
+        failures += 1;
+        sleep(RETRY.delay(failures).min(left)).await;
     }
 }

@@ -19,6 +19,7 @@ use futures::TryStreamExt;
 use kube::Api;
 use kube::api::{ListParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
+use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -99,8 +100,8 @@ pub(super) struct Follower {
 pub(super) struct Progress {
     /// Where the watch goes on; `None`: list first.
     version: Option<String>,
-    /// The next pause; `None`: the first.
-    pause: Option<Duration>,
+    /// In a row.
+    failures: u32,
     unknown_since: Option<Instant>,
     /// The kind has been listed.
     known: bool,
@@ -165,12 +166,11 @@ impl Follower {
         self.kind.is_superseded() && !wanted && !self.progress.known
     }
 
-    /// Pauses double, each cut by up to half at random.
     async fn pause(&mut self) {
-        let longest = self.settings.longest_pause;
-        let pause = self.progress.pause.unwrap_or(longest / FIRST_PAUSE);
-        self.progress.pause = Some((pause * 2).min(longest));
-        sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        let max = self.settings.longest_pause;
+        let min = max / FIRST_PAUSE;
+        self.progress.failures = self.progress.failures.saturating_add(1);
+        sleep(Backoff { min, max }.delay(self.progress.failures)).await;
     }
 
     /// Of pools only the one, by name.
@@ -206,7 +206,7 @@ impl Follower {
         }
         self.progress = Progress {
             version: Some(version),
-            pause: self.progress.pause,
+            failures: self.progress.failures,
             unknown_since: None,
             known: true,
         };
@@ -259,7 +259,7 @@ impl Follower {
             if let Some(version) = &object.metadata.resource_version {
                 self.progress.version = Some(version.clone());
             }
-            self.progress.pause = None;
+            self.progress.failures = 0;
             let read = self.read(&object).filter(|_| is_there).map(Box::new);
             let name = object.metadata.name.unwrap_or_default();
             self.tell(read.map_or(Change::Deleted(name), Change::Applied))
@@ -268,7 +268,7 @@ impl Follower {
         if begun.elapsed() < SHORT_WATCH {
             self.pause().await;
         } else {
-            self.progress.pause = None;
+            self.progress.failures = 0;
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use http::HeaderValue;
+use services_edge::backoff::Backoff;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -221,8 +222,8 @@ impl Poll {
 
 /// The interval, doubled for every failure up to a limit, give or take a fifth.
 fn pause(interval: Duration, failures: u32) -> Duration {
-    let longest = LONGEST_PAUSE.max(interval);
-    let pause = interval.saturating_mul(1 << failures.min(16)).min(longest);
+    let (min, max) = (interval, LONGEST_PAUSE.max(interval));
+    let pause = Backoff { min, max }.longest(failures.saturating_add(1));
     pause.mul_f64(rand::random_range(0.8..1.2))
 }
 

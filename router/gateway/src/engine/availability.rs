@@ -12,9 +12,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use services_edge::backoff::Backoff;
 
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const PAUSES: Backoff = Backoff {
+    min: Duration::from_secs(1),
+    max: Duration::from_secs(8),
+};
 
 #[derive(Default)]
 pub(crate) struct Availability {
@@ -30,7 +33,8 @@ pub(crate) struct Availability {
 #[derive(Clone, Copy)]
 struct Pause {
     until: Instant,
-    length: Duration,
+    /// Pauses in a row, this one included.
+    number: u32,
 }
 
 impl Availability {
@@ -60,8 +64,8 @@ impl Availability {
         let now = Instant::now();
         let admitted = now >= pause.until;
         if admitted {
-            pause.length = (pause.length * 2).min(PAUSE_MAX);
-            pause.until = now + pause.length;
+            pause.number = pause.number.saturating_add(1);
+            pause.until = now + PAUSES.longest(pause.number);
         }
         admitted
     }
@@ -70,11 +74,11 @@ impl Availability {
     pub(crate) fn failed(&self) {
         let mut pause = self.pause.lock();
         let now = Instant::now();
-        let length = pause.map_or(PAUSE_MIN, |pause| pause.length);
+        let number = pause.map_or(1, |pause| pause.number);
         // Requests that were under way fail together, and count as one failure.
         if pause.is_none_or(|pause| now >= pause.until) {
-            let until = now + length;
-            *pause = Some(Pause { until, length });
+            let until = now + PAUSES.longest(number);
+            *pause = Some(Pause { until, number });
         }
         self.failing.store(true, Ordering::Relaxed);
         self.failures.fetch_add(1, Ordering::Relaxed);

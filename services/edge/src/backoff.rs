@@ -26,9 +26,15 @@ impl Backoff {
     /// The wait after so many failures in a row, counted from 1.
     #[must_use]
     pub fn delay(&self, failures: u32) -> Duration {
+        self.longest(failures)
+            .mul_f64(rand::random_range(0.5..=1.0))
+    }
+
+    /// The same without jitter.
+    #[must_use]
+    pub fn longest(&self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(31);
-        let longest = self.min.saturating_mul(1 << doublings).min(self.max);
-        longest.mul_f64(rand::random_range(0.5..=1.0))
+        self.min.saturating_mul(1 << doublings).min(self.max)
     }
 }
 
