@@ -15,6 +15,8 @@ requirements=services/kvatlas/tests/peers/requirements.txt
 peers="${CARGO_TARGET_DIR:-target}/peers"
 # Debug information and incremental builds are of no use here, and take time and disk.
 export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-0}" CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+# Property tests try the same cases everywhere. Another number tries others.
+export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
 section() { printf '\n=== %s\n' "$*"; }
 

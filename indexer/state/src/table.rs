@@ -38,7 +38,7 @@ struct Slot {
 #[derive(Debug, Clone, Copy, Default)]
 struct SharedKey {
     slots: u32,
-    present: [u32; 4],
+    present: [u32; Medium::ALL.len()],
 }
 
 #[derive(Debug, Clone)]
@@ -50,8 +50,8 @@ pub(crate) struct Table {
     shared: HashMap<u64, SharedKey, Mixing>,
     /// Copies of groups other than the first: (slot, group, medium) -> count.
     side: HashMap<u64, u32, Mixing>,
-    members: [u64; 4],
-    copies: [u64; 4],
+    members: [u64; Medium::ALL.len()],
+    copies: [u64; Medium::ALL.len()],
 }
 
 impl Default for Table {
@@ -63,8 +63,8 @@ impl Default for Table {
             by_key: HashTable::new(),
             shared: HashMap::default(),
             side: HashMap::default(),
-            members: [0; 4],
-            copies: [0; 4],
+            members: [0; Medium::ALL.len()],
+            copies: [0; Medium::ALL.len()],
         }
     }
 }
@@ -293,7 +293,7 @@ impl Table {
                 let (first, _) = found.remove();
                 let mut shared = SharedKey {
                     slots: 2,
-                    present: [0; 4],
+                    present: [0; Medium::ALL.len()],
                 };
                 for medium in Medium::ALL {
                     let member = slots[first as usize].meta.member(medium);

@@ -3,10 +3,11 @@
 //! [`seam`] is the contract that every store keeps. [`EmbeddedStore`] lives in this
 //! process, in memory or on a disk; [`grpc`] reaches a store in other processes.
 //! [`History`] is the part that all stores share: the state, its recent past and its
-//! watchers. [`conformance`] tests every implementation. How the embedded store works,
+//! watchers. `conformance` tests every implementation. How the embedded store works,
 //! and its files, are in `docs/state.md`.
 
 mod batch;
+#[cfg(feature = "conformance")]
 pub mod conformance;
 mod disk;
 mod embedded;

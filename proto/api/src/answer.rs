@@ -114,7 +114,7 @@ pub struct EndpointScore {
     /// What the engine will not compute again: vLLM's `cached_tokens`.
     pub reusable_tokens: u32,
     /// The reusable tokens on their fastest medium, in [`Medium::ALL`]'s order.
-    pub by_medium: [u32; 4],
+    pub by_medium: [u32; Medium::ALL.len()],
     /// Weighted reusable tokens over the prompt's tokens, 0 to 1.
     pub score: f64,
     pub trust: Trust,

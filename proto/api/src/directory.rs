@@ -1,6 +1,6 @@
 //! What operators ask for: endpoints and sizes.
 
-use proto_model::{KeySpace, PublisherStatus, Revision};
+use proto_model::{KeySpace, Medium, PublisherStatus, Revision};
 
 use crate::{ReplicaState, StoreStanding, v1};
 
@@ -9,8 +9,8 @@ use crate::{ReplicaState, StoreStanding, v1};
 pub struct EndpointInfo {
     /// Its standing; carries the name.
     pub status: PublisherStatus,
-    /// Blocks held, in the order of [`proto_model::Medium::ALL`].
-    pub blocks: [u64; 4],
+    /// Blocks held, in the order of [`Medium::ALL`].
+    pub blocks: [u64; Medium::ALL.len()],
     /// The key spaces that it has stored blocks in.
     pub spaces: Vec<KeySpace>,
 }

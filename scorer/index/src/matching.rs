@@ -15,8 +15,8 @@ pub struct Match {
     pub holder: Holder,
     /// Contiguous blocks held, on any mix of media.
     pub blocks: u32,
-    fastest: [u32; 4],
-    within: [u32; 3],
+    fastest: [u32; Medium::ALL.len()],
+    within: [u32; Medium::ALL.len() - 1],
 }
 
 impl Match {
@@ -24,8 +24,8 @@ impl Match {
         Self {
             holder,
             blocks: 0,
-            fastest: [0; 4],
-            within: [0; 3],
+            fastest: [0; Medium::ALL.len()],
+            within: [0; Medium::ALL.len() - 1],
         }
     }
 
@@ -138,8 +138,8 @@ impl Report {
     }
 
     /// Adds those of a span's slots that are taken, all of whose `blocks` have one
-    /// medium as their fastest. Where nobody lives the next one is written over:
-    /// a popular prompt has thousands of matches, and this does not branch.
+    /// medium as their fastest. A vacant slot's entry is overwritten by the next match.
+    /// That avoids a branch for each of a popular prompt's thousands of matches.
     #[inline]
     pub(crate) fn alike(
         &mut self,

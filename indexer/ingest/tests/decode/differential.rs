@@ -116,6 +116,18 @@ fn damaged_recordings_mean_the_same_to_a_slow_decoder() {
 }
 
 #[test]
+fn the_fuzzers_corpus_means_the_same_to_a_slow_decoder() {
+    let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/batch");
+    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    for file in std::fs::read_dir(corpus).unwrap() {
+        let payload = std::fs::read(file.unwrap().path()).unwrap();
+        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+        tally.compare(&payload, &TIGHT, &mut spare);
+    }
+    assert!(tally.whole > 10, "{tally:?}");
+}
+
+#[test]
 fn deep_values_are_passed_over_by_both() {
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
     for depth in [1_usize, 30, 400, 5_000] {

@@ -65,7 +65,11 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         "proto-model" => (&[], &[]),
         "proto-api" => (MODEL, &[]),
         "indexer-state" | "scorer-index" | "scorer-prompt" => (MODEL, &[]),
-        "indexer-store" => (&["proto-model", "proto-api", "indexer-state", EDGE], &[]),
+        // Its tests switch on a feature of its own.
+        "indexer-store" => (
+            &["proto-model", "proto-api", "indexer-state", EDGE],
+            &["indexer-store"],
+        ),
         "indexer-ingest" => (
             &["proto-model", "indexer-store"],
             &["indexer-state", "scorer-index"],
