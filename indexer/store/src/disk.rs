@@ -60,6 +60,14 @@ pub enum OpenError {
         "{path} has journals but no snapshot; restore the snapshot, or empty the directory and let the engines fill it anew"
     )]
     NoSnapshot { path: PathBuf },
+    #[error("{path} is a file; put a backup into a directory of its own, and name the directory")]
+    NotADirectory { path: PathBuf },
+    #[error("{path} is a backup under another name; rename it to {expected}")]
+    Renamed { path: PathBuf, expected: PathBuf },
+    #[error(
+        "{path} belongs to a node of `kvatlas store`; use another directory, empty or with a backup from the node's /v1/store/backup"
+    )]
+    RaftNode { path: PathBuf },
     #[error(
         "{path} begins after revision {found}, but revision {expected} was the last one read; a journal is missing"
     )]
@@ -94,7 +102,11 @@ pub fn read_directory(
     directory: &Path,
     settings: &HistorySettings,
 ) -> Result<Option<History>, OpenError> {
+    files::refuse_file(directory)?;
     if files::list(directory, Kind::Snapshot)?.is_empty() {
+        if !files::is_raft_node(directory) {
+            snapshot::refuse_renamed(directory)?;
+        }
         return Ok(None);
     }
     let _lock = files::lock(directory)?;
@@ -186,6 +198,12 @@ fn read(
 /// Begins a new store: an empty snapshot, so that a journal without one is always
 /// the sign of a loss.
 fn begin_first(directory: &Path, settings: &HistorySettings) -> Result<Loaded, OpenError> {
+    // An empty index must not take the place of the one that the operator meant to open.
+    if files::is_raft_node(directory) {
+        let path = directory.to_owned();
+        return Err(OpenError::RaftNode { path });
+    }
+    snapshot::refuse_renamed(directory)?;
     let core = Core::fresh(settings);
     snapshot::write(directory, &core.state, core.ring.head())
         .map_err(io_error("write the first snapshot in", directory))?;

@@ -48,6 +48,18 @@ pub(super) fn list(directory: &Path, kind: Kind) -> Result<Vec<(Revision, PathBu
     Ok(found)
 }
 
+pub(super) fn refuse_file(directory: &Path) -> Result<(), OpenError> {
+    if directory.is_file() {
+        let path = directory.to_owned();
+        return Err(OpenError::NotADirectory { path });
+    }
+    Ok(())
+}
+
+pub(super) fn is_raft_node(directory: &Path) -> bool {
+    directory.join("marker").is_file() && directory.join("sled").is_dir()
+}
+
 /// The lock of a directory. The system releases it when the process ends.
 #[derive(Debug)]
 pub(super) struct DirectoryLock(File);
@@ -64,6 +76,7 @@ impl Drop for DirectoryLock {
 
 /// Makes the directory if it is missing, and locks it.
 pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
+    refuse_file(directory)?;
     fs::create_dir_all(directory).map_err(io_error("create", directory))?;
     let path = directory.join("LOCK");
     let file = OpenOptions::new()

@@ -48,6 +48,14 @@ pub(super) fn file_header(magic: &[u8; 8], revision: Revision) -> Vec<u8> {
     bytes
 }
 
+/// The revision in a file's header; `None` if the file is unreadable or of another kind.
+pub(super) fn header_revision(path: &Path, magic: &[u8; 8]) -> Option<Revision> {
+    let mut header = [0_u8; FILE_HEADER_CHECKED];
+    File::open(path).ok()?.read_exact(&mut header).ok()?;
+    let (_format, revision) = header.strip_prefix(magic.as_slice())?.split_at(4);
+    Some(Revision(le_u64(revision)))
+}
+
 /// Adds one frame to `out`.
 ///
 /// # Errors

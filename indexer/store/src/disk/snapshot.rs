@@ -8,7 +8,7 @@ use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
 
 use super::files::{self, Kind};
-use super::frame::{Frame, FrameReader, file_header, write_frame};
+use super::frame::{Frame, FrameReader, file_header, header_revision, write_frame};
 use super::{OpenError, io_error};
 use crate::{History, LoadProgress};
 
@@ -111,6 +111,20 @@ pub(super) fn read(
             }
         }
     }
+}
+
+/// Fails if a directory without snapshots has one under another name.
+pub(super) fn refuse_renamed(directory: &Path) -> Result<(), OpenError> {
+    for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
+        let path = entry.map_err(io_error("list", directory))?.path();
+        if path.is_file()
+            && let Some(revision) = header_revision(&path, MAGIC)
+        {
+            let expected = files::path(directory, Kind::Snapshot, revision);
+            return Err(OpenError::Renamed { path, expected });
+        }
+    }
+    Ok(())
 }
 
 /// Removes what an interrupted snapshot left behind.

@@ -113,3 +113,30 @@ async fn two_stores_never_share_a_directory() {
     store.close().await;
     assert!(open(directory.path()).is_ok());
 }
+
+#[tokio::test]
+async fn a_renamed_backup_is_refused_with_the_name_that_opens_it() {
+    let source = tempfile::tempdir().expect("a directory");
+    let store = open(source.path()).expect("opens");
+    store.append(&batch(0, 0)).await.expect("appended");
+    let pieces: Result<Vec<Vec<u8>>, _> = store.backup().bytes().collect();
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("backup");
+    std::fs::write(&file, pieces.expect("encoded").concat()).expect("written");
+    assert!(matches!(open(&file), Err(OpenError::NotADirectory { .. })));
+    let Err(OpenError::Renamed { path, expected }) = open(directory.path()) else {
+        panic!("the backup was not noticed");
+    };
+    std::fs::rename(path, expected).expect("renamed");
+    let restored = open(directory.path()).expect("opens");
+    assert_eq!(content(&restored).await, content(&store).await);
+}
+
+#[tokio::test]
+async fn the_directory_of_a_raft_node_is_refused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    std::fs::write(directory.path().join("marker"), "KVARAFT\n").expect("written");
+    std::fs::create_dir(directory.path().join("sled")).expect("made");
+    let opened = open(directory.path());
+    assert!(matches!(opened, Err(OpenError::RaftNode { .. })));
+}
