@@ -159,6 +159,8 @@ impl RedisUrl {
         let (tls, rest) = match text.split_once("://") {
             Some(("redis", rest)) => (false, rest),
             Some(("rediss", rest)) => (true, rest),
+            // Other text may be a connection string with a password.
+            None if host_port::is_right(text) => (false, text),
             _ => return Err("neither redis:// nor rediss://".to_owned()),
         };
         if rest.contains('@') {
@@ -263,6 +265,7 @@ mod tests {
             read("redis://a", RedisMode::Standalone),
             is("a:6379", false, 0)
         );
+        assert_eq!(read("a:7", RedisMode::Standalone), is("a:7", false, 0));
         assert_eq!(
             read("rediss://a:7/3", RedisMode::Standalone),
             is("a:7", true, 3)
@@ -288,7 +291,7 @@ mod tests {
             !said.contains("secret") && said.contains("password_file"),
             "{said}"
         );
-        for text in ["a:6379", "redis://", "redis://a:1/x", "redis://a:0"] {
+        for text in ["a:1,password=x", "redis://", "redis://a:1/x", "redis://a:0"] {
             assert!(
                 RedisUrl::parse(text, RedisMode::Standalone).is_err(),
                 "{text}"
