@@ -16,10 +16,10 @@ use services_edge::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
 use self::expiry::Expiry;
+use super::Process;
 use super::backend::OpenStore;
 use super::port::{bind_http, local_url};
 use super::reach::Reach;
-use super::{Process, dialled};
 use crate::config::Config;
 use crate::wiring;
 
@@ -94,12 +94,10 @@ impl IngestorRole {
         })
     }
 
-    /// Where engines connect, as `tcp://ip:port`; empty if nothing is bound.
+    /// The address bound for engines, as `tcp://ip:port`; empty if nothing is bound.
     pub(crate) fn events(&self) -> String {
         let first = self.ingestor.bound_addresses().first();
-        first.map_or_else(String::new, |address| {
-            format!("tcp://{}", dialled(*address))
-        })
+        first.map_or_else(String::new, |address| format!("tcp://{address}"))
     }
 
     pub(crate) fn monitor(&self) -> Monitor {

@@ -1,7 +1,7 @@
 //! Nodes that are away, in the logs and metrics of the others and in `kvatlas doctor`.
 
 use super::cluster::Cluster;
-use super::role::{http, ready};
+use super::role::{Role, free_port, http, ready};
 use crate::running::{run, text, wait_for};
 
 #[test]
@@ -52,4 +52,15 @@ fn nodes_that_are_away_are_named_with_the_reason_until_they_are_back() {
         let found = examine();
         (!found.contains("store node") && !found.contains(&command)).then_some(())
     });
+}
+
+#[test]
+fn the_log_names_the_address_that_is_bound() {
+    let bind = format!("tcp://0.0.0.0:{}", free_port());
+    let [own, store] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let ingestor = Role::start(&[
+        "ingestor", "--bind", &bind, "--http", &own, "--store", &store,
+    ]);
+    let events = ingestor.at("events");
+    assert!(!events.contains("127.0.0.1"), "{events}");
 }
