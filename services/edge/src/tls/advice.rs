@@ -48,9 +48,14 @@ impl TlsSettingNames {
         let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
         Some(if has(&["invalidcontenttype", "corrupt message"]) {
             format!("the port answers without TLS: call it without {tls}, or turn TLS on there")
-        } else if has(&["alert: unknownca", "alert: badcert", "alert: certificate"]) {
+        } else if has(&[
+            "alert: unknownca",
+            "alert: badcert",
+            "alert: certificate",
+            "alert: decrypterror",
+        ]) {
             format!("the server accepts certificates of its own authority only: see {certificate}")
-        } else if has(&["unknownissuer"]) {
+        } else if has(&["unknownissuer", "badsignature"]) {
             format!(
                 "the server's certificate is of another authority than expected: set {authority} \
                  to the file of its authority"
@@ -104,6 +109,12 @@ mod tests {
                 "without x.tls",
             ),
             (of_certificate(CertificateError::UnknownIssuer), "x.ca"),
+            // Of another authority with the same name.
+            (of_certificate(CertificateError::BadSignature), "x.ca"),
+            (
+                Error::AlertReceived(AlertDescription::DecryptError).to_string(),
+                "x.certificate",
+            ),
             (of_certificate(other_name), "does not name the host"),
             (
                 of_certificate(CertificateError::NotValidForName),
