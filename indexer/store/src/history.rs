@@ -28,6 +28,7 @@ use proto_model::{Batch, Cursor, Publisher, Revision};
 use tokio::sync::watch;
 
 pub(crate) use self::core::Core;
+pub use self::core::STORE_FULL;
 use self::core::{Shared, now_ms};
 use crate::HistorySettings;
 use crate::seam::{AppendError, Appended, WatchStream};

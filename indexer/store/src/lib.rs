@@ -20,7 +20,7 @@ pub use backoff::Backoff;
 pub use batch::{batch_weight, clock, leaves_times, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
-pub use history::{History, HistoryStats};
+pub use history::{History, HistoryStats, STORE_FULL};
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, WatchError, WatchItem, WatchStream,
 };

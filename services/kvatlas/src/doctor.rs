@@ -19,9 +19,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::get;
+use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use scorer_server::{Scorer, index_listing};
-use services_edge::diagnosis::{Diagnosis, Level};
+use services_edge::diagnosis::{Diagnosis, Level, current};
 
 pub(crate) use self::reports::{IngestReport, ReportedFinding, ReportedPublisher};
 use crate::cli::DoctorArgs;
@@ -60,7 +61,7 @@ async fn findings(
     let (endpoints, stats) =
         listing.map_err(|failure| (StatusCode::INTERNAL_SERVER_ERROR, failure.message))?;
     // Only ingestors know which of the silent engines are idle.
-    let found = examined(&endpoints, &stats, &[], u64::MAX);
+    let found = examined(&endpoints, &stats, &[], &current(), u64::MAX);
     Ok(Json(serde_json::json!({ "findings": found })))
 }
 
@@ -68,12 +69,16 @@ fn examined(
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
     reports: &[IngestReport],
+    from_processes: &[Diagnosis],
     silent_after: u64,
 ) -> Vec<Diagnosis> {
     let mut found = scorer::index(stats);
     // Where nobody is heard, an ingestor's findings say more than that.
     if !endpoints.is_empty() || reports.iter().all(|report| report.findings.is_empty()) {
-        let known = reports::known(reports, stats.left_out > 0);
+        let is_store_full = from_processes
+            .iter()
+            .any(|found| found.subject.starts_with(STORE_FULL));
+        let known = reports::known(reports, stats.left_out > 0 || is_store_full);
         found.extend(publishers::endpoints(
             endpoints,
             now_s(),
@@ -108,7 +113,13 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         .into_inner();
     drop(progress);
     let (from_processes, reports) = processes(&args).await;
-    let mut found = examined(&endpoints, &stats, &reports, args.silent_after);
+    let mut found = examined(
+        &endpoints,
+        &stats,
+        &reports,
+        &from_processes,
+        args.silent_after,
+    );
     found.extend(from_processes);
     found.extend(reports::pool(ask, &args.http.url).await);
     if let Some(url) = &args.engine {

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use indexer_state::State;
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::sync::watch;
 
 use super::History;
@@ -13,6 +14,9 @@ use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::HistorySettings;
 use crate::seam::Appended;
+
+/// The subject of the finding that a store holds as many blocks as it may.
+pub const STORE_FULL: &str = "blocks of the store";
 
 /// Shared by a history, its writers and its watchers. The lock is never
 /// held across an await.
@@ -38,6 +42,8 @@ pub(crate) struct Core {
     pub(crate) watchers_lagged: u64,
     pub(crate) snapshots: u64,
     pub(crate) compactions: u64,
+    /// While the state is at its limit of blocks.
+    full: Option<Diagnoses>,
 }
 
 impl Core {
@@ -59,6 +65,7 @@ impl Core {
             watchers_lagged: 0,
             snapshots: 0,
             compactions: 0,
+            full: None,
         }
     }
 
@@ -78,7 +85,26 @@ impl Core {
             // Its readers could not continue from it.
             self.pinned = None;
         }
+        self.report_full();
         Appended { revision, outcomes }
+    }
+
+    /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
+    fn report_full(&mut self) {
+        let (blocks, limit) = self.state.blocks_and_limit();
+        if blocks >= limit && self.full.is_none() {
+            self.full.insert(Diagnoses::default()).set(vec![Diagnosis {
+                level: Level::Error,
+                subject: STORE_FULL.to_owned(),
+                seen: format!("the limit of {limit} is reached; further blocks are left out"),
+                expected: "room for everything that engines hold".to_owned(),
+                advice:
+                    "raise store.blocks, alike in all processes of this store, and restart them"
+                        .to_owned(),
+            }]);
+        } else if let Some(full) = self.full.take_if(|_| blocks < limit - limit / 10) {
+            full.clear();
+        }
     }
 
     /// Continues from `state` at `revision`. Returns what was replaced.

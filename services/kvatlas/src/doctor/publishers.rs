@@ -117,10 +117,9 @@ fn publisher(
         ),
         Ok(Trust::Suspect) if endpoint.lost > 0 || !known.is_index_full => warn(
             match endpoint.lost {
-                0 => {
-                    "trust suspect: its connection was renewed, or what it sent contradicts itself"
-                        .to_owned()
-                }
+                0 => "trust suspect: its connection was renewed, what it sent contradicts itself, \
+                      or the store was full (--process asks a store node)"
+                    .to_owned(),
                 lost => format!("trust suspect: {lost} messages lost"),
             },
             "no gap that the replay socket cannot fill",

@@ -1,6 +1,6 @@
 //! Nodes that are away, in the logs and metrics of the others and in `kvatlas doctor`.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, engine, settled};
 use super::role::{Role, free_port, http, ready};
 use crate::running::{run, text, wait_for};
 
@@ -63,4 +63,33 @@ fn the_log_names_the_address_that_is_bound() {
     ]);
     let events = ingestor.at("events");
     assert!(!events.contains("127.0.0.1"), "{events}");
+}
+
+#[test]
+fn a_full_store_is_named_until_it_has_room() {
+    let cluster = Cluster::of(vec![free_port()], &["--set", "store.blocks=1"]);
+    let (ingestor, scorer) = (cluster.ingestor(&[]), cluster.scorer(&[]));
+    ready(&ingestor.at("http"));
+    ready(&scorer.at("http"));
+    let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
+    publisher.publish(1);
+    settled(&scorer, &publisher);
+    let (server, url) = (scorer.at("grpc"), scorer.at("http"));
+    let node = cluster.nodes[0].role.at("http");
+    let doctor = [
+        "doctor",
+        "--server",
+        &server,
+        "--http",
+        &url,
+        "--process",
+        &node,
+    ];
+    let found = text(&run(&doctor).stdout);
+    assert!(found.contains("raise store.blocks"), "{found}");
+    assert!(!found.contains("connection was renewed"), "{found}");
+
+    run(&["forget", "10.1.2.3:8000", "--http", &ingestor.at("http")]);
+    let found = text(&run(&doctor).stdout);
+    assert!(!found.contains("store.blocks"), "{found}");
 }
