@@ -13,28 +13,32 @@ mod client;
 mod metrics;
 mod server;
 
-use tonic::transport::{ClientTlsConfig, Endpoint, Error};
+use services_edge::tls::TlsClient;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
 pub use server::{StoreService, StoreServiceSettings};
 
-/// How a node at `host:port` is connected to, with or without TLS.
+/// The node at `host:port`, for [`connect_lazy`].
 ///
 /// # Errors
-/// Says what is wrong with the address, or with TLS for it.
-pub fn endpoint(address: &str, tls: Option<&ClientTlsConfig>) -> Result<Endpoint, String> {
+/// Says what is wrong with the address.
+pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     if host_and_port(address).is_none() {
         return Err("expected host:port".to_owned());
     }
-    let scheme = if tls.is_some() { "https" } else { "http" };
-    let endpoint = || -> Result<Endpoint, Error> {
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?.tcp_nodelay(true);
-        match tls {
-            Some(tls) => endpoint.tls_config(tls.clone()),
-            None => Ok(endpoint),
-        }
-    };
-    endpoint().map_err(|error| error.to_string())
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    let endpoint = endpoint.map_err(|error| error.to_string())?;
+    Ok(endpoint.tcp_nodelay(true))
+}
+
+/// A connection to a node, with or without TLS. It is made when it is first used.
+#[must_use]
+pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&TlsClient>) -> Channel {
+    match tls {
+        Some(tls) => tls.connect_lazy(endpoint, endpoint.uri().host().unwrap_or_default()),
+        None => endpoint.connect_lazy(),
+    }
 }

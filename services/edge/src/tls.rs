@@ -17,7 +17,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
-pub use self::client::{ClientTls, system_authorities};
+pub use self::client::{ClientTls, TlsClient, system_authorities};
 use self::expiry::Expiry;
 pub(crate) use self::expiry::register;
 pub use self::expiry::watch_certificate;

@@ -64,15 +64,14 @@ pub(super) async fn one_survivor(world: &mut World, dice: &mut Dice) -> Result<(
     Ok(())
 }
 
-/// Another authority, another certificate, and the end of the old ones, under load. After each step
-/// every process is restarted, for a process reads what it shows to others when it starts.
+/// Another authority, another certificate, and the end of the old ones, under load. The restarts at
+/// the end make the processes that still run connect with the new files.
 pub(super) async fn new_certificates(world: &mut World, dice: &mut Dice) -> Result<()> {
     let certificates = world.cluster.certificates.clone().context("no TLS")?;
     certificates.trust_new_authority()?;
-    restart_all(world, dice, |_| {}).await?;
+    tokio::time::sleep(RELOAD).await;
     certificates.renew()?;
     tokio::time::sleep(RELOAD).await;
-    restart_all(world, dice, |_| {}).await?;
     certificates.distrust_older()?;
     tokio::time::sleep(RELOAD).await;
     restart_all(world, dice, |_| {}).await?;

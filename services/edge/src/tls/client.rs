@@ -1,21 +1,21 @@
 //! TLS of the connections that a process opens to others of ours.
 
 use std::error::Error;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use hyper::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
-use tower::service_fn;
+use tower::{ServiceExt, service_fn};
 
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
@@ -41,30 +41,47 @@ pub struct ClientTls {
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-impl ClientTls {
-    /// A gRPC connection to the server at `address`, whose certificate has to be for `host`. It is
-    /// made when it is first used. `endpoint` has the other settings; its URL begins with `http://`.
-    pub fn connect_lazy(
-        &self,
-        endpoint: &Endpoint,
-        address: SocketAddr,
-        host: &str,
-    ) -> Result<Channel, InvalidDnsNameError> {
-        let host = ServerName::try_from(host.to_owned())?;
+/// Opens connections with what the files of a [`ClientTls`] hold at that time. Clones are the same.
+#[derive(Clone, Debug)]
+pub struct TlsClient {
+    files: Arc<ClientFiles>,
+}
+
+impl TlsClient {
+    /// Use within a Tokio runtime.
+    #[must_use]
+    pub fn new(tls: ClientTls) -> Self {
         let files = Arc::new(ClientFiles {
-            tls: self.clone(),
+            tls,
             last: Mutex::default(),
             unusable: Diagnoses::default(),
         });
         tokio::spawn(check_files(Arc::downgrade(&files)));
-        Ok(
-            endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
-                let (files, host) = (Arc::clone(&files), host.clone());
-                async move { files.connect(address, host).await.map(TokioIo::new) }
-            })),
-        )
+        Self { files }
     }
 
+    /// Fails if the files cannot be used.
+    pub async fn check(&self) -> Result<(), TlsError> {
+        self.files.tls.config().await.map(drop)
+    }
+
+    /// A gRPC connection that is made when it is first used. The server's certificate has to be for
+    /// `host`. The URL of `endpoint` begins with `http://`; its TCP options do not apply.
+    #[must_use]
+    pub fn connect_lazy(&self, endpoint: &Endpoint, host: &str) -> Channel {
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(endpoint.get_connect_timeout());
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let files = Arc::clone(&self.files);
+        endpoint.connect_with_connector_lazy(service_fn(move |url: Uri| {
+            let (files, tcp, host) = (Arc::clone(&files), tcp.clone(), host.clone());
+            async move { files.connect(tcp, url, host).await.map(TokioIo::new) }
+        }))
+    }
+}
+
+impl ClientTls {
     async fn config(&self) -> Result<ClientConfig, TlsError> {
         let mut authorities = RootCertStore::empty();
         match &self.authority {
@@ -92,7 +109,7 @@ impl ClientTls {
     }
 }
 
-/// The files of one channel.
+#[derive(Debug)]
 struct ClientFiles {
     tls: ClientTls,
     last: Mutex<Option<Arc<ClientConfig>>>,
@@ -102,12 +119,13 @@ struct ClientFiles {
 impl ClientFiles {
     async fn connect(
         &self,
-        address: SocketAddr,
-        host: ServerName<'static>,
+        tcp: HttpConnector,
+        url: Uri,
+        host: String,
     ) -> Result<TlsStream<TcpStream>, Box<dyn Error + Send + Sync>> {
+        let host = ServerName::try_from(host)?;
+        let tcp = tcp.oneshot(url).await?.into_inner();
         let connector = TlsConnector::from(self.read().await?);
-        let tcp = TcpStream::connect(address).await?;
-        tcp.set_nodelay(true)?;
         Ok(connector.connect(host, tcp).await?)
     }
 
@@ -124,7 +142,7 @@ impl ClientFiles {
         };
         self.unusable.set(vec![Diagnosis {
             level: Level::Error,
-            subject: "TLS files for connections to scorers".to_owned(),
+            subject: "TLS files for outgoing connections".to_owned(),
             seen: with_causes(&error),
             expected: "certificates and a key in PEM form".to_owned(),
             advice:
@@ -137,7 +155,7 @@ impl ClientFiles {
     }
 }
 
-/// Finds broken files before a connection needs them, until the channel is dropped.
+/// Finds broken files before a connection needs them, until the client and its channels are dropped.
 async fn check_files(files: Weak<ClientFiles>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -11,13 +11,13 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::parse_x509_certificate;
 use x509_parser::time::ASN1Time;
 
-use super::certificates;
+use super::{certificates, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
 
 /// How often a certificate is looked at that no port uses.
-const WATCH_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type GaugeByFile = Family<[(&'static str, String); 1], Gauge>;
 
@@ -32,16 +32,16 @@ pub(crate) fn register(registry: &mut Registry) {
     );
 }
 
-/// Watches a certificate that this process has read at its start and only shows to servers.
+/// Watches the file of a certificate that this process only shows to servers.
 pub fn watch_certificate(file: &Path) {
-    // Whoever uses the file says what is wrong with it.
-    let Ok(pem) = std::fs::read(file) else { return };
-    let Ok(chain) = certificates(file, &pem) else {
-        return;
-    };
-    let expiry = Expiry::new(file, &chain);
+    let file = file.to_owned();
     tokio::spawn(async move {
+        let mut expiry = Expiry::new(&file, &[]);
         loop {
+            // Whoever uses the file says what is wrong with it.
+            if let Ok(chain) = read(&file).await.and_then(|pem| certificates(&file, &pem)) {
+                expiry.end = Expiry::new(&file, &chain).end;
+            }
             expiry.check();
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
@@ -97,10 +97,7 @@ impl Expiry {
             subject: format!("certificate {}", self.file.display()),
             seen,
             expected: "two weeks left, or more".to_owned(),
-            advice:
-                "replace the file. Ports take it up by themselves; for connections to a store, \
-                     restart the process"
-                    .to_owned(),
+            advice: "replace the file; it is read again by itself".to_owned(),
         })
     }
 }

@@ -85,7 +85,7 @@ impl StoreSection {
         match role {
             Some(Role::Store) => {
                 self.check_node(mistakes);
-                mistakes.below("tls", |mistakes| self.tls.read(mistakes));
+                mistakes.below("tls", |mistakes| self.tls.check(mistakes));
             }
             Some(Role::Epp) => {}
             Some(Role::Ingestor | Role::Scorer) if several => {}

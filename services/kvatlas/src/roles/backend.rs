@@ -89,7 +89,11 @@ impl OpenStore {
         match source.backend {
             Backend::Embedded => bail!("an embedded store belongs to one process"),
             Backend::Raft => {
-                let store = RemoteStore::connect(stores::remote(source)?)?;
+                let settings = stores::remote(source)?;
+                if let Some(tls) = &settings.tls {
+                    tls.check().await.context("store.tls")?;
+                }
+                let store = RemoteStore::connect(settings)?;
                 if let Some(certificate) = &source.tls.certificate {
                     watch_certificate(certificate);
                 }
@@ -97,6 +101,9 @@ impl OpenStore {
                 Ok(Self::new(cluster, Arc::new(store)))
             }
             Backend::Redis => {
+                if let Some(certificate) = &source.redis.certificate {
+                    watch_certificate(certificate);
+                }
                 let (metrics, label) = (metrics.clone(), cluster.clone());
                 let store = LateRedis::connect(stores::redis(source)?, move |store| {
                     metrics

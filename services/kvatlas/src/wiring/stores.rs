@@ -9,8 +9,7 @@ use indexer_store::grpc::RemoteSettings;
 use indexer_store_raft::{ElectionSettings, RaftSettings};
 use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
 use services_edge::config::Mistakes;
-use services_edge::tls::{CertificateFiles, TlsSource};
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use services_edge::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 
 use crate::config::{Config, NODE_DATA, RedisMode, SourceSection, TlsSection};
 
@@ -88,14 +87,15 @@ pub(crate) fn redis(source: &SourceSection) -> Result<RedisSettings> {
 }
 
 /// TLS towards the store's nodes, if it is on.
-pub(crate) fn client_tls(section: &TlsSection) -> Result<Option<ClientTlsConfig>> {
+pub(crate) fn client_tls(section: &TlsSection) -> Result<Option<TlsClient>> {
     let mut mistakes = Mistakes::new();
-    let files = mistakes.below("store.tls", |mistakes| section.read(mistakes));
+    mistakes.below("store.tls", |mistakes| section.check(mistakes));
     mistakes.into_result()?;
-    Ok(files.map(|files| {
-        ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(&files.ca))
-            .identity(Identity::from_pem(&files.certificate, &files.key))
+    Ok(section.ca.is_some().then(|| {
+        TlsClient::new(ClientTls {
+            authority: section.ca.clone(),
+            identity: section.certificate.clone().zip(section.key.clone()),
+        })
     }))
 }
 

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
 use super::Shared;
-use super::diagnosis::{SLOW, connect_failure, failure, unavailable};
+use super::diagnosis::{SLOW, failure, unavailable};
 use crate::WatchError;
 
 /// The server divides messages far below this.
@@ -89,11 +89,7 @@ async fn open_at(
     after: Option<Revision>,
 ) -> Result<NodeWatch, StoreFailure> {
     let (settings, tls) = (&client.settings, client.settings.tls.is_some());
-    let endpoint = settings.endpoint(address).map_err(unavailable)?;
-    let channel = timeout(settings.connect_timeout, endpoint.connect())
-        .await
-        .map_err(|_| unavailable("connecting took too long"))?
-        .map_err(|error| connect_failure(&error, tls))?;
+    let channel = settings.channel(address).map_err(unavailable)?;
     let mut store = StoreClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = Request::new(v1::WatchRequest {
         after: after.map(|revision| revision.0),

@@ -55,10 +55,6 @@ pub(super) fn failure(status: &Status, tls: bool) -> StoreFailure {
     }
 }
 
-pub(super) fn connect_failure(error: &tonic::transport::Error, tls: bool) -> StoreFailure {
-    unavailable(TLS_SETTINGS.explain(&with_causes(error), tls))
-}
-
 /// Why a call to a node failed, and what to do if TLS is the reason.
 #[must_use]
 pub fn call_failure(status: &Status, tls: bool) -> String {

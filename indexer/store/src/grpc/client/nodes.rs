@@ -112,7 +112,7 @@ impl Nodes {
         if let Some(channel) = connections.get(address) {
             return Ok(channel.clone());
         }
-        let channel = settings.endpoint(address)?.connect_lazy();
+        let channel = settings.channel(address)?;
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();
         }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use tonic::transport::{ClientTlsConfig, Endpoint};
+use services_edge::tls::TlsClient;
+use tonic::transport::Channel;
 
+use crate::grpc::{connect_lazy, endpoint};
 use crate::{Backoff, InvalidSettings};
 
 /// Settings of a [`RemoteStore`](super::RemoteStore).
@@ -11,9 +13,8 @@ use crate::{Backoff, InvalidSettings};
 pub struct RemoteSettings {
     /// The store's nodes, `host:port` each. Names are resolved for every connection.
     pub addresses: Vec<String>,
-    /// The certificate must name the host as it stands in the address, unless a
-    /// domain name is set here.
-    pub tls: Option<ClientTlsConfig>,
+    /// The certificate must name the host as it stands in the address.
+    pub tls: Option<TlsClient>,
     pub connect_timeout: Duration,
     /// How long one node may take to answer an append before another is tried.
     pub append_attempt: Duration,
@@ -67,7 +68,7 @@ impl RemoteSettings {
             );
         }
         for address in &self.addresses {
-            if let Err(error) = self.endpoint(address) {
+            if let Err(error) = endpoint(address) {
                 mistakes.push(format!("addresses: {address:?}: {error}"));
             }
         }
@@ -94,12 +95,12 @@ impl RemoteSettings {
         InvalidSettings::unless_none(mistakes)
     }
 
-    pub(super) fn endpoint(&self, address: &str) -> Result<Endpoint, String> {
-        let endpoint = crate::grpc::endpoint(address, self.tls.as_ref())?;
-        Ok(endpoint
+    pub(super) fn channel(&self, address: &str) -> Result<Channel, String> {
+        let node = endpoint(address)?
             .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(self.keepalive)
             .keep_alive_timeout(self.keepalive)
-            .keep_alive_while_idle(true))
+            .keep_alive_while_idle(true);
+        Ok(connect_lazy(&node, self.tls.as_ref()))
     }
 }

@@ -45,7 +45,7 @@ impl SourceSection {
                 mistakes.push(key, format!("{address:?} twice"), "each node once");
             }
         }
-        mistakes.below("tls", |mistakes| self.tls.read(mistakes));
+        mistakes.below("tls", |mistakes| self.tls.check(mistakes));
         let mut foreign = |key: &str, backend: &str| {
             let saw = format!("settings of another backend than {:?}", self.backend);
             let want = format!("{own}.backend: {backend}, or no {own}.{key}");

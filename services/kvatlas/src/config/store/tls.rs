@@ -17,50 +17,42 @@ pub(crate) struct TlsSection {
     pub(crate) ca: Option<PathBuf>,
 }
 
-#[derive(Clone)]
-pub(crate) struct TlsFiles {
-    pub(crate) certificate: String,
-    pub(crate) key: String,
-    pub(crate) ca: String,
-}
-
 const ALL: &str = "certificate, key and ca, or none of them";
 
 impl TlsSection {
-    /// Reads the files; `None` if TLS is off, or if a file is wrong, which is noted.
-    pub(crate) fn read(&self, mistakes: &mut Mistakes) -> Option<TlsFiles> {
+    /// Notes files that are missing or wrong, unless TLS is off.
+    pub(crate) fn check(&self, mistakes: &mut Mistakes) {
         if *self == Self::default() {
-            return None;
+            return;
         }
-        let mut take = |key: &str, file: &Option<PathBuf>, label: &str, what: &str| {
-            let (saw, want) = match file.as_deref().map(|file| read(file, label)) {
-                Some(Ok(text)) => return Some(text),
+        for (key, file, label, what) in [
+            (
+                "certificate",
+                &self.certificate,
+                "CERTIFICATE",
+                "a certificate",
+            ),
+            ("key", &self.key, "PRIVATE KEY", "a private key"),
+            ("ca", &self.ca, "CERTIFICATE", "the authority's certificate"),
+        ] {
+            let (saw, want) = match file.as_deref().map(|file| check_file(file, label)) {
+                Some(Ok(())) => continue,
                 Some(Err(saw)) => (saw, format!("a readable file with {what} in PEM form")),
                 None => ("nothing".to_owned(), ALL.to_owned()),
             };
             mistakes.push(key, saw, want);
-            None
-        };
-        let certificate = &self.certificate;
-        let certificate = take("certificate", certificate, "CERTIFICATE", "a certificate");
-        let key = take("key", &self.key, "PRIVATE KEY", "a private key");
-        let ca = take("ca", &self.ca, "CERTIFICATE", "the authority's certificate");
-        Some(TlsFiles {
-            certificate: certificate?,
-            key: key?,
-            ca: ca?,
-        })
+        }
     }
 }
 
-/// A file that holds at least one block of the label.
-fn read(path: &Path, label: &str) -> Result<String, String> {
+/// The file has to hold at least one block of the label.
+fn check_file(path: &Path, label: &str) -> Result<(), String> {
     let text = read_bounded(path, FILE_LIMIT);
     let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
     let end = format!("{label}-----");
     let begins = |line: &str| line.starts_with("-----BEGIN ") && line.ends_with(&end);
     match text.lines().any(|line| begins(line.trim_end())) {
-        true => Ok(text),
+        true => Ok(()),
         false => Err(format!("{}: no {label} block in it", path.display())),
     }
 }
@@ -80,8 +72,7 @@ mod tests {
             ca: None,
         };
         let mut mistakes = Mistakes::new();
-        let files = mistakes.below("store.tls", |mistakes| section.read(mistakes));
-        assert!(files.is_none());
+        mistakes.below("store.tls", |mistakes| section.check(mistakes));
         let said = mistakes.into_result().unwrap_err().to_string();
         for part in [
             "store.tls.certificate",
@@ -97,7 +88,7 @@ mod tests {
     #[test]
     fn none_of_them_is_no_tls() {
         let mut mistakes = Mistakes::new();
-        let files = TlsSection::default().read(&mut mistakes);
-        assert!(files.is_none() && mistakes.is_empty());
+        TlsSection::default().check(&mut mistakes);
+        assert!(mistakes.is_empty());
     }
 }

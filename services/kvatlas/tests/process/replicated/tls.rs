@@ -154,3 +154,22 @@ fn only_who_has_a_certificate_of_the_authority_takes_part() {
     });
     assert!(said.contains("TLS expected"), "{said}");
 }
+
+#[test]
+fn connections_to_the_store_take_up_new_certificates() {
+    let folder = tempfile::tempdir().expect("a folder");
+    certificates(folder.path());
+    let own = settings(folder.path());
+    let own: Vec<&str> = own.iter().map(String::as_str).collect();
+    let mut cluster = Cluster::of(vec![free_port()], &own);
+    let (ingestor, scorer) = (cluster.ingestor(&[]), cluster.scorer(&[]));
+    ready(&ingestor.at("http"));
+    ready(&scorer.at("http"));
+
+    cluster.nodes[0].role.kill();
+    certificates(folder.path());
+    cluster.nodes[0].role.again();
+    let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
+    publisher.publish(10);
+    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+}
