@@ -19,7 +19,7 @@ mod settings;
 pub use batch::{batch_weight, clock, leaves_times, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
-pub use history::{History, HistoryStats};
+pub use history::{History, HistoryStats, STORE_FULL};
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, WatchError, WatchItem, WatchStream,
 };
