@@ -106,9 +106,10 @@ impl FromStr for TcpAddress {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let seen = || text.chars().take(64).collect::<String>();
-        let rest = text
-            .strip_prefix("tcp://")
-            .ok_or_else(|| AddressError::NotTcp { seen: seen() })?;
+        let rest = text.strip_prefix("tcp://").unwrap_or(text);
+        if rest.contains("://") {
+            return Err(AddressError::NotTcp { seen: seen() });
+        }
         let (host, port) = rest
             .rsplit_once(':')
             .ok_or_else(|| AddressError::Port { seen: seen() })?;
@@ -125,6 +126,7 @@ mod tests {
 
     #[test]
     fn reads_what_zeromq_users_write() {
+        assert_eq!("h:1".parse::<TcpAddress>(), TcpAddress::new("h", 1));
         for text in [
             "tcp://*:5557",
             "tcp://10.0.0.1:0",

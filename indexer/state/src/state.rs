@@ -103,6 +103,12 @@ impl State {
         range.map(|(publisher, _)| publisher.as_ref())
     }
 
+    /// What counts against [`StateLimits::blocks`], and that limit.
+    #[must_use]
+    pub fn blocks_and_limit(&self) -> (usize, usize) {
+        (self.blocks_total, self.limits.blocks)
+    }
+
     /// Takes time in proportion to publishers.
     #[must_use]
     pub fn stats(&self) -> StateStats {

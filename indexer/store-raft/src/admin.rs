@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use indexer_store::grpc::call_failure;
+use indexer_store::grpc::{call_failure, connect_lazy};
 use proto_api::v1;
 use proto_api::v1::store_admin_client::StoreAdminClient;
 use proto_api::v1::store_admin_server::StoreAdmin;
@@ -13,7 +13,8 @@ use proto_api::v1::{
 };
 use serde::Serialize;
 use services_edge::audit::Caller;
-use tonic::transport::{Channel, ClientTlsConfig};
+use services_edge::tls::TlsClient;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::membership::Changed;
@@ -37,7 +38,7 @@ const HOP_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone)]
 pub struct AdminClient {
     address: String,
-    tls: Option<ClientTlsConfig>,
+    tls: Option<TlsClient>,
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -78,7 +79,7 @@ pub struct MemberStatus {
 impl AdminClient {
     /// A client that begins at the node at `address` (`host:port`).
     #[must_use]
-    pub fn new(address: impl Into<String>, tls: Option<ClientTlsConfig>) -> Self {
+    pub fn new(address: impl Into<String>, tls: Option<TlsClient>) -> Self {
         Self {
             address: address.into(),
             tls,
@@ -203,11 +204,12 @@ impl AdminClient {
     }
 
     fn client(&self, address: &str) -> Result<StoreAdminClient<Channel>, AdminError> {
-        let endpoint = endpoint(address, self.tls.as_ref());
+        let endpoint = endpoint(address);
         let endpoint = endpoint.map_err(|status| self.unreachable(address, &status))?;
-        Ok(StoreAdminClient::new(
-            endpoint.timeout(CALL_TIMEOUT).connect_lazy(),
-        ))
+        Ok(StoreAdminClient::new(connect_lazy(
+            &endpoint.timeout(CALL_TIMEOUT),
+            self.tls.as_ref(),
+        )))
     }
 
     fn done(

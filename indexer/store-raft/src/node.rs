@@ -54,6 +54,10 @@ impl Node {
         if health.ended().is_some() {
             return Some(reason);
         }
+        let reason = match health.cluster().is_none() && !self.is_new() && !health.removed() {
+            true => "this node is a member of a store, and waits for its leader".to_owned(),
+            false => reason,
+        };
         Some(self.majority_lost().map_or(reason, majority_lost))
     }
 

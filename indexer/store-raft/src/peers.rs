@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use indexer_store::grpc::call_failure;
+use indexer_store::grpc::{call_failure, connect_lazy};
 use indexer_store::host_and_port;
 use parking_lot::Mutex;
 use proto_api::v1::store_raft_client::StoreRaftClient;
 use proto_api::v1::{RaftCall, RaftCommitted, RaftHeader, StoreNode};
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::disk::Disk;
@@ -166,9 +166,8 @@ impl Peers {
         if let Some(channel) = connections.get(&key) {
             return Ok(channel.clone());
         }
-        let channel = endpoint(address, self.settings.tls.as_ref())?
-            .local_address(self.settings.local_address)
-            .connect_lazy();
+        let endpoint = endpoint(address)?.local_address(self.settings.local_address);
+        let channel = connect_lazy(&endpoint, self.settings.tls.as_ref());
         if connections.len() >= CONNECTIONS_MAX {
             // Those in use stay open; the others are made again.
             connections.clear();
@@ -179,8 +178,8 @@ impl Peers {
 }
 
 /// How any node's gRPC port is connected to.
-pub(crate) fn endpoint(address: &str, tls: Option<&ClientTlsConfig>) -> Result<Endpoint, Status> {
-    let endpoint = indexer_store::grpc::endpoint(address, tls).map_err(|error| {
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Status> {
+    let endpoint = indexer_store::grpc::endpoint(address).map_err(|error| {
         Status::invalid_argument(format!(
             "address {address:?} cannot be used: {error}; give host:port"
         ))

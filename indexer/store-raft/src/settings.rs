@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use indexer_store::HistorySettings;
-use tonic::transport::ClientTlsConfig;
+use services_edge::tls::TlsClient;
 
 use crate::disk::DiskSettings;
 use crate::types::NodeId;
@@ -25,8 +25,8 @@ pub struct RaftSettings {
     pub history: HistorySettings,
     /// For connections to other nodes; `None` is plain text. The server's side is
     /// whoever serves [`services`](crate::RaftStore::services).
-    pub tls: Option<ClientTlsConfig>,
-    /// The address that connections to other nodes come from, on a machine that
+    pub tls: Option<TlsClient>,
+    /// The address that plain connections to other nodes come from, on a machine that
     /// has several; `None` leaves it to the system.
     pub local_address: Option<IpAddr>,
     pub elections: ElectionSettings,

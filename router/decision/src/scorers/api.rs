@@ -13,7 +13,7 @@ use proto_api::{Failure, FailureKind, v1};
 use services_edge::access::TokenFile;
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use services_edge::telemetry::inject_current;
-use services_edge::tls::{ClientTls, TlsSettingNames};
+use services_edge::tls::{ClientTls, TlsClient, TlsSettingNames};
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::transport::{Channel, Endpoint};
@@ -100,10 +100,9 @@ impl GrpcScorer {
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
         let channel = match tls {
-            None => Ok(endpoint.connect_lazy()),
-            Some((tls, host)) => tls.connect_lazy(&endpoint, address, host),
+            None => endpoint.connect_lazy(),
+            Some((tls, host)) => TlsClient::new(tls.clone()).connect_lazy(&endpoint, host),
         };
-        let channel = channel.map_err(|error| error.to_string())?;
         Ok(Self {
             address,
             is_encrypted: tls.is_some(),

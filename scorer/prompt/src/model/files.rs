@@ -56,6 +56,8 @@ pub struct ModelFiles {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
+    #[error("{}: no such directory; name the one with the model's tokenizer.json", .directory.display())]
+    NoDirectory { directory: PathBuf },
     #[error("{}: missing; a model needs its {file}, copy it there", .directory.join(.file).display())]
     Missing {
         directory: PathBuf,
@@ -99,6 +101,10 @@ pub enum LoadError {
 
 impl ModelFiles {
     pub fn read(directory: &Path) -> Result<Self, LoadError> {
+        if matches!(directory.try_exists(), Ok(false)) {
+            let directory = directory.to_owned();
+            return Err(LoadError::NoDirectory { directory });
+        }
         let mut read = FILES
             .iter()
             .map(|(file, limit)| read_bounded(&directory.join(file), *limit));
