@@ -3,13 +3,15 @@
 //! | what happens | then |
 //! |---|---|
 //! | the connection is refused | the next engine |
-//! | it ends without an answer | the next engine, [`REACHED_MAX`] in all |
+//! | it ends without an answer | the next engine, each once, [`REACHED_MAX`] in all |
 //! | 429 or 503 | the same; the last such answer passes |
 //! | silence | nobody else: the engine may still compute |
 //!
 //! Engines that have failed lately come after all others.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -76,10 +78,10 @@ impl Gateway {
         request: &EngineRequest,
         subset: Subset,
     ) -> Result<(EngineAnswer, Routed), Refused> {
-        let mut reached = 0;
+        let mut reached = Vec::new();
         let routed = self.decide(request, subset.clone()).await?;
         match self.first_answer(request, &routed, &mut reached).await {
-            Err(refused) if is_lost(&refused) && reached < REACHED_MAX => drop(routed),
+            Err(refused) if is_lost(&refused) && reached.len() < REACHED_MAX => drop(routed),
             answer => return Ok((answer?, routed)),
         }
         let routed = self.decide(request, subset).await?;
@@ -87,17 +89,16 @@ impl Gateway {
         Ok((answer, routed))
     }
 
-    /// The first answer that is worth passing on. `reached` counts the engines that have got
+    /// The first answer that is worth passing on. `reached` lists the engines that have got
     /// the request.
     async fn first_answer(
         &self,
         request: &EngineRequest,
         routed: &Routed,
-        reached: &mut usize,
+        reached: &mut Vec<SocketAddr>,
     ) -> Result<EngineAnswer, Refused> {
         let mut busy = None;
-        let mut failure = None;
-        let endpoints = routed.endpoints.iter();
+        let endpoints = routed.endpoints.iter().filter(|at| !reached.contains(at));
         let mut endpoints: VecDeque<_> = endpoints.map(|address| (*address, false)).collect();
         while let Some((address, was_put_off)) = endpoints.pop_front() {
             let engine = self.engines.get(address);
@@ -115,21 +116,23 @@ impl Gateway {
                     let cause = std::error::Error::source(&error).map(tracing::field::display);
                     tracing::warn!(engine = %address, %error, cause, "no answer");
                     match error {
-                        EngineError::Connect(_) => {
-                            failure.get_or_insert(error);
-                            continue;
-                        }
-                        EngineError::Ended(_) => failure = Some(error),
-                        _ => return Err(refused(Some(&error))),
+                        EngineError::Connect(_) => continue,
+                        EngineError::Ended(_) => {}
+                        EngineError::Silent(limit) => return Err(silent(limit)),
+                        _ => return Err(no_answer()),
                     }
                 }
             }
-            *reached += 1;
-            if *reached >= REACHED_MAX {
+            reached.push(address);
+            if reached.len() >= REACHED_MAX {
                 break;
             }
         }
-        busy.ok_or_else(|| refused(failure.as_ref()))
+        if reached.is_empty() {
+            let message = "no engine can be reached";
+            return Err(Refused::new(RefusedKind::NoEndpoint, message));
+        }
+        busy.ok_or_else(no_answer)
     }
 }
 
@@ -143,19 +146,12 @@ fn is_busy(answer: &EngineAnswer) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE
 }
 
-fn refused(failure: Option<&EngineError>) -> Refused {
-    let (kind, message) = match failure {
-        None | Some(EngineError::Connect(_)) => {
-            (RefusedKind::NoEndpoint, "no engine can be reached")
-        }
-        Some(EngineError::Silent(_)) => (
-            RefusedKind::EngineSilent,
-            "the engine has sent nothing for too long",
-        ),
-        Some(_) => (
-            RefusedKind::EngineFailed,
-            "the engine ended the request without an answer",
-        ),
-    };
-    Refused::new(kind, message)
+fn silent(limit: Duration) -> Refused {
+    let message = format!("the engine has sent nothing for {limit:?} (`gateway.silence_timeout`)");
+    Refused::new(RefusedKind::EngineSilent, message)
+}
+
+fn no_answer() -> Refused {
+    let message = "the engine ended the request without an answer";
+    Refused::new(RefusedKind::EngineFailed, message)
 }

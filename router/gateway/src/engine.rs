@@ -78,15 +78,21 @@ impl Engine {
     }
 
     /// Sends a request on a kept connection, or on a new one. An engine may close a kept
-    /// connection just then; the request is sent again once.
+    /// connection just then; the request is sent again once. A connection that ends later than
+    /// a round trip may take has delivered the request.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
         if let Some(connection) = self.kept_connection() {
+            let sent = Instant::now();
             match self.send_on(connection, request(), settings).await {
-                Err(EngineError::Ended(_)) => {}
+                Err(EngineError::Ended(_)) if sent.elapsed() < settings.connect_timeout => {}
+                Err(error @ EngineError::Ended(_)) => {
+                    self.availability.failed();
+                    return Err(error);
+                }
                 other => return other,
             }
         }

@@ -1,5 +1,6 @@
 //! The proxy between a client and small engines, over sockets.
 
+mod engine_faults;
 mod world;
 
 use std::time::Duration;

@@ -65,7 +65,8 @@ pub(crate) struct TestEngine {
 }
 
 impl TestEngine {
-    /// Serves one model, and answers each request with `respond`.
+    /// Serves one model, and answers each request with `respond`. Without a model's name,
+    /// `respond` gets the questions for models too.
     pub(crate) async fn start<F>(model: &'static str, respond: fn(Asked) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -81,7 +82,7 @@ impl TestEngine {
                     let Some(mut asked) = read(stream).await else {
                         return;
                     };
-                    if asked.head.starts_with("GET /v1/models ") {
+                    if !model.is_empty() && asked.head.starts_with("GET /v1/models ") {
                         let models = format!(r#"{{"data":[{{"id":"{model}","object":"model"}}]}}"#);
                         return asked.answer(200, "connection: close\r\n", &models).await;
                     }
@@ -107,7 +108,7 @@ pub(crate) async fn nobody() -> SocketAddr {
 }
 
 /// One request, with a body of the length that its head says.
-async fn read(mut stream: TcpStream) -> Option<Asked> {
+pub(crate) async fn read(mut stream: TcpStream) -> Option<Asked> {
     let mut bytes = Vec::new();
     loop {
         let text = String::from_utf8_lossy(&bytes);
