@@ -49,7 +49,7 @@ impl EngineRequest {
     }
 
     /// The request with what the decision wants changed.
-    pub(crate) fn build(&self, routed: &Routed, is_first_choice: bool) -> Request<Full<Bytes>> {
+    fn build(&self, routed: &Routed, is_first_choice: bool) -> Request<Full<Bytes>> {
         let body = routed.body.as_ref().unwrap_or(&self.body);
         let mut request = Request::new(Full::new(body.clone()));
         *request.method_mut() = self.method.clone();

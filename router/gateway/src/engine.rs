@@ -68,7 +68,7 @@ impl Engine {
     }
 
     /// Makes a request one for this engine.
-    pub(crate) fn direct<B>(&self, request: &mut Request<B>) {
+    fn direct<B>(&self, request: &mut Request<B>) {
         request.headers_mut().insert(HOST, self.host.clone());
         if !self.endpoint.url.path_prefix.is_empty() {
             let path = format!("{}{}", self.endpoint.url.path_prefix, request.uri());
@@ -165,7 +165,7 @@ impl Engine {
     }
 
     /// A new connection without a protocol.
-    pub(crate) async fn open(&self, within: Duration) -> io::Result<EngineStream> {
+    async fn open(&self, within: Duration) -> io::Result<EngineStream> {
         let stream = timeout(within, self.endpoint.connect()).await??;
         prepare(match &stream {
             Either::Left(tcp) => tcp,

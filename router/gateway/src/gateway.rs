@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use router_decision::{
     Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, unknown_model,
@@ -30,7 +30,7 @@ use crate::own_answer;
 use crate::route::{self, Route};
 use crate::settings::GatewaySettings;
 use crate::stored_responses::StoredResponses;
-use crate::upgrade::Upgrade;
+use crate::upgrade::{Upgrade, set_upgrade_headers};
 
 /// How long a decision may take.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub struct Gateway {
 }
 
 /// Who answers a request.
-pub(crate) enum Answer {
+enum Answer {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
 }
@@ -104,15 +104,16 @@ impl Gateway {
             // For the decision and for the engine.
             line.span.in_scope(|| inject_current(&mut head.headers));
         }
-        let answer = async {
-            match upgrade {
-                None => self.ask(head, body, &path, &route).await,
-                Some(upgrade) => self.upgrade(head, &path, &route, upgrade).await,
-            }
-        };
+        let protocol = upgrade.as_ref().map(|upgrade| upgrade.protocol.clone());
+        let answer = self.ask(head, body, &path, &route, protocol);
         let answer = answer.instrument(line.span.clone()).await;
         match answer {
             Ok(Answer::Engine(answer, routed, permit)) => {
+                if let Some(upgrade) = upgrade
+                    && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
+                {
+                    return self.join(upgrade, answer, routed.observer, line, permit);
+                }
                 let tap = self.stored_responses.tap(path.path());
                 PassingBody::response(answer, *routed, tap, line, permit, &self.settings)
             }
@@ -133,6 +134,7 @@ impl Gateway {
         body: Incoming,
         path: &PathAndQuery,
         route: &Route,
+        upgrade_to: Option<HeaderValue>,
     ) -> Result<Answer, Refused> {
         if *route == Route::Health {
             return Ok(Answer::Own(own_answer::health(self.missing())));
@@ -150,7 +152,10 @@ impl Gateway {
         }
         let permit = self.admit()?;
         let body = self.bodies.read(body).await?;
-        let request = EngineRequest::new(head, path, body.bytes.clone());
+        let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        if let Some(protocol) = upgrade_to {
+            set_upgrade_headers(&mut request.headers, protocol);
+        }
         let subset = self.subset(route, &request).await?;
         let (answer, routed) = self.send(&request, subset).await?;
         Ok(Answer::Engine(answer, Box::new(routed), permit))
@@ -165,7 +170,7 @@ impl Gateway {
         (!self.engines.some_work()).then_some("no engine answers\n")
     }
 
-    pub(crate) fn authorize(&self, head: &mut Parts) -> Result<(), Refused> {
+    fn authorize(&self, head: &mut Parts) -> Result<(), Refused> {
         // Browsers ask without a key what they may ask.
         if head.method == Method::OPTIONS {
             return Ok(());
@@ -174,7 +179,7 @@ impl Gateway {
     }
 
     /// A place among the requests at a time.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
+    fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         let permit = Arc::clone(&self.requests).try_acquire_owned();
         permit.map_err(|_| {
             let message = "this gateway has as many requests as it may have: try again";
@@ -264,7 +269,7 @@ fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
     })
 }
 
-pub(crate) fn not_open(path: &str) -> Refused {
+fn not_open(path: &str) -> Refused {
     let message = format!(
         "this gateway does not pass {path:.100} on: it is no path of the API, which begins with \
          /v1, or administration, which `gateway.administration` opens"

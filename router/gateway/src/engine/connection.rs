@@ -104,6 +104,12 @@ impl Connection {
         self.silence.poll(limit, cx)
     }
 
+    /// After a 101: the stream, and the bytes that were read behind the answer's head.
+    pub(crate) fn into_stream(self) -> (EngineStream, Bytes) {
+        let parts = self.dispatcher.into_parts();
+        (parts.io.into_inner(), parts.read_buf)
+    }
+
     /// Whether another request can be sent: both sides have finished the last one,
     /// and the engine has not closed the connection.
     pub(crate) fn is_reusable(&mut self) -> bool {

@@ -241,17 +241,18 @@ async fn clients_need_a_key_and_engines_get_their_own() {
 async fn other_protocols_pass_and_administration_does_not() {
     async fn echo(mut asked: Asked) {
         assert!(asked.head.contains("upgrade: websocket"), "{}", asked.head);
-        let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nwelcome";
         asked.stream.write_all(head.as_bytes()).await.unwrap();
         let (mut read, mut write) = asked.stream.split();
         tokio::io::copy(&mut read, &mut write).await.unwrap();
     }
     let engine = TestEngine::start("q", echo).await;
-    let gateway = TestGateway::before(&[engine.address]).await;
+    let dies = TestEngine::start("q", cut).await;
+    let gateway = TestGateway::before(&[dies.address, engine.address]).await;
     let headers = "connection: Upgrade\r\nupgrade: websocket\r\n";
     let mut client = gateway.send("GET /v1/realtime?model=q", headers, "").await;
     assert!(
-        until(&mut client, "\r\n\r\n")
+        until(&mut client, "welcome")
             .await
             .starts_with("HTTP/1.1 101")
     );
