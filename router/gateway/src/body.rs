@@ -16,6 +16,9 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Memory is counted in units of so many bytes.
 const UNIT_BYTES: usize = 4 << 10;
 
+/// The largest buffer that is allocated for bytes that have not come.
+const RESERVED_BYTES_MAX: usize = 1 << 20;
+
 /// The memory for all bodies.
 pub(crate) struct BodyMemory {
     units: Arc<Semaphore>,
@@ -41,20 +44,23 @@ impl BodyMemory {
         let announced = body.size_hint().exact();
         let announced = announced.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         self.check_length(announced.unwrap_or(0))?;
-        let mut memory = self.take(announced.unwrap_or(0))?;
         let Some(first) = next_piece(&mut body).await? else {
             return Ok(BufferedBody {
                 bytes: Bytes::new(),
                 _memory: None,
             });
         };
+        self.check_length(first.len())?;
+        // Only bytes that have come count. Otherwise a few stalled uploads shut out everybody.
+        let mut memory = self.take(first.len())?;
         if body.is_end_stream() {
             return Ok(BufferedBody {
                 bytes: first,
                 _memory: memory,
             });
         }
-        let mut bytes = BytesMut::with_capacity(announced.unwrap_or(2 * first.len()));
+        let expected = announced.unwrap_or(2 * first.len());
+        let mut bytes = BytesMut::with_capacity(expected.min(RESERVED_BYTES_MAX));
         bytes.extend_from_slice(&first);
         while let Some(piece) = next_piece(&mut body).await? {
             let length = bytes.len() + piece.len();
@@ -81,7 +87,7 @@ impl BodyMemory {
             return Ok(());
         }
         let most = self.body_bytes_max;
-        let message = format!("the body is longer than {most} bytes, this gateway's limit");
+        let message = format!("the body is longer than {most} bytes (`gateway.body_bytes`)");
         Err(Refused::new(RefusedKind::TooLarge, message))
     }
 
@@ -92,7 +98,7 @@ impl BodyMemory {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
         let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
         taken.map(Some).map_err(|_| {
-            let message = "too many requests are being sent to this gateway: try again";
+            let message = "the memory for bodies is full (`gateway.buffered_bytes`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })
     }

@@ -9,7 +9,7 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use router_decision::{
     Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, unknown_model,
 };
@@ -139,7 +139,10 @@ impl Gateway {
         if *route == Route::Health {
             return Ok(Answer::Own(own_answer::health(self.missing())));
         }
-        self.authorize(&mut head)?;
+        // Browsers ask without a key what they may ask.
+        if head.method != Method::OPTIONS || !body.is_end_stream() {
+            self.keys.check(&mut head.headers)?;
+        }
         if head.method == Method::GET
             && let Some(answer) = self.models(route, &head.headers).await?
         {
@@ -170,19 +173,11 @@ impl Gateway {
         (!self.engines.some_work()).then_some("no engine answers\n")
     }
 
-    fn authorize(&self, head: &mut Parts) -> Result<(), Refused> {
-        // Browsers ask without a key what they may ask.
-        if head.method == Method::OPTIONS {
-            return Ok(());
-        }
-        self.keys.check(&mut head.headers)
-    }
-
     /// A place among the requests at a time.
     fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         let permit = Arc::clone(&self.requests).try_acquire_owned();
         permit.map_err(|_| {
-            let message = "this gateway has as many requests as it may have: try again";
+            let message = "too many requests are open (`gateway.requests`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })
     }

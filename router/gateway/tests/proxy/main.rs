@@ -224,6 +224,8 @@ async fn clients_need_a_key_and_engines_get_their_own() {
         .ask("POST /v1/messages", "x-api-key: key-b\r\n", "{}")
         .await;
     assert!(refused.starts_with("HTTP/1.1 401") && refused.contains(r#""type":"error""#));
+    let with_body = gateway.ask("OPTIONS /v1/messages", "", "{}").await;
+    assert!(with_body.starts_with("HTTP/1.1 401"), "{with_body}");
     for header in ["authorization: Bearer key-a\r\n", "x-api-key: key-a\r\n"] {
         assert!(
             gateway
@@ -276,6 +278,13 @@ async fn bodies_beyond_the_limits_are_refused() {
         ..Default::default()
     };
     let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+    // A body that is only announced takes no memory from others.
+    let mut stalled = tokio::net::TcpStream::connect(gateway.address)
+        .await
+        .unwrap();
+    let head = "POST /v1/x HTTP/1.1\r\ncontent-length: 8000\r\nexpect: 100-continue\r\n\r\n";
+    stalled.write_all(head.as_bytes()).await.unwrap();
+    until(&mut stalled, "100 Continue").await;
     for (bytes, status) in [(10_001, "413"), (9_000, "503"), (8_000, "200")] {
         let answer = gateway
             .ask("POST /v1/audio/speech", "", &"x".repeat(bytes))

@@ -182,7 +182,7 @@ fn pool_of(engines: &[SocketAddr]) -> Discovery {
 }
 
 pub(crate) struct TestGateway {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     pub(crate) shutdown: CancellationToken,
     pub(crate) ends: Arc<Mutex<Vec<End>>>,
 }
