@@ -8,6 +8,7 @@ pub(crate) use connection::{Connection, EngineError};
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -40,6 +41,8 @@ pub(crate) struct Engine {
     pub(crate) availability: Availability,
     /// `None` until the engine has listed its models.
     pub(crate) models: ArcSwapOption<ModelList>,
+    /// The engine has answered a question for its models with 401.
+    pub(crate) wants_key: AtomicBool,
 }
 
 /// The head of an engine's answer, and the connection that the rest comes on.
@@ -59,6 +62,7 @@ impl Engine {
             idle: Mutex::default(),
             availability: Availability::default(),
             models: ArcSwapOption::empty(),
+            wants_key: AtomicBool::new(false),
         }
     }
 

@@ -45,8 +45,10 @@ pub struct Engines {
     keys: Arc<Keys>,
     settings: GatewaySettings,
     are_alike: AtomicBool,
-    /// When the models were listed last.
-    listed: Mutex<Option<Instant>>,
+    /// An engine's models stay unknown until a client brings the key.
+    lack_key: AtomicBool,
+    /// When a client's request had the models listed last.
+    refreshed: Mutex<Option<Instant>>,
     ready: watch::Sender<bool>,
 }
 
@@ -63,7 +65,8 @@ impl Engines {
             keys,
             settings,
             are_alike: AtomicBool::new(false),
-            listed: Mutex::default(),
+            lack_key: AtomicBool::new(false),
+            refreshed: Mutex::default(),
             ready: watch::Sender::new(false),
         }
     }
@@ -79,7 +82,11 @@ impl Engines {
         let mut pool = self.pool.clone();
         let work = async {
             loop {
-                self.list_models(None, Duration::ZERO).await;
+                let engines: Vec<_> = self.update().values().map(Arc::clone).collect();
+                if !engines.is_empty() {
+                    self.list_models(engines, None).await;
+                    self.ready.send_replace(true);
+                }
                 tokio::select! {
                     // A pool that never changes has no sender.
                     Ok(()) = pool.changed() => {}
@@ -115,49 +122,51 @@ impl Engines {
         engines
     }
 
-    /// Asks every engine for its models, unless that was done within `fresh`.
     /// `key` is a client's, for engines that want one where none is configured.
-    async fn list_models(&self, key: Option<&HeaderValue>, fresh: Duration) {
-        let mut listed = self.listed.lock().await;
-        if listed.is_some_and(|at| at.elapsed() < fresh) {
-            return;
-        }
+    async fn list_models(&self, engines: Vec<Arc<Engine>>, key: Option<&HeaderValue>) {
         let key = self.keys.for_engines().or_else(|| key.cloned());
-        let engines = self.update();
         let settings = &self.settings;
-        let owned = engines.values().map(Arc::clone).collect::<Vec<_>>();
-        let asked = owned
+        let asked = engines
             .into_iter()
             .map(|engine| look_at(engine, key.clone(), settings));
         let asked = futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
         asked.collect::<()>().await;
+        let engines = self.by_address.load_full();
         self.are_alike.store(are_alike(&engines), Ordering::Relaxed);
-        *listed = Some(Instant::now());
-        if !engines.is_empty() {
-            self.ready.send_replace(true);
+        let lack_key = engines.values().any(|engine| {
+            engine.wants_key.load(Ordering::Relaxed) && engine.models.load().is_none()
+        });
+        let lack_key = lack_key && self.keys.for_engines().is_none();
+        self.lack_key.store(lack_key, Ordering::Relaxed);
+    }
+
+    /// Lists models again for a client, unless that was just done. The client does not wait for
+    /// engines that are left out.
+    pub(crate) async fn refresh(&self, key: Option<&HeaderValue>) {
+        // Without a key nothing is learnt, and the next client may have one.
+        if key.is_none() && self.lack_key() {
+            return;
+        }
+        let mut refreshed = self.refreshed.lock().await;
+        if refreshed.is_none_or(|at| at.elapsed() >= FRESH) {
+            let mut engines: Vec<_> = self.update().values().map(Arc::clone).collect();
+            engines.retain(|engine| !engine.availability.is_left_out());
+            self.list_models(engines, key).await;
+            *refreshed = Some(Instant::now());
         }
     }
 
-    /// Lists all models again if the last list is not new. Tells whether that was done.
-    pub(crate) async fn refresh(&self, key: Option<&HeaderValue>) -> bool {
-        let is_old = self
-            .listed
-            .lock()
-            .await
-            .is_none_or(|at| at.elapsed() >= FRESH);
-        if is_old {
-            self.list_models(key, FRESH).await;
-        }
-        is_old
+    pub(crate) fn lack_key(&self) -> bool {
+        self.lack_key.load(Ordering::Relaxed)
     }
 
-    /// Whether every engine has listed its models.
+    /// Whether every engine lists its models without a client's help.
     pub(crate) fn have_listed(&self) -> bool {
         let engines = self.by_address.load();
         !engines.is_empty()
-            && engines
-                .values()
-                .all(|engine| engine.models.load().is_some())
+            && engines.values().all(|engine| {
+                !engine.wants_key.load(Ordering::Relaxed) && engine.models.load().is_some()
+            })
     }
 
     /// Names of all models that are no adapters of others.
@@ -248,6 +257,12 @@ async fn list(
 ) -> Option<ModelList> {
     let path = Uri::from_static("/v1/models");
     let (status, body) = engine.fetch(&path, key, LIST_BYTES, settings).await?;
+    if status == StatusCode::UNAUTHORIZED && !engine.wants_key.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            engine = %engine.endpoint.address,
+            "GET /v1/models got 401: put the engine's API key into the file of gateway.engine_key"
+        );
+    }
     if status != StatusCode::OK {
         return None;
     }

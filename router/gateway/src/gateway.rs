@@ -154,6 +154,9 @@ impl Gateway {
             return Err(not_open(path.path()));
         }
         let permit = self.admit()?;
+        if self.engines.lack_key() {
+            self.engines.refresh(head.headers.get(AUTHORIZATION)).await;
+        }
         let body = self.bodies.read(body).await?;
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
         if let Some(protocol) = upgrade_to {
@@ -213,13 +216,8 @@ impl Gateway {
         let routed = self.decide.decide(route_request(request, subset.clone()));
         match routed.await {
             Err(refused) if refused.kind == RefusedKind::UnknownModel => {
-                if !self
-                    .engines
-                    .refresh(request.headers.get(AUTHORIZATION))
-                    .await
-                {
-                    return Err(refused);
-                }
+                let key = request.headers.get(AUTHORIZATION);
+                self.engines.refresh(key).await;
                 self.decide.decide(route_request(request, subset)).await
             }
             routed => routed,

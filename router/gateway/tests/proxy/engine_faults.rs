@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use crate::good;
 use crate::world::{Asked, TestEngine, TestGateway, read};
 
 #[tokio::test]
@@ -24,4 +25,39 @@ async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
     let gateway = TestGateway::before(&[engine.address]).await;
     assert!(gateway.chat().await.starts_with("HTTP/1.1 502"));
     assert_eq!(COMPUTED.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn the_first_clients_key_tells_which_engine_has_a_model() {
+    async fn keyed(mut asked: Asked) {
+        let has_key = asked.head.contains("Bearer secret");
+        let status = if has_key { 200 } else { 401 };
+        let models = r#"{"data":[{"id":"z"}]}"#;
+        asked.answer(status, "connection: close\r\n", models).await;
+    }
+    let z = TestEngine::start("", keyed).await;
+    let q = TestEngine::start("q", good).await;
+    let gateway = TestGateway::before(&[z.address, q.address]).await;
+    let key = "authorization: Bearer secret\r\n";
+    let answer = gateway.ask("GET /v1/audio/voices?model=q", key, "").await;
+    assert!(answer.ends_with("good"), "{answer}");
+    let models = gateway.ask("GET /v1/models", key, "").await;
+    assert!(models.contains(r#""id":"z""#), "{models}");
+}
+
+#[tokio::test]
+async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
+    async fn hang(mut asked: Asked) {
+        asked.closed().await;
+    }
+    let hangs = TestEngine::start("", hang).await;
+    let works = TestEngine::start("q", good).await;
+    let gateway = TestGateway::before(&[hangs.address, works.address]).await;
+    // The second question for its models begins, and takes 3 s.
+    while hangs.count() < 2 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let models = gateway.ask("GET /v1/models", "", "");
+    let models = tokio::time::timeout(Duration::from_millis(2_500), models).await;
+    assert!(models.expect("it waits").contains(r#""id":"q""#));
 }
