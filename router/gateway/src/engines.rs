@@ -71,7 +71,8 @@ impl Engines {
         }
     }
 
-    /// Whether every engine of the pool has been asked for its models.
+    /// Whether every engine of the pool has been asked for its models. Marked as changed after
+    /// each round of questions.
     #[must_use]
     pub fn are_known(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()

@@ -7,6 +7,7 @@
 //!            picker ⇄ scorer: in this process, or elsewhere
 //! ```
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,20 +122,20 @@ impl GatewayRole {
         let (engines, keys) = (Arc::clone(&self.engines), Arc::clone(&self.keys));
         let (gate, mut known) = (self.gate, self.engines.are_known());
         let until = process.roles.stop();
-        let tokenizers = self.tokenizers;
+        let mut tokenizers = self.tokenizers;
         let prepared = CancellationToken::new();
         let until_prepared = prepared.clone();
         process.roles.spawn("engines", async move {
             let follow = Arc::clone(&engines).follow(until.clone());
             let ready = async {
                 // The sender is in `engines`.
-                let _ = known.wait_for(|known| *known).await.map(drop);
-                if let Some(tokenizers) = tokenizers {
-                    tokenizers.load(&engines.base_models()).await;
+                while known.changed().await.is_ok() {
+                    if let Some(tokenizers) = &mut tokenizers {
+                        tokenizers.load(&engines.base_models()).await;
+                    }
+                    gate.ready();
+                    prepared.cancel();
                 }
-                gate.ready();
-                prepared.cancel();
-                until.cancelled().await;
             };
             let ready = until.run_until_cancelled(ready);
             tokio::join!(follow, ready, keys.follow(until.clone()));
@@ -176,8 +177,9 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
 /// not routed by load.
 struct Tokenizers {
     library: Arc<ModelLibrary>,
-    /// Other names of configured models: they have no tokenizer of their own.
-    aliases: Vec<String>,
+    /// Models that were tried, and other names of configured models, which have no tokenizer
+    /// of their own.
+    skipped: HashSet<String>,
 }
 
 impl Tokenizers {
@@ -188,14 +190,16 @@ impl Tokenizers {
         });
         Self {
             library,
-            aliases: aliases.collect(),
+            skipped: aliases.collect(),
         }
     }
 
     /// Ends when each has been loaded, or has failed. The library logs the reason.
-    async fn load(&self, models: &[String]) {
-        let own = |model: &&String| !self.aliases.contains(model);
-        for model in models.iter().filter(own) {
+    async fn load(&mut self, models: &[String]) {
+        for model in models {
+            if !self.skipped.insert(model.clone()) {
+                continue;
+            }
             // Begins to load it.
             let _ = self.library.at_hand(model);
             while self.library.is_loading(model) {

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use serde_json::json;
 
-use crate::replicated::role::{Role, curl, http, ready};
+use crate::replicated::role::{Role, curl, free_port, http, ready};
 use crate::running::{Engine, parsed, recordings, run, text, wait_for};
 
 /// An engine that answers everything with its list of models and the rank that it was asked for,
@@ -85,6 +85,18 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
         // Only SIGTERM is followed by the delay.
         assert_eq!(gateway.interrupt(), Some(0));
     }
+}
+
+#[test]
+fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
+    let away = format!("127.0.0.1:{}", free_port());
+    let own = ["gateway", "--endpoint", &away, "--listen", "127.0.0.1:0"];
+    let inside = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
+    let gateway = Role::start(&[&own[..], &inside, &["--http", "127.0.0.1:0"]].concat());
+    ready(&gateway.at("http"));
+    let added = run(&["pool", "add", &engine(), "--http", &gateway.at("http")]);
+    assert!(added.status.success());
+    gateway.logged("--model q=DIRECTORY");
 }
 
 /// A pod of wide expert parallelism has ranks 8 to 15, say, and counts those from 0 that it is
