@@ -42,7 +42,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Infallible> {
     let server = Arc::new(Server {
-        http: http_builder(),
+        http: http_builder(gateway.settings.requests_max),
         gateway,
         stop: CancellationToken::new(),
     });
@@ -72,13 +72,14 @@ pub async fn serve(
     Ok(())
 }
 
-fn http_builder() -> auto::Builder<TokioExecutor> {
+fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
     http.http2()
         .timer(TokioTimer::new())
+        .max_concurrent_streams(u32::try_from(requests_max).unwrap_or(u32::MAX))
         .keep_alive_interval(KEEPALIVE);
     http
 }

@@ -314,3 +314,20 @@ async fn a_shutdown_lets_answers_finish() {
         "{rest}"
     );
 }
+
+#[tokio::test]
+async fn one_http2_connection_may_carry_all_requests() {
+    let gateway = TestGateway::before(&[nobody().await]).await;
+    let mut client = tokio::net::TcpStream::connect(gateway.address)
+        .await
+        .unwrap();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    client.write_all(preface).await.unwrap();
+    client.shutdown().await.unwrap();
+    // SETTINGS_MAX_CONCURRENT_STREAMS is 16,384.
+    let settings = until_end(&mut client).await;
+    assert!(
+        settings.contains("\x00\x03\x00\x00\x40\x00"),
+        "{settings:?}"
+    );
+}
