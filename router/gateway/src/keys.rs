@@ -40,7 +40,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// `clients` has one key per line; lines that begin with `#` are comments. `engines`
+    /// `clients` has one key per line; a word that begins with `#` opens a comment. `engines`
     /// has one key.
     ///
     /// # Errors
@@ -123,7 +123,10 @@ fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 /// At least one.
 fn lines(path: &Path) -> Result<Vec<String>, KeysError> {
     let text = std::fs::read_to_string(path).map_err(|source| unusable(path, source))?;
-    let lines = text.lines().map(str::trim);
+    let text = text.trim_start_matches('\u{feff}').replace('\t', " ");
+    let lines = text
+        .lines()
+        .map(|line| line.split_once(" #").map_or(line, |(key, _)| key).trim());
     let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let keys: Vec<_> = keys.map(str::to_owned).collect();
     if keys.is_empty() {

@@ -215,7 +215,7 @@ async fn models_are_the_union_and_a_form_finds_its_model() {
 async fn clients_need_a_key_and_engines_get_their_own() {
     let folder = tempfile::tempdir().unwrap();
     let (clients, engines) = (folder.path().join("clients"), folder.path().join("engines"));
-    std::fs::write(&clients, "# team a\nkey-a\n").unwrap();
+    std::fs::write(&clients, "\u{feff}key-a # Ann\r\n# key-b\n").unwrap();
     std::fs::write(&engines, "key-of-engines\n").unwrap();
     let keys = Keys::read(Some(clients), Some(engines)).unwrap();
     let engine = TestEngine::start("q", good).await;
