@@ -63,7 +63,11 @@ impl Engines {
             pool,
             by_address: ArcSwap::default(),
             keys,
-            settings,
+            // A shorter limit would end a question before the engine is seen to hang.
+            settings: GatewaySettings {
+                silence_timeout: 2 * LIST_TIMEOUT,
+                ..settings
+            },
             are_alike: AtomicBool::new(false),
             lack_key: AtomicBool::new(false),
             refreshed: Mutex::default(),

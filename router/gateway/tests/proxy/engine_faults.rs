@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use router_gateway::{GatewaySettings, Keys};
+
 use crate::good;
 use crate::world::{Asked, TestEngine, TestGateway, read};
 
@@ -47,9 +49,6 @@ async fn the_first_clients_key_tells_which_engine_has_a_model() {
 
 #[tokio::test]
 async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
-    async fn hang(mut asked: Asked) {
-        asked.closed().await;
-    }
     let hangs = TestEngine::start("", hang).await;
     let works = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[hangs.address, works.address]).await;
@@ -60,4 +59,20 @@ async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
     let models = gateway.ask("GET /v1/models", "", "");
     let models = tokio::time::timeout(Duration::from_millis(2_500), models).await;
     assert!(models.expect("it waits").contains(r#""id":"q""#));
+}
+
+#[tokio::test]
+async fn an_engine_that_hangs_is_left_out_with_a_short_limit_on_silence() {
+    let hangs = TestEngine::start("", hang).await;
+    let settings = GatewaySettings {
+        silence_timeout: Duration::from_millis(100),
+        ..Default::default()
+    };
+    let gateway = TestGateway::with(&[hangs.address], Keys::default(), settings).await;
+    let health = gateway.ask("GET /health", "", "").await;
+    assert!(health.ends_with("no engine answers\n"), "{health}");
+}
+
+async fn hang(mut asked: Asked) {
+    asked.closed().await;
 }
