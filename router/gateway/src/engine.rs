@@ -8,6 +8,7 @@ pub(crate) use connection::{Connection, EngineError};
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -40,6 +41,8 @@ pub(crate) struct Engine {
     pub(crate) availability: Availability,
     /// `None` until the engine has listed its models.
     pub(crate) models: ArcSwapOption<ModelList>,
+    /// The engine has answered a question for its models with 401.
+    pub(crate) wants_key: AtomicBool,
 }
 
 /// The head of an engine's answer, and the connection that the rest comes on.
@@ -59,6 +62,7 @@ impl Engine {
             idle: Mutex::default(),
             availability: Availability::default(),
             models: ArcSwapOption::empty(),
+            wants_key: AtomicBool::new(false),
         }
     }
 
@@ -68,7 +72,7 @@ impl Engine {
     }
 
     /// Makes a request one for this engine.
-    pub(crate) fn direct<B>(&self, request: &mut Request<B>) {
+    fn direct<B>(&self, request: &mut Request<B>) {
         request.headers_mut().insert(HOST, self.host.clone());
         if !self.endpoint.url.path_prefix.is_empty() {
             let path = format!("{}{}", self.endpoint.url.path_prefix, request.uri());
@@ -78,15 +82,21 @@ impl Engine {
     }
 
     /// Sends a request on a kept connection, or on a new one. An engine may close a kept
-    /// connection just then; the request is sent again once.
+    /// connection just then; the request is sent again once. A connection that ends later than
+    /// a round trip may take has delivered the request.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
         if let Some(connection) = self.kept_connection() {
+            let sent = Instant::now();
             match self.send_on(connection, request(), settings).await {
-                Err(EngineError::Ended(_)) => {}
+                Err(EngineError::Ended(_)) if sent.elapsed() < settings.connect_timeout => {}
+                Err(error @ EngineError::Ended(_)) => {
+                    self.availability.failed();
+                    return Err(error);
+                }
                 other => return other,
             }
         }
@@ -159,7 +169,7 @@ impl Engine {
     }
 
     /// A new connection without a protocol.
-    pub(crate) async fn open(&self, within: Duration) -> io::Result<EngineStream> {
+    async fn open(&self, within: Duration) -> io::Result<EngineStream> {
         let stream = timeout(within, self.endpoint.connect()).await??;
         prepare(match &stream {
             Either::Left(tcp) => tcp,

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
-use hyper::body::Incoming;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use hyper::body::{Body, Incoming};
 use router_decision::{
     Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, unknown_model,
 };
@@ -30,7 +30,7 @@ use crate::own_answer;
 use crate::route::{self, Route};
 use crate::settings::GatewaySettings;
 use crate::stored_responses::StoredResponses;
-use crate::upgrade::Upgrade;
+use crate::upgrade::{Upgrade, set_upgrade_headers};
 
 /// How long a decision may take.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub struct Gateway {
 }
 
 /// Who answers a request.
-pub(crate) enum Answer {
+enum Answer {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
 }
@@ -104,15 +104,16 @@ impl Gateway {
             // For the decision and for the engine.
             line.span.in_scope(|| inject_current(&mut head.headers));
         }
-        let answer = async {
-            match upgrade {
-                None => self.ask(head, body, &path, &route).await,
-                Some(upgrade) => self.upgrade(head, &path, &route, upgrade).await,
-            }
-        };
+        let protocol = upgrade.as_ref().map(|upgrade| upgrade.protocol.clone());
+        let answer = self.ask(head, body, &path, &route, protocol);
         let answer = answer.instrument(line.span.clone()).await;
         match answer {
             Ok(Answer::Engine(answer, routed, permit)) => {
+                if let Some(upgrade) = upgrade
+                    && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
+                {
+                    return self.join(upgrade, answer, routed.observer, line, permit);
+                }
                 let tap = self.stored_responses.tap(path.path());
                 PassingBody::response(answer, *routed, tap, line, permit, &self.settings)
             }
@@ -133,11 +134,15 @@ impl Gateway {
         body: Incoming,
         path: &PathAndQuery,
         route: &Route,
+        upgrade_to: Option<HeaderValue>,
     ) -> Result<Answer, Refused> {
         if *route == Route::Health {
             return Ok(Answer::Own(own_answer::health(self.missing())));
         }
-        self.authorize(&mut head)?;
+        // Browsers ask without a key what they may ask.
+        if head.method != Method::OPTIONS || !body.is_end_stream() {
+            self.keys.check(&mut head.headers)?;
+        }
         if head.method == Method::GET
             && let Some(answer) = self.models(route, &head.headers).await?
         {
@@ -149,8 +154,14 @@ impl Gateway {
             return Err(not_open(path.path()));
         }
         let permit = self.admit()?;
+        if self.engines.lack_key() {
+            self.engines.refresh(head.headers.get(AUTHORIZATION)).await;
+        }
         let body = self.bodies.read(body).await?;
-        let request = EngineRequest::new(head, path, body.bytes.clone());
+        let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        if let Some(protocol) = upgrade_to {
+            set_upgrade_headers(&mut request.headers, protocol);
+        }
         let subset = self.subset(route, &request).await?;
         let (answer, routed) = self.send(&request, subset).await?;
         Ok(Answer::Engine(answer, Box::new(routed), permit))
@@ -165,19 +176,11 @@ impl Gateway {
         (!self.engines.some_work()).then_some("no engine answers\n")
     }
 
-    pub(crate) fn authorize(&self, head: &mut Parts) -> Result<(), Refused> {
-        // Browsers ask without a key what they may ask.
-        if head.method == Method::OPTIONS {
-            return Ok(());
-        }
-        self.keys.check(&mut head.headers)
-    }
-
     /// A place among the requests at a time.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
+    fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         let permit = Arc::clone(&self.requests).try_acquire_owned();
         permit.map_err(|_| {
-            let message = "this gateway has as many requests as it may have: try again";
+            let message = "too many requests are open (`gateway.requests`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })
     }
@@ -213,13 +216,8 @@ impl Gateway {
         let routed = self.decide.decide(route_request(request, subset.clone()));
         match routed.await {
             Err(refused) if refused.kind == RefusedKind::UnknownModel => {
-                if !self
-                    .engines
-                    .refresh(request.headers.get(AUTHORIZATION))
-                    .await
-                {
-                    return Err(refused);
-                }
+                let key = request.headers.get(AUTHORIZATION);
+                self.engines.refresh(key).await;
                 self.decide.decide(route_request(request, subset)).await
             }
             routed => routed,
@@ -264,7 +262,7 @@ fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
     })
 }
 
-pub(crate) fn not_open(path: &str) -> Refused {
+fn not_open(path: &str) -> Refused {
     let message = format!(
         "this gateway does not pass {path:.100} on: it is no path of the API, which begins with \
          /v1, or administration, which `gateway.administration` opens"

@@ -1,5 +1,6 @@
 //! The proxy between a client and small engines, over sockets.
 
+mod engine_faults;
 mod world;
 
 use std::time::Duration;
@@ -214,7 +215,7 @@ async fn models_are_the_union_and_a_form_finds_its_model() {
 async fn clients_need_a_key_and_engines_get_their_own() {
     let folder = tempfile::tempdir().unwrap();
     let (clients, engines) = (folder.path().join("clients"), folder.path().join("engines"));
-    std::fs::write(&clients, "# team a\nkey-a\n").unwrap();
+    std::fs::write(&clients, "\u{feff}key-a # Ann\r\n# key-b\n").unwrap();
     std::fs::write(&engines, "key-of-engines\n").unwrap();
     let keys = Keys::read(Some(clients), Some(engines)).unwrap();
     let engine = TestEngine::start("q", good).await;
@@ -223,6 +224,8 @@ async fn clients_need_a_key_and_engines_get_their_own() {
         .ask("POST /v1/messages", "x-api-key: key-b\r\n", "{}")
         .await;
     assert!(refused.starts_with("HTTP/1.1 401") && refused.contains(r#""type":"error""#));
+    let with_body = gateway.ask("OPTIONS /v1/messages", "", "{}").await;
+    assert!(with_body.starts_with("HTTP/1.1 401"), "{with_body}");
     for header in ["authorization: Bearer key-a\r\n", "x-api-key: key-a\r\n"] {
         assert!(
             gateway
@@ -240,17 +243,18 @@ async fn clients_need_a_key_and_engines_get_their_own() {
 async fn other_protocols_pass_and_administration_does_not() {
     async fn echo(mut asked: Asked) {
         assert!(asked.head.contains("upgrade: websocket"), "{}", asked.head);
-        let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nwelcome";
         asked.stream.write_all(head.as_bytes()).await.unwrap();
         let (mut read, mut write) = asked.stream.split();
         tokio::io::copy(&mut read, &mut write).await.unwrap();
     }
     let engine = TestEngine::start("q", echo).await;
-    let gateway = TestGateway::before(&[engine.address]).await;
+    let dies = TestEngine::start("q", cut).await;
+    let gateway = TestGateway::before(&[dies.address, engine.address]).await;
     let headers = "connection: Upgrade\r\nupgrade: websocket\r\n";
     let mut client = gateway.send("GET /v1/realtime?model=q", headers, "").await;
     assert!(
-        until(&mut client, "\r\n\r\n")
+        until(&mut client, "welcome")
             .await
             .starts_with("HTTP/1.1 101")
     );
@@ -274,6 +278,13 @@ async fn bodies_beyond_the_limits_are_refused() {
         ..Default::default()
     };
     let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+    // A body that is only announced takes no memory from others.
+    let mut stalled = tokio::net::TcpStream::connect(gateway.address)
+        .await
+        .unwrap();
+    let head = "POST /v1/x HTTP/1.1\r\ncontent-length: 8000\r\nexpect: 100-continue\r\n\r\n";
+    stalled.write_all(head.as_bytes()).await.unwrap();
+    until(&mut stalled, "100 Continue").await;
     for (bytes, status) in [(10_001, "413"), (9_000, "503"), (8_000, "200")] {
         let answer = gateway
             .ask("POST /v1/audio/speech", "", &"x".repeat(bytes))
@@ -301,5 +312,22 @@ async fn a_shutdown_lets_answers_finish() {
     assert!(
         rest.contains("data: two") && rest.ends_with("0\r\n\r\n"),
         "{rest}"
+    );
+}
+
+#[tokio::test]
+async fn one_http2_connection_may_carry_all_requests() {
+    let gateway = TestGateway::before(&[nobody().await]).await;
+    let mut client = tokio::net::TcpStream::connect(gateway.address)
+        .await
+        .unwrap();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    client.write_all(preface).await.unwrap();
+    client.shutdown().await.unwrap();
+    // SETTINGS_MAX_CONCURRENT_STREAMS is 16,384.
+    let settings = until_end(&mut client).await;
+    assert!(
+        settings.contains("\x00\x03\x00\x00\x40\x00"),
+        "{settings:?}"
     );
 }

@@ -1,0 +1,78 @@
+//! Engines that fail late, hang, or refuse the gateway's own questions.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use router_gateway::{GatewaySettings, Keys};
+
+use crate::good;
+use crate::world::{Asked, TestEngine, TestGateway, read};
+
+#[tokio::test]
+async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
+    static COMPUTED: AtomicUsize = AtomicUsize::new(0);
+    async fn cut_late(mut asked: Asked) {
+        // The gateway keeps the connection on which it has asked for models.
+        while asked.head.starts_with("GET") {
+            asked.answer(200, "", "{}").await;
+            let Some(next) = read(asked.stream).await else {
+                return;
+            };
+            asked = next;
+        }
+        COMPUTED.fetch_add(1, Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+    }
+    let engine = TestEngine::start("", cut_late).await;
+    let gateway = TestGateway::before(&[engine.address]).await;
+    assert!(gateway.chat().await.starts_with("HTTP/1.1 502"));
+    assert_eq!(COMPUTED.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn the_first_clients_key_tells_which_engine_has_a_model() {
+    async fn keyed(mut asked: Asked) {
+        let has_key = asked.head.contains("Bearer secret");
+        let status = if has_key { 200 } else { 401 };
+        let models = r#"{"data":[{"id":"z"}]}"#;
+        asked.answer(status, "connection: close\r\n", models).await;
+    }
+    let z = TestEngine::start("", keyed).await;
+    let q = TestEngine::start("q", good).await;
+    let gateway = TestGateway::before(&[z.address, q.address]).await;
+    let key = "authorization: Bearer secret\r\n";
+    let answer = gateway.ask("GET /v1/audio/voices?model=q", key, "").await;
+    assert!(answer.ends_with("good"), "{answer}");
+    let models = gateway.ask("GET /v1/models", key, "").await;
+    assert!(models.contains(r#""id":"z""#), "{models}");
+}
+
+#[tokio::test]
+async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
+    let hangs = TestEngine::start("", hang).await;
+    let works = TestEngine::start("q", good).await;
+    let gateway = TestGateway::before(&[hangs.address, works.address]).await;
+    // The second question for its models begins, and takes 3 s.
+    while hangs.count() < 2 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let models = gateway.ask("GET /v1/models", "", "");
+    let models = tokio::time::timeout(Duration::from_millis(2_500), models).await;
+    assert!(models.expect("it waits").contains(r#""id":"q""#));
+}
+
+#[tokio::test]
+async fn an_engine_that_hangs_is_left_out_with_a_short_limit_on_silence() {
+    let hangs = TestEngine::start("", hang).await;
+    let settings = GatewaySettings {
+        silence_timeout: Duration::from_millis(100),
+        ..Default::default()
+    };
+    let gateway = TestGateway::with(&[hangs.address], Keys::default(), settings).await;
+    let health = gateway.ask("GET /health", "", "").await;
+    assert!(health.ends_with("no engine answers\n"), "{health}");
+}
+
+async fn hang(mut asked: Asked) {
+    asked.closed().await;
+}
