@@ -204,9 +204,10 @@ impl Engines {
             let Some(_one) = judge.begin() else {
                 return;
             };
-            let Some(asked) = EngineQuery::read(&scoring, query, input).await else {
+            let Some(mut asked) = EngineQuery::read(&scoring, query, input).await else {
                 return;
             };
+            asked.question.require_exact();
             let Some((peer, mut theirs)) = scoring.engines().ask(&asked).await else {
                 return judge.count("unanswered");
             };

@@ -11,7 +11,7 @@ use scorer_prompt::{Engine, with_causes};
 use serde::Deserialize;
 
 use super::client::{EngineClient, EngineError};
-use super::question::{EngineTokens, Question};
+use super::question::{EngineTokens, Question, TOKENIZE};
 
 /// How long an engine is taken for what it last said. It may be started anew with
 /// another version.
@@ -62,7 +62,7 @@ impl Peers {
     /// Whether the engine may have an answer, as far as is known.
     pub(super) fn may_answer(&self, address: SocketAddr, question: &Question) -> bool {
         match self.known(address) {
-            Some(Some(peer)) => peer.ways(question).next().is_some(),
+            Some(Some(peer)) => peer.path(question).is_some(),
             Some(None) => false,
             None => true,
         }
@@ -99,8 +99,9 @@ impl Peers {
         let Some(mut peer) = self.meet(address).await else {
             return Ok(None);
         };
-        while let Some((path, body)) = peer.ways(question).next() {
-            let answer = self.client.ask(address, path, Some(body.clone())).await;
+        while let Some(path) = peer.path(question) {
+            let body = question.body_for(path, peer.engine);
+            let answer = self.client.ask(address, path, Some(body)).await;
             let tokens = answer
                 .and_then(|answer| EngineTokens::read(&answer).map_err(EngineError::NoTokens));
             match tokens {
@@ -187,13 +188,11 @@ impl Peer {
         }
     }
 
-    /// The paths at which the engine tells what the request becomes, best first, and
-    /// the body for each.
-    fn ways(self, question: &Question) -> impl Iterator<Item = (&str, &hyper::body::Bytes)> {
-        let renders = self.renders && question.suits_render(self.engine);
-        let render = renders.then_some((question.render, &question.body));
-        let tokenizes = question.suits_tokenize(self.engine);
-        let tokenize = tokenizes.then_some(("/tokenize", &question.plain));
-        render.into_iter().chain(tokenize)
+    /// The best path at which the engine tells what the request becomes.
+    fn path(self, question: &Question) -> Option<&'static str> {
+        if self.renders && question.suits_render(self.engine) {
+            return Some(question.render);
+        }
+        question.suits_tokenize(self.engine).then_some(TOKENIZE)
     }
 }

@@ -13,14 +13,18 @@ use serde_json::{Map, Value};
 use super::ModelEngines;
 use crate::tokenize::{Parsed, Prompts};
 
+pub(super) const TOKENIZE: &str = "/tokenize";
+const RESPONSES: &str = "/v1/responses/render";
+const MESSAGES: &str = "/v1/messages/render";
+
 /// A request for engines: the client's fields, but for the model's name and the salt.
 #[derive(Debug)]
 pub(super) struct Question {
     /// Where vLLM says what the request becomes.
     pub(super) render: &'static str,
-    pub(super) body: Bytes,
-    /// The same for `/tokenize`, which gives token ids only.
-    pub(super) plain: Bytes,
+    body: Bytes,
+    /// The same as a chat or a completion: `/tokenize` knows no other interface.
+    plain: Bytes,
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
     pub(super) has_media: bool,
@@ -28,6 +32,8 @@ pub(super) struct Question {
     is_cut: bool,
     /// The same, up to vLLM 0.34.
     is_elaborate: bool,
+    /// Whether `/tokenize` gives other ids with some models or engine flags.
+    is_approximate: bool,
 }
 
 impl Question {
@@ -42,8 +48,8 @@ impl Question {
     ) -> Option<Self> {
         let (render, own) = match input {
             Input::Chat(_) => ("/v1/chat/completions/render", None),
-            Input::Responses(body) => ("/v1/responses/render", Some(body)),
-            Input::Messages(body) => ("/v1/messages/render", Some(body)),
+            Input::Responses(body) => (RESPONSES, Some(body)),
+            Input::Messages(body) => (MESSAGES, Some(body)),
             Input::Completion(body) => ("/v1/completions/render", Some(body)),
             Input::Text(_) => ("/v1/completions/render", None),
             Input::Tokens(_) | Input::Keys(_) => return None,
@@ -56,7 +62,10 @@ impl Question {
             Parsed::Tokens(_) | Parsed::Keys(_) => return None,
         };
         let has = |name: &str| fields.get(name).is_some_and(|value| !value.is_null());
-        let is_cut = has("truncate_prompt_tokens") || has("suffix");
+        // Engines decide these two by trying their renderer, and `/tokenize` does not.
+        let is_probed = render == MESSAGES && (has("thinking_off") || has_late_system(&fields));
+        let is_cut = has("truncate_prompt_tokens") || has("suffix") || is_probed;
+        let forbids_tools = fields.get("tool_choice").and_then(Value::as_str) == Some("none");
         let is_elaborate = ["reasoning_effort", "documents", "response_format"]
             .into_iter()
             .any(has);
@@ -78,7 +87,61 @@ impl Question {
             has_media,
             is_cut,
             is_elaborate,
+            is_approximate: forbids_tools || matches!(render, RESPONSES | MESSAGES),
         })
+    }
+
+    /// Rules out answers that may differ from the request's own ids. In a comparison such an
+    /// answer would be a false finding.
+    pub(super) fn require_exact(&mut self) {
+        self.is_cut |= self.is_approximate;
+    }
+
+    /// What is sent to the render endpoint or to [`TOKENIZE`].
+    pub(super) fn body_for(&self, path: &str, engine: Engine) -> Bytes {
+        if path != TOKENIZE {
+            return self.body.clone();
+        }
+        let mut fields: Value = serde_json::from_slice(&self.plain).unwrap_or_default();
+        for message in elements(&mut fields, "messages") {
+            self.normalize_content(message, engine);
+            self.normalize_reasoning(message, engine);
+            normalize_calls(message);
+        }
+        fields.to_string().into()
+    }
+
+    /// A chat's parts are objects of type `text`; engines refuse those of other interfaces.
+    fn normalize_content(&self, message: &mut Value, engine: Engine) {
+        if self.render == MESSAGES && message["role"] == "system" {
+            let texts = message["content"].as_array().into_iter().flatten();
+            let texts: Vec<&str> = texts.filter_map(Value::as_str).collect();
+            let joined = match engine {
+                Engine::Vllm(_) => texts.concat(),
+                Engine::Sglang(_) => texts.join("\n"),
+            };
+            message["content"] = joined.into();
+        }
+        for part in elements(message, "content") {
+            if part["type"] == "input_text" || part["type"] == "output_text" {
+                part["type"] = "text".into();
+            }
+        }
+    }
+
+    /// `/tokenize` reads earlier thinking under one name only.
+    fn normalize_reasoning(&self, message: &mut Value, engine: Engine) {
+        let (from, to) = match (engine, self.render) {
+            (Engine::Vllm(_), _) => ("reasoning_content", "reasoning"),
+            (Engine::Sglang(_), RESPONSES | MESSAGES) => ("reasoning", "reasoning_content"),
+            (Engine::Sglang(_), _) => return,
+        };
+        let fields = message.as_object_mut();
+        if let Some(thinking) = fields.and_then(|fields| fields.shift_remove(from))
+            && message[to].as_str().is_none_or(str::is_empty)
+        {
+            message[to] = thinking;
+        }
     }
 
     /// Whether the engine's `/tokenize` gives the ids of the request itself. vLLM's does
@@ -111,6 +174,29 @@ impl Question {
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
         (u128::from(one) << 64) | u128::from(other)
     }
+}
+
+/// A chat has the arguments of a call as a text of JSON.
+fn normalize_calls(message: &mut Value) {
+    for call in elements(message, "tool_calls") {
+        if let Some(arguments) = call.pointer_mut("/function/arguments")
+            && arguments.is_object()
+        {
+            *arguments = Value::String(arguments.to_string());
+        }
+    }
+}
+
+/// Empty if the field is no array.
+fn elements<'a>(object: &'a mut Value, field: &str) -> &'a mut [Value] {
+    let array = object.get_mut(field).and_then(Value::as_array_mut);
+    array.map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+fn has_late_system(fields: &Map<String, Value>) -> bool {
+    let messages = fields.get("messages").and_then(Value::as_array);
+    let mut later = messages.into_iter().flatten().skip(1);
+    later.any(|message| message["role"] == "system")
 }
 
 /// The body of a completion with one text. Engines are not asked about several.

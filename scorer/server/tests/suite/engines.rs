@@ -1,5 +1,7 @@
 //! Engines asked for the token ids of what cannot be computed here.
 
+mod tokenize;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
