@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use client::EngineError;
 use judge::{Difference, Judge};
 use peers::{Peer, Peers};
 use question::{EngineTokens, Question};
@@ -345,13 +346,16 @@ impl ModelEngines {
         let known = directories.iter().flat_map(|each| candidates.known(each));
         // Endpoints that only routes tell of have no model.
         let serving = known.filter(|known| known.model() == target.model);
+        let peers = &scoring.engines().peers;
         let addresses = serving.filter_map(|known| {
             let address = known.name.endpoint.address();
             let at_port = |ip: IpAddr| SocketAddr::new(ip, port);
-            address
-                .parse()
-                .ok()
-                .or_else(|| address.parse().ok().map(at_port))
+            let socket = address.parse::<SocketAddr>();
+            let socket = socket.or_else(|_| address.parse().map(at_port));
+            if socket.is_err() {
+                peers.report(address, &EngineError::HostName);
+            }
+            socket.ok()
         });
         // Each once, whatever ranks it has.
         let engines: BTreeSet<_> = addresses.collect();

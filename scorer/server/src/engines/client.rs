@@ -35,6 +35,14 @@ pub(super) enum EngineError {
     Late,
     #[error("it answered {}", .0.as_u16())]
     Status(StatusCode),
+    #[error("it answered 401; name a file with its key (--api-key) in scorer.engines.key_file")]
+    Unauthorized,
+    #[error(
+        "it is {0}, and has no endpoint for such a request; that takes vLLM 0.32 or later, started with --enable-scale-out"
+    )]
+    NoEndpoint(Engine),
+    #[error("only engines with an IP address are asked; put the address into its topic")]
+    HostName,
     #[error("it is {0}; vLLM can tell which tokens a request becomes since 0.18")]
     TooOld(Engine),
     #[error("its answer has no token ids")]
@@ -102,8 +110,10 @@ impl EngineClient {
         }
         let response = self.http.request(request).await;
         let response = response.map_err(EngineError::Unreachable)?;
-        if response.status() != StatusCode::OK {
-            return Err(EngineError::Status(response.status()));
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::UNAUTHORIZED => return Err(EngineError::Unauthorized),
+            status => return Err(EngineError::Status(status)),
         }
         let body = Limited::new(response.into_body(), ANSWER_BYTES).collect();
         let body = body.await.map_err(EngineError::Broken)?;

@@ -1,6 +1,7 @@
 //! What is known of each engine, and the questions that it understands.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,6 +20,15 @@ const KNOWN: Duration = Duration::from_secs(600);
 
 /// An engine that cannot answer is not asked again for so long.
 const PAUSE: Duration = Duration::from_secs(30);
+
+/// Statuses that one request can cause, for example by a picture that cannot be fetched.
+const REFUSALS: [StatusCode; 5] = [
+    StatusCode::BAD_REQUEST,
+    StatusCode::PAYLOAD_TOO_LARGE,
+    StatusCode::UNPROCESSABLE_ENTITY,
+    StatusCode::INTERNAL_SERVER_ERROR,
+    StatusCode::NOT_IMPLEMENTED,
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Peer {
@@ -39,6 +49,8 @@ pub(super) struct Peers {
     known: Mutex<HashMap<SocketAddr, (Option<Peer>, Instant)>>,
     /// Why one could not answer, unless one has answered since.
     failure: Mutex<Option<String>>,
+    /// When a failure was logged last.
+    logged: Mutex<Option<Instant>>,
 }
 
 #[derive(Deserialize)]
@@ -52,6 +64,7 @@ impl Peers {
             client: EngineClient::new(key_file),
             known: Mutex::default(),
             failure: Mutex::default(),
+            logged: Mutex::default(),
         }
     }
 
@@ -59,10 +72,21 @@ impl Peers {
         self.failure.lock().clone()
     }
 
+    /// Keeps the reason for `kvatlas doctor`, and logs at most one in [`PAUSE`].
+    pub(super) fn report(&self, engine: impl Display, error: &EngineError) {
+        let error = with_causes(error);
+        *self.failure.lock() = Some(format!("engine {engine}: {error}"));
+        let mut logged = self.logged.lock();
+        if logged.is_none_or(|at| at.elapsed() >= PAUSE) {
+            *logged = Some(Instant::now());
+            tracing::warn!(%engine, error, "engine cannot say which tokens a request becomes");
+        }
+    }
+
     /// Whether the engine may have an answer, as far as is known.
     pub(super) fn may_answer(&self, address: SocketAddr, question: &Question) -> bool {
         match self.known(address) {
-            Some(Some(peer)) => peer.path(question).is_some(),
+            Some(Some(peer)) => self.path(peer, question).is_some(),
             Some(None) => false,
             None => true,
         }
@@ -99,7 +123,7 @@ impl Peers {
         let Some(mut peer) = self.meet(address).await else {
             return Ok(None);
         };
-        while let Some(path) = peer.path(question) {
+        while let Some(path) = self.path(peer, question) {
             let body = question.body_for(path, peer.engine);
             let answer = self.client.ask(address, path, Some(body)).await;
             let tokens = answer
@@ -121,7 +145,10 @@ impl Peers {
                     }
                 }
                 Err(EngineError::Status(StatusCode::NOT_FOUND)) if question.names_model => break,
-                Err(EngineError::Status(StatusCode::BAD_REQUEST)) => return Err(Refused),
+                Err(EngineError::Status(status)) if REFUSALS.contains(&status) => {
+                    self.report(address, &EngineError::Status(status));
+                    return Err(Refused);
+                }
                 Err(error) => {
                     self.pause(address, &error);
                     break;
@@ -129,6 +156,15 @@ impl Peers {
             }
         }
         Ok(None)
+    }
+
+    /// As [`Peer::path`]; a missing path is reported.
+    fn path(&self, peer: Peer, question: &Question) -> Option<&'static str> {
+        let path = peer.path(question);
+        if path.is_none() {
+            self.report(peer.address, &EngineError::NoEndpoint(peer.engine));
+        }
+        path
     }
 
     /// Which engine it is. One that does not say is taken for the newest vLLM.
@@ -172,10 +208,7 @@ impl Peers {
 
     fn pause(&self, address: SocketAddr, error: &EngineError) {
         self.note(address, None, PAUSE);
-        let error = with_causes(error);
-        *self.failure.lock() = Some(format!("engine {address}: {error}"));
-        tracing::warn!(engine = %address, error,
-            "engine cannot say which tokens a request becomes");
+        self.report(address, error);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Engines asked for the token ids of what cannot be computed here.
 
+mod findings;
 mod tokenize;
 
 use std::net::SocketAddr;
@@ -73,6 +74,9 @@ impl Engine {
                 json!({"message": "...", "type": kind, "param": null, "code": status.as_u16()});
             (status, json!({ "error": error }))
         };
+        if let Some(status) = body["fail_with"].as_str() {
+            return error(status.parse().unwrap(), "Error");
+        }
         let is_known = body["model"].is_null() || body["model"] == "m";
         let rendered = json!({"request_id": "chatcmpl-1", "token_ids": self.ids, "features": self.features,
             "sampling_params": {"temperature": 1.0}, "model": body["model"], "stream": false, "cache_salt": null});
