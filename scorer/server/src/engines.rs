@@ -220,7 +220,12 @@ impl Engines {
                 // What follows is known to the engine only.
                 Arc::make_mut(&mut theirs).ids.truncate(ours.len());
             }
-            let template = loaded.directory.display().to_string();
+            let configured = scoring.catalog().find(&asked.served.base);
+            let source = configured.and_then(|(model, _)| model.source.as_ref());
+            let template = match source.and_then(|source| source.options.chat_template.as_ref()) {
+                Some(_) => "models[].chat_template".to_owned(),
+                None => loaded.directory.display().to_string(),
+            };
             match Difference::first(&ours, &theirs.ids, peer, template) {
                 None => judge.count("same"),
                 Some(difference) => judge.different(&asked.served.base, difference),

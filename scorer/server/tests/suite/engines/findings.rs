@@ -1,11 +1,12 @@
 //! What operators learn when an engine gives no token ids, or other ones.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use scorer_prompt::ModelLocation;
-use scorer_server::{InstanceNames, http_routes};
+use scorer_server::{EngineSettings, InstanceNames, http_routes};
 use serde_json::{Value, json};
 
 use super::{Engine, chat, model, settings};
@@ -68,4 +69,25 @@ async fn an_engine_with_a_host_name_is_reported() {
     assert!(world.score(chat("hi")).await.is_err());
     let error = model_stats(&world, "tokenizer_error").await.unwrap();
     assert!(error.contains("IP address"), "{error}");
+}
+
+#[tokio::test]
+async fn a_difference_names_the_configured_template() {
+    let engine = Engine::start("vllm 0.35.0", true, &[1, 2, 3], Value::Null).await;
+    let mut model = model();
+    model.source.as_mut().unwrap().options.chat_template = Some("Hello".to_owned());
+    let settings = EngineSettings {
+        compared: 1.0,
+        ..EngineSettings::default()
+    };
+    let world = World::with_engines(vec![model], settings).await;
+    engine.holds(&world, &tokens(1, 16)).await;
+    let found = loop {
+        world.score(chat("hi")).await.unwrap();
+        if let Some(found) = model_stats(&world, "token_difference").await {
+            break found;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    };
+    assert!(found.contains("models[].chat_template"), "{found}");
 }
