@@ -124,7 +124,7 @@ impl ModelTokenizer {
     }
 
     /// Adds the ids of a text's beginning, of `bytes` or a little less, and returns its
-    /// length. The beginning is longer where it would be a single pre-token, and the whole text
+    /// length. The beginning is longer where it would be two pre-tokens, and the whole text
     /// where the tokenizer allows no such cut.
     /// Before a medium only those ids are added that it cannot change.
     pub(super) fn encode_start(
@@ -135,9 +135,8 @@ impl ModelTokenizer {
         ids: &mut Vec<u32>,
     ) -> Result<usize, String> {
         while self.cuts == Cuts::Anywhere && (bytes < text.len() || before_media) {
-            if let Some((last, end)) = self.last_pre_token(text, bytes)? {
+            if let Some((last, end)) = self.last_pre_tokens(text, bytes)? {
                 ids.extend(self.encode(&text[..end])?);
-                // What follows may belong to the last pre-token; it changes none before.
                 let last_ids = self.encode(&text[last..end])?.len();
                 ids.truncate(ids.len() - last_ids);
                 return Ok(last);
@@ -158,8 +157,9 @@ impl ModelTokenizer {
         Ok(text.len())
     }
 
-    /// The last pre-token of a text's first bytes. `None` if there is no other.
-    fn last_pre_token(&self, text: &str, bytes: usize) -> Result<Option<(usize, usize)>, String> {
+    /// The last two pre-tokens of a text's first bytes. `None` if there is no other.
+    /// The text after them may join both: `we` and `'l`, or a line feed and an indentation.
+    fn last_pre_tokens(&self, text: &str, bytes: usize) -> Result<Option<(usize, usize)>, String> {
         let end = boundary(text, bytes);
         // Added tokens are no text, and one may reach beyond the end.
         let window = &text[..boundary(text, end + LONGEST_TOKEN)];
@@ -183,7 +183,8 @@ impl ModelTokenizer {
         pre_tokenizer
             .pre_tokenize(text, scratch, &mut spans)
             .map_err(failed)?;
-        let last = spans.last().map(|span| plain + span.start as usize);
+        let last = spans.get(spans.len().saturating_sub(2));
+        let last = last.map(|span| plain + span.start as usize);
         Ok(last
             .filter(|last| *last > 0 && normal == text)
             .map(|last| (last, end)))
@@ -234,7 +235,7 @@ enum Cuts {
     None,
     /// Where an added token begins.
     AtTokens,
-    /// There, and anywhere else but within the last pre-token before the cut.
+    /// There, and anywhere else but within the last two pre-tokens before the cut.
     Anywhere,
 }
 
@@ -252,7 +253,7 @@ impl Cuts {
         let composes = |normalizer| matches!(normalizer, &PipelineNormalizer::NFC(_));
         let leaves_text = normalizers.is_empty()
             || normalizers.iter().all(composes) && !added.values().any(|token| token.normalized);
-        if leaves_text && looks_at_one_character(tokenizer.get_pre_tokenizer()) {
+        if leaves_text && has_short_lookahead(tokenizer.get_pre_tokenizer()) {
             Self::Anywhere
         } else {
             Self::AtTokens
@@ -260,9 +261,9 @@ impl Cuts {
     }
 }
 
-/// Whether pre-tokens depend on nothing behind them but one character. That is so with
+/// Whether further text changes only the last two pre-tokens. That is so with
 /// the patterns of GPT-2, GPT-4 (Llama 3, Qwen), GPT-4o, Tekken, Kimi and DeepSeek.
-fn looks_at_one_character(pre_tokenizer: &PipelinePreTokenizer) -> bool {
+fn has_short_lookahead(pre_tokenizer: &PipelinePreTokenizer) -> bool {
     match pre_tokenizer {
         PipelinePreTokenizer::Split(split) => split.grammar().is_some(),
         PipelinePreTokenizer::Sequence(sequence) => {
@@ -270,7 +271,7 @@ fn looks_at_one_character(pre_tokenizer: &PipelinePreTokenizer) -> bool {
             let real = |part: &&_| !matches!(part, PipelinePreTokenizer::None);
             sequence.is_deepseek()
                 || parts.clone().filter(real).count() == 1
-                    && parts.find(real).is_some_and(looks_at_one_character)
+                    && parts.find(real).is_some_and(has_short_lookahead)
         }
         _ => false,
     }

@@ -112,6 +112,18 @@ proptest! {
 }
 
 #[test]
+fn a_cut_splits_no_blank_line_and_no_contraction() {
+    for (model, whole) in [(0, "\n    \n"), (1, "\n \n"), (1, " we'll"), (2, "\n\t\n")] {
+        let tokenizer = &MODELS[model].tokenizer;
+        let text = format!("So{whole}");
+        for bytes in 1..text.len() {
+            let cut = tokenizer.encode_start(&text, bytes, false, &mut Vec::new());
+            assert!([2, text.len()].contains(&cut.unwrap()), "{text:?}, {bytes}");
+        }
+    }
+}
+
+#[test]
 fn a_long_text_is_read_as_far_as_asked() {
     // Tokens of few bytes, and of many.
     let texts = [
