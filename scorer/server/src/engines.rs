@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use client::EngineError;
 use judge::{Difference, Judge};
 use peers::{Peer, Peers};
 use question::{EngineTokens, Question};
@@ -204,9 +205,10 @@ impl Engines {
             let Some(_one) = judge.begin() else {
                 return;
             };
-            let Some(asked) = EngineQuery::read(&scoring, query, input).await else {
+            let Some(mut asked) = EngineQuery::read(&scoring, query, input).await else {
                 return;
             };
+            asked.question.require_exact();
             let Some((peer, mut theirs)) = scoring.engines().ask(&asked).await else {
                 return judge.count("unanswered");
             };
@@ -218,7 +220,12 @@ impl Engines {
                 // What follows is known to the engine only.
                 Arc::make_mut(&mut theirs).ids.truncate(ours.len());
             }
-            let template = loaded.directory.display().to_string();
+            let configured = scoring.catalog().find(&asked.served.base);
+            let source = configured.and_then(|(model, _)| model.source.as_ref());
+            let template = match source.and_then(|source| source.options.chat_template.as_ref()) {
+                Some(_) => "models[].chat_template".to_owned(),
+                None => loaded.directory.display().to_string(),
+            };
             match Difference::first(&ours, &theirs.ids, peer, template) {
                 None => judge.count("same"),
                 Some(difference) => judge.different(&asked.served.base, difference),
@@ -344,13 +351,16 @@ impl ModelEngines {
         let known = directories.iter().flat_map(|each| candidates.known(each));
         // Endpoints that only routes tell of have no model.
         let serving = known.filter(|known| known.model() == target.model);
+        let peers = &scoring.engines().peers;
         let addresses = serving.filter_map(|known| {
             let address = known.name.endpoint.address();
             let at_port = |ip: IpAddr| SocketAddr::new(ip, port);
-            address
-                .parse()
-                .ok()
-                .or_else(|| address.parse().ok().map(at_port))
+            let socket = address.parse::<SocketAddr>();
+            let socket = socket.or_else(|_| address.parse().map(at_port));
+            if socket.is_err() {
+                peers.report(address, &EngineError::HostName);
+            }
+            socket.ok()
         });
         // Each once, whatever ranks it has.
         let engines: BTreeSet<_> = addresses.collect();
