@@ -125,7 +125,9 @@ impl Ingestor {
             lifetimes: config.lifetimes,
             memory: Budget::new(config.bounds.offloaded_bytes.get()),
         };
-        let context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
+        let mut context =
+            TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
+        context.older_readers = config.older_readers;
         let config = Arc::new(config);
         let driver = Driver::new(
             Arc::clone(&config),

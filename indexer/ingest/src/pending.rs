@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proto_model::{Change, EventsCommand, KeySpace, Message, Publisher};
+use proto_model::{Change, EventsCommand, Extras, KeySpace, Message, Publisher};
 
 use crate::translate::ReceivedMessage;
 
@@ -62,6 +62,12 @@ impl PendingMessage {
             Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 24,
         });
         64 + changes.sum::<usize>()
+    }
+
+    /// Whether it names key spaces that the first release cannot read.
+    pub(crate) fn needs_newer_readers(&self) -> bool {
+        let mut spaces = self.spaces.iter();
+        spaces.any(|space| !matches!(space.extras, Extras::Published | Extras::Hidden))
     }
 
     /// Gives up the content and keeps the sequence.

@@ -19,6 +19,8 @@ pub struct IngestSettings {
     /// [`ModelSettings::default`].
     pub models: Vec<ModelSettings>,
     pub lifetimes: MediumLifetimes,
+    /// Leave out key spaces that the first release cannot read.
+    pub older_readers: bool,
     pub batching: BatchingSettings,
     pub bounds: Bounds,
     pub backoff: Backoff,
@@ -201,6 +203,7 @@ impl Default for IngestSettings {
             cluster: "default".to_owned(),
             models: Vec::new(),
             lifetimes: MediumLifetimes::default(),
+            older_readers: false,
             batching: BatchingSettings::default(),
             bounds: Bounds::default(),
             backoff: Backoff::default(),

@@ -45,6 +45,7 @@ const DIGESTS: usize = 8192;
 pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
     pub(crate) metrics: Metrics,
+    pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlocks>>,
     probe: Arc<SettingsProbe>,
     offloaded: OffloadedLimits,
@@ -60,6 +61,7 @@ impl TranslateContext {
         Self {
             findings,
             metrics,
+            older_readers: false,
             first_blocks: Arc::default(),
             probe: Arc::new(probe),
             offloaded,
@@ -165,6 +167,10 @@ impl Translator {
         pending.message.changes.reserve_exact(events);
         for event in message.events {
             self.translate_event(event, &mut pending, context);
+        }
+        if context.older_readers && pending.needs_newer_readers() {
+            self.report_withheld(context);
+            pending.make_unreadable();
         }
         let changes = &pending.message.changes;
         self.offloaded.follow(changes, now, &context.offloaded);

@@ -35,6 +35,14 @@ impl Translator {
         });
     }
 
+    pub(super) fn report_withheld(&self, context: &TranslateContext) {
+        self.report(FindingKind::Unreadable, context, || Description {
+            seen: "events of a hybrid or draft model, which are left out".to_owned(),
+            expected: "events that older stores and scorers can read".to_owned(),
+            advice: "remove ingest.older_readers when all processes are upgraded".to_owned(),
+        });
+    }
+
     /// Remembers the block size and compares it with the configured one.
     pub(super) fn note_block_size(&mut self, seen: u32, context: &TranslateContext) {
         self.block_size = Some(seen);
