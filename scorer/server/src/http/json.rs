@@ -28,7 +28,7 @@ pub(super) fn read<T>(
     field: &str,
     parse: impl Fn(&Bytes, Option<Vec<u32>>) -> serde_json::Result<T>,
 ) -> Result<T, Failure> {
-    let bytes = body.map_err(|rejection| not_received(&rejection))?;
+    let bytes = proto_api::json_in_utf8(body.map_err(|rejection| not_received(&rejection))?);
     if let Some(TokenList { ids, place }) = token_list::find(&bytes, field) {
         let rest = [&bytes[..place.start], b"null", &bytes[place.end..]].concat();
         if let Ok(read) = parse(&rest.into(), Some(ids)) {
