@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::Router;
 use indexer_store::LoadProgress;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use services_edge::admin::{self, Readiness, ReadyGate};
 use services_edge::drain::{Roles, ServeError, cancel_on_signal};
 use services_edge::listener::BoundPort;
@@ -73,6 +74,7 @@ pub(crate) async fn run(
         let ignored = flags.ignored.join("; ");
         tracing::warn!(ignored, "flags of other pickers that have no effect here");
     }
+    raise_file_limit();
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
     Box::pin(start(&config, &mut process)).await?;
@@ -80,6 +82,15 @@ pub(crate) async fn run(
     let served = tokio::spawn(served).await.context("roles")?;
     telemetry.shutdown().await;
     Ok(exit_code(served))
+}
+
+/// Most systems start with 1,024 open files, which 500 streams use up.
+fn raise_file_limit() {
+    let mut files = getrlimit(Resource::Nofile);
+    let limit = std::mem::replace(&mut files.current, files.maximum);
+    if let Err(error) = setrlimit(Resource::Nofile, files) {
+        tracing::info!(limit, %error, "the limit on open files stays; `ulimit -n` raises it");
+    }
 }
 
 fn exit_code(served: Result<(), ServeError>) -> ExitCode {
