@@ -109,6 +109,16 @@ fn list(manifests: &Path, engines: &[EngineSim]) {
     std::fs::rename(&new, manifests).unwrap();
 }
 
+async fn has_endpoints(http: u16, count: u32) {
+    eventually("the endpoints", async || {
+        let metrics = Metrics::read(local(http)).await?;
+        let endpoints = metrics.sum("kvatlas_epp_endpoints", &[]);
+        Ok((endpoints == f64::from(count)).then_some(()))
+    })
+    .await
+    .unwrap();
+}
+
 /// Conversations, and who answered each of them last.
 struct Conversations {
     messages: Vec<Vec<Value>>,
@@ -116,13 +126,29 @@ struct Conversations {
 }
 
 impl Conversations {
-    /// Each has had two turns, of which the second went where the first was.
+    /// Each has had one turn.
     async fn begin(gateway: u16) -> Self {
         let mut conversations = Self {
             messages: vec![Vec::new(); CONVERSATIONS],
             engines: vec![String::new(); CONVERSATIONS],
         };
         conversations.turn(gateway).await;
+        conversations
+    }
+
+    /// Each has had two turns on the first engine. Among idle engines the first question
+    /// decides, so conversations that began anywhere would stay without index and memory.
+    async fn begin_on_first(
+        gateway: u16,
+        http: u16,
+        manifests: &Path,
+        engines: &[EngineSim],
+    ) -> Self {
+        list(manifests, &engines[..1]);
+        has_endpoints(http, 1).await;
+        let mut conversations = Self::begin(gateway).await;
+        list(manifests, engines);
+        has_endpoints(http, 3).await;
         assert_eq!(conversations.turn(gateway).await, CONVERSATIONS);
         conversations
     }
@@ -157,6 +183,10 @@ struct Installation {
 
 impl Installation {
     async fn start(models: Value) -> Self {
+        Self::with_data(models, None).await
+    }
+
+    async fn with_data(models: Value, data: Option<&Path>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let manifests = folder.path().join("pool.yaml");
         let [listen, http, grpc, events] = free_ports().await.unwrap();
@@ -165,6 +195,9 @@ impl Installation {
         settings["scorer"]["grpc"] = json!(local(grpc));
         settings["ingest"] = json!({"bind": [{"address": format!("tcp://127.0.0.1:{events}")}]});
         settings["models"] = models;
+        if let Some(data) = data {
+            settings["store"] = json!({"data": data});
+        }
         // Nobody listens there.
         let [hub] = free_ports().await.unwrap();
         let cache = folder.path().join("hub");
@@ -194,13 +227,12 @@ impl Installation {
     }
 
     async fn has_endpoints(&self, count: u32) {
-        eventually("the endpoints", async || {
-            let metrics = Metrics::read(local(self.gateway.http)).await?;
-            let endpoints = metrics.sum("kvatlas_epp_endpoints", &[]);
-            Ok((endpoints == f64::from(count)).then_some(()))
-        })
-        .await
-        .unwrap();
+        has_endpoints(self.gateway.http, count).await;
+    }
+
+    async fn conversations(&self) -> Conversations {
+        let (http, manifests) = (self.gateway.http, self.manifests());
+        Conversations::begin_on_first(self.listen, http, &manifests, &self.engines).await
     }
 
     fn manifests(&self) -> std::path::PathBuf {
@@ -209,9 +241,20 @@ impl Installation {
 }
 
 #[tokio::test]
-async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
+async fn they_stay_on_idle_engines_when_an_installation_without_a_disk_is_restarted() {
     let mut installation = Installation::start(json!([model()])).await;
     let mut conversations = Conversations::begin(installation.listen).await;
+    assert_eq!(conversations.turn(installation.listen).await, CONVERSATIONS);
+    installation.gateway.restart().await;
+    installation.has_endpoints(3).await;
+    assert_eq!(conversations.turn(installation.listen).await, CONVERSATIONS);
+}
+
+#[tokio::test]
+async fn they_stay_when_an_installation_with_a_disk_is_restarted() {
+    let data = tempfile::tempdir().unwrap();
+    let mut installation = Installation::with_data(json!([model()]), Some(data.path())).await;
+    let mut conversations = installation.conversations().await;
     installation.gateway.restart().await;
     installation.has_endpoints(3).await;
     let staying = conversations.turn(installation.listen).await;
@@ -221,7 +264,7 @@ async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
 #[tokio::test]
 async fn they_stay_when_an_endpoint_was_not_ready_for_a_while() {
     let installation = Installation::start(json!([model()])).await;
-    let mut conversations = Conversations::begin(installation.listen).await;
+    let mut conversations = installation.conversations().await;
     list(&installation.manifests(), &installation.engines[1..]);
     installation.has_endpoints(2).await;
     // Longer than the grace of endpoints that leave.
@@ -236,7 +279,7 @@ async fn they_stay_when_an_endpoint_was_not_ready_for_a_while() {
 async fn they_stay_while_the_tokenizer_of_another_model_cannot_be_fetched() {
     let other = json!({"name": "other", "source": "organisation/name"});
     let installation = Installation::start(json!([model(), other])).await;
-    let mut conversations = Conversations::begin(installation.listen).await;
+    let mut conversations = installation.conversations().await;
     for _ in 0..5 {
         let messages = json!([{"role": "user", "content": "Who is there? ".repeat(60)}]);
         let body = json!({"model": "other", "max_tokens": 1, "messages": messages});
@@ -250,7 +293,7 @@ async fn they_stay_while_the_tokenizer_of_another_model_cannot_be_fetched() {
 #[tokio::test]
 async fn they_stay_when_another_gateway_takes_over() {
     let installation = Installation::start(json!([model()])).await;
-    let mut conversations = Conversations::begin(installation.listen).await;
+    let mut conversations = installation.conversations().await;
     let [listen, http] = free_ports().await.unwrap();
     let mut settings = gateway(listen, http, &installation.manifests());
     settings["epp"]["scorers"] = json!([local(installation.grpc)]);
@@ -296,7 +339,7 @@ async fn they_stay_while_the_store_of_another_cluster_is_away() {
     settings["epp"]["scorers"] = json!([local(grpc)]);
     settings["epp"]["scorer_age_max"] = json!("1s");
     let _gateway = Role::start(folder, "gateway", "gateway", http, &settings).await;
-    let mut conversations = Conversations::begin(listen).await;
+    let mut conversations = Conversations::begin_on_first(listen, http, &manifests, &engines).await;
     nodes[1].process.kill().await.unwrap();
     // Longer than answers may be old.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
