@@ -56,7 +56,9 @@ pub(crate) fn allowed<'a>(
 }
 
 pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
-    let message = if view.endpoints.is_empty() {
+    let message = if view.endpoints.is_empty() && !view.prefill_endpoints.is_empty() {
+        "only prefill endpoints are ready: the pool needs one whose llm-d.ai/role is decode"
+    } else if view.endpoints.is_empty() {
         "no endpoint of the pool is ready"
     } else {
         "no ready endpoint of the pool is in the gateway's subset"

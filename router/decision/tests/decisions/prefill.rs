@@ -89,5 +89,6 @@ async fn prefill_endpoints_never_answer_whatever_they_hold() {
         ..view
     };
     picker.view.send_replace(Arc::new(alone));
-    assert!(picker.route(chat()).await.is_err());
+    let refused = picker.route(chat()).await.err().expect("refused");
+    assert!(refused.message.starts_with("only prefill"), "{refused}");
 }
