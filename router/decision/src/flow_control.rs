@@ -242,6 +242,9 @@ impl Room {
             let own = in_flight.in_flight(*address, Some(sampled_at));
             let waiting = load.waiting.saturating_add(own.requests);
             let waiting = waiting.saturating_sub(own.at_scrape);
+            // Metrics change once a step, and a step with long prompts outlasts many samples.
+            let not_running = own.requests.saturating_sub(load.running);
+            let waiting = waiting.max(not_running.min(in_flight.prefilling(*address)));
             let has_memory = load.kv_usage <= limits.kv_usage;
             Some(match has_memory {
                 true => limits.waiting.saturating_add(1).saturating_sub(waiting) as usize,

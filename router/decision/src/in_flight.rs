@@ -120,6 +120,12 @@ impl Placing<'_> {
         }
     }
 
+    /// Requests without a first token, as of the last [`in_flight`](Self::in_flight).
+    pub(crate) fn prefilling(&self, endpoint: SocketAddr) -> u32 {
+        let record = self.endpoints.get(&endpoint);
+        record.map_or(0, |record| record.prefills.len() as u32)
+    }
+
     /// The share of a prompt that an endpoint should hold because it was sent there. Where
     /// the index has all of an endpoint's events, only what they cannot show yet counts.
     pub(crate) fn sent_share(

@@ -24,6 +24,7 @@ const B: &str = "10.0.0.2:8000";
 
 struct Engine {
     slots: Semaphore,
+    running: AtomicUsize,
     waiting: AtomicUsize,
     most_waiting: AtomicUsize,
 }
@@ -36,6 +37,7 @@ impl Fleet {
         let engines = addresses.iter().map(|address| {
             let engine = Engine {
                 slots: Semaphore::new(slots),
+                running: AtomicUsize::new(0),
                 waiting: AtomicUsize::new(0),
                 most_waiting: AtomicUsize::new(0),
             };
@@ -55,14 +57,18 @@ impl Fleet {
         if waiting > 0 {
             engine.waiting.fetch_sub(1, Ordering::Relaxed);
         }
+        engine.running.fetch_add(1, Ordering::Relaxed);
         sleep(time).await;
+        engine.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl SampledLoads for Fleet {
     fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)> {
+        let engine = &self.0[address];
         let load = Load {
-            waiting: self.0[address].waiting.load(Ordering::Relaxed) as u32,
+            waiting: engine.waiting.load(Ordering::Relaxed) as u32,
+            running: engine.running.load(Ordering::Relaxed) as u32,
             ..Load::default()
         };
         Some((load, Instant::now()))
@@ -295,4 +301,13 @@ async fn a_saturated_model_holds_no_other_up() {
         _ = join_all(of_m) => panic!("an hour has passed"),
         () = of_n => {}
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn prompts_that_fresh_metrics_do_not_show_take_room() {
+    let picker = picker(&Fleet::new(&[A], 100), enabled());
+    let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, "word ".repeat(100_000));
+    let burst = (0..10).map(|_| picker.decider.decide(post("/v1/completions", &body)));
+    let routed = join_all(burst).await;
+    assert_eq!(routed.iter().flatten().count(), 6);
 }
