@@ -145,6 +145,11 @@ pub trait SampledLoads: Send + Sync + 'static {
     /// An endpoint's load and when it was sampled; `None`: nothing fresh enough.
     fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)>;
 
+    /// Whether an endpoint is so new that its first scrape has not ended.
+    fn is_pending(&self, _: &SocketAddr) -> bool {
+        false
+    }
+
     /// The lowest data-parallel rank behind an address, if the engine says it.
     fn first_rank(&self, _: &SocketAddr) -> Option<u32> {
         None
@@ -160,6 +165,10 @@ impl SampledLoads for Loads {
     fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)> {
         let engine = self.get(address)?;
         Some((engine.load, engine.sampled_at))
+    }
+
+    fn is_pending(&self, address: &SocketAddr) -> bool {
+        Loads::is_pending(self, address)
     }
 
     fn first_rank(&self, address: &SocketAddr) -> Option<u32> {

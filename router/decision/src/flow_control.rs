@@ -228,7 +228,7 @@ impl Room {
 
     /// Requests until each of these endpoints is saturated, if engines let all wait that were
     /// sent since their load was sampled. Endpoints of unknown load do not count; where no load
-    /// is known, there is no limit.
+    /// is known, there is no limit. A new endpoint has no room before its first scrape has ended.
     pub(crate) fn at(
         endpoints: &[&Arc<PoolEndpoint>],
         loads: &dyn SampledLoads,
@@ -238,6 +238,9 @@ impl Room {
         let addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
         let mut in_flight = in_flight.place();
         let rooms = addresses.iter().filter_map(|address| {
+            if loads.is_pending(address) {
+                return Some(0);
+            }
             let (load, sampled_at) = loads.sampled(address)?;
             let own = in_flight.in_flight(*address, Some(sampled_at));
             let waiting = load.waiting.saturating_add(own.requests);

@@ -12,7 +12,7 @@ use router_decision::{
     Decide, DeciderSettings, EngineStates, FlowControlSettings, Headers, Refused, RefusedKind,
     RouteRequest, SampledLoads,
 };
-use router_discovery::{PoolView, Strategy};
+use router_discovery::{PoolView, ScrapeSettings, Scraper, Strategy};
 use router_picker::Load;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -310,4 +310,19 @@ async fn prompts_that_fresh_metrics_do_not_show_take_room() {
     let burst = (0..10).map(|_| picker.decider.decide(post("/v1/completions", &body)));
     let routed = join_all(burst).await;
     assert_eq!(routed.iter().flatten().count(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_endpoint_does_not_get_the_whole_queue_before_its_first_scrape() {
+    let view = pool(Strategy::LoadOnly, &[A]);
+    let (_pool, views) = tokio::sync::watch::channel(Arc::new(view.clone()));
+    // It is never run.
+    let scraper = Scraper::new(ScrapeSettings::default(), views).expect("the defaults");
+    let settings = DeciderSettings {
+        flow_control: enabled(),
+        ..DeciderSettings::default()
+    };
+    let picker = Picker::with(view, &[], settings, scraper.loads());
+    let decided = tokio::time::timeout(Duration::from_secs(1), picker.decider.decide(chat()));
+    assert!(decided.await.is_err());
 }

@@ -111,6 +111,12 @@ impl Loads {
         self.is_fresh(sample.sampled_at, now).then_some(sample)
     }
 
+    /// Whether an endpoint is so new that its first scrape has not ended.
+    pub fn is_pending(&self, address: &SocketAddr) -> bool {
+        let slot = self.slot(address);
+        slot.is_none_or(|slot| slot.failures() == 0 && slot.sampled_at().is_none())
+    }
+
     /// Scrapes of an endpoint that have failed in a row; 0 if it is not in the pool.
     #[cfg(test)]
     pub(super) fn failures(&self, address: &SocketAddr) -> u32 {
