@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tracing::{Instrument, info_span};
 
 use crate::ask::{MARGIN, Question, ScoredPrompt};
-use crate::eligible::{allowed, eligible, no_endpoint};
+use crate::eligible::{allowed, eligible, eligible_for_prefill, no_endpoint};
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, Room, tenant_of};
 use crate::in_flight::InFlightTracker;
 use crate::log;
@@ -212,7 +212,8 @@ impl Decider {
         };
         let mut choice = self.pick(&route.request_id, priority, &scored, &eligible)?;
         if request.is_scored() {
-            let endpoints = allowed(&now.prefill_endpoints, &route.subset);
+            let (engines, model) = (self.engines.as_deref(), request.target_model());
+            let endpoints = eligible_for_prefill(&now, &route.subset, engines, model, &*self.loads);
             self.pick_prefill(&route.request_id, &scored, &mut choice, &endpoints);
         }
         let took = began.elapsed().saturating_sub(queued);
@@ -319,7 +320,7 @@ impl Decider {
             // It is refused at once.
             Err(_) => return Room::UNLIMITED,
         };
-        let prefill = allowed(&view.prefill_endpoints, &to.subset);
+        let prefill = eligible_for_prefill(&view, &to.subset, engines, &to.model, &*self.loads);
         let room = |endpoints: &[_]| {
             let limits = &self.settings.policy.saturation;
             Room::at(endpoints, &*self.loads, &self.in_flight, limits)

@@ -150,6 +150,11 @@ pub trait SampledLoads: Send + Sync + 'static {
         false
     }
 
+    /// Whether the last scrape of an endpoint failed to connect.
+    fn is_unreachable(&self, _: &SocketAddr) -> bool {
+        false
+    }
+
     /// The lowest data-parallel rank behind an address, if the engine says it.
     fn first_rank(&self, _: &SocketAddr) -> Option<u32> {
         None
@@ -169,6 +174,10 @@ impl SampledLoads for Loads {
 
     fn is_pending(&self, address: &SocketAddr) -> bool {
         Loads::is_pending(self, address)
+    }
+
+    fn is_unreachable(&self, address: &SocketAddr) -> bool {
+        Loads::is_unreachable(self, address)
     }
 
     fn first_rank(&self, address: &SocketAddr) -> Option<u32> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use router_discovery::{PoolEndpoint, PoolView};
 
 use crate::log::cut;
-use crate::{EngineStates, Refused, RefusedKind, Subset};
+use crate::{EngineStates, Refused, RefusedKind, SampledLoads, Subset};
 
 /// Ready endpoints that the subset allows and that serve the model, in the pool's order.
 /// Those that failed lately only where there are no others. Never empty.
@@ -34,6 +34,26 @@ pub(crate) fn eligible<'a>(
         eligible.retain(|endpoint| !left_out(endpoint));
     }
     Ok(eligible)
+}
+
+/// Endpoints that may compute a prompt of the model for another one. Failing ones are never
+/// among them: the endpoint that answers can compute the prompt itself.
+pub(crate) fn eligible_for_prefill<'a>(
+    view: &'a PoolView,
+    subset: &Subset,
+    engines: Option<&dyn EngineStates>,
+    model: &str,
+    loads: &dyn SampledLoads,
+) -> Vec<&'a Arc<PoolEndpoint>> {
+    let mut eligible = allowed(&view.prefill_endpoints, subset);
+    eligible.retain(|endpoint| !loads.is_unreachable(&endpoint.address));
+    if let Some(engines) = engines {
+        eligible.retain(|endpoint| {
+            let serves = model.is_empty() || engines.serves(&endpoint.address, model);
+            serves && !engines.is_left_out(&endpoint.address)
+        });
+    }
+    eligible
 }
 
 /// Those that the subset has, in the same order.

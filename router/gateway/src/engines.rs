@@ -114,7 +114,7 @@ impl Engines {
     fn update(&self) -> Arc<HashMap<SocketAddr, Arc<Engine>>> {
         let view = Arc::clone(&self.pool.borrow());
         let before = self.by_address.load();
-        let engines = view.endpoints.iter().map(|endpoint| {
+        let engines = view.all_endpoints().map(|endpoint| {
             let known = before
                 .get(&endpoint.address)
                 .filter(|engine| engine.is(endpoint));
@@ -184,8 +184,7 @@ impl Engines {
 
     /// Whether an engine answers.
     pub(crate) fn some_work(&self) -> bool {
-        let engines = self.by_address.load();
-        engines.values().any(|engine| engine.availability.works())
+        self.all().iter().any(|engine| engine.availability.works())
     }
 
     /// The models of all engines that answer, each name once.
@@ -206,8 +205,14 @@ impl Engines {
         all
     }
 
+    /// Without those that only compute prompts for others.
     pub(crate) fn all(&self) -> Vec<Arc<Engine>> {
-        self.by_address.load().values().map(Arc::clone).collect()
+        let view = Arc::clone(&self.pool.borrow());
+        let engines = self.by_address.load();
+        let endpoints = view.endpoints.iter();
+        endpoints
+            .filter_map(|endpoint| engines.get(&endpoint.address).map(Arc::clone))
+            .collect()
     }
 
     /// Whether every engine has the same models.

@@ -79,7 +79,7 @@ fn model() -> Value {
 }
 
 /// What every gateway is told: where it listens, and whom it sends requests to.
-fn gateway(listen: u16, http: u16, manifests: &Path) -> Value {
+pub(crate) fn gateway(listen: u16, http: u16, manifests: &Path) -> Value {
     json!({
         "gateway": {"http": local(listen)},
         "scorer": {"http": local(http)},
@@ -93,6 +93,10 @@ fn list(manifests: &Path, engines: &[EngineSim]) {
         let address = engine.address();
         json!({"address": address})
     });
+    write_pool(manifests, endpoints);
+}
+
+pub(crate) fn write_pool(manifests: &Path, endpoints: impl Iterator<Item = Value>) {
     let pool = json!({
         "apiVersion": "inference.networking.k8s.io/v1", "kind": "InferencePool",
         "metadata": {"name": "pool"},

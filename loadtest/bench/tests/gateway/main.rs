@@ -14,5 +14,6 @@ mod refusals;
 mod requests;
 mod responses;
 mod rewriting;
+mod roles;
 mod rounds;
 mod subsets;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -75,6 +75,7 @@ pub struct LoadCounters {
 pub(super) struct Slot {
     sample: ArcSwapOption<EngineLoad>,
     failures: AtomicU32,
+    is_unreachable: AtomicBool,
 }
 
 impl Slot {
@@ -115,6 +116,12 @@ impl Loads {
     pub fn is_pending(&self, address: &SocketAddr) -> bool {
         let slot = self.slot(address);
         slot.is_none_or(|slot| slot.failures() == 0 && slot.sampled_at().is_none())
+    }
+
+    /// Whether the last scrape of an endpoint failed to connect.
+    pub fn is_unreachable(&self, address: &SocketAddr) -> bool {
+        let slot = self.slot(address);
+        slot.is_some_and(|slot| slot.is_unreachable.load(Ordering::Relaxed))
     }
 
     /// Scrapes of an endpoint that have failed in a row; 0 if it is not in the pool.
@@ -163,6 +170,8 @@ impl Loads {
     }
 
     pub(super) fn record(&self, slot: &Slot, outcome: &Result<EngineLoad, LoadMistake>) {
+        let is_unreachable = matches!(outcome, Err(LoadMistake::Connect(_)));
+        slot.is_unreachable.store(is_unreachable, Ordering::Relaxed);
         match outcome {
             Ok(sample) => {
                 self.answered.fetch_add(1, Ordering::Relaxed);

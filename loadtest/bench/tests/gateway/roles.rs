@@ -1,0 +1,65 @@
+//! Endpoints with roles behind the gateway.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use loadtest_bench::gateway::{Client, EchoEngine, Metrics, eventually, post};
+use loadtest_engines::free_ports;
+use loadtest_engines::sim::{EngineSim, SimConfig};
+use serde_json::json;
+
+use crate::bench::{CHAT, HOST, echoes, marked, said, with_header};
+use crate::conversations::{Role, gateway, local, write_pool};
+
+const HEADER: &str = "x-prefiller-host-port";
+
+/// A gateway, with the ports of its clients and its metrics.
+async fn start(folder: &Path, roles: &[(SocketAddr, &str)]) -> (Role, u16, u16) {
+    let manifests = folder.join("pool.yaml");
+    let endpoints = roles
+        .iter()
+        .map(|(address, role)| json!({"address": address, "labels": {"llm-d.ai/role": role}}));
+    write_pool(&manifests, endpoints);
+    let [listen, http, scorer] = free_ports().await.unwrap();
+    let mut settings = gateway(listen, http, &manifests);
+    // Nobody is there: the load decides.
+    settings["epp"]["scorers"] = json!([local(scorer)]);
+    let role = Role::start(folder, "gateway", "gateway", http, &settings).await;
+    (role, listen, http)
+}
+
+/// The header that `decode` gets with a new long prompt, whose client has set it too.
+async fn prefill_of(listen: u16, decode: &EchoEngine, number: usize) -> String {
+    let body = said(&format!("question {number} ").repeat(500));
+    let request = marked(post(HOST, CHAT, &body), "roles");
+    let request = with_header(request, HEADER, "the client's");
+    let answer = Client::once(local(listen), request).await.unwrap();
+    assert_eq!(answer.header("x-engine"), decode.name());
+    decode.seen("roles").unwrap().header(HEADER).to_owned()
+}
+
+#[tokio::test]
+async fn only_a_running_prefill_endpoint_of_the_model_is_named() {
+    let engines = echoes(&["127.0.0.1:0"; 3]).await;
+    let other_model = EngineSim::start(SimConfig::default()).await.unwrap();
+    let [dead] = free_ports().await.unwrap();
+    let roles = [
+        (engines[0].address(), "decode"),
+        (engines[1].address(), "prefill"),
+        (engines[2].address(), "encode"),
+        (other_model.address(), "prefill"),
+        (local(dead), "prefill"),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    let (_gateway, listen, http) = start(folder.path(), &roles).await;
+    let noticed = eventually("a failed scrape", async || {
+        let metrics = Metrics::read(local(http)).await?;
+        let failed = metrics.sum("kvatlas_epp_scrapes_failed_total", &["connect"]);
+        Ok((failed > 0.0).then_some(()))
+    });
+    noticed.await.unwrap();
+    for number in 0..20 {
+        let named = prefill_of(listen, &engines[0], number).await;
+        assert_eq!(named, engines[1].address().to_string());
+    }
+}
