@@ -233,7 +233,7 @@ impl Decider {
         // What is sent instead of a compressed body is not.
         let encoding = decoded.filter(|is| *is).map(|_| "content-encoding");
         let mut remove_headers = Vec::from_iter(encoding);
-        if !now.prefill_endpoints.is_empty() {
+        if !now.prefill_endpoints.is_empty() || choice.endpoint.role().is_some() {
             remove_headers.extend(HELPER_HEADERS);
         }
         Ok(Routed {

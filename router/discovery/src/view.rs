@@ -55,7 +55,7 @@ impl PoolView {
             ..self
         };
         for endpoint in endpoints {
-            let role = endpoint.labels.get(ROLE).map(String::as_str);
+            let role = endpoint.role();
             if role.is_some_and(|role| PREFILL_ROLES.contains(&role)) {
                 view.prefill_endpoints.push(Arc::clone(&endpoint));
             }
@@ -69,6 +69,13 @@ impl PoolView {
     /// Every endpoint, whatever it does. Some come twice.
     pub fn all_endpoints(&self) -> impl Iterator<Item = &Arc<PoolEndpoint>> {
         self.endpoints.iter().chain(&self.prefill_endpoints)
+    }
+}
+
+impl PoolEndpoint {
+    /// Its label `llm-d.ai/role`.
+    pub fn role(&self) -> Option<&str> {
+        self.labels.get(ROLE).map(String::as_str)
     }
 }
 

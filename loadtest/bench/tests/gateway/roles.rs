@@ -63,3 +63,11 @@ async fn only_a_running_prefill_endpoint_of_the_model_is_named() {
         assert_eq!(named, engines[1].address().to_string());
     }
 }
+
+#[tokio::test]
+async fn a_client_names_no_prefill_endpoint_while_none_is_ready() {
+    let engines = echoes(&["127.0.0.1:0"]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let (_gateway, listen, _) = start(folder.path(), &[(engines[0].address(), "decode")]).await;
+    assert_eq!(prefill_of(listen, &engines[0], 0).await, "");
+}
