@@ -54,6 +54,7 @@ impl PoolView {
             prefill_endpoints: Vec::new(),
             ..self
         };
+        let mut unknown = None;
         for endpoint in endpoints {
             let role = endpoint.role();
             if role.is_some_and(|role| PREFILL_ROLES.contains(&role)) {
@@ -61,7 +62,18 @@ impl PoolView {
             }
             if role.is_none_or(|role| DECODE_ROLES.contains(&role)) {
                 view.endpoints.push(endpoint);
+            } else if role.is_some_and(|role| role != "encode" && !PREFILL_ROLES.contains(&role)) {
+                unknown = Some(endpoint);
             }
+        }
+        if let Some(endpoint) = unknown {
+            tracing::warn!(
+                endpoint = endpoint.name.as_str(),
+                role = endpoint.role(),
+                "endpoints with an unknown {ROLE} get no requests: remove the label, or give \
+                 one of decode, encode, {}",
+                PREFILL_ROLES.join(", ")
+            );
         }
         view
     }

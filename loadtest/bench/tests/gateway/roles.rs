@@ -71,3 +71,19 @@ async fn a_client_names_no_prefill_endpoint_while_none_is_ready() {
     let (_gateway, listen, _) = start(folder.path(), &[(engines[0].address(), "decode")]).await;
     assert_eq!(prefill_of(listen, &engines[0], 0).await, "");
 }
+
+#[tokio::test]
+async fn an_unknown_role_is_warned_of() {
+    let engines = echoes(&["127.0.0.1:0"; 2]).await;
+    let roles = [
+        (engines[0].address(), "decode"),
+        (engines[1].address(), "decoder"),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    let _gateway = start(folder.path(), &roles).await;
+    let warned = eventually("the warning", async || {
+        let log = std::fs::read_to_string(folder.path().join("gateway.log"))?;
+        Ok(log.contains("unknown llm-d.ai/role").then_some(()))
+    });
+    warned.await.unwrap();
+}
