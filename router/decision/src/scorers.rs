@@ -105,11 +105,14 @@ struct IndexStart {
 }
 
 impl IndexStart {
-    /// Scorers are a little behind one another. A much older revision is that of an index
+    /// A new store takes its first revision from the clock, on which this is about a minute.
+    const REVISION_JUMP: u64 = 1 << 26;
+
+    /// Scorers are a little behind one another. A revision far ahead is that of an index
     /// that has begun anew.
     fn note(&mut self, revision: u64, now: Instant) {
-        if revision < self.revision.div_ceil(2) {
-            *self = Self { revision, at: now };
+        if revision.saturating_sub(self.revision) > Self::REVISION_JUMP {
+            self.at = now;
         }
         self.revision = self.revision.max(revision);
     }
@@ -351,12 +354,17 @@ mod tests {
     fn an_index_that_begins_anew_is_young() {
         let at = Instant::now();
         let later = at + Duration::from_secs(1);
-        let mut start = IndexStart { revision: 0, at };
+        let first = 1_841_318_802_230_272;
+        let mut start = IndexStart {
+            revision: first,
+            at,
+        };
         for revision in [0, 100, 90, 101] {
-            start.note(revision, later);
+            start.note(first + revision, later);
             assert_eq!(start.at, at, "{revision}");
         }
-        start.note(3, later);
-        assert_eq!((start.revision, start.at), (3, later));
+        let ten_minutes_on = first + 600_000 * 1_024;
+        start.note(ten_minutes_on, later);
+        assert_eq!((start.revision, start.at), (ten_minutes_on, later));
     }
 }
