@@ -54,6 +54,9 @@ pub(crate) struct Args {
     /// Prints every stage.
     #[arg(long)]
     stages: bool,
+    /// Prints instead how long a decision takes: block keys, lookup, choice and record.
+    #[arg(long)]
+    costs: bool,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -83,6 +86,9 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         "{} simulated engines of {} tokens",
         args.engines, args.kv_tokens
     );
+    if args.costs {
+        return costs(args, title);
+    }
     let mut report = Report::new(title, COLUMNS);
     let published = args.engines == 8 && args.stage.is_empty() && args.kv_tokens == 307_328;
     for strategy in &args.strategy {
@@ -98,6 +104,25 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         }
         if let Some(row) = strategy.published().filter(|_| published) {
             report.row(row.map(str::to_owned));
+        }
+    }
+    Ok(report)
+}
+
+/// Runs are timed, so they come one after the other.
+fn costs(args: &Args, title: String) -> Result<Report> {
+    let columns = ["strategy", "requests/s", "decision p50 us", "p99 us"];
+    let mut report = Report::new(title, &columns);
+    for strategy in &args.strategy {
+        for seed in &args.seed {
+            let mut options = args.options(*seed);
+            // With the published replies, 1,000 engines take some 5 GB.
+            options.workload.reply_tokens = 100;
+            let outcome = Fleet::new(&options, *strategy)?.run()?;
+            for stage in outcome.stages {
+                let [p50, p99] = stage.decision_us.map(|us| format!("{us:.0}"));
+                report.row([strategy.to_string(), stage.rate.to_string(), p50, p99]);
+            }
         }
     }
     Ok(report)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::fleet::queue::Request;
+use crate::quantiles::Quantiles;
 
 /// One stage, or several as the published report puts them together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -33,6 +34,8 @@ pub struct StageFigures {
     /// From the first request to the end of the last.
     pub seconds: f64,
     pub summary: Summary,
+    /// P50 and P99 of a decision by the wall clock: the only figures that differ between runs.
+    pub decision_us: [f64; 2],
 }
 
 /// Counts over a whole run, the warm-up among it.
@@ -60,9 +63,14 @@ pub(crate) struct Gathered {
     /// Requests that waited at an engine, over engines and scrapes.
     waiting: f64,
     scrapes: u64,
+    decisions_us: Vec<f64>,
 }
 
 impl Gathered {
+    pub(crate) fn decision(&mut self, took: Duration) {
+        self.decisions_us.push(took.as_secs_f64() * 1e6);
+    }
+
     pub(crate) fn gap(&mut self, gap: Duration) {
         self.gaps += 1;
         self.gap_seconds += gap.as_secs_f64();
@@ -89,11 +97,13 @@ impl Gathered {
         let mut ttft: Vec<f64> = answered.iter().map(|r| first(r).as_secs_f64()).collect();
         ttft.sort_by(f64::total_cmp);
         let ninth = (ttft.len().saturating_sub(1) as f64 * 0.9).round() as usize;
+        let decisions = Quantiles::of(self.decisions_us.clone());
         StageFigures {
             rate,
             requests: requests.len(),
             refused: requests.len() - answered.len(),
             seconds,
+            decision_us: [0.5, 0.99].map(|share| decisions.at(share)),
             summary: Summary {
                 output_tokens_per_second: sum(|request| request.generated) / seconds,
                 ttft_mean: ttft.iter().sum::<f64>() / count,

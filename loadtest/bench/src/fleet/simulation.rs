@@ -1,6 +1,6 @@
 //! Engines, router and clients, in the order of time.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use loadtest_engines::sim::engine::{
@@ -175,7 +175,9 @@ impl<'a> Fleet<'a> {
     /// The gateway's limit is behind the router: it decides, then is turned away.
     fn arrives(&mut self, number: usize) {
         let prompt = self.prompt(number);
+        let began = Instant::now();
         let chosen = self.router.route_prompt(self.now, number, &prompt);
+        self.gathered.decision(began.elapsed());
         let limit = self.options.in_flight_limit;
         if limit.is_some_and(|limit| self.in_flight >= limit) {
             self.router
