@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import os
 import socket
 import ssl
 import time
@@ -104,6 +105,10 @@ class Error(Exception):
         super().__init__(f"{message} (field {field})" if field else message)
         self.code = code
         self.field = field
+        self._message = message
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.code, self._message, self.field)
 
     @property
     def retryable(self) -> bool:
@@ -112,7 +117,8 @@ class Error(Exception):
 
 
 class Client:
-    """Threads may share it. Connections stay open, one for each request in flight."""
+    """Threads and forked processes may share it. Connections stay open, one for each request in
+    flight."""
 
     def __init__(
         self,
@@ -141,6 +147,7 @@ class Client:
         if token is not None:
             self._headers["authorization"] = f"Bearer {token}"
         self._idle: list[http.client.HTTPConnection] = []
+        self._pid = os.getpid()
 
     def score(
         self, model: str = "", *, timeout: float | None = None, **request: Unpack[Request]
@@ -178,6 +185,9 @@ class Client:
         return self._read(status, content)
 
     def _exchange(self, body: bytes, deadline: float) -> tuple[int, bytes]:
+        if self._pid != os.getpid():
+            # On an inherited connection, processes would read each other's answers.
+            self._idle, self._pid = [], os.getpid()
         while True:
             try:
                 connection = self._idle.pop()

@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import pathlib
+import pickle
 import socket
 import subprocess
 import sys
@@ -66,6 +67,22 @@ class Fleet(unittest.TestCase):
                 client.score(self.model, tokens=[1], text="a")
             self.assertEqual(several.exception.field, "input")
             self.assertFalse(several.exception.retryable)
+
+    def test_forked_processes_get_their_own_answers(self):
+        with kvatlas.Client(self.fleet["url"], timeout=30) as client:
+
+            def is_right(length):
+                return client.score(self.model, tokens=[1] * length).prompt_tokens == length
+
+            self.assertTrue(is_right(1))
+            children = []
+            for length in range(2, 6):
+                if (child := os.fork()) == 0:
+                    with contextlib.suppress(Exception):
+                        os._exit(not all(is_right(length) for _ in range(20)))
+                    os._exit(1)
+                children.append(child)
+            self.assertEqual([os.waitpid(child, 0)[1] for child in children], [0] * 4)
 
     def example(self, name, *arguments, prompts):
         command = [sys.executable, EXAMPLES / name, self.fleet["url"], self.model, *arguments]
@@ -149,6 +166,10 @@ class Misbehaviour(unittest.TestCase):
                 kvatlas.Client(url, token="t").score("m", tokens=[1])
         self.assertEqual(raised.exception.code, "unauthenticated")
         self.assertFalse(raised.exception.retryable)
+
+    def test_an_error_passes_between_processes(self):
+        error = pickle.loads(pickle.dumps(kvatlas.Error("not_found", "none", "model")))
+        self.assertEqual((error.code, str(error)), ("not_found", "none (field model)"))
 
     def test_nobody_listening_is_said(self):
         with socket.socket() as silent:
