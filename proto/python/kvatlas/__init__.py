@@ -35,6 +35,8 @@ __path__ = extend_path(__path__, __name__)
 
 # A scorer lists at most 16,384 endpoints, which are some 6 MB.
 _ANSWER_BYTES = 64 << 20
+# A scorer hangs up on a larger request, often before its refusal can be read.
+_REQUEST_BYTES = 8 << 20
 _EXPECTED = "expected a scorer's HTTP port, 8090 by default, not its gRPC port"
 
 
@@ -145,7 +147,7 @@ class Client:
         self._timeout = timeout
         self._headers = {"content-type": "application/json"}
         if token is not None:
-            self._headers["authorization"] = f"Bearer {token}"
+            self._headers["authorization"] = f"Bearer {token.strip()}"
         self._idle: list[http.client.HTTPConnection] = []
         self._pid = os.getpid()
 
@@ -171,6 +173,9 @@ class Client:
     def _score(self, model: str, request: Mapping[str, Any], deadline: float) -> Scores:
         given = {name: value for name, value in request.items() if value is not None}
         body = _json({"model": model, **given})
+        if len(body) > _REQUEST_BYTES:
+            text = f"the request has {len(body)} bytes; at most {_REQUEST_BYTES} are allowed"
+            raise Error("too_large", f"{text}; send the beginning of the prompt")
         try:
             status, content = self._exchange(body, deadline)
         except socket.timeout as error:
@@ -218,7 +223,8 @@ class Client:
         response = connection.getresponse()
         content = bytearray()
         while len(content) <= _ANSWER_BYTES:
-            stream.settimeout(_left(deadline))
+            if not response.isclosed():  # With `Connection: close` the socket is closed too.
+                stream.settimeout(_left(deadline))
             piece = response.read1(1 << 20)
             if not piece:
                 response.read()  # Only then does the connection take another request.

@@ -67,6 +67,9 @@ class Fleet(unittest.TestCase):
                 client.score(self.model, tokens=[1], text="a")
             self.assertEqual(several.exception.field, "input")
             self.assertFalse(several.exception.retryable)
+            with self.assertRaises(kvatlas.Error) as large:
+                client.score(self.model, text="a" * 30_000_000)
+            self.assertEqual(large.exception.code, "too_large")
 
     def test_forked_processes_get_their_own_answers(self):
         with kvatlas.Client(self.fleet["url"], timeout=30) as client:
@@ -140,6 +143,12 @@ class Misbehaviour(unittest.TestCase):
         good = http(b"200 OK", ANSWER)
         with server([good, good], [good]) as url, kvatlas.Client(url) as client:
             for _ in range(3):
+                self.assertEqual(client.score("m", tokens=[1]).revision, 1)
+
+    def test_a_proxy_may_close_each_connection(self):
+        last = http(b"200 OK\r\nconnection: close", ANSWER)
+        with server([last], [last]) as url, kvatlas.Client(url, token="from a file\n") as client:
+            for _ in range(2):
                 self.assertEqual(client.score("m", tokens=[1]).revision, 1)
 
     def failure(self, answer, timeout=60.0):
