@@ -6,8 +6,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use terminal_size::terminal_size_of;
 
-/// Columns of words are not made narrower.
-const NARROWEST: usize = 8;
+/// No column is cut to fewer characters, so no number is cut.
+const NARROWEST: usize = 20;
+
+const GAP: &str = "  ";
 
 /// Names are whatever engines and clients send. Characters that nobody sees, or that turn the
 /// direction of what follows, become escapes.
@@ -48,32 +50,46 @@ impl<const N: usize> Table<N> {
         self.rows.push(cells.map(|cell| plain(&cell)));
     }
 
-    /// On a terminal, long words are cut until the table fits.
+    /// Columns that do not fit the terminal follow below, with the first column again. Addresses
+    /// and ids stay whole, because other commands take them.
     pub(crate) fn render(&self) -> String {
         let terminal = terminal_size_of(stdout());
         self.within(terminal.map_or(usize::MAX, |(width, _)| width.0.into()))
     }
 
     fn within(&self, room: usize) -> String {
+        let width = |at: usize| self.rows.iter().map(move |row| row[at].chars().count());
+        let mut widths: [usize; N] = array::from_fn(|at| width(at).max().unwrap_or(0));
+        let beside = |width: usize| room.saturating_sub(width + GAP.len()).max(NARROWEST);
+        widths[0] = widths[0].min(beside(NARROWEST));
+        let widest = beside(widths[0]);
+        let (mut text, mut columns, mut used) = (String::new(), vec![(0, widths[0])], widths[0]);
+        for (at, width) in widths.into_iter().enumerate().skip(1) {
+            let width = width.min(widest);
+            if columns.len() > 1 && used + GAP.len() + width > room {
+                text += &self.lines(&columns);
+                text.push('\n');
+                columns.truncate(1);
+                used = widths[0];
+            }
+            columns.push((at, width));
+            used += GAP.len() + width;
+        }
+        text + self.lines(&columns).as_str()
+    }
+
+    /// `columns` are pairs of index and width.
+    fn lines(&self, columns: &[(usize, usize)]) -> String {
         let is_number = |cell: &str| {
             cell.chars()
                 .all(|c| c.is_ascii_digit() || ".-%".contains(c))
         };
         let numeric: [bool; N] =
             array::from_fn(|at| self.rows[1..].iter().all(|row| is_number(&row[at])));
-        let width = |at: usize| self.rows.iter().map(move |row| row[at].chars().count());
-        let mut widths: [usize; N] = array::from_fn(|at| width(at).max().unwrap_or(0));
-        while widths.iter().sum::<usize>() + 2 * (N - 1) > room {
-            let words = (0..N).filter(|at| !numeric[*at] && widths[*at] > NARROWEST);
-            let Some(widest) = words.max_by_key(|at| widths[*at]) else {
-                break;
-            };
-            widths[widest] -= 1;
-        }
         let mut text = String::new();
         for row in &self.rows {
-            let cells: [String; N] = array::from_fn(|at| {
-                let (cell, width) = (&row[at], widths[at]);
+            let cells = columns.iter().map(|&(at, width)| -> String {
+                let cell = &row[at];
                 if cell.chars().count() > width {
                     cell.chars().take(width - 1).chain(['…']).collect()
                 } else if numeric[at] {
@@ -82,7 +98,7 @@ impl<const N: usize> Table<N> {
                     format!("{cell:<width$}")
                 }
             });
-            text += cells.join("  ").trim_end();
+            text += cells.collect::<Vec<_>>().join(GAP).trim_end();
             text.push('\n');
         }
         text
@@ -108,9 +124,21 @@ mod tests {
     fn long_words_are_cut_and_numbers_are_not() {
         let mut table = Table::new(["name", "tokens"]);
         table.row(["m".repeat(4096), "1234567".to_owned()]);
-        let narrow = "name         tokens\nmmmmmmmmm…  1234567\n";
-        assert_eq!(table.within(19), narrow);
-        assert!(table.within(0).contains("mmmmmmm…  1234567"));
+        for (room, kept) in [(80, 57), (0, 19)] {
+            let row = format!("\n{}…  1234567\n", "m".repeat(kept));
+            assert!(table.within(room).ends_with(&row), "{room}");
+        }
+    }
+
+    #[test]
+    fn columns_without_room_follow_below() {
+        let mut table = Table::new(["endpoint", "trust", "gpu"]);
+        table.row(["10.0.0.1:8000", "exact", "7"].map(str::to_owned));
+        assert_eq!(table.within(25).lines().count(), 2);
+        assert_eq!(
+            table.within(24),
+            "endpoint       trust\n10.0.0.1:8000  exact\n\nendpoint       gpu\n10.0.0.1:8000    7\n"
+        );
     }
 
     #[test]
