@@ -23,6 +23,14 @@ struct Decisions {
     decisions: Vec<Decision>,
 }
 
+impl Decisions {
+    /// Whether the end of the newest request has been reported.
+    fn has_ended(&self) -> bool {
+        let newest = self.decisions.first();
+        newest.is_some_and(|decision| decision.result.is_some())
+    }
+}
+
 /// Exit code 1 says that the scorer does not know the request.
 #[expect(
     clippy::print_stdout,
@@ -31,7 +39,7 @@ struct Decisions {
 )]
 pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
     let mut found = ask(&args).await?;
-    if found.decisions.is_empty() && args.request_id.is_some() {
+    if !found.has_ended() && args.request_id.is_some() {
         tokio::time::sleep(REPORTED_WITHIN).await;
         found = ask(&args).await?;
     }
@@ -60,7 +68,8 @@ async fn ask(args: &WhyArgs) -> Result<Decisions> {
     let mut url = format!("{}/v1/decisions?limit={PRINTED}", args.http.url);
     if let Some(id) = &args.request_id {
         url += "&request_id=";
-        url.extend(id.bytes().map(percent_encoded));
+        // Pickers report only the beginning of a long id.
+        url.extend(router_decision::cut(id).bytes().map(percent_encoded));
     }
     match args.ask.http("GET", url.clone(), None).await? {
         (200, said) => serde_json::from_str(&said).with_context(|| format!("the answer of {url}")),
@@ -200,6 +209,16 @@ fn explained(decision: &Decision) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_decision_without_its_result_is_waited_for() {
+        let mut found = Decisions {
+            decisions: vec![Decision::default()],
+        };
+        assert!(!found.has_ended());
+        found.decisions[0].result = Some(Default::default());
+        assert!(found.has_ended());
+    }
 
     #[test]
     fn what_clients_send_reaches_no_terminal_as_it_is() {

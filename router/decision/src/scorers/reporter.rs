@@ -90,22 +90,28 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        let nodes = shared.pool.nodes();
-        let reached: Vec<_> = nodes.iter().filter(|node| node.is_in()).collect();
-        if reached.is_empty() {
-            continue;
-        }
-        let waiting = std::mem::take(&mut *shared.reports.waiting());
-        let decisions = waiting.values().map(|report| report.decision().encoded());
-        let decisions: Vec<_> = decisions.collect();
-        for some in decisions.chunks(TOGETHER) {
-            let report = v1::ReportDecisionsRequest {
-                decisions: some.to_vec(),
-            };
-            let told = reached
-                .iter()
-                .map(|node| node.report_decisions(report.clone(), PATIENCE));
-            join_all(told).await;
-        }
+        send(&shared).await;
+    }
+    // The last requests of a picker that drains.
+    let _ = tokio::time::timeout(PATIENCE, send(&shared)).await;
+}
+
+async fn send(shared: &Shared) {
+    let nodes = shared.pool.nodes();
+    let reached: Vec<_> = nodes.iter().filter(|node| node.is_in()).collect();
+    if reached.is_empty() {
+        return;
+    }
+    let waiting = std::mem::take(&mut *shared.reports.waiting());
+    let decisions = waiting.values().map(|report| report.decision().encoded());
+    let decisions: Vec<_> = decisions.collect();
+    for some in decisions.chunks(TOGETHER) {
+        let report = v1::ReportDecisionsRequest {
+            decisions: some.to_vec(),
+        };
+        let told = reached
+            .iter()
+            .map(|node| node.report_decisions(report.clone(), PATIENCE));
+        join_all(told).await;
     }
 }

@@ -81,7 +81,17 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     let latest = parsed(&run(&["why", "--json", "--http", &operators]));
     assert_eq!(latest["decisions"].as_array().map(Vec::len), Some(3));
     assert_eq!(why("nobody").status.code(), Some(1));
-    for gateway in &mut gateways {
+    // Also the last request of a gateway that ends, and one with a long id.
+    let id = "x".repeat(4096);
+    let url = format!("{}/chat/completions", gateways[0].at("listen"));
+    let header = format!("x-request-id: {id}");
+    assert_eq!(
+        curl(&url, &["--request", "POST", "--header", &header]).0,
+        200
+    );
+    assert_eq!(gateways[0].interrupt(), Some(0));
+    assert_eq!(why(&id).status.code(), Some(0));
+    for gateway in &mut gateways[1..] {
         // Only SIGTERM is followed by the delay.
         assert_eq!(gateway.interrupt(), Some(0));
     }
