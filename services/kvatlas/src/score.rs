@@ -18,7 +18,7 @@ const BODY_LIMIT: u64 = 64 << 20;
 /// Asks, and prints the answer.
 pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let request = ScoreRequest {
-        model: args.model,
+        model: args.model.unwrap_or_default(),
         input: Some(input(args.input)?),
         cache_salt: args.cache_salt,
         candidates: args.candidate,
@@ -90,6 +90,12 @@ fn print_table(answer: &ScoreResponse) {
     for warning in &answer.warnings {
         println!("warning: {}", plain(warning));
     }
+    for candidate in &answer.unknown_candidates {
+        println!(
+            "warning: candidate {} is not known to serve this model; see `kvatlas endpoints`",
+            plain(candidate)
+        );
+    }
     if answer.endpoints.is_empty() {
         println!("no endpoint holds any block of this prompt");
         return;
@@ -147,6 +153,7 @@ fn print_json(answer: &ScoreResponse) {
         "revision": answer.revision,
         "age_ms": answer.age_ms,
         "warnings": answer.warnings,
+        "unknown_candidates": answer.unknown_candidates,
         "endpoints": endpoints,
     });
     println!("{answer}");

@@ -57,9 +57,9 @@ pub(crate) struct HttpAddress {
 pub(crate) struct ScoreArgs {
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-    /// The model that the request would name (a LoRA adapter's name is fine).
-    #[arg(long)]
-    pub(crate) model: String,
+    /// The model that the request would name (a LoRA adapter's name is fine); default: the body's.
+    #[arg(long, required_unless_present_any = ["chat", "responses", "messages"])]
+    pub(crate) model: Option<String>,
     #[command(flatten)]
     pub(crate) input: ScoreInput,
     /// The request's cache salt.

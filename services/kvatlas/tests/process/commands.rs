@@ -60,6 +60,11 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
         );
         assert_eq!(answer["endpoints"][0]["address"], "10.1.2.3:8000");
     }
+    let chat = json!({"model": MODEL, "messages": [{"role": "user", "content": "hi"}]});
+    fs::write(body, chat.to_string()).expect("a body");
+    let asked = ["score", "--server", &standalone.grpc, "--chat", body];
+    let mistyped = run(&[&asked[..], &["--candidate", "10.1.2.4:8000"]].concat());
+    assert!(text(&mistyped.stdout).contains("10.1.2.4:8000 is not known"));
     assert_eq!(standalone.terminate(), Some(0));
 }
 
