@@ -3,6 +3,7 @@
 const REFRESH_MS = 5_000;
 // Findings and shared blocks take the process longer than the rest.
 const SLOW_MS = 30_000;
+const TIMEOUT_MS = 10_000;
 
 // Questions to the process that served the page.
 
@@ -24,29 +25,24 @@ function login(said) {
 }
 find('#login').addEventListener('cancel', (event) => event.preventDefault());
 
-async function send(path, options = {}) {
+async function send(path, body) {
   const token = sessionStorage.getItem('token');
   const headers = token ? { authorization: `Bearer ${token}` } : {};
+  // A score may wait for a tokenizer, up to the scorer's own deadline.
+  const options = body ? { method: 'POST', body } : { signal: AbortSignal.timeout(TIMEOUT_MS) };
   const answer = await fetch(path, { ...options, headers });
   if (answer.status !== 401) return answer;
   // Another question may have led to a token meanwhile.
   if (token === sessionStorage.getItem('token')) await login(token ? 'This token is not known.' : '');
-  return send(path, options);
+  return send(path, body);
 }
 
-// Routes that this process does not have: a picker has no index, a scorer has no pool.
-const absent = new Set();
-
+// Null for a route that this process does not have: a picker has no index, a scorer has no pool.
 async function get(path) {
-  const route = path.split('?')[0];
-  if (absent.has(route)) return null;
-  const answer = await send(path);
-  if (answer.status === 404) {
-    absent.add(route);
-    return null;
-  }
+  const answer = await send(path).catch(() => Promise.reject(new Error(`${location.host} does not answer`)));
+  if (answer.status === 404) return null;
   // What is not ready says so with 503, in JSON.
-  if (!answer.ok && route !== 'readyz') throw new Error(`${route} answers ${answer.status}`);
+  if (!answer.ok && path !== 'readyz') throw new Error(`${path.split('?')[0]} answers ${answer.status}`);
   return answer.json();
 }
 
@@ -209,7 +205,8 @@ find('#decisions form').addEventListener('submit', async (event) => {
 
 async function showFindings() {
   const routes = ['v1/findings', 'v1/ingest', 'v1/process', 'readyz'];
-  const [scorer, ingest, process, readiness] = await Promise.all(routes.map(get));
+  const report = (route) => get(route).catch((error) => ({ findings: [{ subject: route, seen: error.message }] }));
+  const [scorer, ingest, process, readiness] = await Promise.all(routes.map(report));
   const waiting = (readiness?.waiting ?? []).map((part) => ({ subject: part.name, seen: `not ready: ${part.reason}` }));
   const alike = new Map();
   const found = [process, ingest, scorer].flatMap((report) => report?.findings ?? []);
@@ -283,7 +280,7 @@ async function ask(event) {
   said.textContent = 'asking';
   let [warnings, rows] = [[], []];
   try {
-    const answer = await send('v1/score', { method: 'POST', body: JSON.stringify(question(prompt.value, model.value)) });
+    const answer = await send('v1/score', JSON.stringify(question(prompt.value, model.value)));
     const scores = await answer.json();
     if (!answer.ok) throw new Error(scores.error);
     warnings = scores.warnings;
@@ -311,6 +308,7 @@ const shown = () => (location.hash.slice(1) in views ? location.hash.slice(1) : 
 async function showStatus() {
   const limit = shown() === 'decisions' ? 200 : 0;
   const [stats, traffic] = await Promise.all([get('v1/stats'), get(`v1/decisions?limit=${limit}`)]);
+  if (!stats && !(await get('v1/pool'))) throw new Error('v1/stats answers 404');
   for (const link of document.querySelectorAll('nav a + a')) link.hidden = !stats;
   const status = find('#status');
   if (!stats) {
@@ -333,6 +331,7 @@ async function showStatus() {
 let slowAt;
 
 async function refresh() {
+  if (document.hidden) return;
   const view = shown();
   for (const section of document.querySelectorAll('main > section')) section.hidden = section.id !== view;
   for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === `#${view}` ? 'page' : null;
@@ -345,12 +344,11 @@ async function refresh() {
     await Promise.all([showFindings(), showSharing()]);
     if (view === 'endpoints') filter();
   } catch (error) {
-    find('#status').textContent = `not up to date: ${plain(error.message, 300)}`;
+    find('#status').replaceChildren(make('b', { className: 'warning' }, `not up to date: ${plain(error.message, 300)}`));
   }
 }
 
-let wake = () => {};
-for (const event of ['visibilitychange', 'hashchange']) addEventListener(event, () => wake());
+for (const event of ['visibilitychange', 'hashchange']) addEventListener(event, refresh);
 addEventListener('keydown', (event) => {
   if (event.key !== '/' || event.target.matches('input, textarea')) return;
   event.preventDefault();
@@ -359,11 +357,8 @@ addEventListener('keydown', (event) => {
 
 async function follow() {
   for (;;) {
-    if (!document.hidden) await refresh();
-    await new Promise((resolve) => {
-      wake = resolve;
-      setTimeout(resolve, REFRESH_MS);
-    });
+    await refresh();
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
   }
 }
 follow();

@@ -94,6 +94,12 @@ impl Browser {
         assert_eq!(written, Some(Value::Null), "{selector}");
     }
 
+    /// Runs JavaScript in the page, and gives what it returns.
+    pub(crate) fn run(&self, script: &str) -> Value {
+        let script = json!({ "script": script, "args": [] });
+        self.post("/execute/sync", &script).expect("an answer")
+    }
+
     /// Waits until an element shows a text.
     pub(crate) fn shows(&self, selector: &str, text: &str) {
         let script = "return document.querySelector(arguments[0])?.innerText";

@@ -97,7 +97,34 @@ fn a_browser_logs_in_where_clients_are_listed() {
     browser.write("#login input", "wrong");
     browser.click("#login button");
     browser.shows("#login", "not known");
+    // No header can carry this token.
+    let quoted = "find('#login input').value = '“r”'; return find('#login form').checkValidity()";
+    assert_eq!(browser.run(quoted), false);
+    browser.run("find('#login form').reset()");
     browser.write("#login input", "r3ader");
     browser.click("#login button");
+    browser.shows("#status", "0 endpoints");
+}
+
+#[test]
+fn the_page_says_that_it_is_cut_off_and_recovers() {
+    let standalone = Running::start(&[]);
+    let browser = Browser::open(&standalone.http);
+    browser.shows("#status", "0 endpoints");
+    // A proxy without a backend.
+    browser.run("window.real = fetch; fetch = async () => new Response('', { status: 404 })");
+    browser.click("a[href='#sharing']");
+    browser.shows("#status", "answers 404");
+    // A process that hangs.
+    browser.run(
+        "const timeout = AbortSignal.timeout.bind(AbortSignal);
+         AbortSignal.timeout = (ms) => timeout(fetch === real ? ms : 1);
+         fetch = (path, { signal }) => new Promise((_, fail) => signal && (signal.onabort = fail))",
+    );
+    browser.click("a[href='#findings']");
+    browser.shows("#status", "does not answer");
+    browser.shows("#findings", "does not answer");
+    browser.run("fetch = real");
+    browser.click("a[href='#endpoints']");
     browser.shows("#status", "0 endpoints");
 }
