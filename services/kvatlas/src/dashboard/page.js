@@ -254,23 +254,29 @@ const holders = new Table(find('#ask .rows'), [
     name: 'blocks', of: (row) => row.matched_blocks, text: (row) => `${count(row.matched_blocks)} of ${count(wholeBlocks(row))}`,
     look: 'bar', paint: (cell, row) => bar(cell, row.by_medium, wholeBlocks(row) * row.block_size),
   },
-  { name: 'where it ends', of: ending, look: 'long' },
+  { name: 'where it ends', of: ending, text: ending, look: 'long' },
 ], 1);
 
-function question(text, model) {
-  const asked = { include_unmatched: true, limit: 1_000, ...(model && { model }) };
-  if (/^\s*\d+(\s*,\s*\d+)+\s*$/.test(text)) return { ...asked, tokens: text.split(',').map(Number) };
+// Signs of Anthropic's form in a body without `system`.
+const ANTHROPIC = /"input_schema"\s*:|"type"\s*:\s*"(tool_use|tool_result)"/;
+
+// The field of the question, its JSON, and warnings. A body is passed on as it was pasted: parsing
+// turns 1.0 into 1 and reorders keys, which changes the tokens of tools.
+function inputOf(text) {
+  if (/^\s*\d+(\s*,\s*\d+)+\s*$/.test(text)) return ['tokens', `[${text}]`];
+  const prompt = ['text', JSON.stringify(text)];
   let body;
   try {
     body = JSON.parse(text);
-  } catch {
-    return { ...asked, text };
+  } catch (error) {
+    const isMeant = /^\s*(\{|\[\s*[{\d]|curl )/.test(text);
+    return isMeant ? [...prompt, `Read as a plain prompt, because it is not JSON: ${error.message}`] : prompt;
   }
-  if (Array.isArray(body)) return { ...asked, tokens: body };
-  if (body === null || typeof body !== 'object') return { ...asked, text };
+  if (body === null || typeof body !== 'object') return prompt;
+  if (Array.isArray(body)) return body[0]?.role ? inputOf(`{"messages":${text}}`) : ['tokens', text];
   const kinds = { input: 'responses', prompt: 'completion', system: 'messages' };
   const field = Object.keys(kinds).find((name) => name in body);
-  return { ...asked, [kinds[field] ?? 'chat']: body };
+  return [kinds[field] ?? (ANTHROPIC.test(text) ? 'messages' : 'chat'), text];
 }
 
 async function ask(event) {
@@ -278,12 +284,13 @@ async function ask(event) {
   const { model, prompt } = event.target.elements;
   const said = find('#ask .said');
   said.textContent = 'asking';
-  let [warnings, rows] = [[], []];
+  const [field, input, ...warnings] = inputOf(prompt.value);
+  let rows = [];
   try {
-    const answer = await send('v1/score', JSON.stringify(question(prompt.value, model.value)));
+    const answer = await send('v1/score', `{"model":${JSON.stringify(model.value.trim())},"include_unmatched":true,"limit":1000,"${field}":${input}}`);
     const scores = await answer.json();
     if (!answer.ok) throw new Error(scores.error);
-    warnings = scores.warnings;
+    warnings.push(...scores.warnings);
     rows = scores.endpoints.map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
     const holding = rows.filter((row) => row.matched_blocks > 0).length;
     said.textContent = `${count(holding)} of ${count(rows.length)} endpoints of ${plain(scores.model)} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::browser::Browser;
 use crate::gateway::engine;
@@ -61,6 +61,12 @@ fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
     browser.write("#ask textarea", "]");
     browser.click("#ask button");
     browser.shows("#ask .said", "tokenizer");
+    browser.shows("#ask ul", "it is not JSON");
+    let body = r#"{"messages":[],"tools":[{"input_schema":{"maximum":1.0}}]}"#;
+    let input = browser.run(&format!("return inputOf('{body}')"));
+    assert_eq!(input, json!(["messages", body]));
+    let input = browser.run(r#"return inputOf('[{"role":"user"}]')"#);
+    assert_eq!(input[0], "chat");
 }
 
 #[test]
