@@ -130,6 +130,7 @@ const reasons = {
   only: 'there is no other',
 };
 const choiceOf = (row) => row.endpoints[0]?.address ?? '';
+const predictedOf = (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
 
 const decisions = new Table(find('#decisions .rows'), [
   { name: 'request', of: (row) => row.request_id || '(no id)', open: explain },
@@ -138,7 +139,7 @@ const decisions = new Table(find('#decisions .rows'), [
   { name: 'endpoint', of: choiceOf },
   { name: 'reason', of: (row) => row.reason },
   { name: 'prompt', of: (row) => row.prompt_tokens, hint: 'tokens' },
-  { name: 'predicted', of: (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens, hint: 'tokens of the prompt that need not be computed' },
+  { name: 'predicted', of: predictedOf, hint: 'tokens of the prompt that need not be computed' },
   { name: 'reported', of: (row) => row.result?.cached_tokens, hint: 'the same, as the engine reports it' },
   { name: 'picker', of: (row) => row.picker },
 ], 1);
@@ -161,7 +162,8 @@ const candidates = new Table(find('#why .rows'), [
 function explain(row) {
   const { result } = row;
   const ended = result
-    ? `Answered by ${plain(result.served_by)} with status ${result.status ?? 'unknown'}${result.complete ? '' : ', broken off'}.`
+    ? `Answered by ${plain(result.served_by)} with status ${result.status ?? 'unknown'}${result.complete ? '' : ', broken off'}. ` +
+      `Cached tokens: ${predictedOf(row)} predicted, ${result.cached_tokens ?? 'not'} reported.`
     : 'Its answer has not ended, or nobody saw it end.';
   const fallback = row.fallback ? ` The prompt's tokens were not compared: ${plain(row.fallback)}.` : '';
   find('#why h2').textContent = `Request ${plain(row.request_id, 300)}`;
@@ -174,31 +176,35 @@ function explain(row) {
 
 async function showDecisions(status) {
   const latest = await status;
-  // A list that moves away under the pointer is hard to click on.
-  if (find('#decisions tbody').matches(':hover')) return;
+  // A list that moves away under the pointer or the focus opens the wrong request.
+  const isPaused = find('#decisions tbody').matches(':hover, :has(:focus-visible)');
+  find('#paused').hidden = !isPaused;
+  if (isPaused) return;
   const compared = latest.filter((row) => row.result?.predicted_tokens != null && row.result.cached_tokens != null);
   const right = compared.filter((row) => row.result.predicted_tokens === row.result.cached_tokens);
-  const said = `${count(right.length)} of ${count(compared.length)} engines reported the reuse that was predicted`;
+  const said = compared.length
+    ? `Reuse as predicted in ${count(right.length)} of ${count(compared.length)} requests, from ${ago((Date.now() - compared.at(-1).decided_at_ms) / 1e3)} ago to now`
+    : "No reuse to compare. That takes a tokenizer and engines that report cached tokens (vLLM's --enable-prompt-tokens-details).";
   find('#decisions .faint').textContent = said;
   const chart = find('#decisions .chart');
   chart.ariaLabel = said;
-  // The oldest on the left. A column is the share of the prompt that was reused.
-  chart.replaceChildren(...compared.reverse().map((row) => {
-    const { predicted_tokens, cached_tokens } = row.result;
-    const title = `predicted ${count(predicted_tokens)}, reported ${count(cached_tokens)} of ${count(row.prompt_tokens)} tokens`;
-    const column = make('span', { title, className: predicted_tokens === cached_tokens ? '' : 'wrong' });
-    column.style.height = `${Math.min(100, Math.max(2, (100 * cached_tokens) / Math.max(1, row.prompt_tokens)))}%`;
-    return column;
-  }));
+  chart.replaceChildren(...compared.reverse().map((row) => reuseColumn(row.result, row.prompt_tokens)));
   decisions.show(latest);
 }
 
 find('#decisions form').addEventListener('submit', async (event) => {
   event.preventDefault();
-  const id = event.target.elements.id.value.trim();
-  const found = await get(`v1/decisions?request_id=${encodeURIComponent(id)}`);
-  if (found?.decisions.length) explain(found.decisions[0]);
-  else find('#decisions .faint').textContent = 'This request was refused, or is not among the latest.';
+  const said = find('#decisions output');
+  said.textContent = '';
+  try {
+    // Pickers report only the beginning of a long id.
+    const id = event.target.elements.id.value.trim().slice(0, 256);
+    const found = await get(`v1/decisions?request_id=${encodeURIComponent(id)}`);
+    if (found?.decisions.length) explain(found.decisions[0]);
+    else said.textContent = 'This request was refused, or is not among the latest.';
+  } catch (error) {
+    said.textContent = plain(error.message, 300);
+  }
 });
 
 // What is wrong, and what to do. Many endpoints often have the same trouble.

@@ -120,3 +120,13 @@ function bar(cell, held, whole) {
   cell.style.backgroundImage = `linear-gradient(to right, ${parts.join()}, transparent ${end}%)`;
   cell.title = MEDIA.filter((medium) => held?.[medium]).map((medium) => `${count(held[medium])} on ${medium}`).join(', ');
 }
+
+// A request in the chart: a bar for the reported share of its prompt, a mark for the predicted one.
+function reuseColumn({ predicted_tokens, cached_tokens }, whole) {
+  const title = `predicted ${count(predicted_tokens)}, reported ${count(cached_tokens)} of ${count(whole)} tokens`;
+  const column = make('span', { title, className: predicted_tokens === cached_tokens ? '' : 'wrong' });
+  const share = (tokens) => `${Math.min(100, (100 * tokens) / Math.max(1, whole))}%`;
+  column.style.setProperty('--predicted', share(predicted_tokens));
+  column.style.setProperty('--reported', share(cached_tokens));
+  return column;
+}

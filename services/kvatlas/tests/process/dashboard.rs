@@ -90,6 +90,13 @@ fn a_click_on_a_request_explains_its_decision() {
     browser.write("#decisions input", "one");
     browser.click("#decisions form button");
     browser.shows("#why h2", "Request one");
+    browser.shows("#why p", "0 predicted");
+    browser.click("#why form button");
+    browser.write("#decisions input", "more");
+    browser.click("#decisions form button");
+    browser.shows("#decisions output", "not among the latest");
+    let column = "return reuseColumn({ predicted_tokens: 8, cached_tokens: 0 }, 16).style.cssText";
+    assert_eq!(browser.run(column), "--predicted: 50%; --reported: 0%;");
 }
 
 #[test]
