@@ -224,7 +224,7 @@ async function showFindings() {
     const [{ seen, expected, advice }] = findings;
     return make('article', {},
       make('h2', { textContent: plain(seen, 500) }),
-      make('p', { textContent: some(findings.map((finding) => finding.subject)) }),
+      make('p', { textContent: some(findings.map((one) => (one.seen === seen ? one.subject : `${one.subject} (${one.seen})`))) }),
       make('p', { className: 'faint', textContent: expected ? `Expected: ${plain(expected, 500)}` : '' }),
       make('p', { textContent: advice ? `To do: ${plain(advice, 1_000)}` : '' }));
   });

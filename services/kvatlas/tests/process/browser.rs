@@ -94,6 +94,12 @@ impl Browser {
         assert_eq!(written, Some(Value::Null), "{selector}");
     }
 
+    /// Makes the window as narrow as Chromium allows.
+    pub(crate) fn narrow(&self) {
+        let size = json!({ "width": 375, "height": 800 });
+        self.post("/window/rect", &size).expect("an answer");
+    }
+
     /// Runs JavaScript in the page, and gives what it returns.
     pub(crate) fn run(&self, script: &str) -> Value {
         let script = json!({ "script": script, "args": [] });

@@ -141,3 +141,23 @@ fn the_page_says_that_it_is_cut_off_and_recovers() {
     browser.click("a[href='#endpoints']");
     browser.shows("#status", "0 endpoints");
 }
+
+#[test]
+fn endpoints_are_told_apart_in_findings_and_on_a_phone() {
+    let standalone = Running::start(&[]);
+    let browser = Browser::open(&standalone.http);
+    browser.narrow();
+    browser.shows("#status", "0 endpoints");
+    let is_whole = browser.run(
+        "fleet.show([{ cluster: 'europe-west4-production', address: '10.244.13.100:8000' }]);
+         return find('td').scrollWidth <= find('td').clientWidth",
+    );
+    assert_eq!(is_whole, true);
+    browser.run(
+        "const findings = [1, 2].map((n) => ({ subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
+         const real = get;
+         get = async (path) => (path === 'v1/process' ? { findings } : real(path))",
+    );
+    browser.click("a[href='#findings']");
+    browser.shows("#findings", "e2 (2 lost)");
+}
