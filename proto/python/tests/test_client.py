@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import pathlib
+import pickle
 import socket
 import subprocess
 import sys
@@ -66,6 +67,25 @@ class Fleet(unittest.TestCase):
                 client.score(self.model, tokens=[1], text="a")
             self.assertEqual(several.exception.field, "input")
             self.assertFalse(several.exception.retryable)
+            with self.assertRaises(kvatlas.Error) as large:
+                client.score(self.model, text="a" * 30_000_000)
+            self.assertEqual(large.exception.code, "too_large")
+
+    def test_forked_processes_get_their_own_answers(self):
+        with kvatlas.Client(self.fleet["url"], timeout=30) as client:
+
+            def is_right(length):
+                return client.score(self.model, tokens=[1] * length).prompt_tokens == length
+
+            self.assertTrue(is_right(1))
+            children = []
+            for length in range(2, 6):
+                if (child := os.fork()) == 0:
+                    with contextlib.suppress(Exception):
+                        os._exit(not all(is_right(length) for _ in range(20)))
+                    os._exit(1)
+                children.append(child)
+            self.assertEqual([os.waitpid(child, 0)[1] for child in children], [0] * 4)
 
     def example(self, name, *arguments, prompts):
         command = [sys.executable, EXAMPLES / name, self.fleet["url"], self.model, *arguments]
@@ -125,6 +145,12 @@ class Misbehaviour(unittest.TestCase):
             for _ in range(3):
                 self.assertEqual(client.score("m", tokens=[1]).revision, 1)
 
+    def test_a_proxy_may_close_each_connection(self):
+        last = http(b"200 OK\r\nconnection: close", ANSWER)
+        with server([last], [last]) as url, kvatlas.Client(url, token="from a file\n") as client:
+            for _ in range(2):
+                self.assertEqual(client.score("m", tokens=[1]).revision, 1)
+
     def failure(self, answer, timeout=60.0):
         with server([answer]) as url, kvatlas.Client(url) as client:
             with self.assertRaises(kvatlas.Error) as raised:
@@ -149,6 +175,10 @@ class Misbehaviour(unittest.TestCase):
                 kvatlas.Client(url, token="t").score("m", tokens=[1])
         self.assertEqual(raised.exception.code, "unauthenticated")
         self.assertFalse(raised.exception.retryable)
+
+    def test_an_error_passes_between_processes(self):
+        error = pickle.loads(pickle.dumps(kvatlas.Error("not_found", "none", "model")))
+        self.assertEqual((error.code, str(error)), ("not_found", "none (field model)"))
 
     def test_nobody_listening_is_said(self):
         with socket.socket() as silent:

@@ -3,6 +3,7 @@
 const REFRESH_MS = 5_000;
 // Findings and shared blocks take the process longer than the rest.
 const SLOW_MS = 30_000;
+const TIMEOUT_MS = 10_000;
 
 // Questions to the process that served the page.
 
@@ -24,29 +25,24 @@ function login(said) {
 }
 find('#login').addEventListener('cancel', (event) => event.preventDefault());
 
-async function send(path, options = {}) {
+async function send(path, body) {
   const token = sessionStorage.getItem('token');
   const headers = token ? { authorization: `Bearer ${token}` } : {};
+  // A score may wait for a tokenizer, up to the scorer's own deadline.
+  const options = body ? { method: 'POST', body } : { signal: AbortSignal.timeout(TIMEOUT_MS) };
   const answer = await fetch(path, { ...options, headers });
   if (answer.status !== 401) return answer;
   // Another question may have led to a token meanwhile.
   if (token === sessionStorage.getItem('token')) await login(token ? 'This token is not known.' : '');
-  return send(path, options);
+  return send(path, body);
 }
 
-// Routes that this process does not have: a picker has no index, a scorer has no pool.
-const absent = new Set();
-
+// Null for a route that this process does not have: a picker has no index, a scorer has no pool.
 async function get(path) {
-  const route = path.split('?')[0];
-  if (absent.has(route)) return null;
-  const answer = await send(path);
-  if (answer.status === 404) {
-    absent.add(route);
-    return null;
-  }
+  const answer = await send(path).catch(() => Promise.reject(new Error(`${location.host} does not answer`)));
+  if (answer.status === 404) return null;
   // What is not ready says so with 503, in JSON.
-  if (!answer.ok && route !== 'readyz') throw new Error(`${route} answers ${answer.status}`);
+  if (!answer.ok && path !== 'readyz') throw new Error(`${path.split('?')[0]} answers ${answer.status}`);
   return answer.json();
 }
 
@@ -134,6 +130,7 @@ const reasons = {
   only: 'there is no other',
 };
 const choiceOf = (row) => row.endpoints[0]?.address ?? '';
+const predictedOf = (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens;
 
 const decisions = new Table(find('#decisions .rows'), [
   { name: 'request', of: (row) => row.request_id || '(no id)', open: explain },
@@ -142,7 +139,7 @@ const decisions = new Table(find('#decisions .rows'), [
   { name: 'endpoint', of: choiceOf },
   { name: 'reason', of: (row) => row.reason },
   { name: 'prompt', of: (row) => row.prompt_tokens, hint: 'tokens' },
-  { name: 'predicted', of: (row) => row.result?.predicted_tokens ?? row.endpoints[0]?.cached_tokens, hint: 'tokens of the prompt that need not be computed' },
+  { name: 'predicted', of: predictedOf, hint: 'tokens of the prompt that need not be computed' },
   { name: 'reported', of: (row) => row.result?.cached_tokens, hint: 'the same, as the engine reports it' },
   { name: 'picker', of: (row) => row.picker },
 ], 1);
@@ -165,7 +162,8 @@ const candidates = new Table(find('#why .rows'), [
 function explain(row) {
   const { result } = row;
   const ended = result
-    ? `Answered by ${plain(result.served_by)} with status ${result.status ?? 'unknown'}${result.complete ? '' : ', broken off'}.`
+    ? `Answered by ${plain(result.served_by)} with status ${result.status ?? 'unknown'}${result.complete ? '' : ', broken off'}. ` +
+      `Cached tokens: ${predictedOf(row)} predicted, ${result.cached_tokens ?? 'not'} reported.`
     : 'Its answer has not ended, or nobody saw it end.';
   const fallback = row.fallback ? ` The prompt's tokens were not compared: ${plain(row.fallback)}.` : '';
   find('#why h2').textContent = `Request ${plain(row.request_id, 300)}`;
@@ -178,38 +176,43 @@ function explain(row) {
 
 async function showDecisions(status) {
   const latest = await status;
-  // A list that moves away under the pointer is hard to click on.
-  if (find('#decisions tbody').matches(':hover')) return;
+  // A list that moves away under the pointer or the focus opens the wrong request.
+  const isPaused = find('#decisions tbody').matches(':hover, :has(:focus-visible)');
+  find('#paused').hidden = !isPaused;
+  if (isPaused) return;
   const compared = latest.filter((row) => row.result?.predicted_tokens != null && row.result.cached_tokens != null);
   const right = compared.filter((row) => row.result.predicted_tokens === row.result.cached_tokens);
-  const said = `${count(right.length)} of ${count(compared.length)} engines reported the reuse that was predicted`;
+  const said = compared.length
+    ? `Reuse as predicted in ${count(right.length)} of ${count(compared.length)} requests, from ${ago((Date.now() - compared.at(-1).decided_at_ms) / 1e3)} ago to now`
+    : "No reuse to compare. That takes a tokenizer and engines that report cached tokens (vLLM's --enable-prompt-tokens-details).";
   find('#decisions .faint').textContent = said;
   const chart = find('#decisions .chart');
   chart.ariaLabel = said;
-  // The oldest on the left. A column is the share of the prompt that was reused.
-  chart.replaceChildren(...compared.reverse().map((row) => {
-    const { predicted_tokens, cached_tokens } = row.result;
-    const title = `predicted ${count(predicted_tokens)}, reported ${count(cached_tokens)} of ${count(row.prompt_tokens)} tokens`;
-    const column = make('span', { title, className: predicted_tokens === cached_tokens ? '' : 'wrong' });
-    column.style.height = `${Math.min(100, Math.max(2, (100 * cached_tokens) / Math.max(1, row.prompt_tokens)))}%`;
-    return column;
-  }));
+  chart.replaceChildren(...compared.reverse().map((row) => reuseColumn(row.result, row.prompt_tokens)));
   decisions.show(latest);
 }
 
 find('#decisions form').addEventListener('submit', async (event) => {
   event.preventDefault();
-  const id = event.target.elements.id.value.trim();
-  const found = await get(`v1/decisions?request_id=${encodeURIComponent(id)}`);
-  if (found?.decisions.length) explain(found.decisions[0]);
-  else find('#decisions .faint').textContent = 'This request was refused, or is not among the latest.';
+  const said = find('#decisions output');
+  said.textContent = '';
+  try {
+    // Pickers report only the beginning of a long id.
+    const id = event.target.elements.id.value.trim().slice(0, 256);
+    const found = await get(`v1/decisions?request_id=${encodeURIComponent(id)}`);
+    if (found?.decisions.length) explain(found.decisions[0]);
+    else said.textContent = 'This request was refused, or is not among the latest.';
+  } catch (error) {
+    said.textContent = plain(error.message, 300);
+  }
 });
 
 // What is wrong, and what to do. Many endpoints often have the same trouble.
 
 async function showFindings() {
   const routes = ['v1/findings', 'v1/ingest', 'v1/process', 'readyz'];
-  const [scorer, ingest, process, readiness] = await Promise.all(routes.map(get));
+  const report = (route) => get(route).catch((error) => ({ findings: [{ subject: route, seen: error.message }] }));
+  const [scorer, ingest, process, readiness] = await Promise.all(routes.map(report));
   const waiting = (readiness?.waiting ?? []).map((part) => ({ subject: part.name, seen: `not ready: ${part.reason}` }));
   const alike = new Map();
   const found = [process, ingest, scorer].flatMap((report) => report?.findings ?? []);
@@ -221,7 +224,7 @@ async function showFindings() {
     const [{ seen, expected, advice }] = findings;
     return make('article', {},
       make('h2', { textContent: plain(seen, 500) }),
-      make('p', { textContent: some(findings.map((finding) => finding.subject)) }),
+      make('p', { textContent: some(findings.map((one) => (one.seen === seen ? one.subject : `${one.subject} (${one.seen})`))) }),
       make('p', { className: 'faint', textContent: expected ? `Expected: ${plain(expected, 500)}` : '' }),
       make('p', { textContent: advice ? `To do: ${plain(advice, 1_000)}` : '' }));
   });
@@ -257,23 +260,29 @@ const holders = new Table(find('#ask .rows'), [
     name: 'blocks', of: (row) => row.matched_blocks, text: (row) => `${count(row.matched_blocks)} of ${count(wholeBlocks(row))}`,
     look: 'bar', paint: (cell, row) => bar(cell, row.by_medium, wholeBlocks(row) * row.block_size),
   },
-  { name: 'where it ends', of: ending, look: 'long' },
+  { name: 'where it ends', of: ending, text: ending, look: 'long' },
 ], 1);
 
-function question(text, model) {
-  const asked = { include_unmatched: true, limit: 1_000, ...(model && { model }) };
-  if (/^\s*\d+(\s*,\s*\d+)+\s*$/.test(text)) return { ...asked, tokens: text.split(',').map(Number) };
+// Signs of Anthropic's form in a body without `system`.
+const ANTHROPIC = /"input_schema"\s*:|"type"\s*:\s*"(tool_use|tool_result)"/;
+
+// The field of the question, its JSON, and warnings. A body is passed on as it was pasted: parsing
+// turns 1.0 into 1 and reorders keys, which changes the tokens of tools.
+function inputOf(text) {
+  if (/^\s*\d+(\s*,\s*\d+)+\s*$/.test(text)) return ['tokens', `[${text}]`];
+  const prompt = ['text', JSON.stringify(text)];
   let body;
   try {
     body = JSON.parse(text);
-  } catch {
-    return { ...asked, text };
+  } catch (error) {
+    const isMeant = /^\s*(\{|\[\s*[{\d]|curl )/.test(text);
+    return isMeant ? [...prompt, `Read as a plain prompt, because it is not JSON: ${error.message}`] : prompt;
   }
-  if (Array.isArray(body)) return { ...asked, tokens: body };
-  if (body === null || typeof body !== 'object') return { ...asked, text };
+  if (body === null || typeof body !== 'object') return prompt;
+  if (Array.isArray(body)) return body[0]?.role ? inputOf(`{"messages":${text}}`) : ['tokens', text];
   const kinds = { input: 'responses', prompt: 'completion', system: 'messages' };
   const field = Object.keys(kinds).find((name) => name in body);
-  return { ...asked, [kinds[field] ?? 'chat']: body };
+  return [kinds[field] ?? (ANTHROPIC.test(text) ? 'messages' : 'chat'), text];
 }
 
 async function ask(event) {
@@ -281,12 +290,13 @@ async function ask(event) {
   const { model, prompt } = event.target.elements;
   const said = find('#ask .said');
   said.textContent = 'asking';
-  let [warnings, rows] = [[], []];
+  const [field, input, ...warnings] = inputOf(prompt.value);
+  let rows = [];
   try {
-    const answer = await send('v1/score', { method: 'POST', body: JSON.stringify(question(prompt.value, model.value)) });
+    const answer = await send('v1/score', `{"model":${JSON.stringify(model.value.trim())},"include_unmatched":true,"limit":1000,"${field}":${input}}`);
     const scores = await answer.json();
     if (!answer.ok) throw new Error(scores.error);
-    warnings = scores.warnings;
+    warnings.push(...scores.warnings);
     rows = scores.endpoints.map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
     const holding = rows.filter((row) => row.matched_blocks > 0).length;
     said.textContent = `${count(holding)} of ${count(rows.length)} endpoints of ${plain(scores.model)} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
@@ -311,6 +321,7 @@ const shown = () => (location.hash.slice(1) in views ? location.hash.slice(1) : 
 async function showStatus() {
   const limit = shown() === 'decisions' ? 200 : 0;
   const [stats, traffic] = await Promise.all([get('v1/stats'), get(`v1/decisions?limit=${limit}`)]);
+  if (!stats && !(await get('v1/pool'))) throw new Error('v1/stats answers 404');
   for (const link of document.querySelectorAll('nav a + a')) link.hidden = !stats;
   const status = find('#status');
   if (!stats) {
@@ -333,6 +344,7 @@ async function showStatus() {
 let slowAt;
 
 async function refresh() {
+  if (document.hidden) return;
   const view = shown();
   for (const section of document.querySelectorAll('main > section')) section.hidden = section.id !== view;
   for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === `#${view}` ? 'page' : null;
@@ -345,12 +357,11 @@ async function refresh() {
     await Promise.all([showFindings(), showSharing()]);
     if (view === 'endpoints') filter();
   } catch (error) {
-    find('#status').textContent = `not up to date: ${plain(error.message, 300)}`;
+    find('#status').replaceChildren(make('b', { className: 'warning' }, `not up to date: ${plain(error.message, 300)}`));
   }
 }
 
-let wake = () => {};
-for (const event of ['visibilitychange', 'hashchange']) addEventListener(event, () => wake());
+for (const event of ['visibilitychange', 'hashchange']) addEventListener(event, refresh);
 addEventListener('keydown', (event) => {
   if (event.key !== '/' || event.target.matches('input, textarea')) return;
   event.preventDefault();
@@ -359,11 +370,8 @@ addEventListener('keydown', (event) => {
 
 async function follow() {
   for (;;) {
-    if (!document.hidden) await refresh();
-    await new Promise((resolve) => {
-      wake = resolve;
-      setTimeout(resolve, REFRESH_MS);
-    });
+    await refresh();
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
   }
 }
 follow();

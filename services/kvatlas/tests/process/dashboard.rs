@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::browser::Browser;
 use crate::gateway::engine;
@@ -61,6 +61,12 @@ fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
     browser.write("#ask textarea", "]");
     browser.click("#ask button");
     browser.shows("#ask .said", "tokenizer");
+    browser.shows("#ask ul", "it is not JSON");
+    let body = r#"{"messages":[],"tools":[{"input_schema":{"maximum":1.0}}]}"#;
+    let input = browser.run(&format!("return inputOf('{body}')"));
+    assert_eq!(input, json!(["messages", body]));
+    let input = browser.run(r#"return inputOf('[{"role":"user"}]')"#);
+    assert_eq!(input[0], "chat");
 }
 
 #[test]
@@ -84,6 +90,13 @@ fn a_click_on_a_request_explains_its_decision() {
     browser.write("#decisions input", "one");
     browser.click("#decisions form button");
     browser.shows("#why h2", "Request one");
+    browser.shows("#why p", "0 predicted");
+    browser.click("#why form button");
+    browser.write("#decisions input", "more");
+    browser.click("#decisions form button");
+    browser.shows("#decisions output", "not among the latest");
+    let column = "return reuseColumn({ predicted_tokens: 8, cached_tokens: 0 }, 16).style.cssText";
+    assert_eq!(browser.run(column), "--predicted: 50%; --reported: 0%;");
 }
 
 #[test]
@@ -97,7 +110,54 @@ fn a_browser_logs_in_where_clients_are_listed() {
     browser.write("#login input", "wrong");
     browser.click("#login button");
     browser.shows("#login", "not known");
+    // No header can carry this token.
+    let quoted = "find('#login input').value = '“r”'; return find('#login form').checkValidity()";
+    assert_eq!(browser.run(quoted), false);
+    browser.run("find('#login form').reset()");
     browser.write("#login input", "r3ader");
     browser.click("#login button");
     browser.shows("#status", "0 endpoints");
+}
+
+#[test]
+fn the_page_says_that_it_is_cut_off_and_recovers() {
+    let standalone = Running::start(&[]);
+    let browser = Browser::open(&standalone.http);
+    browser.shows("#status", "0 endpoints");
+    // A proxy without a backend.
+    browser.run("window.real = fetch; fetch = async () => new Response('', { status: 404 })");
+    browser.click("a[href='#sharing']");
+    browser.shows("#status", "answers 404");
+    // A process that hangs.
+    browser.run(
+        "const timeout = AbortSignal.timeout.bind(AbortSignal);
+         AbortSignal.timeout = (ms) => timeout(fetch === real ? ms : 1);
+         fetch = (path, { signal }) => new Promise((_, fail) => signal && (signal.onabort = fail))",
+    );
+    browser.click("a[href='#findings']");
+    browser.shows("#status", "does not answer");
+    browser.shows("#findings", "does not answer");
+    browser.run("fetch = real");
+    browser.click("a[href='#endpoints']");
+    browser.shows("#status", "0 endpoints");
+}
+
+#[test]
+fn endpoints_are_told_apart_in_findings_and_on_a_phone() {
+    let standalone = Running::start(&[]);
+    let browser = Browser::open(&standalone.http);
+    browser.narrow();
+    browser.shows("#status", "0 endpoints");
+    let is_whole = browser.run(
+        "fleet.show([{ cluster: 'europe-west4-production', address: '10.244.13.100:8000' }]);
+         return find('td').scrollWidth <= find('td').clientWidth",
+    );
+    assert_eq!(is_whole, true);
+    browser.run(
+        "const findings = [1, 2].map((n) => ({ subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
+         const real = get;
+         get = async (path) => (path === 'v1/process' ? { findings } : real(path))",
+    );
+    browser.click("a[href='#findings']");
+    browser.shows("#findings", "e2 (2 lost)");
 }
