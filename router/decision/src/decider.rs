@@ -200,7 +200,7 @@ impl Decider {
             prefill: &allowed(&view.prefill_endpoints, &route.subset),
         };
         let mut scored = question.ask(&view.strategy).await;
-        // Who has left the pool meanwhile is not picked any more.
+        // Endpoints that left the pool during scoring are not picked.
         let now = self.view();
         if !Arc::ptr_eq(&now, &view) {
             eligible = find(&now)?;
@@ -247,6 +247,7 @@ impl Decider {
                 mode: scored.mode,
                 in_flight: choice.in_flight,
                 prefill: choice.prefill,
+                _tenant_permit: admission.and_then(|mut of| of.tenant_permit.take()),
                 stats: Arc::clone(&self.stats),
                 is_exact: scored.mode == Mode::Tracking && scored.fallback.is_none(),
                 predicted: choice.predicted,

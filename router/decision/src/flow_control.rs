@@ -12,12 +12,13 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use router_discovery::PoolEndpoint;
 use router_picker::Saturation;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::in_flight::InFlightTracker;
@@ -52,6 +53,8 @@ struct State {
     /// Requests that went on and are not in flight yet, by number; each with the
     /// [`Room::endpoints`] that it takes room of.
     admitted: HashMap<u64, u64>,
+    /// Permits for the requests of each tenant that has any.
+    tenants: HashMap<u64, Weak<Semaphore>>,
     last_number: u64,
 }
 
@@ -59,7 +62,8 @@ struct Waiting {
     destination: Destination,
     /// Equal destinations have equal hashes.
     hash: u64,
-    admit: oneshot::Sender<()>,
+    tenant: Arc<Semaphore>,
+    admit: oneshot::Sender<OwnedSemaphorePermit>,
 }
 
 /// What decides which endpoints a request may go to.
@@ -94,10 +98,12 @@ pub(crate) struct Admission<'a> {
     control: &'a FlowControl,
     number: u64,
     wait: Option<Wait>,
+    /// Counts the request for its tenant. Keep it until the answer has ended.
+    pub(crate) tenant_permit: Option<OwnedSemaphorePermit>,
 }
 
 struct Wait {
-    admitted: oneshot::Receiver<()>,
+    admitted: oneshot::Receiver<OwnedSemaphorePermit>,
     since: Instant,
     bytes: usize,
 }
@@ -125,11 +131,20 @@ impl FlowControl {
         let mut state = self.state();
         state.last_number += 1;
         let number = state.last_number;
-        if state.queue.requests() == 0 && state.admit(number, room_of(&arrival.destination)) {
+        let limit = self
+            .settings
+            .tenant_requests
+            .map_or(u32::MAX, NonZeroU32::get);
+        let tenant = state.tenant(arrival.tenant, limit as usize);
+        if state.queue.requests() == 0
+            && let Ok(permit) = Arc::clone(&tenant).try_acquire_owned()
+            && state.admit(number, room_of(&arrival.destination))
+        {
             return Ok(Admission {
                 control: self,
                 number,
                 wait: None,
+                tenant_permit: Some(permit),
             });
         }
         let queue = &mut state.queue;
@@ -149,6 +164,7 @@ impl FlowControl {
         let waiting = Waiting {
             hash: hash_of(&arrival.destination),
             destination: arrival.destination,
+            tenant,
             admit,
         };
         let queued = Queued {
@@ -161,6 +177,7 @@ impl FlowControl {
         Ok(Admission {
             control: self,
             number,
+            tenant_permit: None,
             wait: Some(Wait {
                 admitted,
                 since: Instant::now(),
@@ -180,6 +197,18 @@ impl FlowControl {
 }
 
 impl State {
+    fn tenant(&mut self, id: u64, limit: usize) -> Arc<Semaphore> {
+        if let Some(permits) = self.tenants.get(&id).and_then(Weak::upgrade) {
+            return permits;
+        }
+        if self.tenants.len() == self.tenants.capacity() {
+            self.tenants.retain(|_, permits| permits.strong_count() > 0);
+        }
+        let permits = Arc::new(Semaphore::new(limit));
+        self.tenants.insert(id, Arc::downgrade(&permits));
+        permits
+    }
+
     /// Counts a request as sent on if there is room for it.
     fn admit(&mut self, number: u64, room: Room) -> bool {
         let has_room = room.left_by(&self.admitted).requests > 0;
@@ -201,7 +230,7 @@ impl State {
                 let room = rooms
                     .entry(waiting.hash)
                     .or_insert_with(|| room_of(&waiting.destination).left_by(admitted));
-                room.requests > 0
+                room.requests > 0 && waiting.tenant.available_permits() > 0
             });
             let Some(next) = next else { return };
             let endpoints = rooms[&next.content.hash].endpoints;
@@ -209,8 +238,11 @@ impl State {
                 room.requests = room.requests.saturating_sub(1);
             }
             admitted.insert(next.number, endpoints);
-            // A client that has just left is none of ours: its admission is dropped next.
-            let _ = next.content.admit.send(());
+            // Permits are only taken under the state's lock, so this one is still there.
+            if let Ok(permit) = next.content.tenant.try_acquire_owned() {
+                // Fails if the client has just left. Its admission is dropped next.
+                let _ = next.content.admit.send(permit);
+            }
         }
     }
 }
@@ -289,7 +321,10 @@ impl Admission<'_> {
         };
         let limit = self.control.settings.timeout;
         let (outcome, answer) = match timeout(limit, admitted).await {
-            Ok(Ok(())) => (QueueOutcome::Admitted, Ok(wait.since.elapsed())),
+            Ok(Ok(permit)) => {
+                self.tenant_permit = Some(permit);
+                (QueueOutcome::Admitted, Ok(wait.since.elapsed()))
+            }
             Ok(Err(displaced)) => (QueueOutcome::Full, Err(displaced)),
             Err(_) => (QueueOutcome::Expired, Err(expired(limit))),
         };
@@ -328,11 +363,12 @@ pub(crate) fn hash_of(value: &impl Hash) -> u64 {
 }
 
 fn full() -> Refused {
-    let message = "every endpoint is saturated, and as many requests wait as may: try again later";
+    let message =
+        "no endpoint has room for this tenant, and as many requests wait as may: try again later";
     Refused::new(RefusedKind::Saturated, message)
 }
 
 fn expired(limit: Duration) -> Refused {
-    let message = format!("every endpoint was saturated for {limit:?}: try again later");
+    let message = format!("no endpoint had room for this tenant for {limit:?}: try again later");
     Refused::new(RefusedKind::Saturated, message)
 }

@@ -18,6 +18,7 @@ pub(crate) struct RequestOutcome {
     pub(crate) in_flight: InFlightGuard,
     /// At the endpoint that computes the prompt, until it has, if that is another one.
     pub(crate) prefill: Option<InFlightGuard>,
+    pub(crate) _tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
     pub(crate) stats: Arc<DecisionStats>,
     /// What the engine is asked for.
     pub(crate) model: String,

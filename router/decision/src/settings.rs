@@ -1,5 +1,6 @@
 //! What can be set of decisions.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use router_picker::Policy;
@@ -51,6 +52,8 @@ impl Default for DeciderSettings {
 pub struct FlowControlSettings {
     /// Let requests wait here.
     pub enabled: bool,
+    /// Requests of one tenant that engines have at a time; more wait.
+    pub tenant_requests: Option<NonZeroU32>,
     /// How many may wait; more get 429.
     pub requests: usize,
     /// The same for their bodies together, in bytes.
@@ -65,6 +68,7 @@ impl Default for FlowControlSettings {
     fn default() -> Self {
         Self {
             enabled: false,
+            tenant_requests: None,
             requests: 5_000,
             bytes: 512 << 20,
             timeout: Duration::from_secs(60),
@@ -75,6 +79,10 @@ impl Default for FlowControlSettings {
 impl FlowControlSettings {
     /// Notes what cannot work.
     pub fn validate(&self, mistakes: &mut Mistakes) {
+        if let (Some(limit), false) = (self.tenant_requests, self.enabled) {
+            let want = "epp.flow_control.enabled: true beside it";
+            mistakes.push("epp.flow_control.tenant_requests", limit, want);
+        }
         if self.requests == 0 {
             mistakes.push("epp.flow_control.requests", 0, "at least 1");
         }

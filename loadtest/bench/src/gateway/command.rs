@@ -6,6 +6,7 @@ mod conversations;
 mod cost;
 mod engine_faults;
 mod failures;
+mod flood;
 mod hostile;
 mod memory;
 mod world;
@@ -42,6 +43,8 @@ enum Command {
     Access(access::Args),
     /// Time to the first token of many questions at once, with the picker and in turn.
     Burst(burst::Args),
+    /// What one tenant's flood does to another, with flow control and without.
+    Flood,
     /// `kvatlas gateway` before engines that are killed, started again and hung.
     EngineFaults(engine_faults::Args),
     /// What many streams and a million requests take of the memory of `kvatlas gateway`.
@@ -57,6 +60,7 @@ pub(crate) async fn run(args: &Args, kvatlas: Option<&Path>) -> Result<Vec<Repor
         Command::Cost(args) => Box::pin(cost::run(args, &programs)).await,
         Command::Access(args) => Box::pin(access::run(args, &programs)).await,
         Command::Burst(args) => Box::pin(burst::run(args, &programs)).await,
+        Command::Flood => Box::pin(flood::run(&programs)).await,
         Command::EngineFaults(args) => Box::pin(engine_faults::run(args, &programs)).await,
         Command::Memory(args) => Box::pin(memory::run(args, &programs)).await,
     }

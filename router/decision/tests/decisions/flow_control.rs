@@ -174,6 +174,23 @@ async fn the_flood_of_one_tenant_hardly_delays_another() {
     assert!(in_the_flood > 2.0 * alone, "{in_the_flood} s");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_tenant_at_its_limit_waits_for_its_own_answers_only() {
+    let fleet = Fleet::new(&[A], 100);
+    let settings = FlowControlSettings {
+        tenant_requests: std::num::NonZeroU32::new(2),
+        ..enabled()
+    };
+    let picker = picker(&fleet, settings);
+    let began = tokio::time::Instant::now();
+    let ends = ["a", "a", "a", "a", "a", "b"].map(|tenant| async {
+        let served = serve(&picker, &fleet, of(tenant), Duration::from_secs(1));
+        served.await.expect("it waits");
+        began.elapsed().as_secs()
+    });
+    assert_eq!(join_all(ends).await, [1, 1, 2, 2, 3, 1]);
+}
+
 /// One engine that is busy for a long time, with as many requests as it takes.
 async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
     let fleet = Fleet::new(&[A], 1);
