@@ -11,6 +11,7 @@ use crate::ask::ScoredPrompt;
 use crate::in_flight::InFlightGuard;
 use crate::model::seed_of;
 use crate::report::Considered;
+use crate::sent_prompts::rounded_up;
 use crate::{Decider, Refused, RefusedKind};
 
 /// Where a request goes, and why.
@@ -41,18 +42,27 @@ impl Decider {
     ) -> Result<Choice<'a>, Refused> {
         let prompt = &scored.prefix_hashes;
         let mut placing = self.in_flight.place();
+        let held = eligible.iter().map(|at| scored.prefix_at(at.address));
+        let held: Vec<_> = held.collect();
+        let most_held = held.iter().map(|(_, share)| *share).fold(0.0, f64::max);
         let candidates: Vec<_> = eligible
             .iter()
-            .map(|endpoint| {
+            .zip(held)
+            .map(|(endpoint, held)| {
                 let address = endpoint.address;
                 let (load, sampled_at) = self.loads.sampled(&address).unzip();
                 let is_indexed = || scored.is_indexed(address);
-                let sent_share = placing.sent_share(address, prompt, is_indexed);
-                let (reusable_tokens, prefix) =
-                    scored.or_sent(scored.prefix_at(address), sent_share);
+                let in_flight = placing.in_flight(address, sampled_at);
+                let mut sent_share = placing.sent_share(address, prompt, is_indexed);
+                let unannounced = (sent_share - held.1) * f64::from(scored.prompt_tokens);
+                // The endpoint is still computing its copy of the prefix.
+                if unannounced > 0.0 && unannounced <= in_flight.prefill_tokens as f64 {
+                    sent_share = rounded_up(sent_share, most_held);
+                }
+                let (reusable_tokens, prefix) = scored.or_sent(held, sent_share);
                 Candidate {
                     load,
-                    in_flight: placing.in_flight(address, sampled_at),
+                    in_flight,
                     reusable_tokens,
                     prefix,
                 }

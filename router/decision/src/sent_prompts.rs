@@ -16,6 +16,9 @@ use crate::media::MEDIA_BYTES;
 /// Shorter beginnings of a prompt are not told apart.
 const PREFIX_BYTES_MIN: usize = 256;
 
+/// Each hashed beginning is longer than the one before by one part in so many.
+const STEP_PARTS: usize = 8;
+
 /// How long a computed prompt counts where the index cannot say what an engine holds.
 pub(crate) const REMEMBERED_AGE: Duration = Duration::from_secs(10 * 60);
 
@@ -52,7 +55,7 @@ pub(crate) fn prefix_hashes(
             if bytes == next {
                 let hash = hasher.digest();
                 hashes.push(PrefixHash { bytes, hash });
-                next += PREFIX_BYTES_MIN.max(bytes / 8);
+                next += PREFIX_BYTES_MIN.max(bytes / STEP_PARTS);
             }
             piece = later;
         }
@@ -69,6 +72,17 @@ pub(crate) fn prefix_hashes(
         hashes.push(PrefixHash { bytes, hash });
     }
     hashes
+}
+
+/// A shared beginning ends somewhere between two hashes. Where the index knows one that ends
+/// there, it is taken to be the same. Otherwise every request of a burst would seem to compute the
+/// difference again, and too many would wait at the endpoint that the index names.
+pub(crate) fn rounded_up(sent_share: f64, indexed_share: f64) -> f64 {
+    let next_hash = sent_share + sent_share / STEP_PARTS as f64;
+    match (sent_share..next_hash).contains(&indexed_share) {
+        true => indexed_share,
+        false => sent_share,
+    }
 }
 
 /// A number that all turns of a conversation have in common, from the end of its first

@@ -43,7 +43,8 @@ impl GatewayProcess {
         args.extend(settings.iter().map(|setting| format!("--set={setting}")));
         let program = Program::new(&programs.kvatlas, folder.path(), "gateway", args);
         let mut process = program.start()?;
-        let request = || post("gateway", "/v1/chat/completions", &json!({"messages": []}));
+        let body = json!({"max_tokens": 1, "messages": [{"role": "user", "content": "Hi"}]});
+        let request = || post("gateway", "/v1/chat/completions", &body);
         answers(&mut process, address, request).await?;
         Ok(Self {
             address,

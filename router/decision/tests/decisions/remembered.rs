@@ -13,6 +13,7 @@ use tonic::Code;
 
 use crate::pool::{Picker, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
+use crate::tracking::{A, B, answering, precise};
 
 const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
@@ -132,4 +133,80 @@ async fn a_picker_without_memory_sends_a_conversation_where_another_one_did() {
         used.insert(first);
     }
     assert_eq!(used.len(), 2);
+}
+
+#[tokio::test]
+async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
+    let beginning = v1::ScoreResponse {
+        prompt_tokens: 32_000,
+        prompt_tokens_estimated: true,
+        ..Default::default()
+    };
+    let scorer = answering(beginning).await;
+    let picker = precise(&scorer, &[A, B]);
+    let long = |text: &str, question: &str| {
+        let text = text.repeat(16_000);
+        let body = format!(r#"{{"model":"m","messages":["{text}","{question}"]}}"#);
+        post("/v1/chat/completions", &body)
+    };
+    let first = picker.route(long("one text", "Who?")).await.ok().unwrap();
+    let again = picker.route(long("one text", "When?")).await.ok().unwrap();
+    let other = picker
+        .route(long("another text", "Who?"))
+        .await
+        .ok()
+        .unwrap();
+    assert_eq!(first.endpoints, again.endpoints);
+    assert_ne!(first.endpoints, other.endpoints);
+    // What is over is for the engine's events to tell.
+    drop((first, again));
+    let next = picker.route(long("one text", "Where?")).await.ok().unwrap();
+    assert_ne!(next.endpoints, other.endpoints);
+}
+
+#[tokio::test]
+async fn the_next_turn_stays_before_the_engines_events_are_known() {
+    let scorer = answering(rows(Vec::new())).await;
+    let picker = precise(&scorer, &[A, B]);
+    let turn = |messages: &str| {
+        let body = format!(r#"{{"n":{},"messages":[{messages}]}}"#, messages.len());
+        post("/v1/chat/completions", &body)
+    };
+    // By chance alone they would all meet once in a million runs.
+    for conversation in 0..20 {
+        let first = format!(r#""{conversation}{}""#, " and so on".repeat(50));
+        let mut routed = picker.route(turn(&first)).await.ok().unwrap();
+        routed.observer.responded(200, None);
+        routed.observer.progressed();
+        routed.observer.finished(End::Complete, None);
+        let next = turn(&format!(r#"{first},"an answer","a question""#));
+        assert_eq!(picker.first(next).await, routed.endpoints[0].to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_burst_is_shared_with_an_endpoint_that_still_computes_its_copy() {
+    // Contexts that end at different distances from a hash.
+    for tokens in [6_000, 6_240, 6_480] {
+        let prompt_tokens = tokens + 100;
+        let mut held = row(A, 0, tokens / 16);
+        held.score = f64::from(tokens) / f64::from(prompt_tokens);
+        let scorer = answering(v1::ScoreResponse {
+            prompt_tokens,
+            ..rows(vec![held])
+        })
+        .await;
+        let picker = precise(&scorer, &[A, B]);
+        let context = "the ".repeat(tokens as usize);
+        let mut open = Vec::new();
+        for number in 0..100 {
+            let question = format!("{number:03} ").repeat(100);
+            let body = format!(r#"{{"model":"m","messages":["{context}","{question}"]}}"#);
+            let routed = picker.route(post("/v1/chat/completions", &body)).await;
+            open.push(routed.ok().unwrap());
+        }
+        let at_b = open.iter().filter(|to| to.endpoints[0].to_string() == B);
+        let at_b = at_b.count();
+        assert!(at_b >= 35, "{tokens} shared tokens: {at_b} of 100");
+    }
 }

@@ -16,14 +16,14 @@ use crate::eventually;
 use crate::pool::{Picker, chat, fallbacks, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 
-const A: &str = "10.0.0.1:8000";
-const B: &str = "10.0.0.2:8000";
+pub(crate) const A: &str = "10.0.0.1:8000";
+pub(crate) const B: &str = "10.0.0.2:8000";
 
 fn tracking() -> Strategy {
     Strategy::Tracking(TrackingRouting::default())
 }
 
-fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
+pub(crate) fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
     let view = pool(tracking(), addresses);
     Picker::with(
         view,
@@ -33,7 +33,7 @@ fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
     )
 }
 
-async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
+pub(crate) async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
     ScorerDouble::start(Does::Answer(Box::new(answer))).await
 }
 
@@ -289,55 +289,6 @@ async fn text_behind_a_picture_counts_only_where_all_before_it_is_held() {
     };
     let (_scorer, picker) = picked_with_picture(vec![exact(A, 12), exact(B, 4)]).await;
     assert_eq!(picker.first(long_chat()).await, A);
-}
-
-#[tokio::test]
-async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
-    let beginning = v1::ScoreResponse {
-        prompt_tokens: 32_000,
-        prompt_tokens_estimated: true,
-        ..Default::default()
-    };
-    let scorer = answering(beginning).await;
-    let picker = precise(&scorer, &[A, B]);
-    let long = |text: &str, question: &str| {
-        let text = text.repeat(16_000);
-        let body = format!(r#"{{"model":"m","messages":["{text}","{question}"]}}"#);
-        post("/v1/chat/completions", &body)
-    };
-    let first = picker.route(long("one text", "Who?")).await.ok().unwrap();
-    let again = picker.route(long("one text", "When?")).await.ok().unwrap();
-    let other = picker
-        .route(long("another text", "Who?"))
-        .await
-        .ok()
-        .unwrap();
-    assert_eq!(first.endpoints, again.endpoints);
-    assert_ne!(first.endpoints, other.endpoints);
-    // What is over is for the engine's events to tell.
-    drop((first, again));
-    let next = picker.route(long("one text", "Where?")).await.ok().unwrap();
-    assert_ne!(next.endpoints, other.endpoints);
-}
-
-#[tokio::test]
-async fn the_next_turn_stays_before_the_engines_events_are_known() {
-    let scorer = answering(rows(Vec::new())).await;
-    let picker = precise(&scorer, &[A, B]);
-    let turn = |messages: &str| {
-        let body = format!(r#"{{"n":{},"messages":[{messages}]}}"#, messages.len());
-        post("/v1/chat/completions", &body)
-    };
-    // By chance alone they would all meet once in a million runs.
-    for conversation in 0..20 {
-        let first = format!(r#""{conversation}{}""#, " and so on".repeat(50));
-        let mut routed = picker.route(turn(&first)).await.ok().unwrap();
-        routed.observer.responded(200, None);
-        routed.observer.progressed();
-        routed.observer.finished(End::Complete, None);
-        let next = turn(&format!(r#"{first},"an answer","a question""#));
-        assert_eq!(picker.first(next).await, routed.endpoints[0].to_string());
-    }
 }
 
 #[tokio::test]
