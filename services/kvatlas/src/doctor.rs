@@ -134,7 +134,11 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
             println!("{}", printed(diagnosis));
         }
         for model in stats.models.iter().filter(|model| !model.commit.is_empty()) {
-            println!("model {}: files of commit {}", model.name, model.commit);
+            println!(
+                "model {}: files of commit {}",
+                plain(&model.name),
+                model.commit
+            );
         }
         println!(
             "{} endpoints, {} models, {} findings",

@@ -71,7 +71,9 @@ impl TlsSettingNames {
         } else if is_encrypted {
             format!("does the server accept this client's certificate? see {certificate}")
         } else {
-            format!("TLS expected by the port? then use {tls}")
+            format!(
+                "TLS expected by the port? then use {tls}; or are HTTP and gRPC ports mixed up?"
+            )
         })
     }
 }
