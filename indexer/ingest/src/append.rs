@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::Batch;
 
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::settings::BatchingSettings;
 
 /// Estimated bytes of one batch, which one message may exceed. Stores take several times as many.
@@ -50,7 +50,7 @@ pub(crate) async fn append_until_known(
     batch: Batch,
     backoff: Backoff,
     health: Arc<StoreHealth>,
-    metrics: Metrics,
+    metrics: IngestMetrics,
 ) -> Result<Appended, AppendError> {
     let mut failures = 0_u32;
     loop {

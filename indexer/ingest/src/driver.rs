@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::order::Work;
 use crate::pending::PendingMessage;
 use crate::publisher::PublisherView;
@@ -49,7 +49,7 @@ pub(crate) struct DriverInputs {
 pub(crate) struct Driver {
     settings: Arc<IngestSettings>,
     writer: Arc<dyn IndexWriter>,
-    metrics: Metrics,
+    metrics: IngestMetrics,
     health: Arc<StoreHealth>,
     stop: CancellationToken,
     publishers: Publishers,
@@ -67,7 +67,7 @@ impl Driver {
     pub(crate) fn new(
         settings: Arc<IngestSettings>,
         writer: Arc<dyn IndexWriter>,
-        metrics: Metrics,
+        metrics: IngestMetrics,
         health: Arc<StoreHealth>,
         stop: CancellationToken,
         publishers: Publishers,

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use crate::append::StoreHealth;
 use crate::driver::{Driver, DriverInputs, MonitorRequest};
 use crate::findings::Findings;
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::publisher::PublisherView;
 use crate::publishers::Publishers;
 use crate::queue::QueueSender;
@@ -99,7 +99,7 @@ impl Ingestor {
         registry: &mut Registry,
     ) -> Result<Self, StartError> {
         config.validate().map_err(StartError::Config)?;
-        let metrics = Metrics::register(registry);
+        let metrics = IngestMetrics::register(registry);
         let per_kind = config.bounds.findings_per_kind();
         let findings = Findings::new(per_kind, metrics.findings.clone());
         let (queue, inbound) = QueueSender::new(&config.bounds, &metrics);

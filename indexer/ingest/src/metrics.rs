@@ -9,30 +9,30 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 
 /// A label with few possible values, all from our own source.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Kind {
+struct KindLabel {
     kind: &'static str,
 }
 
 /// Counters by one label.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ByKind(Family<Kind, Counter>);
+pub(crate) struct ByKind(Family<KindLabel, Counter>);
 
 impl ByKind {
     pub(crate) fn add(&self, kind: &'static str, count: u64) {
         if count > 0 {
-            self.0.get_or_create(&Kind { kind }).inc_by(count);
+            self.0.get_or_create(&KindLabel { kind }).inc_by(count);
         }
     }
 
     #[cfg(test)]
     pub(crate) fn get(&self, kind: &'static str) -> u64 {
-        self.0.get_or_create(&Kind { kind }).get()
+        self.0.get_or_create(&KindLabel { kind }).get()
     }
 }
 
 /// All metrics of an ingestor. Clones share them.
 #[derive(Debug, Clone)]
-pub(crate) struct Metrics {
+pub(crate) struct IngestMetrics {
     pub(crate) received: Counter,
     pub(crate) received_bytes: Counter,
     pub(crate) messages: ByKind,
@@ -59,7 +59,7 @@ pub(crate) struct Metrics {
     pub(crate) batch_messages: Histogram,
 }
 
-impl Metrics {
+impl IngestMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let to = registry.sub_registry_with_prefix("kvatlas_ingest");
         let seconds = Histogram::new(exponential_buckets(0.0001, 2.0, 17));
@@ -131,7 +131,7 @@ impl Metrics {
         };
         // An alert notices the first one only if it has seen 0.
         for (family, kind) in [(&metrics.gaps, "lost"), (&metrics.events, "stored")] {
-            family.0.get_or_create(&Kind { kind }).inc_by(0);
+            family.0.get_or_create(&KindLabel { kind }).inc_by(0);
         }
         metrics
     }
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn names_are_stable() {
         let mut registry = Registry::default();
-        let metrics = Metrics::register(&mut registry);
+        let metrics = IngestMetrics::register(&mut registry);
         metrics.messages.add("applied", 2);
         assert_eq!(metrics.messages.get("applied"), 2);
         let mut text = String::new();

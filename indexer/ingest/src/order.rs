@@ -60,7 +60,7 @@ use crate::pending::PendingMessage;
 use live_order::{LiveOrder, LiveVerdict};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
-use work::{HeldMessages, ReadyQueue, Step};
+use work::{AppendStep, HeldMessages, ReadyQueue};
 pub(crate) use work::{Note, Work};
 
 /// The sequence that marks the end of a replay and numbers no message.
@@ -105,21 +105,21 @@ impl ReplayEnd {
 }
 
 /// Incarnation and next sequence in the state; zeros if the publisher is unknown there.
-type Position = (u64, u64);
+type StoredPosition = (u64, u64);
 
 #[derive(Debug)]
-enum Phase {
+enum SequencerPhase {
     /// Live messages are appended as they come.
     Live,
     /// A replay is due. `before`: the state's position when the pause began.
     Pausing {
         run: u64,
-        before: Position,
+        before: StoredPosition,
     },
     /// The state is asked for its cursor, so that a replay can begin. `before`: its position when
     /// the last pause began.
     Asking {
-        before: Option<Position>,
+        before: Option<StoredPosition>,
     },
     /// The incarnation is being ended.
     Resetting,
@@ -129,7 +129,7 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct Sequencer {
     settings: SequencerSettings,
-    phase: Phase,
+    phase: SequencerPhase,
     order: LiveOrder,
     ready: ReadyQueue,
     held: HeldMessages,
@@ -159,7 +159,7 @@ impl Sequencer {
     pub(crate) fn new(settings: SequencerSettings) -> Self {
         Self {
             settings,
-            phase: Phase::Live,
+            phase: SequencerPhase::Live,
             order: LiveOrder::default(),
             ready: ReadyQueue::default(),
             held: HeldMessages::default(),
@@ -190,11 +190,11 @@ impl Sequencer {
         // ended since: all of it is fetched again.
         self.tried = None;
         self.held.take();
-        if matches!(self.phase, Phase::Resetting) {
+        if matches!(self.phase, SequencerPhase::Resetting) {
             return;
         }
         self.replay = None;
-        self.phase = Phase::Asking { before: None };
+        self.phase = SequencerPhase::Asking { before: None };
     }
 
     /// A message came on the live stream. `alone`: by the publisher's only open connection. `room`:
@@ -228,8 +228,8 @@ impl Sequencer {
             }
         }
         let limit = self.held_limit();
-        if matches!(self.phase, Phase::Live) {
-            self.ready.push_back(Step::Message(pending));
+        if matches!(self.phase, SequencerPhase::Live) {
+            self.ready.push_back(AppendStep::Message(pending));
         } else if !self.held.push(pending, limit, room) {
             self.notes.push(Note::HeldDropped);
         }
@@ -266,7 +266,7 @@ impl Sequencer {
         }
         match work {
             Work::AskCursor => {
-                if let Phase::Asking { before } = self.phase
+                if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
                 {
                     self.replay_or_pause(before);
@@ -294,7 +294,7 @@ impl Sequencer {
     fn give_up_messages(&mut self) {
         self.ready.clear();
         self.held.take();
-        self.phase = Phase::Live;
+        self.phase = SequencerPhase::Live;
         self.replay = None;
     }
 
@@ -302,7 +302,7 @@ impl Sequencer {
         self.cursor.flatten()
     }
 
-    fn position(&self) -> Position {
+    fn position(&self) -> StoredPosition {
         position(self.known())
     }
 
@@ -331,16 +331,17 @@ impl Sequencer {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.busy && (!self.ready.is_empty() || matches!(self.phase, Phase::Asking { .. }))
+        !self.busy
+            && (!self.ready.is_empty() || matches!(self.phase, SequencerPhase::Asking { .. }))
     }
 
     pub(crate) fn idle(&self) -> bool {
-        !self.busy && self.ready.is_empty() && matches!(self.phase, Phase::Live)
+        !self.busy && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
     }
 
     /// Whether a replay is wanted or runs.
     pub(crate) fn recovering(&self) -> bool {
-        !matches!(self.phase, Phase::Live)
+        !matches!(self.phase, SequencerPhase::Live)
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
@@ -352,6 +353,6 @@ impl Sequencer {
     }
 }
 
-fn position(cursor: Option<Cursor>) -> Position {
+fn position(cursor: Option<Cursor>) -> StoredPosition {
     cursor.map_or((0, 0), |cursor| (cursor.incarnation.0, cursor.next))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::mpsc;
 
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::settings::Bounds;
 use crate::source::Stream;
 use crate::translate::ReceivedMessage;
@@ -65,11 +65,11 @@ impl Drop for QueuePermit {
 pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
     bytes: Budget,
-    metrics: Metrics,
+    metrics: IngestMetrics,
 }
 
 impl QueueSender {
-    pub(crate) fn new(bounds: &Bounds, metrics: &Metrics) -> (Self, mpsc::Receiver<Inbound>) {
+    pub(crate) fn new(bounds: &Bounds, metrics: &IngestMetrics) -> (Self, mpsc::Receiver<Inbound>) {
         let (queue, receiver) = mpsc::channel(bounds.queue_messages.get());
         let sender = Self {
             queue,
@@ -142,7 +142,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_queue_makes_the_sender_wait_and_says_so() {
-        let metrics = Metrics::register(&mut Registry::default());
+        let metrics = IngestMetrics::register(&mut Registry::default());
         let queue_bytes = std::num::NonZeroUsize::new(4096).unwrap();
         let bounds = Bounds {
             queue_bytes,

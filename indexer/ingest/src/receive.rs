@@ -20,11 +20,11 @@ use tokio_util::task::TaskTracker;
 use crate::TcpAddress;
 use crate::decode::parse_live;
 use crate::findings::{Description, FindingKind, Findings};
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
 use crate::source::{Source, StreamCache};
 use crate::translate::{PayloadReader, PayloadSettings};
-use crate::zmtp::{Budget, Connection, MessageLimits, Received, SocketType, ZmtpError};
+use crate::zmtp::{Budget, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct ReceiveContext {
     pub(crate) queue: QueueSender,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: IngestMetrics,
     pub(crate) findings: Findings,
     pub(crate) payloads: PayloadSettings,
     pub(crate) limits: MessageLimits,
@@ -237,7 +237,7 @@ impl ReceiveContext {
     }
 
     /// Shakes hands and subscribes.
-    async fn open(&self, stream: TcpStream, source: &Source) -> Result<Connection, ZmtpError> {
+    async fn open(&self, stream: TcpStream, source: &Source) -> Result<ZmtpConnection, ZmtpError> {
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE)
             .with_interval(KEEPALIVE / 3);
@@ -245,14 +245,14 @@ impl ReceiveContext {
         stream.set_nodelay(true)?;
         let (limits, receiving) = (self.limits, self.receiving.clone());
         let kind = SocketType::Sub;
-        let opening = Connection::open(stream, kind, limits, receiving, HANDSHAKE_TIMEOUT);
+        let opening = ZmtpConnection::open(stream, kind, limits, receiving, HANDSHAKE_TIMEOUT);
         let mut connection = opening.await?;
         connection.subscribe(&source.topic_prefix).await?;
         Ok(connection)
     }
 
     /// Receives until the connection ends or the ingestor stops.
-    async fn receive_all(&self, mut connection: Connection, source: &Source, peer: SocketAddr) {
+    async fn receive_all(&self, mut connection: ZmtpConnection, source: &Source, peer: SocketAddr) {
         let id = ConnectionId {
             number: self.connections.fetch_add(1, Ordering::Relaxed),
             peer: peer.ip(),
@@ -295,7 +295,7 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    async fn run(&mut self, connection: &mut Connection) -> ZmtpError {
+    async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
         loop {
             match connection.receive().await {
                 Err(error) => return error,

@@ -29,7 +29,7 @@ use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request};
 use crate::order::{ReplayEnd, ReplayRequest};
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
-use crate::zmtp::{Budget, Connection, MessageLimits, Room, SocketType, ZmtpError};
+use crate::zmtp::{Budget, MessageLimits, Room, SocketType, ZmtpConnection, ZmtpError};
 use fairness::{PerHostLimit, ReplayPace};
 
 /// Messages between replays and the driver.
@@ -251,17 +251,17 @@ impl Replayer {
         Ok(opened.map_err(|_| ReplayError::Connect(self.timeout))??)
     }
 
-    async fn open(&self, addresses: &[SocketAddr]) -> Result<Connection, ZmtpError> {
+    async fn open(&self, addresses: &[SocketAddr]) -> Result<ZmtpConnection, ZmtpError> {
         let stream = TcpStream::connect(addresses).await?;
         stream.set_nodelay(true)?;
         let budget = self.receiving.clone();
         let kind = SocketType::Dealer;
-        Connection::open(stream, kind, self.limits, budget, self.timeout).await
+        ZmtpConnection::open(stream, kind, self.limits, budget, self.timeout).await
     }
 
     async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut ZmtpConnection<S>,
         publisher: &Arc<Publisher>,
         order: ReplayRequest,
     ) -> Result<(), ReplayError> {

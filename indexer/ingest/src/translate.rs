@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use proto_model::{CacheGroup, Change, EngineHash, Extras, GroupNeeds, Medium, Publisher};
 
 use crate::findings::Findings;
-use crate::metrics::Metrics;
+use crate::metrics::IngestMetrics;
 use crate::models::ModelRules;
 use crate::pending::PendingMessage;
 use crate::settings::EngineKind;
@@ -44,7 +44,7 @@ const DIGESTS: usize = 8192;
 #[derive(Debug, Clone)]
 pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: IngestMetrics,
     pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlocks>>,
     probe: Arc<SettingsProbe>,
@@ -54,7 +54,7 @@ pub(crate) struct TranslateContext {
 impl TranslateContext {
     pub(crate) fn new(
         findings: Findings,
-        metrics: Metrics,
+        metrics: IngestMetrics,
         probe: SettingsProbe,
         offloaded: OffloadedLimits,
     ) -> Self {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) use connection::{Connection, Received};
+pub(crate) use connection::{Received, ZmtpConnection};
 pub(crate) use frame::{Decoder, Item, MessageLimits};
 pub(crate) use handshake::SocketType;
 #[cfg(test)]

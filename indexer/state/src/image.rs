@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
-use crate::routes::Routes;
+use crate::routes::RecordedRoutes;
 use crate::state::State;
 use crate::table::SlotId;
 
@@ -22,7 +22,7 @@ use crate::table::SlotId;
 const ITEMS_PER_PIECE: usize = 4096;
 
 /// A piece of an image. They come in this order: one `Begin`; per publisher one `Publisher`, its
-/// `Blocks`, its `Parked`; if there are tables of routes one `Routes`, and per table one
+/// `Blocks`, its `Parked`; if there are tables of routes one `RecordedRoutes`, and per table one
 /// `RouteTable` and its `RouteKeys`; one `End`.
 ///
 /// Images are kept: a variant keeps its place and its fields for ever.
@@ -195,7 +195,7 @@ fn block_image(state: &PublisherState, id: SlotId) -> BlockImage {
     }
 }
 
-fn route_pieces(routes: &Routes) -> impl Iterator<Item = ImagePiece> {
+fn route_pieces(routes: &RecordedRoutes) -> impl Iterator<Item = ImagePiece> {
     let tables = routes.tables().count() as u64;
     let begin = (tables > 0).then_some(ImagePiece::Routes { tables });
     let pieces = routes.tables().flat_map(|(publisher, kind, table)| {

@@ -4,7 +4,7 @@ use proto_model::{Change, EventsCommand, Outcome, SequenceGap};
 
 use crate::changes::Changes;
 use crate::limits::StateLimits;
-use crate::order::{Position, Verdict};
+use crate::order::{OrderVerdict, PublisherPosition};
 use crate::publisher::PublisherState;
 
 /// Applies messages up to the first gap.
@@ -12,23 +12,23 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
     let mut outcome = Outcome::default();
     for message in &command.messages {
         let mut verdict = changes.state.position.judge(message);
-        if verdict == Verdict::Restart {
+        if verdict == OrderVerdict::Restart {
             changes.restart(message);
             outcome.restarted = true;
             // A new incarnation begins with sequence 0, whatever came before.
             verdict = match message.sequence {
-                0 => Verdict::Apply,
-                _ => Verdict::Gap,
+                0 => OrderVerdict::Apply,
+                _ => OrderVerdict::Gap,
             };
         }
         match verdict {
-            Verdict::Apply => {
+            OrderVerdict::Apply => {
                 changes.message(message);
                 outcome.applied += 1;
             }
-            Verdict::Duplicate => outcome.duplicates += 1,
-            Verdict::Stale => outcome.stale += 1,
-            Verdict::Gap | Verdict::Restart => {
+            OrderVerdict::Duplicate => outcome.duplicates += 1,
+            OrderVerdict::Stale => outcome.stale += 1,
+            OrderVerdict::Gap | OrderVerdict::Restart => {
                 outcome.gap = Some(SequenceGap {
                     expected: changes.state.position.next,
                     found: message.sequence,
@@ -45,11 +45,11 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
 pub(crate) fn outcome_if_unknown(command: &EventsCommand) -> Option<Outcome> {
     let mut outcome = Outcome::default();
     for message in &command.messages {
-        match Position::default().judge(message) {
-            Verdict::Apply => return None,
-            Verdict::Duplicate => outcome.duplicates += 1,
-            Verdict::Stale => outcome.stale += 1,
-            Verdict::Gap | Verdict::Restart => {
+        match PublisherPosition::default().judge(message) {
+            OrderVerdict::Apply => return None,
+            OrderVerdict::Duplicate => outcome.duplicates += 1,
+            OrderVerdict::Stale => outcome.stale += 1,
+            OrderVerdict::Gap | OrderVerdict::Restart => {
                 outcome.gap = Some(SequenceGap {
                     expected: 0,
                     found: message.sequence,

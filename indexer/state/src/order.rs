@@ -22,7 +22,7 @@ fn is_known(timestamp: Timestamp) -> bool {
 
 /// Where a publisher stands in its own history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct PublisherPosition {
     /// The stream id of this incarnation, once one was seen.
     pub(crate) stream: Option<StreamId>,
     /// The sequence expected next.
@@ -36,7 +36,7 @@ pub(crate) struct Position {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum OrderVerdict {
     /// Next in order.
     Apply,
     /// Seen before.
@@ -49,9 +49,9 @@ pub(crate) enum Verdict {
     Gap,
 }
 
-impl Position {
+impl PublisherPosition {
     /// Judges one message; the table is in `docs/state.md`.
-    pub(crate) fn judge(&self, message: &Message) -> Verdict {
+    pub(crate) fn judge(&self, message: &Message) -> OrderVerdict {
         let Message {
             sequence,
             timestamp,
@@ -59,36 +59,44 @@ impl Position {
             ..
         } = message;
         if *sequence == END_MARK {
-            return Verdict::Stale;
+            return OrderVerdict::Stale;
         }
         if let (Some(known), Some(seen)) = (self.stream, *stream) {
             if known == seen {
-                return self.judge_sequence(*sequence, || Verdict::Duplicate, || Verdict::Gap);
+                return self.judge_sequence(
+                    *sequence,
+                    || OrderVerdict::Duplicate,
+                    || OrderVerdict::Gap,
+                );
             }
             let newest = self.last.max(self.shown).max(self.floor);
             let newer = newest.is_none_or(|newest| *timestamp > newest) && is_known(*timestamp);
             return if newer {
-                Verdict::Restart
+                OrderVerdict::Restart
             } else {
-                Verdict::Stale
+                OrderVerdict::Stale
             };
         }
         if !is_known(*timestamp) {
-            return self.judge_sequence(*sequence, || Verdict::Duplicate, || Verdict::Gap);
+            return self.judge_sequence(
+                *sequence,
+                || OrderVerdict::Duplicate,
+                || OrderVerdict::Gap,
+            );
         }
         if self.floor.is_some_and(|floor| *timestamp <= floor) {
-            return Verdict::Stale;
+            return OrderVerdict::Stale;
         }
         let newest = self.last.max(self.shown);
         self.judge_sequence(
             *sequence,
             || match self.last {
-                Some(last) if *timestamp > last => Verdict::Restart,
-                _ => Verdict::Duplicate,
+                Some(last) if *timestamp > last => OrderVerdict::Restart,
+                _ => OrderVerdict::Duplicate,
             },
             || match newest {
-                Some(newest) if *timestamp < newest => Verdict::Stale,
-                _ => Verdict::Gap,
+                Some(newest) if *timestamp < newest => OrderVerdict::Stale,
+                _ => OrderVerdict::Gap,
             },
         )
     }
@@ -96,12 +104,12 @@ impl Position {
     fn judge_sequence(
         &self,
         sequence: u64,
-        before: impl FnOnce() -> Verdict,
-        beyond: impl FnOnce() -> Verdict,
-    ) -> Verdict {
+        before: impl FnOnce() -> OrderVerdict,
+        beyond: impl FnOnce() -> OrderVerdict,
+    ) -> OrderVerdict {
         match sequence.cmp(&self.next) {
             std::cmp::Ordering::Less => before(),
-            std::cmp::Ordering::Equal => Verdict::Apply,
+            std::cmp::Ordering::Equal => OrderVerdict::Apply,
             std::cmp::Ordering::Greater => beyond(),
         }
     }

@@ -12,7 +12,7 @@ use proto_model::{
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::groups::{Groups, MARKERS};
 use crate::limits::{Counters, StateLimits};
-use crate::order::Position;
+use crate::order::PublisherPosition;
 use crate::parked::Parked;
 use crate::table::{SlotId, Table};
 
@@ -41,7 +41,7 @@ impl KnownSpace {
 pub(crate) struct PublisherState {
     pub(crate) holder: Holder,
     pub(crate) incarnation: Incarnation,
-    pub(crate) position: Position,
+    pub(crate) position: PublisherPosition,
     pub(crate) trust: Trust,
     pub(crate) lost: u64,
     pub(crate) model: String,
@@ -72,7 +72,7 @@ impl PublisherState {
         Self {
             holder,
             incarnation: Incarnation(1),
-            position: Position::default(),
+            position: PublisherPosition::default(),
             trust: Trust::Exact,
             lost: 0,
             model: String::new(),
@@ -127,10 +127,10 @@ impl PublisherState {
     /// accepted afterwards, since the new engine's clock may be behind. `docs/state.md` says
     /// what that gives up.
     pub(crate) fn reset(&mut self, context: &mut ApplyContext<'_>) {
-        self.begin_incarnation(Position::after_reset(), context);
+        self.begin_incarnation(PublisherPosition::after_reset(), context);
     }
 
-    fn begin_incarnation(&mut self, position: Position, context: &mut ApplyContext<'_>) {
+    fn begin_incarnation(&mut self, position: PublisherPosition, context: &mut ApplyContext<'_>) {
         // The engine may have been started with other groups.
         self.spaces.retain(|known| !known.is_group());
         if !self.table.has_members() {

@@ -7,7 +7,7 @@ use proto_model::{Publisher, RouteKind};
 use crate::groups::{EXCLUDED_MAX, Group};
 use crate::image::{BlockImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage};
 use crate::limits::{SPACES_MAX, StateLimits};
-use crate::order::Position;
+use crate::order::PublisherPosition;
 use crate::parked::ParkedCopy;
 use crate::publisher::{KnownSpace, PublisherState};
 use crate::routes::RouteTable;
@@ -231,7 +231,7 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
     }
     let mut state = PublisherState::new(image.holder);
     state.incarnation = image.incarnation;
-    state.position = Position {
+    state.position = PublisherPosition {
         stream: image.stream,
         next: image.next,
         floor: image.floor,

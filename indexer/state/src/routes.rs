@@ -29,14 +29,14 @@ pub(crate) const MEDIUM: Medium = Medium::Gpu;
 
 /// All tables of all publishers that have any.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Routes {
+pub(crate) struct RecordedRoutes {
     known: BTreeMap<Arc<Publisher>, Arc<RouteTables>>,
     routed_only: RoutedOnly,
     /// Keys of all tables.
     keys: usize,
 }
 
-impl Routes {
+impl RecordedRoutes {
     pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }

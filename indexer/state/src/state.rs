@@ -14,7 +14,7 @@ use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::limits::{Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
-use crate::routes::Routes;
+use crate::routes::RecordedRoutes;
 
 /// Everything that the index knows of all publishers.
 ///
@@ -27,7 +27,7 @@ pub struct State {
     pub(crate) holders: HolderNumbers,
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
-    pub(crate) routes: Routes,
+    pub(crate) routes: RecordedRoutes,
     counters: Counters,
 }
 
@@ -40,7 +40,7 @@ impl State {
             holders: HolderNumbers { next: 1 },
             parked_total: 0,
             blocks_total: 0,
-            routes: Routes::default(),
+            routes: RecordedRoutes::default(),
             counters: Counters::default(),
         }
     }

@@ -112,12 +112,12 @@ impl NamedService for AdmittedService {
     const NAME: &'static str = StoreRaftServer::<RaftService>::NAME;
 }
 
-type Answer = Result<http::Response<Body>, Infallible>;
+type HttpResult = Result<http::Response<Body>, Infallible>;
 
 impl Service<http::Request<Body>> for AdmittedService {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Answer> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = HttpResult> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -154,6 +154,6 @@ impl Service<http::Request<Body>> for AdmittedService {
     }
 }
 
-fn refuse(status: Status) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
+fn refuse(status: Status) -> Pin<Box<dyn Future<Output = HttpResult> + Send>> {
     Box::pin(std::future::ready(Ok(status.into_http())))
 }

@@ -37,7 +37,7 @@ pub use self::error::{DiskError, OpenError};
 use self::head::Memory;
 pub use self::head::StoredSnapshot;
 pub use self::marker::FORMAT;
-use self::writer::Writer;
+use self::writer::DiskWriter;
 use crate::types::{ClusterId, DirectoryId, NodeId};
 
 #[derive(Debug, Clone)]
@@ -93,7 +93,7 @@ struct Storage {
     settings: DiskSettings,
     trees: Trees,
     memory: Arc<Mutex<Memory>>,
-    writer: Mutex<Writer>,
+    writer: Mutex<DiskWriter>,
     /// Set to the reason when the disk has failed.
     failed: watch::Sender<Option<String>>,
     /// Held while a snapshot is written or read.

@@ -12,12 +12,12 @@ use crate::types::ClusterId;
 #[derive(Debug)]
 pub(crate) struct NodeHealth {
     started: Instant,
-    state: Mutex<State>,
-    ended: watch::Sender<Option<Ended>>,
+    state: Mutex<HealthState>,
+    ended: watch::Sender<Option<NodeEnd>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct HealthState {
     /// `None` before the history has begun here.
     cluster: Option<ClusterId>,
     /// The last log index in the state.
@@ -43,7 +43,7 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Ended {
+struct NodeEnd {
     reason: String,
     /// Whether the node could not continue.
     failed: bool,
@@ -57,10 +57,10 @@ fn ago(age: Duration) -> Instant {
 
 impl NodeHealth {
     pub(crate) fn new(cluster: Option<ClusterId>, applied: Option<u64>) -> Self {
-        let state = State {
+        let state = HealthState {
             cluster,
             applied,
-            ..State::default()
+            ..HealthState::default()
         };
         Self {
             started: Instant::now(),
@@ -205,7 +205,7 @@ impl NodeHealth {
             let first = ended.is_none();
             if first {
                 let reason = reason.to_owned();
-                *ended = Some(Ended { reason, failed });
+                *ended = Some(NodeEnd { reason, failed });
             }
             first
         })
@@ -219,7 +219,7 @@ impl NodeHealth {
     /// Returns the reason once the node cannot continue.
     pub(crate) async fn failure(&self) -> String {
         let mut ended = self.ended.subscribe();
-        let failed = |ended: &Option<Ended>| ended.as_ref().is_some_and(|ended| ended.failed);
+        let failed = |ended: &Option<NodeEnd>| ended.as_ref().is_some_and(|ended| ended.failed);
         // The sender lives as long as `self`, so waiting cannot fail.
         let _ = ended.wait_for(failed).await;
         self.ended().unwrap_or_default()

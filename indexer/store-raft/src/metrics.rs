@@ -27,7 +27,7 @@ struct OutcomeLabel {
 }
 
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub(crate) struct NodeMetrics {
     appends: Family<OutcomeLabel, Counter>,
     append_seconds: Histogram,
     commit_seconds: Histogram,
@@ -37,7 +37,7 @@ pub(crate) struct Metrics {
     rpc_errors: Family<RpcLabel, Counter>,
 }
 
-impl Default for Metrics {
+impl Default for NodeMetrics {
     fn default() -> Self {
         let seconds = || Histogram::new(exponential_buckets(0.000_25, 2.0, 17));
         Self {
@@ -52,7 +52,7 @@ impl Default for Metrics {
     }
 }
 
-impl Metrics {
+impl NodeMetrics {
     pub(crate) fn appended(&self, result: &Result<Appended, AppendError>, took: Duration) {
         let outcome = match result {
             Ok(_) => "Appended",

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::peers::{Lane, Peer, Peers, within};
 use crate::types::{NodeId, RaftNode, TypeConfig};
 use crate::wire::{self, SnapshotHead};
@@ -39,7 +39,7 @@ type Failed = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
 #[derive(Clone)]
 pub(crate) struct Links {
     pub(crate) peers: Arc<Peers>,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<NodeMetrics>,
 }
 
 /// One link to one node.

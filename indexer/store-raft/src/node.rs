@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::health::{majority_lost, millis};
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::proposals::Proposals;
 use crate::state_machine::MachineShared;
 use crate::types::NodeId;
@@ -30,7 +30,7 @@ pub(crate) struct Node {
     pub(crate) told_removed: Notify,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) watches: Arc<Watches>,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<NodeMetrics>,
 }
 
 impl Node {

@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::cluster::Cluster;
 use crate::health::majority_lost;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
 
 /// Largest batch taken, in bytes as [`batch_weight`] counts them.
@@ -43,13 +43,13 @@ const WAITING_MAX: usize = 4096;
 /// Takes appends while this node leads.
 pub(crate) struct Proposals {
     cluster: Cluster,
-    metrics: Arc<Metrics>,
-    queue: mpsc::Sender<Waiting>,
+    metrics: Arc<NodeMetrics>,
+    queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     room: Arc<Semaphore>,
 }
 
-struct Waiting {
+struct QueuedProposal {
     batch: Bytes,
     answer: oneshot::Sender<Result<Appended, AppendError>>,
     _room: OwnedSemaphorePermit,
@@ -59,7 +59,7 @@ impl Proposals {
     /// Run the future for as long as appends are to be taken.
     pub(crate) fn new(
         cluster: Cluster,
-        metrics: Arc<Metrics>,
+        metrics: Arc<NodeMetrics>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let proposer = Proposer {
@@ -131,7 +131,7 @@ impl Proposals {
         let bytes = bytes.clamp(1, QUEUE_BYTES);
         let room = Arc::clone(&self.room).acquire_many_owned(bytes).await;
         let (answer, answered) = oneshot::channel();
-        let waiting = Waiting {
+        let waiting = QueuedProposal {
             batch,
             answer,
             _room: room.map_err(|_| stopped())?,
@@ -178,12 +178,12 @@ async fn leadership_lost(
 struct Proposer {
     raft: Raft<TypeConfig>,
     deadline: Duration,
-    metrics: Arc<Metrics>,
+    metrics: Arc<NodeMetrics>,
 }
 
 impl Proposer {
     /// Until the queue is dropped.
-    async fn run(self, waiting: mpsc::Receiver<Waiting>) {
+    async fn run(self, waiting: mpsc::Receiver<QueuedProposal>) {
         let groups = stream::unfold(waiting, |mut waiting| async move {
             let first = waiting.recv().await?;
             Some((group(first, &mut waiting), waiting))
@@ -193,7 +193,7 @@ impl Proposer {
     }
 
     /// Proposes a group as one log entry, and answers.
-    async fn propose(&self, group: Vec<Waiting>) {
+    async fn propose(&self, group: Vec<QueuedProposal>) {
         if group.is_empty() {
             return;
         }
@@ -231,7 +231,10 @@ impl Proposer {
 }
 
 /// The batches that wait and whose callers are still there, up to the limits.
-fn group(first: Waiting, waiting: &mut mpsc::Receiver<Waiting>) -> Vec<Waiting> {
+fn group(
+    first: QueuedProposal,
+    waiting: &mut mpsc::Receiver<QueuedProposal>,
+) -> Vec<QueuedProposal> {
     let mut bytes = first.batch.len();
     let mut group = vec![first];
     while bytes < GROUP_BYTES

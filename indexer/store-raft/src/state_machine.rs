@@ -39,7 +39,7 @@ pub(crate) struct MachineShared {
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) disk: Disk,
     /// Changed only by the one task that applies.
-    at: Mutex<Position>,
+    at: Mutex<LogPosition>,
     /// Set once the node runs. Until then openraft gets the saved snapshot, because it
     /// purges the log up to it.
     running: AtomicBool,
@@ -51,12 +51,12 @@ pub(crate) struct MachineShared {
 
 /// A position in the log, and the members there.
 #[derive(Debug, Clone, Default)]
-struct Position {
+struct LogPosition {
     applied: Option<LogId<NodeId>>,
     membership: StoredMembership<NodeId, RaftNode>,
 }
 
-impl From<SnapshotMeta<NodeId, RaftNode>> for Position {
+impl From<SnapshotMeta<NodeId, RaftNode>> for LogPosition {
     fn from(meta: SnapshotMeta<NodeId, RaftNode>) -> Self {
         Self {
             applied: meta.last_log_id,
@@ -74,7 +74,7 @@ impl StateMachine {
                 history,
                 health,
                 disk,
-                at: Mutex::new(saved.map(Position::from).unwrap_or_default()),
+                at: Mutex::new(saved.map(LogPosition::from).unwrap_or_default()),
                 running: AtomicBool::new(false),
                 bytes_since_snapshot: AtomicU64::new(0),
                 grown: Notify::new(),

@@ -28,7 +28,7 @@ use crate::elections::campaign;
 use crate::health::{NodeHealth, millis};
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::network::Links;
 use crate::node::Node;
 use crate::peers::Peers;
@@ -190,18 +190,18 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let machine = open(&settings).await?;
     let shared = Arc::clone(&machine.shared);
     let (disk, health) = (shared.disk.clone(), Arc::clone(&shared.health));
-    if let Some(saved) = disk.snapshot() {
-        if let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM) {
-            tracing::warn!(
-                cluster,
-                "this node was recovered from one node of this cluster; what only the others had is lost"
-            );
-        }
+    if let Some(saved) = disk.snapshot()
+        && let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM)
+    {
+        tracing::warn!(
+            cluster,
+            "this node was recovered from one node of this cluster; what only the others had is lost"
+        );
     }
     settings.disk.progress.plan(disk.stats().log_bytes);
     let peers = Peers::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
     let peers = Arc::new(peers);
-    let metrics = Arc::new(Metrics::default());
+    let metrics = Arc::new(NodeMetrics::default());
     let links = Links {
         peers: Arc::clone(&peers),
         metrics: Arc::clone(&metrics),

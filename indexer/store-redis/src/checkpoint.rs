@@ -21,8 +21,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::error::LinkError;
-use crate::link::{Answer, Link};
-use crate::metrics::{Metrics, set};
+use crate::link::{Link, ScriptReply};
+use crate::metrics::{RedisMetrics, set};
 use crate::settings::{CheckpointSettings, RedisSettings};
 use crate::stored::{Keys, PieceWriter};
 
@@ -48,7 +48,7 @@ pub(crate) fn is_overdue(
 /// Has checkpoints written when they are due, one at a time.
 pub(crate) struct Checkpointer {
     settings: Arc<RedisSettings>,
-    metrics: Metrics,
+    metrics: RedisMetrics,
     keys: Keys,
     link: Link,
     /// Tells this process from all others that may hold the lease.
@@ -59,7 +59,7 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(settings: Arc<RedisSettings>, metrics: Metrics) -> Self {
+    pub(crate) fn new(settings: Arc<RedisSettings>, metrics: RedisMetrics) -> Self {
         Self {
             keys: Keys::new(&settings.prefix),
             link: Link::new(Arc::clone(&settings), Duration::ZERO),
@@ -87,7 +87,7 @@ impl Checkpointer {
             return;
         }
         let (revision, state) = history.state();
-        let writer = Writer {
+        let writer = CheckpointWriter {
             keys: self.keys.clone(),
             link: self.link.clone(),
             settings: Arc::clone(&self.settings),
@@ -100,14 +100,14 @@ impl Checkpointer {
         let pause = self.settings.checkpoint.lease / 2;
         self.running = Some(tokio::spawn(async move {
             match writer.write(state).await {
-                Ok(Made::InForce { bytes }) => {
+                Ok(CheckpointOutcome::InForce { bytes }) => {
                     metrics.checkpoints.inc();
                     set(&metrics.checkpoint_bytes, bytes);
                     tracing::info!(revision = revision.0, bytes, "checkpoint written");
                     return;
                 }
-                Ok(Made::AnotherHasLease) => {}
-                Ok(Made::InVain { why }) => {
+                Ok(CheckpointOutcome::AnotherHasLease) => {}
+                Ok(CheckpointOutcome::InVain { why }) => {
                     metrics.checkpoint_errors.inc();
                     tracing::info!(why, "a checkpoint was given up");
                 }
@@ -140,7 +140,7 @@ const PIECE_SECONDS: u64 = 3600;
 const PIECES_AHEAD: usize = 4;
 
 /// Writes one checkpoint.
-struct Writer {
+struct CheckpointWriter {
     keys: Keys,
     link: Link,
     settings: Arc<RedisSettings>,
@@ -151,18 +151,18 @@ struct Writer {
 }
 
 /// What became of it.
-enum Made {
+enum CheckpointOutcome {
     InForce { bytes: u64 },
     AnotherHasLease,
     InVain { why: &'static str },
 }
 
-impl Writer {
-    async fn write(&self, state: State) -> Result<Made, LinkError> {
+impl CheckpointWriter {
+    async fn write(&self, state: State) -> Result<CheckpointOutcome, LinkError> {
         let mut lease = self.lease(true).await?;
         let number = lease.number()?;
         if number == 0 {
-            return Ok(Made::AnotherHasLease);
+            return Ok(CheckpointOutcome::AnotherHasLease);
         }
         let before = (lease.number()?, lease.number()?);
         let (made, mut pieces) = mpsc::channel(PIECES_AHEAD);
@@ -180,7 +180,7 @@ impl Writer {
             count += 1;
             if renewed.elapsed() > renew {
                 if self.lease(false).await?.number()? == 0 {
-                    return Ok(Made::InVain {
+                    return Ok(CheckpointOutcome::InVain {
                         why: "the lease was lost",
                     });
                 }
@@ -190,7 +190,7 @@ impl Writer {
         let made = making.await;
         made.map_err(|error| LinkError::Redis(error.to_string()))??;
         if self.lease(false).await?.number()? == 0 {
-            return Ok(Made::InVain {
+            return Ok(CheckpointOutcome::InVain {
                 why: "the lease was lost",
             });
         }
@@ -199,7 +199,7 @@ impl Writer {
 
     /// Takes or renews the lease; the answer begins with 0 if another has it. `numbered` gives
     /// a number for a checkpoint, never given before, and names the one in force.
-    async fn lease(&self, numbered: bool) -> Result<Answer, LinkError> {
+    async fn lease(&self, numbered: bool) -> Result<ScriptReply, LinkError> {
         let mut invocation = LEASE.prepare_invoke();
         invocation.key(self.keys.lease()).key(self.keys.meta());
         let lasts = u64::try_from(self.settings.checkpoint.lease.as_millis());
@@ -214,7 +214,7 @@ impl Writer {
         count: u64,
         bytes: u64,
         (before, pieces_before): (u64, u64),
-    ) -> Result<Made, LinkError> {
+    ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = IN_FORCE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
         invocation.key(self.keys.lease());
@@ -229,13 +229,13 @@ impl Writer {
         invocation.arg(count).arg(before);
         let answer = self.link.script(&mut invocation).await?.text()?;
         let why = match answer.as_str() {
-            "done" => return Ok(Made::InForce { bytes }),
+            "done" => return Ok(CheckpointOutcome::InForce { bytes }),
             "lease" => "the lease was lost",
             "epoch" => "another epoch has begun",
             "older" => "a newer one is in force",
             _ => "its pieces are gone",
         };
-        Ok(Made::InVain { why })
+        Ok(CheckpointOutcome::InVain { why })
     }
 }
 

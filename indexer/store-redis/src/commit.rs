@@ -22,11 +22,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::epoch::Opened;
-use crate::follow::Follower;
-use crate::group::{GroupCommitter, Waiting};
+use crate::follow::StreamFollower;
+use crate::group_commit::{GroupCommitter, QueuedBatch};
 use crate::headers::Headers;
 use crate::link::Link;
-use crate::metrics::Metrics;
+use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::Keys;
 use crate::stored::encode_batch;
@@ -40,7 +40,7 @@ const GROUP_BYTES: usize = 4 << 20;
 /// The queue's end that appends use.
 #[derive(Debug)]
 pub(crate) struct Committer {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedBatch>,
     timeout: Duration,
     closed: CancellationToken,
 }
@@ -51,8 +51,8 @@ impl Committer {
         settings: Arc<RedisSettings>,
         opened: Opened,
         link: Link,
-        follower: Follower,
-        metrics: Metrics,
+        follower: StreamFollower,
+        metrics: RedisMetrics,
         closed: CancellationToken,
     ) -> Self {
         let (queue, batches) = mpsc::channel(settings.queue);
@@ -80,7 +80,7 @@ impl Committer {
         let payload = encode_batch(batch).map_err(AppendError::from)?;
         let deadline = Instant::now() + self.timeout;
         let (reply, answer) = oneshot::channel();
-        let waiting = Waiting {
+        let waiting = QueuedBatch {
             batch: batch.clone(),
             payload,
             deadline,
@@ -110,7 +110,7 @@ fn closed() -> AppendError {
 
 async fn run(
     mut committer: GroupCommitter,
-    mut batches: mpsc::Receiver<Waiting>,
+    mut batches: mpsc::Receiver<QueuedBatch>,
     closed: CancellationToken,
 ) {
     while let Some(group) = next_group(&mut batches, &closed).await {
@@ -123,9 +123,9 @@ async fn run(
 
 /// The batches that wait, up to a bound; `None` when the store is closed.
 async fn next_group(
-    batches: &mut mpsc::Receiver<Waiting>,
+    batches: &mut mpsc::Receiver<QueuedBatch>,
     closed: &CancellationToken,
-) -> Option<Vec<Waiting>> {
+) -> Option<Vec<QueuedBatch>> {
     let first = tokio::select! {
         first = batches.recv() => first?,
         () = closed.cancelled() => return None,
@@ -143,9 +143,9 @@ async fn next_group(
 }
 
 fn answer_all(
-    group: Vec<Waiting>,
+    group: Vec<QueuedBatch>,
     committed: Result<Vec<Appended>, AppendError>,
-    metrics: &Metrics,
+    metrics: &RedisMetrics,
 ) {
     match committed {
         Ok(appended) => {

@@ -25,7 +25,7 @@ static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scrip
 #[derive(Debug, Clone)]
 pub(crate) struct Opened {
     /// Whether Redis was empty, or was not what it had been.
-    pub(crate) began: Began,
+    pub(crate) began: EpochStart,
     /// The revision that this epoch began with; its name.
     pub(crate) epoch: String,
     pub(crate) revision: Revision,
@@ -39,7 +39,7 @@ pub(crate) struct Opened {
 
 /// What opening the history began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Began {
+pub(crate) enum EpochStart {
     /// Nothing: all is as it was.
     Nothing,
     /// An empty history.
@@ -69,9 +69,9 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
     invocation.arg(History::fresh_revision().0).arg(seen.0);
     let mut answer = link.script(&mut invocation).await?;
     let began = match answer.text()?.as_str() {
-        "same" => Began::Nothing,
-        "fresh" => Began::History,
-        "epoch" => Began::Epoch,
+        "same" => EpochStart::Nothing,
+        "fresh" => EpochStart::History,
+        "epoch" => EpochStart::Epoch,
         _ => {
             let what = "there is a stream but no meta key".to_owned();
             return Err(LinkError::Damaged(what));
@@ -93,12 +93,12 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
         },
     };
     match began {
-        Began::Nothing => {}
-        Began::History => tracing::warn!(
+        EpochStart::Nothing => {}
+        EpochStart::History => tracing::warn!(
             revision = opened.revision.0,
             "Redis held no index; a new history begins, and engines fill it anew"
         ),
-        Began::Epoch => tracing::warn!(
+        EpochStart::Epoch => tracing::warn!(
             revision = opened.revision.0,
             "Redis restarted, failed over or lost its latest data; a new epoch begins, readers load again"
         ),

@@ -31,19 +31,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::checkpoint::is_overdue;
-use crate::metrics::Metrics;
+use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 
 /// The follower, running or not. Clones are the same.
 #[derive(Clone, Debug)]
-pub(crate) struct Follower {
-    shared: Arc<Shared>,
+pub(crate) struct StreamFollower {
+    shared: Arc<FollowerState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct FollowerState {
     settings: Arc<RedisSettings>,
-    metrics: Metrics,
+    metrics: RedisMetrics,
     seen: watch::Sender<Seen>,
     started: AtomicBool,
     closed: CancellationToken,
@@ -84,14 +84,14 @@ impl Confirmed {
     }
 }
 
-impl Follower {
+impl StreamFollower {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
-        metrics: Metrics,
+        metrics: RedisMetrics,
         closed: CancellationToken,
     ) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(FollowerState {
                 settings,
                 metrics,
                 seen: watch::Sender::default(),

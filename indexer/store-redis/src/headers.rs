@@ -7,7 +7,7 @@ use indexer_state::{ImagePiece, PublisherImage, Restorer, State, StateLimits};
 use proto_model::{Endpoint, Holder, Publisher};
 
 use crate::error::LinkError;
-use crate::link::Fields;
+use crate::link::HashFields;
 use crate::stored::{decode_header, encode_header};
 
 /// The field of an endpoint's hash that holds its version.
@@ -37,7 +37,7 @@ impl Default for EndpointHeaders {
 }
 
 impl EndpointHeaders {
-    pub(crate) fn read(fields: Fields) -> Result<Self, LinkError> {
+    pub(crate) fn read(fields: HashFields) -> Result<Self, LinkError> {
         let form = LinkError::Form {
             what: "a field of an endpoint's headers",
         };

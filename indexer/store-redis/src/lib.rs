@@ -17,7 +17,7 @@ mod commit;
 mod epoch;
 mod error;
 mod follow;
-mod group;
+mod group_commit;
 mod headers;
 mod judge;
 mod link;

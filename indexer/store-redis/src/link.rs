@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
-pub(crate) use answer::{Answer, Fields, flat_pairs};
+pub(crate) use answer::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use locate::check_tls;
 
 use crate::error::LinkError;
@@ -27,10 +27,10 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection to the server in force, made when it is needed. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Link {
-    shared: Arc<Shared>,
+    shared: Arc<LinkState>,
 }
 
-struct Shared {
+struct LinkState {
     settings: Arc<RedisSettings>,
     current: Mutex<Option<Connected>>,
     /// One connects; the others wait for it.
@@ -60,7 +60,7 @@ impl Link {
     pub(crate) fn new(settings: Arc<RedisSettings>, blocking: Duration) -> Self {
         let patience = COMMAND_TIMEOUT + blocking;
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(LinkState {
                 settings,
                 current: Mutex::new(None),
                 connecting: tokio::sync::Mutex::new(()),
@@ -74,7 +74,7 @@ impl Link {
     pub(crate) async fn script(
         &self,
         invocation: &mut ScriptInvocation<'_>,
-    ) -> Result<Answer, LinkError> {
+    ) -> Result<ScriptReply, LinkError> {
         let mut connected = self.connected().await?;
         invocation.arg(connected.server.identity.as_str());
         let answered = invocation.invoke_async(&mut connected.connection).await;

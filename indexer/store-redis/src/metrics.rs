@@ -7,11 +7,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::epoch::{Began, Opened};
+use crate::epoch::{EpochStart, Opened};
 
 /// All metrics of a store on Redis. Clones share them.
 #[derive(Debug, Clone)]
-pub(crate) struct Metrics {
+pub(crate) struct RedisMetrics {
     pub(crate) append_seconds: Histogram,
     pub(crate) append_errors: Counter,
     pub(crate) conflicts: Counter,
@@ -28,7 +28,7 @@ pub(crate) struct Metrics {
     pub(crate) checkpoint_bytes: Gauge,
 }
 
-impl Default for Metrics {
+impl Default for RedisMetrics {
     fn default() -> Self {
         Self {
             append_seconds: Histogram::new(exponential_buckets(0.0005, 2.0, 15)),
@@ -49,7 +49,7 @@ impl Default for Metrics {
     }
 }
 
-impl Metrics {
+impl RedisMetrics {
     /// A group of `batches` was committed.
     pub(crate) fn group(&self, batches: usize, committed: usize) {
         if committed > 0 {
@@ -58,7 +58,7 @@ impl Metrics {
     }
 
     pub(crate) fn opened(&self, opened: &Opened) {
-        if opened.began != Began::Nothing {
+        if opened.began != EpochStart::Nothing {
             self.epochs.inc();
         }
     }

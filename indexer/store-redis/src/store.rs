@@ -15,9 +15,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::commit::Committer;
 use crate::epoch::open;
 use crate::error::ConnectError;
-use crate::follow::Follower;
+use crate::follow::StreamFollower;
 use crate::link::{Link, check_tls};
-use crate::metrics::Metrics;
+use crate::metrics::RedisMetrics;
 use crate::server::check_commands;
 use crate::settings::RedisSettings;
 use crate::stored::Keys;
@@ -32,8 +32,8 @@ pub struct RedisStore {
     committer: Committer,
     /// Asked what time it is.
     link: Link,
-    follower: Follower,
-    metrics: Metrics,
+    follower: StreamFollower,
+    metrics: RedisMetrics,
     batch_bytes_max: usize,
     closed: CancellationToken,
     /// Dropping the store ends its tasks.
@@ -59,10 +59,10 @@ impl RedisStore {
             );
         }
         let closed = CancellationToken::new();
-        let metrics = Metrics::default();
+        let metrics = RedisMetrics::default();
         metrics.opened(&opened);
         metrics.stream(opened.total, opened.checkpoint.total);
-        let follower = Follower::new(Arc::clone(&settings), metrics.clone(), closed.clone());
+        let follower = StreamFollower::new(Arc::clone(&settings), metrics.clone(), closed.clone());
         let committer = Committer::start(
             Arc::clone(&settings),
             opened,

@@ -6,13 +6,13 @@ use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::follow::{Confirmed, Follower, Seen};
+use crate::follow::{Confirmed, Seen, StreamFollower};
 
-pub(crate) fn watch(follower: Follower, after: Option<Revision>) -> WatchStream {
-    let watcher = Watcher {
+pub(crate) fn watch(follower: StreamFollower, after: Option<Revision>) -> WatchStream {
+    let watcher = RedisWatcher {
         seen: follower.seen(),
         follower,
-        phase: Phase::Start(after),
+        phase: RedisWatchPhase::Start(after),
         said: None,
     };
     // Ends after an error, and drops the watcher before it is returned.
@@ -22,29 +22,29 @@ pub(crate) fn watch(follower: Follower, after: Option<Revision>) -> WatchStream 
     }))
 }
 
-struct Watcher {
-    follower: Follower,
+struct RedisWatcher {
+    follower: StreamFollower,
     seen: watch::Receiver<Seen>,
-    phase: Phase,
+    phase: RedisWatchPhase,
     /// The confirmation that the last heartbeat passed on.
     said: Option<Confirmed>,
 }
 
-enum Phase {
+enum RedisWatchPhase {
     Start(Option<Revision>),
     Live(WatchStream),
 }
 
-impl Watcher {
+impl RedisWatcher {
     async fn next(&mut self) -> Result<WatchItem, WatchError> {
         loop {
             match &mut self.phase {
-                Phase::Start(after) => {
+                RedisWatchPhase::Start(after) => {
                     let after = *after;
                     let history = self.history(after).await?;
-                    self.phase = Phase::Live(history.watch(after));
+                    self.phase = RedisWatchPhase::Live(history.watch(after));
                 }
-                Phase::Live(items) => {
+                RedisWatchPhase::Live(items) => {
                     let item = items.next().await.unwrap_or_else(|| Err(closed()))?;
                     if let Some(item) = self.backed(item)? {
                         return Ok(item);
@@ -115,7 +115,7 @@ impl Watcher {
     }
 }
 
-impl Watcher {
+impl RedisWatcher {
     /// Changes, dated as Redis confirmed: the history dates them when it applied
     /// them, and they may have been long on the way from Redis.
     fn dated(&self, mut item: WatchItem) -> WatchItem {

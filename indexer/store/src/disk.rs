@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use proto_model::Revision;
 
-use self::files::Kind;
+use self::files::FileKind;
 pub use self::frame::FORMAT;
 use self::journal::Journal;
 pub use self::snapshot::Backup;
@@ -89,7 +89,7 @@ fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::E
 }
 
 /// What was found in the directory.
-struct Loaded {
+struct DirectoryContent {
     core: Core,
     journal: Journal,
 }
@@ -103,7 +103,7 @@ pub fn read_directory(
     settings: &HistorySettings,
 ) -> Result<Option<History>, OpenError> {
     files::refuse_file(directory)?;
-    if files::list(directory, Kind::Snapshot)?.is_empty() {
+    if files::list(directory, FileKind::Snapshot)?.is_empty() {
         if !files::is_raft_node(directory) {
             snapshot::refuse_renamed(directory)?;
         }
@@ -122,7 +122,7 @@ fn load(
     directory: &Path,
     settings: &HistorySettings,
     progress: &LoadProgress,
-) -> Result<Loaded, OpenError> {
+) -> Result<DirectoryContent, OpenError> {
     snapshot::remove_unfinished(directory)?;
     let Some((core, last)) = read(directory, settings, progress)? else {
         return begin_first(directory, settings);
@@ -137,7 +137,7 @@ fn load(
     }
     let journal = Journal::resume(&path, read.length)?;
     if read.format == FORMAT {
-        return Ok(Loaded { core, journal });
+        return Ok(DirectoryContent { core, journal });
     }
     // What comes now may have what the older format has not.
     if base == core.ring.head() {
@@ -152,8 +152,8 @@ fn read(
     settings: &HistorySettings,
     progress: &LoadProgress,
 ) -> Result<Option<(Core, Option<LastJournal>)>, OpenError> {
-    let newest = files::list(directory, Kind::Snapshot)?.pop();
-    let mut journals = files::list(directory, Kind::Journal)?;
+    let newest = files::list(directory, FileKind::Snapshot)?.pop();
+    let mut journals = files::list(directory, FileKind::Journal)?;
     let Some((revision, path)) = newest else {
         if !journals.is_empty() {
             return Err(OpenError::NoSnapshot {
@@ -197,7 +197,10 @@ fn read(
 
 /// Begins a new store: an empty snapshot, so that a journal without one is always
 /// the sign of a loss.
-fn begin_first(directory: &Path, settings: &HistorySettings) -> Result<Loaded, OpenError> {
+fn begin_first(
+    directory: &Path,
+    settings: &HistorySettings,
+) -> Result<DirectoryContent, OpenError> {
     // An empty index must not take the place of the one that the operator meant to open.
     if files::is_raft_node(directory) {
         let path = directory.to_owned();
@@ -211,11 +214,11 @@ fn begin_first(directory: &Path, settings: &HistorySettings) -> Result<Loaded, O
 }
 
 /// Begins a journal at the store's revision.
-fn begin(directory: &Path, core: Core) -> Result<Loaded, OpenError> {
+fn begin(directory: &Path, core: Core) -> Result<DirectoryContent, OpenError> {
     let head = core.ring.head();
     let journal = Journal::create(directory, head).map_err(io_error(
         "create",
-        files::path(directory, Kind::Journal, head),
+        files::path(directory, FileKind::Journal, head),
     ))?;
-    Ok(Loaded { core, journal })
+    Ok(DirectoryContent { core, journal })
 }

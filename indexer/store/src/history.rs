@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::core::Core;
 pub use self::core::STORE_FULL;
-use self::core::{Shared, now_ms};
+use self::core::{SharedHistory, now_ms};
 use crate::HistorySettings;
 use crate::seam::{AppendError, Appended, WatchStream};
 
@@ -41,7 +41,7 @@ const REVISIONS_PER_MS: u64 = 1024;
 /// same history.
 #[derive(Debug, Clone)]
 pub struct History {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedHistory>,
 }
 
 impl History {
@@ -60,7 +60,7 @@ impl History {
 
     pub(crate) fn of(core: Core, settings: HistorySettings) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SharedHistory {
                 core: Mutex::new(core),
                 changed: watch::Sender::new(()),
                 settings,

@@ -16,11 +16,11 @@ use proto_api::{limits, v1};
 use router_discovery::{EstimatedRouting, PoolEndpoint, Strategy};
 
 use crate::holdings::Holdings;
-use crate::log::cut_to;
 use crate::path::ApiPath;
 use crate::request::ReadRequest;
 use crate::sent_prompts::{PrefixHash, REMEMBERED_AGE, conversation_seed, prefix_hashes};
-use crate::{DeciderSettings, Mode, RouteRequest, ScoreError, Scorers, media};
+use crate::text::cut_to;
+use crate::{DeciderSettings, Mode, RouteRequest, ScoreError, Scorers, multimodal};
 
 /// What must be left of a request's time for everything but scorers.
 pub(crate) const MARGIN: Duration = Duration::from_millis(20);
@@ -220,7 +220,7 @@ fn most_tokens(bytes: usize) -> u32 {
 }
 
 /// A prompt, and whom to ask about it.
-pub(crate) struct Question<'a> {
+pub(crate) struct ScoreCall<'a> {
     pub(crate) scorers: &'a Scorers,
     pub(crate) settings: &'a DeciderSettings,
     pub(crate) route: &'a RouteRequest,
@@ -230,7 +230,7 @@ pub(crate) struct Question<'a> {
     pub(crate) prefill: &'a [&'a Arc<PoolEndpoint>],
 }
 
-impl Question<'_> {
+impl ScoreCall<'_> {
     /// Asks what there is to ask. Always answers in time.
     pub(crate) async fn ask(&self, strategy: &Strategy) -> ScoredPrompt {
         let bytes = self.request.bytes;
@@ -340,7 +340,7 @@ impl Question<'_> {
         let (text, fields) = self.request.text().ok_or("unread")?;
         let mut body = text.clone();
         if body.len() > limits::PROMPT_BYTES {
-            body = media::hashed(text, &fields.media).into();
+            body = multimodal::hashed(text, &fields.media).into();
         }
         match self.request.path {
             _ if body.len() > limits::PROMPT_BYTES => Err("too_large"),

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::media::is_media;
+use crate::multimodal::is_media;
 
 /// Objects and arrays within each other, at most: what most JSON readers allow.
 const DEPTH_MAX: usize = 128;
@@ -28,7 +28,7 @@ pub(crate) struct BodyFields {
     model_at: Range<usize>,
     /// Where the value of `messages`, `prompt` or `input` stands; empty without any.
     pub(crate) prompt_at: Range<usize>,
-    /// Strings that are [media](crate::media), without their quotes.
+    /// Strings that are [media](crate::multimodal), without their quotes.
     pub(crate) media: Vec<Range<usize>>,
     pub(crate) is_streamed: bool,
 }

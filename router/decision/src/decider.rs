@@ -21,7 +21,7 @@ use services_edge::telemetry::{SPANS, adopt_parent};
 use tokio::sync::watch;
 use tracing::{Instrument, info_span};
 
-use crate::ask::{MARGIN, Question, ScoredPrompt};
+use crate::ask::{MARGIN, ScoreCall, ScoredPrompt};
 use crate::eligible::{allowed, eligible, eligible_for_prefill, no_endpoint};
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, Room, tenant_of};
 use crate::in_flight::InFlightTracker;
@@ -119,7 +119,7 @@ impl Decider {
     /// Counts the requests that an endpoint has now.
     pub fn in_flight(&self) -> impl Fn(SocketAddr) -> u32 + Send + Sync + 'static + use<> {
         let tracker = Arc::clone(&self.in_flight);
-        move |endpoint| tracker.place().in_flight(endpoint, None).requests
+        move |endpoint| tracker.lock().in_flight(endpoint, None).requests
     }
 
     fn view(&self) -> Arc<PoolView> {
@@ -191,7 +191,7 @@ impl Decider {
             eligible(view, subset, engines, request.target_model())
         };
         let mut eligible = find(&view)?;
-        let question = Question {
+        let question = ScoreCall {
             scorers: &self.scorers,
             settings: &self.settings,
             route: &route,
@@ -243,7 +243,7 @@ impl Decider {
             remove_headers,
             model_name: request.model_name(),
             observer: Box::new(RequestOutcome {
-                request_id: log::cut(&route.request_id).to_owned(),
+                request_id: crate::cut(&route.request_id).to_owned(),
                 mode: scored.mode,
                 in_flight: choice.in_flight,
                 prefill: choice.prefill,

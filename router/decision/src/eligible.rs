@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use router_discovery::{PoolEndpoint, PoolView};
 
-use crate::log::cut;
+use crate::text::cut;
 use crate::{EngineStates, Refused, RefusedKind, SampledLoads, Subset};
 
 /// Ready endpoints that the subset allows and that serve the model, in the pool's order.

@@ -41,15 +41,15 @@ const FAIRNESS_ID: [&str; 2] = [
 
 pub(crate) struct FlowControl {
     settings: FlowControlSettings,
-    state: Mutex<State>,
+    state: Mutex<FlowState>,
     /// The one waiting request that has the permit lets all of them go on.
     dispatcher: Semaphore,
     stats: Arc<DecisionStats>,
 }
 
 #[derive(Default)]
-struct State {
-    queue: RequestQueue<Waiting>,
+struct FlowState {
+    queue: RequestQueue<WaitingRequest>,
     /// Requests that went on and are not in flight yet, by number; each with the
     /// [`Room::endpoints`] that it takes room of.
     admitted: HashMap<u64, u64>,
@@ -58,7 +58,7 @@ struct State {
     last_number: u64,
 }
 
-struct Waiting {
+struct WaitingRequest {
     destination: Destination,
     /// Equal destinations have equal hashes.
     hash: u64,
@@ -118,7 +118,7 @@ impl FlowControl {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FlowState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -151,7 +151,7 @@ impl FlowControl {
         while queue.requests() >= self.settings.requests
             || queue.bytes() + arrival.bytes > self.settings.bytes
         {
-            // Whoever is displaced is refused.
+            // A displaced request is refused.
             if queue.displace(arrival.priority, arrival.tenant).is_none() {
                 self.stats.queue.entered(arrival.bytes);
                 self.stats
@@ -161,7 +161,7 @@ impl FlowControl {
             }
         }
         let (admit, admitted) = oneshot::channel();
-        let waiting = Waiting {
+        let waiting = WaitingRequest {
             hash: hash_of(&arrival.destination),
             destination: arrival.destination,
             tenant,
@@ -196,7 +196,7 @@ impl FlowControl {
     }
 }
 
-impl State {
+impl FlowState {
     fn tenant(&mut self, id: u64, limit: usize) -> Arc<Semaphore> {
         if let Some(permits) = self.tenants.get(&id).and_then(Weak::upgrade) {
             return permits;
@@ -268,7 +268,7 @@ impl Room {
         limits: &Saturation,
     ) -> Self {
         let addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
-        let mut in_flight = in_flight.place();
+        let mut in_flight = in_flight.lock();
         let rooms = addresses.iter().filter_map(|address| {
             if loads.is_pending(address) {
                 return Some(0);

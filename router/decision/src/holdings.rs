@@ -7,7 +7,7 @@ use proto_api::v1;
 
 /// What one publisher holds of a prompt.
 #[derive(Debug)]
-struct Row {
+struct PublisherScore {
     port: Option<u16>,
     score: v1::EndpointScore,
 }
@@ -15,7 +15,7 @@ struct Row {
 /// Who holds what of a prompt that was cut in one way.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
-    by_ip: HashMap<IpAddr, Vec<Row>>,
+    by_ip: HashMap<IpAddr, Vec<PublisherScore>>,
     /// The prompt's keys, one list for each kind of block.
     pub(crate) keys: Vec<v1::RouteKeys>,
 }
@@ -35,10 +35,13 @@ impl Holdings {
     /// Rows of endpoints that are named by anything but an IP address are left
     /// out: no request can go there by name.
     pub(crate) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
-        let mut by_ip: HashMap<_, Vec<Row>> = HashMap::new();
+        let mut by_ip: HashMap<_, Vec<PublisherScore>> = HashMap::new();
         for score in rows {
             if let Some((ip, port)) = parsed(&score.address) {
-                by_ip.entry(ip).or_default().push(Row { port, score });
+                by_ip
+                    .entry(ip)
+                    .or_default()
+                    .push(PublisherScore { port, score });
             }
         }
         Self { by_ip, keys }

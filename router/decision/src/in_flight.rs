@@ -39,7 +39,7 @@ pub(crate) struct InFlightTracker {
 }
 
 /// The records while a request is placed, so that the next one sees where.
-pub(crate) struct Placing<'a> {
+pub(crate) struct LockedRecords<'a> {
     tracker: &'a Arc<InFlightTracker>,
     endpoints: MutexGuard<'a, HashMap<SocketAddr, EndpointRecord>>,
     now: Instant,
@@ -84,8 +84,8 @@ impl InFlightTracker {
         })
     }
 
-    pub(crate) fn place(self: &Arc<Self>) -> Placing<'_> {
-        Placing {
+    pub(crate) fn lock(self: &Arc<Self>) -> LockedRecords<'_> {
+        LockedRecords {
             tracker: self,
             endpoints: self.endpoints(),
             now: Instant::now(),
@@ -99,7 +99,7 @@ impl InFlightTracker {
     }
 }
 
-impl Placing<'_> {
+impl LockedRecords<'_> {
     /// What is in flight at an endpoint whose load was sampled at `sampled_at`.
     pub(crate) fn in_flight(
         &mut self,
@@ -234,8 +234,8 @@ impl EndpointRecord {
 impl InFlightGuard {
     /// The same request at another endpoint.
     pub(crate) fn moved(&self, endpoint: SocketAddr) -> Self {
-        let placing = self.tracker.place();
-        placing.send(endpoint, self.prefill_tokens, self.prompt.clone())
+        let records = self.tracker.lock();
+        records.send(endpoint, self.prefill_tokens, self.prompt.clone())
     }
 
     /// Another endpoint computes the prompt, and this one gets it from there.
@@ -301,10 +301,10 @@ mod tests {
     #[test]
     fn requests_come_and_go() {
         let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
-        let at = |port| tracker.place().in_flight(address(port), None);
+        let at = |port| tracker.lock().in_flight(address(port), None);
         assert_eq!(at(1), InFlight::default());
-        let mut first = tracker.place().send(address(1), 10_000_000, Vec::new());
-        let second = tracker.place().send(address(1), 50_000_000, Vec::new());
+        let mut first = tracker.lock().send(address(1), 10_000_000, Vec::new());
+        let second = tracker.lock().send(address(1), 50_000_000, Vec::new());
         assert_eq!((at(1).requests, at(1).prefill_tokens), (2, 60_000_000));
         first.computed();
         first.computed();
@@ -339,7 +339,7 @@ mod tests {
         let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
         let before = Instant::now();
         let pause = || std::thread::sleep(Duration::from_millis(2));
-        let send = || tracker.place().send(address(1), 0, Vec::new());
+        let send = || tracker.lock().send(address(1), 0, Vec::new());
         pause();
         let _first = send();
         pause();
@@ -349,7 +349,7 @@ mod tests {
         pause();
         let both = Instant::now();
         let at = |moment| {
-            let in_flight = tracker.place().in_flight(address(1), Some(moment));
+            let in_flight = tracker.lock().in_flight(address(1), Some(moment));
             in_flight.at_scrape
         };
         assert_eq!([before, between, both].map(at), [0, 1, 2]);
@@ -362,14 +362,14 @@ mod tests {
     #[test]
     fn idle_endpoints_are_bounded_and_those_in_use_are_kept() {
         let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
-        let kept = tracker.place().send(address(1), 7, Vec::new());
+        let kept = tracker.lock().send(address(1), 7, Vec::new());
         for n in 0..3 * IDLE_ENDPOINTS {
             let n = u32::try_from(n).unwrap();
             let address = SocketAddr::from((std::net::Ipv4Addr::from(n), 9));
-            drop(tracker.place().send(address, 0, Vec::new()));
+            drop(tracker.lock().send(address, 0, Vec::new()));
         }
         assert!(tracker.endpoints().len() <= IDLE_ENDPOINTS);
-        assert_eq!(tracker.place().in_flight(address(1), None).requests, 1);
+        assert_eq!(tracker.lock().in_flight(address(1), None).requests, 1);
         drop(kept);
     }
 
@@ -380,11 +380,11 @@ mod tests {
         for (announced_within, indexed) in [(AGE, 1.0), (Duration::ZERO, 0.0)] {
             let tracker = InFlightTracker::new(Arc::new(NoLoads), announced_within);
             let share = |is_indexed: bool| {
-                let mut placing = tracker.place();
-                placing.sent_share(address(1), &prompt(), || is_indexed)
+                let mut records = tracker.lock();
+                records.sent_share(address(1), &prompt(), || is_indexed)
             };
             assert_eq!(share(false), 0.0);
-            let mut guard = tracker.place().send(address(1), 9, prompt());
+            let mut guard = tracker.lock().send(address(1), 9, prompt());
             assert_eq!(share(true), 1.0);
             guard.computed();
             drop(guard);

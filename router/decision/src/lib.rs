@@ -1,9 +1,9 @@
 //! Which endpoint a request goes to, for every front end.
 //!
 //! ```text
-//!  RouteRequest ─ request ─ flow_control ─ eligible ─ ask ─ decider ─ record ─▶ Routed ─▶ outcome, usage
-//!                 path, text,  request_queue          scorers   in_flight,
-//!                 body, model                                   sent_prompts
+//!  RouteRequest ─ request ─ flow_control ─ eligible ─ ask ─ pick ─ record ─▶ Routed ─▶ outcome, usage
+//!                 path, text,  request_queue       scorers   in_flight,
+//!                 body, model                                sent_prompts
 //! ```
 
 mod ask;
@@ -16,9 +16,9 @@ mod flow_control;
 mod holdings;
 mod in_flight;
 mod log;
-mod media;
 mod model;
 mod model_name;
+mod multimodal;
 mod outcome;
 mod path;
 mod pick;
@@ -41,7 +41,6 @@ pub use decision::{
     SampledLoads, Subset, SubsetEntry, Usage,
 };
 pub use eligible::unknown_model;
-pub use log::cut;
 pub use model_name::ModelNameRestorer;
 pub use path::{names_model, plain_path};
 pub use refusal::{Immediate, Refused, RefusedKind};
@@ -51,4 +50,5 @@ pub use stats::{
     BUCKETS_US, Count, DecisionStats, FALLBACK_REASONS, Histogram, Mode, ModelStats, PICK_REASONS,
     QueueOutcome, QueueStats, ScorerStats, StatsByModel,
 };
+pub use text::cut;
 pub use usage::UsageTap;

@@ -7,15 +7,12 @@ use std::time::Duration;
 use router_discovery::{Criticality, PoolEndpoint};
 
 use crate::ask::ScoredPrompt;
-use crate::pick::Choice;
-use crate::report::Considered;
+use crate::pick::{Choice, Considered};
 use crate::request::ReadRequest;
+use crate::text::cut;
 
 /// What users filter for, whichever front end asked.
 pub(crate) const TARGET: &str = "router_ext_proc";
-
-/// The most that is printed of a text that a client chose, in bytes.
-const TEXT_BYTES: usize = 256;
 
 /// Labels printed of one endpoint.
 const LABELS: usize = 32;
@@ -90,23 +87,6 @@ fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// The beginning of a text that a client chose, for the log: whole characters only.
-pub fn cut(text: &str) -> &str {
-    cut_to(text, TEXT_BYTES)
-}
-
-/// The beginning of a text, at most so many bytes, whole characters only.
-pub(crate) fn cut_to(text: &str, bytes: usize) -> &str {
-    if text.len() <= bytes {
-        return text;
-    }
-    let mut end = bytes;
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
-}
-
 /// An endpoint as other pickers print it, so that the same searches find it.
 struct Described<'a>(&'a PoolEndpoint);
 
@@ -163,13 +143,5 @@ mod tests {
     fn ratios_read_as_users_know_them() {
         assert_eq!(matching_ratio(0.54, 0.5), " 0.54 > 0.50");
         assert_eq!(matching_ratio(1.0, 0.0), " 1.00 > 0.00");
-    }
-
-    #[test]
-    fn long_texts_are_cut_at_a_character() {
-        assert_eq!(cut("short"), "short");
-        let long = "é".repeat(300);
-        assert_eq!(cut(&long).len(), 256);
-        assert_eq!(cut_to("aé", 2), "a");
     }
 }

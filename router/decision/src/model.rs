@@ -47,7 +47,7 @@ pub(crate) fn resolve(
     let rule = name.and_then(|name| view.models.get(name));
     let ordered = first(headers, &REWRITE).filter(|target| may_be_ordered(view, target));
     let criticality = if model.is_some() {
-        // Whoever names two models gets the lesser's importance.
+        // A request that names two models gets the lower priority.
         let rules = [rule, ordered.and_then(|target| view.models.get(target))];
         rules
             .into_iter()

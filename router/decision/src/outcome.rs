@@ -9,7 +9,7 @@ use proto_api::v1;
 
 use crate::in_flight::InFlightGuard;
 use crate::log::TARGET;
-use crate::scorers::Report;
+use crate::scorers::DecisionReport;
 use crate::{DecisionStats, End, Mode, ResponseObserver, Scorers, Usage};
 
 pub(crate) struct RequestOutcome {
@@ -27,7 +27,7 @@ pub(crate) struct RequestOutcome {
     pub(crate) awaits_first_token: bool,
     pub(crate) scorers: Arc<Scorers>,
     /// `None` where nobody wants to know.
-    pub(crate) report: Option<Arc<Report>>,
+    pub(crate) report: Option<Arc<DecisionReport>>,
     /// The whole prompt was compared by its tokens.
     pub(crate) is_exact: bool,
     /// Reusable tokens of each endpoint that the gateway was given.

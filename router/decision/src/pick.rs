@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use router_discovery::PoolEndpoint;
-use router_picker::{Ask, Candidate, Reason, Refusal, share_of_others};
+use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 
 use crate::ask::ScoredPrompt;
 use crate::in_flight::InFlightGuard;
 use crate::model::seed_of;
-use crate::report::Considered;
 use crate::sent_prompts::rounded_up;
 use crate::{Decider, Refused, RefusedKind};
 
@@ -31,6 +30,13 @@ pub(crate) struct Choice<'a> {
     pub(crate) prefill: Option<InFlightGuard>,
 }
 
+/// An endpoint that the request could have gone to.
+pub(crate) struct Considered {
+    pub(crate) address: SocketAddr,
+    pub(crate) candidate: Candidate,
+    pub(crate) cost: Cost,
+}
+
 impl Decider {
     /// Chooses, and counts the request as sent there.
     pub(crate) fn pick<'a>(
@@ -41,7 +47,7 @@ impl Decider {
         eligible: &[&'a Arc<PoolEndpoint>],
     ) -> Result<Choice<'a>, Refused> {
         let prompt = &scored.prefix_hashes;
-        let mut placing = self.in_flight.place();
+        let mut records = self.in_flight.lock();
         let held = eligible.iter().map(|at| scored.prefix_at(at.address));
         let held: Vec<_> = held.collect();
         let most_held = held.iter().map(|(_, share)| *share).fold(0.0, f64::max);
@@ -52,8 +58,8 @@ impl Decider {
                 let address = endpoint.address;
                 let (load, sampled_at) = self.loads.sampled(&address).unzip();
                 let is_indexed = || scored.is_indexed(address);
-                let in_flight = placing.in_flight(address, sampled_at);
-                let mut sent_share = placing.sent_share(address, prompt, is_indexed);
+                let in_flight = records.in_flight(address, sampled_at);
+                let mut sent_share = records.sent_share(address, prompt, is_indexed);
                 let unannounced = (sent_share - held.1) * f64::from(scored.prompt_tokens);
                 // The endpoint is still computing its copy of the prefix.
                 if unannounced > 0.0 && unannounced <= in_flight.prefill_tokens as f64 {
@@ -81,8 +87,8 @@ impl Decider {
         let pick = router_picker::pick(&self.settings.policy, &ask, &candidates);
         let pick = pick.map_err(|refusal| {
             let kind = match refusal {
-                Refusal::NoCandidates => RefusedKind::NoEndpoint,
-                Refusal::Saturated => RefusedKind::Saturated,
+                PickError::NoCandidates => RefusedKind::NoEndpoint,
+                PickError::Saturated => RefusedKind::Saturated,
             };
             Refused::new(kind, refusal.to_string())
         })?;
@@ -109,7 +115,7 @@ impl Decider {
             considered: considered.collect(),
             eligible: eligible.len(),
             missing_tokens,
-            in_flight: placing.send(
+            in_flight: records.send(
                 eligible[first].address,
                 u64::from(missing_tokens),
                 prompt.clone(),

@@ -57,7 +57,7 @@ pub enum RefusedKind {
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
-type Row = (u16, &'static str, &'static str, Option<&'static str>);
+type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of their numbers.
@@ -78,7 +78,7 @@ impl RefusedKind {
         Self::EngineSilent,
     ];
 
-    const fn row(self) -> Row {
+    const fn row(self) -> RefusalCodes {
         const CLIENT: &str = "invalid_request_error";
         const SERVICE: &str = "service_unavailable";
         const SATURATED: Option<&str> = Some("rejected-saturated");

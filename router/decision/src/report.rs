@@ -1,23 +1,15 @@
 //! What scorers are told of a decision, for whoever asks them why a request went where it went.
 //! Never a prompt.
 
-use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto_api::v1;
-use router_picker::{Candidate, Cost};
+use router_picker::Candidate;
 
 use crate::ask::ScoredPrompt;
-use crate::log::cut;
-use crate::pick::Choice;
+use crate::pick::{Choice, Considered};
 use crate::request::ReadRequest;
-
-/// An endpoint that the request could have gone to.
-pub(crate) struct Considered {
-    pub(crate) address: SocketAddr,
-    pub(crate) candidate: Candidate,
-    pub(crate) cost: Cost,
-}
+use crate::text::cut;
 
 /// `took` is the time of the whole decision.
 pub(crate) fn decision(

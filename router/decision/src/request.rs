@@ -6,8 +6,8 @@ use bytes::Bytes;
 use router_discovery::PoolView;
 
 use crate::body::BodyFields;
-use crate::media::{MEDIA_BYTES, text_bytes};
 use crate::model::{ResolvedModel, model_rules_matter, resolve};
+use crate::multimodal::{MEDIA_BYTES, text_bytes};
 use crate::path::ApiPath;
 use crate::text::{BodyDecoder, BodyText, is_encoded};
 use crate::{ModelNameRestorer, Refused, RefusedKind, RouteRequest};

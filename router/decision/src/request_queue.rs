@@ -24,7 +24,7 @@ pub(crate) struct Queued<T> {
 }
 
 /// Where a request stands.
-struct Position {
+struct QueuePosition {
     priority: Reverse<i32>,
     flow: usize,
     request: usize,
@@ -92,7 +92,7 @@ impl<T> RequestQueue<T> {
         };
         let lengths = flows.iter().map(|flow| flow.requests.len());
         let (flow, longest) = lengths.enumerate().max_by_key(|(_, length)| *length)?;
-        let position = Position {
+        let position = QueuePosition {
             priority: *lowest,
             flow,
             request: longest - 1,
@@ -100,12 +100,12 @@ impl<T> RequestQueue<T> {
         (longest > own).then(|| self.take(&position))?
     }
 
-    fn find(&self, mut is_wanted: impl FnMut(&Queued<T>) -> bool) -> Option<Position> {
+    fn find(&self, mut is_wanted: impl FnMut(&Queued<T>) -> bool) -> Option<QueuePosition> {
         self.bands.iter().find_map(|(priority, flows)| {
             let mut flows = flows.iter().enumerate();
             flows.find_map(|(flow, waiting)| {
                 let request = waiting.requests.iter().position(&mut is_wanted)?;
-                Some(Position {
+                Some(QueuePosition {
                     priority: *priority,
                     flow,
                     request,
@@ -114,7 +114,7 @@ impl<T> RequestQueue<T> {
         })
     }
 
-    fn take(&mut self, position: &Position) -> Option<Queued<T>> {
+    fn take(&mut self, position: &QueuePosition) -> Option<Queued<T>> {
         let flows = self.bands.get_mut(&position.priority)?;
         let waiting = &mut flows.get_mut(position.flow)?.requests;
         let taken = waiting.remove(position.request)?;

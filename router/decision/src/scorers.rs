@@ -15,7 +15,7 @@ mod recorder;
 mod reporter;
 
 pub use api::ScorerApi;
-pub(crate) use reporter::Report;
+pub(crate) use reporter::DecisionReport;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,8 +31,8 @@ use crate::ScorerStats;
 
 use call::Call;
 use hedging::{Hedging, Latency};
-use pool::Pool;
-use recorder::Waiting;
+use pool::ScorerPool;
+use recorder::QueuedRecord;
 use reporter::Reports;
 
 /// How long one attempt to remove an endpoint may take.
@@ -77,15 +77,15 @@ impl Default for ScorersSettings {
 /// The scorers of one picker.
 #[derive(Debug)]
 pub struct Scorers {
-    shared: Arc<Shared>,
-    queue: mpsc::Sender<Waiting>,
+    shared: Arc<ScorerClient>,
+    queue: mpsc::Sender<QueuedRecord>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
-struct Shared {
-    pool: Pool,
+struct ScorerClient {
+    pool: ScorerPool,
     hedging: Hedging,
     latency: Latency,
     in_flight: Semaphore,
@@ -122,7 +122,7 @@ impl Scorers {
     /// Begins to follow the addresses. Connections are made when they are needed.
     #[must_use]
     pub fn start(settings: ScorersSettings) -> Self {
-        let scorers = Self::of(Pool::new(&settings), &settings);
+        let scorers = Self::of(ScorerPool::new(&settings), &settings);
         let (resolver, until) = (Arc::clone(&scorers.shared), scorers.stop.clone());
         let resolve = async move { resolver.pool.resolve(&settings.addresses, until).await };
         scorers.tasks.spawn(resolve);
@@ -132,12 +132,12 @@ impl Scorers {
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
     pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &ScorersSettings) -> Self {
-        Self::of(Pool::of_own(scorer), settings)
+        Self::of(ScorerPool::of_own(scorer), settings)
     }
 
-    fn of(pool: Pool, settings: &ScorersSettings) -> Self {
+    fn of(pool: ScorerPool, settings: &ScorersSettings) -> Self {
         let stop = CancellationToken::new();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ScorerClient {
             pool,
             hedging: Hedging::new(settings.hedge_share),
             latency: Latency::default(),
@@ -197,7 +197,7 @@ impl Scorers {
 
     /// Has a route recorded by some scorer, soon. Never waits.
     pub fn record(&self, request: v1::RecordRouteRequest) {
-        let waiting = Waiting {
+        let waiting = QueuedRecord {
             request,
             since: Instant::now(),
         };
@@ -207,13 +207,16 @@ impl Scorers {
     }
 
     /// Has every scorer told of a decision, soon. Never waits. `None` if no scorer is known.
-    pub(crate) fn report(&self, decision: impl FnOnce() -> v1::Decision) -> Option<Arc<Report>> {
+    pub(crate) fn report(
+        &self,
+        decision: impl FnOnce() -> v1::Decision,
+    ) -> Option<Arc<DecisionReport>> {
         let is_read = !self.shared.pool.nodes().is_empty();
         is_read.then(|| self.shared.reports.begin(decision()))
     }
 
     /// The same of how the decision's request has ended.
-    pub(crate) fn report_end(&self, report: &Arc<Report>, result: v1::DecisionResult) {
+    pub(crate) fn report_end(&self, report: &Arc<DecisionReport>, result: v1::DecisionResult) {
         self.shared.reports.end(report, result);
     }
 

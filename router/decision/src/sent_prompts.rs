@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use memchr::{memmem, memrchr};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::media::MEDIA_BYTES;
+use crate::multimodal::MEDIA_BYTES;
 
 /// Shorter beginnings of a prompt are not told apart.
 const PREFIX_BYTES_MIN: usize = 256;
@@ -128,7 +128,7 @@ impl SentPrompts {
         let counts = |at: Instant| {
             now.duration_since(at) <= age && self.restarted_at.is_none_or(|restart| at > restart)
         };
-        // Whoever has a prompt has its beginnings too.
+        // An engine that has a prompt has its beginnings too.
         let known = prompt.partition_point(|prefix| {
             let known = self.prefixes.get(&prefix.hash);
             known.is_some_and(|known| known.in_flight > 0 || known.computed_at.is_some_and(counts))

@@ -18,6 +18,9 @@ const TEXT_BYTES: usize = 32 << 20;
 /// their own.
 const TEXTS: usize = 16;
 
+/// The most that is printed of a text that a client chose, in bytes.
+const LOGGED_BYTES: usize = 256;
+
 /// Reads bodies, so many at a time.
 #[derive(Debug)]
 pub(crate) struct BodyDecoder(Semaphore);
@@ -86,4 +89,34 @@ pub(crate) fn is_encoded(headers: &Headers) -> bool {
         let coding = coding.trim_ascii();
         !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity")
     })
+}
+
+/// The beginning of a text that a client chose, for the log: whole characters only.
+pub fn cut(text: &str) -> &str {
+    cut_to(text, LOGGED_BYTES)
+}
+
+/// The beginning of a text, at most so many bytes, whole characters only.
+pub(crate) fn cut_to(text: &str, bytes: usize) -> &str {
+    if text.len() <= bytes {
+        return text;
+    }
+    let mut end = bytes;
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_texts_are_cut_at_a_character() {
+        assert_eq!(cut("short"), "short");
+        let long = "é".repeat(300);
+        assert_eq!(cut(&long).len(), 256);
+        assert_eq!(cut_to("aé", 2), "a");
+    }
 }

@@ -21,12 +21,12 @@ const NEEDLE: &[u8] = b"\"usage\"";
 
 /// Looks for `usage` in a response's body, in bounded memory.
 pub struct UsageTap {
-    form: Form,
+    form: AnswerFormat,
     compressed: Option<Box<Inflater>>,
     found: Option<Usage>,
 }
 
-enum Form {
+enum AnswerFormat {
     /// Not one of ours, or compressed in a way that is not read.
     Off,
     Sse(Lines),
@@ -36,7 +36,7 @@ enum Form {
 impl UsageTap {
     pub fn off() -> Self {
         Self {
-            form: Form::Off,
+            form: AnswerFormat::Off,
             compressed: None,
             found: None,
         }
@@ -51,11 +51,11 @@ impl UsageTap {
         }
         let kind = media_type(header("content-type"));
         let form = if kind.eq_ignore_ascii_case("text/event-stream") {
-            Form::Sse(Lines::default())
+            AnswerFormat::Sse(Lines::default())
         } else if kind.eq_ignore_ascii_case("application/json") {
-            Form::Json(Tail::default())
+            AnswerFormat::Json(Tail::default())
         } else {
-            Form::Off
+            AnswerFormat::Off
         };
         Self {
             form,
@@ -81,20 +81,20 @@ impl UsageTap {
     fn read(&mut self, bytes: &[u8]) {
         let found = &mut self.found;
         match &mut self.form {
-            Form::Off => {}
+            AnswerFormat::Off => {}
             // With usage in every event, the last one counts.
-            Form::Sse(lines) => lines.feed(bytes, |line| *found = in_line(line, *found)),
-            Form::Json(tail) => tail.feed(bytes),
+            AnswerFormat::Sse(lines) => lines.feed(bytes, |line| *found = in_line(line, *found)),
+            AnswerFormat::Json(tail) => tail.feed(bytes),
         }
     }
 
     /// The body has ended, or nobody waits for the rest.
     pub fn finish(&mut self) -> Option<Usage> {
         let found = &mut self.found;
-        match std::mem::replace(&mut self.form, Form::Off) {
-            Form::Off => {}
-            Form::Sse(mut lines) => lines.finish(|line| *found = in_line(line, *found)),
-            Form::Json(tail) => *found = tail.usage(),
+        match std::mem::replace(&mut self.form, AnswerFormat::Off) {
+            AnswerFormat::Off => {}
+            AnswerFormat::Sse(mut lines) => lines.finish(|line| *found = in_line(line, *found)),
+            AnswerFormat::Json(tail) => *found = tail.usage(),
         }
         self.found
     }
@@ -138,7 +138,7 @@ impl Tail {
             let at = memmem::rfind(&self.bytes[..end], NEEDLE)?;
             let behind = self.bytes[at + NEEDLE.len()..].trim_ascii_start();
             let value = behind.strip_prefix(b":").and_then(first_value);
-            if let Some(usage) = value.and_then(Counts::usage) {
+            if let Some(usage) = value.and_then(TokenCounts::usage) {
                 return Some(usage);
             }
             end = at;
@@ -147,7 +147,7 @@ impl Tail {
     }
 }
 
-fn first_value(text: &[u8]) -> Option<Counts> {
+fn first_value(text: &[u8]) -> Option<TokenCounts> {
     serde_json::Deserializer::from_slice(text)
         .into_iter()
         .next()?
@@ -173,25 +173,25 @@ fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
 
 /// From a chat completion, a completion, an embedding, a response of the Responses
 /// API, a message of Anthropic's, or the event of one.
-fn in_json(text: &[u8]) -> Option<Counts> {
+fn in_json(text: &[u8]) -> Option<TokenCounts> {
     let body: Body = serde_json::from_slice(text).ok()?;
     body.usage.or_else(|| body.response?.usage)
 }
 
 #[derive(Deserialize)]
 struct Body {
-    usage: Option<Counts>,
+    usage: Option<TokenCounts>,
     #[serde(alias = "message")]
     response: Option<Nested>,
 }
 
 #[derive(Deserialize)]
 struct Nested {
-    usage: Option<Counts>,
+    usage: Option<TokenCounts>,
 }
 
 #[derive(Deserialize)]
-struct Counts {
+struct TokenCounts {
     prompt_tokens: Option<u64>,
     completion_tokens: Option<u64>,
     prompt_tokens_details: Option<Details>,
@@ -209,7 +209,7 @@ struct Details {
     cached_tokens: Option<u64>,
 }
 
-impl Counts {
+impl TokenCounts {
     fn made(&self) -> Option<u64> {
         self.completion_tokens.or(self.output_tokens)
     }

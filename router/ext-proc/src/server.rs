@@ -67,7 +67,6 @@ pub struct Listeners {
     pub health: Option<TcpListener>,
 }
 
-/// Who lives how long.
 #[derive(Debug, Clone)]
 pub struct Lifecycle {
     /// Whether requests can be routed: what readiness probes see. When the sender

@@ -30,8 +30,8 @@ mod subset;
 use bytes::Bytes;
 
 pub(crate) use event::{
-    Action, Answer, Chunk, Event, Mutation, Protocol, Question, RequestHead, ResponseHead, Route,
-    Violation,
+    Action, BodyChunk, BufferedRequest, Event, Mutation, PickerMessage, Protocol, RequestHead,
+    ResponseHead, Route, Violation,
 };
 pub(crate) use response::served_address;
 
@@ -45,7 +45,7 @@ const MODE_FULL_DUPLEX_STREAMED: i32 = 4;
 
 /// What all streams have in common.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rules {
+pub(crate) struct StreamRules {
     pub(crate) body_bytes_max: usize,
     pub(crate) destinations_max: usize,
     /// Obey the conformance tests' header.
@@ -65,7 +65,7 @@ pub(crate) enum Waits {
 
 /// The state machine of one stream.
 pub(crate) struct Stream {
-    rules: Rules,
+    rules: StreamRules,
     /// Becomes the request's id if the request has none.
     spare_id: u128,
     request: Request,
@@ -82,7 +82,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn new(rules: Rules, spare_id: u128) -> Self {
+    pub(crate) fn new(rules: StreamRules, spare_id: u128) -> Self {
         Self {
             rules,
             spare_id,
@@ -188,7 +188,7 @@ impl Stream {
     /// Answers in place of an engine, if it is not too late for that.
     fn refuse(&mut self, refused: Refused, out: &mut Vec<Action>) {
         if !matches!(self.request, Request::Over) {
-            out.push(Action::Send(Answer::Immediate(refused)));
+            out.push(Action::Send(PickerMessage::Immediate(refused)));
             self.close(out);
         }
     }
@@ -224,7 +224,7 @@ fn body_answers(mut body: Bytes, end_of_stream: bool, out: &mut Vec<Action>) {
     loop {
         let part = body.split_to(body.len().min(CHUNK_BYTES));
         let last = body.is_empty();
-        out.push(Action::Send(Answer::RequestBody {
+        out.push(Action::Send(PickerMessage::RequestBody {
             bytes: part,
             end_of_stream: last && end_of_stream,
         }));

@@ -21,7 +21,7 @@ use envoy_types::pb::google::protobuf::{Struct, Value};
 use prost::{DecodeError, Message};
 
 use crate::stream::{
-    Answer, Chunk, Event, Mutation, Protocol, RequestHead, ResponseHead, served_address,
+    BodyChunk, Event, Mutation, PickerMessage, Protocol, RequestHead, ResponseHead, served_address,
 };
 use router_decision::{Headers, Immediate, Refused};
 
@@ -51,9 +51,9 @@ pub(crate) struct GatewayMessage {
     #[prost(bytes = "bytes", optional, tag = "3")]
     response_headers: Option<Bytes>,
     #[prost(message, optional, tag = "4")]
-    pub(crate) request_body: Option<Chunk>,
+    pub(crate) request_body: Option<BodyChunk>,
     #[prost(message, optional, tag = "5")]
-    response_body: Option<Chunk>,
+    response_body: Option<BodyChunk>,
     #[prost(bytes = "bytes", optional, tag = "6")]
     request_trailers: Option<Bytes>,
     #[prost(bytes = "bytes", optional, tag = "7")]
@@ -100,7 +100,7 @@ struct CommonBodyResponse {
 #[derive(Clone, PartialEq, Message)]
 struct BodyMutation {
     #[prost(message, optional, tag = "3")]
-    streamed_response: Option<Chunk>,
+    streamed_response: Option<BodyChunk>,
 }
 
 impl GatewayMessage {
@@ -221,10 +221,10 @@ fn address_in(fields: &Struct, key: &str) -> Option<SocketAddr> {
 }
 
 /// An answer as a gRPC message, with its prefix.
-pub(crate) fn write(answer: Answer) -> Bytes {
+pub(crate) fn write(answer: PickerMessage) -> Bytes {
     let response = match answer {
-        Answer::RequestHeaders(mutation) => return framed(&request_headers(mutation)),
-        Answer::RequestBody {
+        PickerMessage::RequestHeaders(mutation) => return framed(&request_headers(mutation)),
+        PickerMessage::RequestBody {
             bytes,
             end_of_stream,
         } => {
@@ -233,7 +233,7 @@ pub(crate) fn write(answer: Answer) -> Bytes {
                 response_body: None,
             });
         }
-        Answer::ResponseBody {
+        PickerMessage::ResponseBody {
             bytes,
             end_of_stream,
         } => {
@@ -242,9 +242,9 @@ pub(crate) fn write(answer: Answer) -> Bytes {
                 response_body: Some(body(bytes, end_of_stream)),
             });
         }
-        Answer::RequestTrailers => Response::RequestTrailers(TrailersResponse::default()),
-        Answer::ResponseTrailers => Response::ResponseTrailers(TrailersResponse::default()),
-        Answer::ResponseHeaders { served, is_resized } => {
+        PickerMessage::RequestTrailers => Response::RequestTrailers(TrailersResponse::default()),
+        PickerMessage::ResponseTrailers => Response::ResponseTrailers(TrailersResponse::default()),
+        PickerMessage::ResponseHeaders { served, is_resized } => {
             let set = served.map(|address| (TEST_SERVED, address.to_string()));
             let remove = Vec::from_iter(is_resized.then(|| "content-length".to_owned()));
             let is_changed = set.is_some() || is_resized;
@@ -255,7 +255,7 @@ pub(crate) fn write(answer: Answer) -> Bytes {
                 }),
             })
         }
-        Answer::Immediate(refused) => immediate(&refused),
+        PickerMessage::Immediate(refused) => immediate(&refused),
     };
     framed(&plain(response))
 }
@@ -308,7 +308,7 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
 }
 
 fn body(bytes: Bytes, end_of_stream: bool) -> BodyResponse {
-    let part = Chunk {
+    let part = BodyChunk {
         bytes,
         end_of_stream,
     };

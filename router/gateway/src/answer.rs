@@ -15,7 +15,7 @@ use router_decision::{End, ModelNameRestorer, ResponseObserver, Routed, UsageTap
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
-use crate::engine::{Connection, Engine, EngineAnswer, EngineError};
+use crate::engine::{Engine, EngineAnswer, EngineConnection, EngineError};
 use crate::headers::{REQUEST_ID, end_connection_headers};
 use crate::settings::GatewaySettings;
 use crate::stored_responses::ResponseIdTap;
@@ -34,7 +34,7 @@ pub(crate) enum ResponseBody {
 pub(crate) struct PassingBody {
     incoming: Incoming,
     /// `None` once the answer has ended.
-    connection: Option<Box<Connection>>,
+    connection: Option<Box<EngineConnection>>,
     engine: Arc<Engine>,
     observer: Option<Box<dyn ResponseObserver>>,
     usage: UsageTap,

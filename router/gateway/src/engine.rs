@@ -3,7 +3,7 @@
 mod availability;
 mod connection;
 
-pub(crate) use connection::{Connection, EngineError};
+pub(crate) use connection::{EngineConnection, EngineError};
 
 use std::future::poll_fn;
 use std::io;
@@ -37,7 +37,7 @@ pub(crate) struct Engine {
     pub(crate) endpoint: Arc<PoolEndpoint>,
     host: HeaderValue,
     /// The newest last, with the time since when it is unused.
-    idle: Mutex<Vec<(Instant, Box<Connection>)>>,
+    idle: Mutex<Vec<(Instant, Box<EngineConnection>)>>,
     pub(crate) availability: Availability,
     /// `None` until the engine has listed its models.
     pub(crate) models: ArcSwapOption<ModelList>,
@@ -48,7 +48,7 @@ pub(crate) struct Engine {
 /// The head of an engine's answer, and the connection that the rest comes on.
 pub(crate) struct EngineAnswer {
     pub(crate) response: Response<Incoming>,
-    pub(crate) connection: Box<Connection>,
+    pub(crate) connection: Box<EngineConnection>,
     pub(crate) engine: Arc<Engine>,
 }
 
@@ -116,7 +116,7 @@ impl Engine {
 
     async fn send_on(
         self: &Arc<Self>,
-        mut connection: Box<Connection>,
+        mut connection: Box<EngineConnection>,
         mut request: Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
@@ -162,9 +162,9 @@ impl Engine {
         Some((status, bytes.freeze()))
     }
 
-    async fn connect(&self, within: Duration) -> Result<Box<Connection>, EngineError> {
+    async fn connect(&self, within: Duration) -> Result<Box<EngineConnection>, EngineError> {
         let stream = self.open(within).await.map_err(EngineError::Connect)?;
-        let connection = Connection::over(stream).await;
+        let connection = EngineConnection::over(stream).await;
         connection.map(Box::new).map_err(EngineError::Ended)
     }
 
@@ -178,7 +178,7 @@ impl Engine {
         Ok(stream)
     }
 
-    fn kept_connection(&self) -> Option<Box<Connection>> {
+    fn kept_connection(&self) -> Option<Box<EngineConnection>> {
         let now = Instant::now();
         loop {
             let (since, mut connection) = self.idle.lock().pop()?;
@@ -189,7 +189,7 @@ impl Engine {
     }
 
     /// Keeps a connection for the next request if it can be used again.
-    pub(crate) fn keep(&self, mut connection: Box<Connection>) {
+    pub(crate) fn keep(&self, mut connection: Box<EngineConnection>) {
         if connection.is_reusable() {
             let mut idle = self.idle.lock();
             if idle.len() < IDLE_CONNECTIONS {

@@ -16,8 +16,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::api_keys::Keys;
 use crate::engine::Engine;
-use crate::keys::Keys;
 use crate::settings::GatewaySettings;
 
 /// How often engines list their models. An engine that does not answer is left out.

@@ -20,14 +20,14 @@ use tracing::Instrument;
 
 use crate::access_log::{AccessLine, Ending, GatewayStats};
 use crate::answer::{PassingBody, ResponseBody};
+use crate::api_keys::Keys;
 use crate::attempts::EngineRequest;
 use crate::body::BodyMemory;
+use crate::dispatch::{self, Route};
 use crate::engine::EngineAnswer;
 use crate::engines::Engines;
 use crate::headers::REQUEST_ID;
-use crate::keys::Keys;
 use crate::own_answer;
-use crate::route::{self, Route};
 use crate::settings::GatewaySettings;
 use crate::stored_responses::StoredResponses;
 use crate::upgrade::{Upgrade, set_upgrade_headers};
@@ -51,7 +51,7 @@ pub struct Gateway {
 }
 
 /// Who answers a request.
-enum Answer {
+enum Responder {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
 }
@@ -95,7 +95,7 @@ impl Gateway {
         let (mut head, body) = request.into_parts();
         let asked = head.uri.path_and_query().cloned();
         let asked = asked.unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let path = route::for_engine(&asked, &self.settings.path_prefix);
+        let path = dispatch::for_engine(&asked, &self.settings.path_prefix);
         let route = Route::of(path.path());
         let id = request_id(&mut head.headers);
         let mut line = AccessLine::new(client, &head.method, path.path(), id, &self.stats);
@@ -108,7 +108,7 @@ impl Gateway {
         let answer = self.ask(head, body, &path, &route, protocol);
         let answer = answer.instrument(line.span.clone()).await;
         match answer {
-            Ok(Answer::Engine(answer, routed, permit)) => {
+            Ok(Responder::Engine(answer, routed, permit)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
@@ -117,7 +117,7 @@ impl Gateway {
                 let tap = self.stored_responses.tap(path.path());
                 PassingBody::response(answer, *routed, tap, line, permit, &self.settings)
             }
-            Ok(Answer::Own(response)) => {
+            Ok(Responder::Own(response)) => {
                 line.end = Ending::Complete;
                 own_answer::sent(response, line)
             }
@@ -135,9 +135,9 @@ impl Gateway {
         path: &PathAndQuery,
         route: &Route,
         upgrade_to: Option<HeaderValue>,
-    ) -> Result<Answer, Refused> {
+    ) -> Result<Responder, Refused> {
         if *route == Route::Health {
-            return Ok(Answer::Own(own_answer::health(self.missing())));
+            return Ok(Responder::Own(own_answer::health(self.missing())));
         }
         // Browsers ask without a key what they may ask.
         if head.method != Method::OPTIONS || !body.is_end_stream() {
@@ -146,7 +146,7 @@ impl Gateway {
         if head.method == Method::GET
             && let Some(answer) = self.models(route, &head.headers).await?
         {
-            return Ok(Answer::Own(answer));
+            return Ok(Responder::Own(answer));
         }
         let closed = *route == Route::Administration && !self.settings.administration;
         // An engine is no way to other hosts.
@@ -164,7 +164,7 @@ impl Gateway {
         }
         let subset = self.subset(route, &request).await?;
         let (answer, routed) = self.send(&request, subset).await?;
-        Ok(Answer::Engine(answer, Box::new(routed), permit))
+        Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
 
     fn missing(&self) -> Option<&'static str> {

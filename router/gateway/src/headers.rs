@@ -18,7 +18,7 @@ const ONE_CONNECTION: [HeaderName; 7] = [
     PROXY_AUTHORIZATION,
 ];
 
-/// Removes what the other side says of its own connection, and what `Connection` names.
+/// Removes what the other side says of its own connection, and what `EngineConnection` names.
 pub(crate) fn end_connection_headers(headers: &mut HeaderMap) {
     let usual = |value: &&HeaderValue| *value != "keep-alive" && *value != "close";
     let connection: Vec<_> = headers

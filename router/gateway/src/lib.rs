@@ -1,8 +1,8 @@
 //! The HTTP proxy in front of engines.
 //!
 //! ```text
-//!  client ─▶ server ─▶ route ─▶ body ─▶ Decide ─▶ attempts ─▶ engine
-//!  client ◀────────────────── answer ◀──────────────────────── engine
+//!  client ─▶ server ─▶ dispatch ─▶ body ─▶ Decide ─▶ attempts ─▶ engine
+//!  client ◀───────────────────── answer ◀──────────────────────── engine
 //! ```
 //! A request is one task from its first byte to its last: the engine's connection is
 //! driven by the task that answers the client. So either side's end ends the other at
@@ -10,15 +10,15 @@
 
 mod access_log;
 mod answer;
+mod api_keys;
 mod attempts;
 mod body;
+mod dispatch;
 mod engine;
 mod engines;
 mod gateway;
 mod headers;
-mod keys;
 mod own_answer;
-mod route;
 mod server;
 mod settings;
 mod stored_responses;
@@ -26,8 +26,8 @@ mod subset;
 mod upgrade;
 
 pub use access_log::GatewayStats;
+pub use api_keys::{Keys, KeysError};
 pub use engines::Engines;
 pub use gateway::Gateway;
-pub use keys::{Keys, KeysError};
 pub use server::{PROTOCOLS, serve};
 pub use settings::GatewaySettings;

@@ -13,9 +13,9 @@ use serde::Deserialize;
 use tokio::time::{Duration, timeout};
 
 use crate::attempts::EngineRequest;
+use crate::dispatch::Route;
 use crate::engine::Engine;
 use crate::gateway::Gateway;
-use crate::route::Route;
 use crate::settings::GatewaySettings;
 
 /// How long all engines together may take to say who has a response.

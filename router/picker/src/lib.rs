@@ -16,5 +16,5 @@ mod saturation;
 
 pub use candidate::{Ask, Candidate, DecodeSpeed, InFlight, Load, share_of_others};
 pub use cost::Cost;
-pub use pick::{Pick, Reason, Refusal, pick};
+pub use pick::{Pick, PickError, Reason, pick};
 pub use policy::{CostSettings, Policy, Saturation};

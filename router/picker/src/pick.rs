@@ -3,7 +3,7 @@
 use crate::candidate::{Ask, Candidate, share};
 use crate::cost::{Cost, CostModel, mean};
 use crate::policy::Policy;
-use crate::ranking::{Entry, Ranking, Spread};
+use crate::ranking::{RankedCandidate, Ranking, Spread};
 use crate::saturation;
 
 /// Candidates whose cost is told with a choice.
@@ -44,7 +44,7 @@ pub enum Reason {
 
 /// Why nothing was picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PickError {
     /// There was nothing to pick from.
     #[error("no endpoint is ready: wait until the pool has one")]
     NoCandidates,
@@ -59,14 +59,14 @@ pub enum Refusal {
 ///
 /// Takes time in proportion to the candidates, and memory to the choices. Any
 /// input is safe: what is not a number counts as 0.
-pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick, Refusal> {
+pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick, PickError> {
     if candidates.is_empty() {
-        return Err(Refusal::NoCandidates);
+        return Err(PickError::NoCandidates);
     }
     let policy = policy.in_range();
     let saturation = saturation::of_pool(&policy.saturation, candidates);
     if ask.priority < 0 && saturation >= 1.0 {
-        return Err(Refusal::Saturated);
+        return Err(PickError::Saturated);
     }
     let model = CostModel::new(&policy, ask, candidates);
     let costs = model.costs();
@@ -95,7 +95,7 @@ fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
     let mut ranking = Ranking::new(ask.choices.max(COSTS), costs.len());
     for (index, cost) in costs.iter().enumerate() {
         let drawn = spread.of(index);
-        ranking.offer(Entry {
+        ranking.offer(RankedCandidate {
             index,
             key: cost.total() + near_tie * drawn,
             drawn,

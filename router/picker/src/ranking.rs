@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 /// One candidate on its way into the ranking.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Entry {
+pub(crate) struct RankedCandidate {
     pub(crate) index: usize,
     /// The cost with what the spread adds, in seconds.
     pub(crate) key: f64,
@@ -12,7 +12,7 @@ pub(crate) struct Entry {
     pub(crate) drawn: f64,
 }
 
-impl Entry {
+impl RankedCandidate {
     /// Better is less, so that the best sorts first.
     fn order(&self, other: &Self) -> Ordering {
         self.key
@@ -27,7 +27,7 @@ const FEW: usize = 32;
 
 /// Keeps the best `room` entries.
 pub(crate) struct Ranking {
-    best: Vec<Entry>,
+    best: Vec<RankedCandidate>,
     room: usize,
 }
 
@@ -41,7 +41,7 @@ impl Ranking {
         }
     }
 
-    pub(crate) fn offer(&mut self, entry: Entry) {
+    pub(crate) fn offer(&mut self, entry: RankedCandidate) {
         if self.room > FEW {
             self.best.push(entry);
             return;
@@ -58,9 +58,9 @@ impl Ranking {
         self.best.insert(position, entry);
     }
 
-    pub(crate) fn finish(mut self) -> Vec<Entry> {
+    pub(crate) fn finish(mut self) -> Vec<RankedCandidate> {
         if self.room > FEW {
-            self.best.sort_unstable_by(Entry::order);
+            self.best.sort_unstable_by(RankedCandidate::order);
             self.best.truncate(self.room);
         }
         self.best
@@ -97,8 +97,8 @@ mod tests {
 
     #[test]
     fn few_and_many_choices_give_the_same_order() {
-        let entries: Vec<Entry> = (0..500usize)
-            .map(|index| Entry {
+        let entries: Vec<RankedCandidate> = (0..500usize)
+            .map(|index| RankedCandidate {
                 index,
                 key: ((index * 7919) % 97) as f64,
                 drawn: ((index * 31) % 11) as f64,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_picker::{
-    Ask, Candidate, CostSettings, DecodeSpeed, InFlight, Load, Pick, Policy, Reason, Refusal,
+    Ask, Candidate, CostSettings, DecodeSpeed, InFlight, Load, Pick, PickError, Policy, Reason,
     Saturation, pick,
 };
 
@@ -161,7 +161,7 @@ proptest! {
                 prop_assert_eq!(pick(&policy, &ask, &candidates), Ok(picked));
             }
             Err(refusal) => {
-                prop_assert_eq!(refusal, Refusal::Saturated);
+                prop_assert_eq!(refusal, PickError::Saturated);
                 prop_assert!(priority < 0);
             }
         }
@@ -230,7 +230,7 @@ proptest! {
 fn nothing_to_pick_from_is_refused() {
     assert_eq!(
         pick(&Policy::default(), &ask(0, 1), &[]),
-        Err(Refusal::NoCandidates)
+        Err(PickError::NoCandidates)
     );
 }
 
@@ -256,7 +256,7 @@ fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
         };
         pick(&Policy::default(), &ask, pool).map(|picked| picked.saturation)
     };
-    assert_eq!(with_priority(-1, &[busy, busy]), Err(Refusal::Saturated));
+    assert_eq!(with_priority(-1, &[busy, busy]), Err(PickError::Saturated));
     assert_eq!(with_priority(0, &[busy, busy]), Ok(1.0));
     assert_eq!(with_priority(-1, &[busy, free]), Ok(0.5));
 }

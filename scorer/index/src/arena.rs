@@ -16,7 +16,7 @@ const GROUP_BITS: u64 = (1 << GROUP) - 1;
 const SCAN: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum PageState {
     /// Does not exist.
     Absent,
     /// Takes blocks.
@@ -26,10 +26,10 @@ enum State {
 }
 
 #[derive(Debug, Clone)]
-struct PageBook {
+struct PageMeta {
     free: [u64; WORDS],
     free_count: u16,
-    state: State,
+    state: PageState,
     /// Whether the page is in [`Arena::empty`].
     listed: bool,
 }
@@ -49,7 +49,7 @@ pub(crate) enum Seek {
 
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
-    books: Vec<PageBook>,
+    books: Vec<PageMeta>,
     /// Pages that may have no block.
     empty: Vec<u32>,
     /// Numbers of pages that do not exist, below `books.len()`.
@@ -68,7 +68,7 @@ pub(crate) struct Arena {
 impl Arena {
     /// Bytes of the books, not of the pages.
     pub(crate) fn bytes(&self) -> usize {
-        self.books.capacity() * size_of::<PageBook>()
+        self.books.capacity() * size_of::<PageMeta>()
             + (self.empty.capacity() + self.absent.capacity()) * 4
             + (self.resting.capacity() + self.resting_groups.capacity()) * 4
     }
@@ -83,7 +83,7 @@ impl Arena {
     }
 
     pub(crate) fn is_present(&self, page: usize) -> bool {
-        self.books[page].state != State::Absent
+        self.books[page].state != PageState::Absent
     }
 
     /// Free slots, those at rest not counted.
@@ -176,12 +176,12 @@ impl Arena {
         book.free_count += slots as u16;
         let emptied = usize::from(book.free_count) == PAGE;
         match book.state {
-            State::Victim if emptied => {
-                book.state = State::Open;
+            PageState::Victim if emptied => {
+                book.state = PageState::Open;
                 self.free += PAGE;
             }
-            State::Open => self.free += slots,
-            State::Victim | State::Absent => {}
+            PageState::Open => self.free += slots,
+            PageState::Victim | PageState::Absent => {}
         }
         if emptied && !book.listed {
             book.listed = true;
@@ -199,10 +199,10 @@ impl Arena {
 
     /// Enters the page [`Arena::next_page`], which now exists.
     pub(crate) fn add_page(&mut self) {
-        let book = PageBook {
+        let book = PageMeta {
             free: [!0; WORDS],
             free_count: PAGE as u16,
-            state: State::Open,
+            state: PageState::Open,
             listed: true,
         };
         let page = self.next_page();
@@ -224,8 +224,8 @@ impl Arena {
         for page in std::mem::take(&mut self.empty) {
             let book = &mut self.books[page as usize];
             book.listed = false;
-            if book.state == State::Open && usize::from(book.free_count) == PAGE {
-                book.state = State::Absent;
+            if book.state == PageState::Open && usize::from(book.free_count) == PAGE {
+                book.state = PageState::Absent;
                 book.free_count = 0;
                 book.free = [0; WORDS];
                 self.free -= PAGE;
@@ -248,12 +248,12 @@ impl Arena {
             return None;
         }
         let pages = self.frontiers.map(|slot| Some(slot? as usize / PAGE));
-        let worth = |book: &PageBook| (PAGE / part..PAGE).contains(&usize::from(book.free_count));
+        let worth = |book: &PageMeta| (PAGE / part..PAGE).contains(&usize::from(book.free_count));
         let page = self.scan_for(scan, |page, book| {
             !pages.contains(&Some(page)) && worth(book)
         })?;
         let book = &mut self.books[page];
-        book.state = State::Victim;
+        book.state = PageState::Victim;
         self.free -= usize::from(book.free_count);
         Some(page as u32)
     }
@@ -261,8 +261,8 @@ impl Arena {
     /// Lets a victim take blocks again, because its own find no other place.
     pub(crate) fn spare(&mut self, page: u32) {
         let book = &mut self.books[page as usize];
-        if book.state == State::Victim {
-            book.state = State::Open;
+        if book.state == PageState::Victim {
+            book.state = PageState::Open;
             self.free += usize::from(book.free_count);
         }
     }
@@ -271,7 +271,7 @@ impl Arena {
         while let Some(page) = self.empty.pop() {
             let book = &mut self.books[page as usize];
             book.listed = false;
-            if book.state == State::Open && usize::from(book.free_count) == PAGE {
+            if book.state == PageState::Open && usize::from(book.free_count) == PAGE {
                 return Some(page);
             }
         }
@@ -285,17 +285,17 @@ impl Arena {
             Seek::Any => self
                 .books
                 .iter()
-                .position(|b| b.state == State::Open && b.free_count > 0),
+                .position(|b| b.state == PageState::Open && b.free_count > 0),
         };
         page.map(|page| page as u32)
     }
 
     /// An open page that suits, among the next few.
-    fn scan_for(&mut self, few: usize, suits: impl Fn(usize, &PageBook) -> bool) -> Option<usize> {
+    fn scan_for(&mut self, few: usize, suits: impl Fn(usize, &PageMeta) -> bool) -> Option<usize> {
         for _ in 0..few.min(self.books.len()) {
             self.scan = (self.scan + 1) % self.books.len();
             let book = &self.books[self.scan];
-            if book.state == State::Open && suits(self.scan, book) {
+            if book.state == PageState::Open && suits(self.scan, book) {
                 return Some(self.scan);
             }
         }
@@ -307,7 +307,7 @@ impl Arena {
         let (page, word, bit) = split(slot);
         self.books
             .get(page)
-            .is_some_and(|book| book.state == State::Open && book.free[word] & bit != 0)
+            .is_some_and(|book| book.state == PageState::Open && book.free[word] & bit != 0)
     }
 
     /// The first free slot of the page of `from`, from there on.
@@ -329,7 +329,7 @@ impl Arena {
         let book = self
             .books
             .get(page)
-            .filter(|book| book.state == State::Open)?;
+            .filter(|book| book.state == PageState::Open)?;
         for word in first..WORDS {
             let behind = if word == first { !(bit - 1) } else { !0 };
             let found = wanted(book.free[word] & behind);

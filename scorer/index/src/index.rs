@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
-use crate::shared::{Core, Shared, Torn};
+use crate::shared::{Core, SharedIndex, Torn};
 use crate::sharing::{SETS, sharing};
 use crate::writer::Writer;
 use crate::{Matches, Scratch, Sharing};
@@ -20,7 +20,7 @@ const TRIES: usize = 16;
 /// any number of readers.
 #[derive(Debug)]
 pub struct PrefixIndex {
-    shared: Arc<Shared>,
+    shared: Arc<SharedIndex>,
     writer: Mutex<Writer>,
 }
 

@@ -70,7 +70,7 @@ impl Match {
 
 /// Holders that drop out together have the same numbers: those are kept once.
 #[derive(Debug, Clone, Copy)]
-struct Group {
+struct MatchGroup {
     /// Where in the list of holders the next group begins.
     end: usize,
     blocks: u32,
@@ -82,7 +82,7 @@ struct Group {
 #[derive(Debug, Clone, Copy)]
 pub struct Matches<'s> {
     holders: &'s [Holder],
-    groups: &'s [Group],
+    groups: &'s [MatchGroup],
     /// Those of holders that have changed medium.
     mixed: &'s [Match],
 }
@@ -119,18 +119,18 @@ impl<'s> Matches<'s> {
 
 /// Matches as they are found.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct MatchCollector {
     /// Only the first `found` mean something; the others are room.
     holders: Vec<Holder>,
     found: usize,
-    groups: Vec<Group>,
+    groups: Vec<MatchGroup>,
     mixed: Vec<Match>,
 }
 
 /// Room for the holders of a span, as a power of two.
 const ROOM: usize = SPAN.next_power_of_two() as usize;
 
-impl Report {
+impl MatchCollector {
     pub(crate) fn clear(&mut self) {
         self.found = 0;
         self.groups.clear();
@@ -167,7 +167,7 @@ impl Report {
         let end = self.found;
         match self.groups.last_mut() {
             Some(last) if (last.blocks, last.fastest) == (blocks, fastest) => last.end = end,
-            _ => self.groups.push(Group {
+            _ => self.groups.push(MatchGroup {
                 end,
                 blocks,
                 fastest,
@@ -209,7 +209,7 @@ impl Report {
 /// Working memory of lookups. Keep one per thread or task and pass it again.
 #[derive(Debug, Default)]
 pub struct Scratch {
-    pub(crate) report: Report,
+    pub(crate) report: MatchCollector,
     pub(crate) survivors: Survivors,
 }
 

@@ -28,7 +28,7 @@ const LIVE: u64 = 1 << 32;
 
 /// The one thing that a lookup and the writer share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedIndex {
     /// Where everything is now.
     pub(crate) core: ArcSwap<Core>,
     /// Grows before anything is used a second time (block slots, set records,
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub(crate) overflowed: AtomicU64,
 }
 
-impl Shared {
+impl SharedIndex {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         Self {
             core: ArcSwap::new(core),
@@ -309,7 +309,7 @@ impl Core {
     }
 }
 
-/// Who lives in a place of the roster.
+/// The holder in a slot of the roster.
 #[inline]
 pub(crate) fn living(place: &AtomicU64) -> Option<Holder> {
     let word = place.load(Ordering::Acquire);

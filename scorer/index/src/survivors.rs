@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use proto_model::{Holder, Medium};
 
 use crate::lanes::{SetId, SetView};
-use crate::matching::Report;
+use crate::matching::MatchCollector;
 use crate::shared::{Core, Torn};
 use crate::{HolderFilter, Match, lanes};
 
@@ -40,11 +40,11 @@ pub(crate) struct Step<'a> {
     core: &'a Core,
     /// Blocks before the one looked at.
     position: u32,
-    report: &'a mut Report,
+    report: &'a mut MatchCollector,
 }
 
 impl<'a> Step<'a> {
-    pub(crate) fn new(core: &'a Core, position: usize, report: &'a mut Report) -> Self {
+    pub(crate) fn new(core: &'a Core, position: usize, report: &'a mut MatchCollector) -> Self {
         Self {
             core,
             position: position as u32,

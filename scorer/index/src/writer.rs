@@ -35,7 +35,7 @@ use crate::intern::Interner;
 use crate::lanes::MEDIA;
 use crate::page::{PAGE, Page};
 use crate::roster::Roster;
-use crate::shared::{Core, Shared, directory};
+use crate::shared::{Core, SharedIndex, directory};
 use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use sweep::Round;
@@ -59,7 +59,7 @@ const SPARE_SET_PAGES: usize = 512;
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) limits: IndexLimits,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedIndex>,
     core: Arc<Core>,
     /// Entries of every piece of the table.
     counts: Vec<u32>,
@@ -83,7 +83,7 @@ impl Writer {
         let core = Arc::new(Core::new(RandomState::new().build_hasher().finish()));
         let mut writer = Self {
             limits,
-            shared: Arc::new(Shared::new(Arc::clone(&core))),
+            shared: Arc::new(SharedIndex::new(Arc::clone(&core))),
             table_bytes: core.table.iter().map(SubTable::bytes).sum(),
             core,
             counts: vec![0; SUB_TABLES],
@@ -137,7 +137,7 @@ impl Writer {
         loop {
             let steps = left.min(CHUNK);
             left -= steps;
-            self.keep_books(steps, steps);
+            self.maintain(steps, steps);
             self.compact(steps.max(1), true);
             if left == 0 || !self.is_untidy() {
                 break;
@@ -205,12 +205,12 @@ impl Writer {
         let quarters = 4 * left / (self.blocks as u64).max(1);
         let more = usize::try_from(quarters).unwrap_or(usize::MAX);
         let per_key = more.saturating_add(1).min(SWEEP_PER_STORE);
-        self.keep_books(keys * per_key, keys);
+        self.maintain(keys * per_key, keys);
     }
 
     /// Before each chunk of work: lets the sweep visit so many slots and compaction
     /// move so many blocks, and makes sure that directories have room.
-    fn keep_books(&mut self, slots: usize, moves: usize) {
+    fn maintain(&mut self, slots: usize, moves: usize) {
         let worth = REST_MIN.max(self.arena.present() * PAGE / 64);
         let resting = self.arena.resting() + self.sets.resting();
         let short = self.arena.usable() < CHUNK && self.room() < PAGE * 64;

@@ -39,7 +39,7 @@ const TURN_BYTES: usize = 64;
 
 /// What an engine looks at before it renders.
 #[derive(Clone, Copy)]
-pub(crate) struct Rules<'a> {
+pub(crate) struct ChatRules<'a> {
     pub(crate) options: &'a ServingSettings,
     pub(crate) format: ContentFormat,
     /// Whether the template mentions the role `developer`.
@@ -95,7 +95,7 @@ enum Shown {
 
 impl Conversation {
     /// What the engine makes of a chat.
-    pub(crate) fn new(parts: ChatParts, rules: Rules<'_>) -> Self {
+    pub(crate) fn new(parts: ChatParts, rules: ChatRules<'_>) -> Self {
         match rules.options.engine {
             Engine::Vllm(_) => vllm::conversation(parts, rules),
             Engine::Sglang(_) => sglang::conversation(parts, rules),

@@ -16,7 +16,7 @@ use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{LoadError, Model, ServingSettings};
 use crate::with_causes;
-use slot::Slot;
+use slot::ModelSlot;
 
 /// Which models there are and how they are kept.
 #[derive(Clone)]
@@ -118,14 +118,14 @@ pub struct ModelLibrary {
 
 #[derive(Debug, Default)]
 struct Slots {
-    by_name: HashMap<String, Entry>,
+    by_name: HashMap<String, LibraryEntry>,
     /// Counts uses, to tell the least recent.
     uses: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
-    slot: Arc<Slot>,
+struct LibraryEntry {
+    slot: Arc<ModelSlot>,
     last_use: u64,
 }
 
@@ -299,7 +299,7 @@ impl ModelLibrary {
         })
     }
 
-    fn slot(&self, name: &str) -> Result<Arc<Slot>, LibraryError> {
+    fn slot(&self, name: &str) -> Result<Arc<ModelSlot>, LibraryError> {
         let mut slots = self.slots.lock();
         if let Some(slot) = slots.used(name) {
             return Ok(slot);
@@ -307,8 +307,8 @@ impl ModelLibrary {
         if slots.by_name.len() >= self.config.capacity.max(1) {
             slots.evict(self.config.capacity)?;
         }
-        let slot = Arc::new(Slot::default());
-        let entry = Entry {
+        let slot = Arc::new(ModelSlot::default());
+        let entry = LibraryEntry {
             slot: Arc::clone(&slot),
             last_use: slots.uses,
         };
@@ -335,7 +335,7 @@ fn load(
 
 impl Slots {
     /// The place of this name, used once more.
-    fn used(&mut self, name: &str) -> Option<Arc<Slot>> {
+    fn used(&mut self, name: &str) -> Option<Arc<ModelSlot>> {
         self.uses += 1;
         let entry = self.by_name.get_mut(name)?;
         entry.last_use = self.uses;

@@ -22,7 +22,7 @@ use std::sync::OnceLock;
 use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
-use crate::conversation::{CONTINUE_TAG, Conversation, Ending, Media, Rules};
+use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, Ending, Media};
 use crate::limits::RenderLimits;
 use crate::model::ServingSettings;
 use crate::read::{ChatInterface, ChatParts};
@@ -123,7 +123,7 @@ impl Template {
         options: &ServingSettings,
         media: Media,
     ) -> Result<(String, Option<usize>), RenderError> {
-        let rules = Rules {
+        let rules = ChatRules {
             options,
             format: self.format,
             knows_developer: self.knows_developer,

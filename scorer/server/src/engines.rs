@@ -24,10 +24,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use client::EngineError;
+use client::RenderCallError;
 use judge::{Difference, Judge};
 use peers::{Peer, Peers};
-use question::{EngineTokens, Question};
+use question::{EngineTokens, RenderRequest};
 
 use crate::scoring::{CandidateSet, Outcome, ScoreError, Scoring, Target, View};
 
@@ -292,7 +292,7 @@ impl Engines {
 struct EngineQuery {
     model: String,
     served: ModelEngines,
-    question: Question,
+    question: RenderRequest,
     salt: Option<CacheSalt>,
     hash: u128,
 }
@@ -317,7 +317,7 @@ impl EngineQuery {
             };
             let salt = query.salt.as_ref().or_else(|| parsed.salt()).cloned();
             let adapter = served.adapter.as_deref();
-            let question = Question::of(scoring.prompts(), input, parsed, &model, adapter)?;
+            let question = RenderRequest::of(scoring.prompts(), input, parsed, &model, adapter)?;
             let is_allowed = settings.media || !question.has_media;
             (is_allowed && !served.engines.is_empty()).then(|| Self {
                 hash: question.hash(&served, salt.as_ref(), seeds),
@@ -358,7 +358,7 @@ impl ModelEngines {
             let socket = address.parse::<SocketAddr>();
             let socket = socket.or_else(|_| address.parse().map(at_port));
             if socket.is_err() {
-                peers.report(address, &EngineError::HostName);
+                peers.report(address, &RenderCallError::HostName);
             }
             socket.ok()
         });

@@ -40,7 +40,7 @@ pub(crate) struct EndpointPage {
 
 /// Right behind this entry of the list.
 #[derive(Debug)]
-struct Position {
+struct ListCursor {
     name: Publisher,
     store: usize,
     own_cluster: Option<String>,
@@ -50,7 +50,7 @@ pub(crate) fn endpoints(
     scoring: &Scoring,
     filter: &EndpointFilter,
 ) -> Result<EndpointPage, Failure> {
-    let after = Position::of_token(&filter.page_token)?;
+    let after = ListCursor::of_token(&filter.page_token)?;
     let size = match filter.page_size {
         0 => limits::PAGE,
         size => size.min(limits::PAGE),
@@ -114,7 +114,7 @@ fn token(store: usize, known: &KnownPublisher) -> String {
     format!("{}{SEPARATOR}{store}{SEPARATOR}{own}", known.name)
 }
 
-impl Position {
+impl ListCursor {
     fn of_token(token: &str) -> Result<Option<Self>, Failure> {
         if token.is_empty() {
             return Ok(None);

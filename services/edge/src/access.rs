@@ -106,9 +106,9 @@ pub enum Denied {
 /// The clients of this process's ports. By default everybody may do everything. Clones share one
 /// list.
 #[derive(Clone, Default)]
-pub struct AllowedClients(Option<Arc<Shared>>);
+pub struct AllowedClients(Option<Arc<AccessState>>);
 
-struct Shared {
+struct AccessState {
     file: PathBuf,
     clients: RwLock<Arc<Clients>>,
     needed: NeededRight,
@@ -123,7 +123,7 @@ impl AllowedClients {
         account_of_token: AccountOfToken,
     ) -> Result<Self, ClientFileError> {
         let clients = Clients::read(file).await?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(AccessState {
             file: file.to_owned(),
             clients: RwLock::new(Arc::new(clients)),
             needed,
@@ -180,14 +180,14 @@ impl AllowedClients {
     }
 }
 
-impl Shared {
+impl AccessState {
     fn clients(&self) -> Arc<Clients> {
         Arc::clone(&self.clients.read())
     }
 }
 
 /// Reads the file until nobody uses it. While it cannot be read, its last clients count.
-async fn refresh(shared: Weak<Shared>) {
+async fn refresh(shared: Weak<AccessState>) {
     let broken = Diagnoses::default();
     loop {
         tokio::time::sleep(REFRESH).await;

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use self::player::Player;
 use self::recording::Recording;
-use self::report::Report;
+use self::report::DemoReport;
 use crate::cli::DemoArgs;
 use crate::progress::Progress;
 use crate::roles::Process;
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
             standalone.events, standalone.grpc_url, standalone.http_url, args.profile
         );
     }
-    let mut report = Report::new(args);
+    let mut report = DemoReport::new(args);
     for (at, act) in acts.iter().enumerate() {
         let mut player = Player::start(&standalone, act).await?;
         let (tag, number, count) = (&act.recording.tag, at + 1, acts.len());

@@ -5,7 +5,7 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHOWN_AFTER: Duration = Duration::from_secs(2);
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -19,10 +19,10 @@ impl Progress {
     pub(crate) fn of(what: impl Into<String>) -> Self {
         let (end, ended) = sync_channel(0);
         let (what, began) = (what.into(), Instant::now());
-        let mut wait = PATIENCE;
+        let mut wait = SHOWN_AFTER;
         let shown = std::thread::spawn(move || {
             while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(wait) {
-                show(&what, began.elapsed(), wait == PATIENCE);
+                show(&what, began.elapsed(), wait == SHOWN_AFTER);
                 wait = TICK;
             }
             if wait == TICK && stderr().is_terminal() {

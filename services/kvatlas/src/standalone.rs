@@ -27,10 +27,10 @@ use crate::roles::scorer::ScorerRole;
 use crate::{dashboard, roles, wiring};
 
 /// How long the start waits for a pool that must be asked for elsewhere.
-const POOL_PATIENCE: Duration = Duration::from_secs(10);
+const POOL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a gateway's first requests may wait for the engines' replays.
-const REPLAY_PATIENCE: Duration = Duration::from_secs(2);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where it is reached on this machine.
 pub(crate) struct Addresses {
@@ -198,7 +198,7 @@ async fn replays(monitor: Monitor, engines: usize) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    if tokio::time::timeout(REPLAY_PATIENCE, replayed)
+    if tokio::time::timeout(REPLAY_TIMEOUT, replayed)
         .await
         .is_err()
     {
@@ -212,7 +212,7 @@ async fn with_policy(config: &Config, pool: Option<&Pool>) -> Result<Config> {
     let Some(pool) = pool else {
         return Ok(config);
     };
-    let view = pool.view_within(POOL_PATIENCE).await;
+    let view = pool.view_within(POOL_TIMEOUT).await;
     if let Some(model) = wiring::policy_model::add_to(&mut config.models, &view)? {
         let engine = model.engine.as_ref();
         tracing::info!(

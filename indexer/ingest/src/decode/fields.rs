@@ -1,6 +1,6 @@
 //! The fields of an event by name, in any order and encoding.
 //!
-//! A new field of an engine is added to [`Fields`], to [`Fields::read`] and to the event.
+//! A new field of an engine is added to [`EventFields`], to [`EventFields::read`] and to the event.
 
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmp::Marker;
@@ -13,7 +13,7 @@ use super::{BlockRemoved, BlockStored, ExtraKeys, FieldError, SpecKind, value};
 
 /// Everything that any event can say. `None` is absent or nil.
 #[derive(Default)]
-pub(super) struct Fields {
+pub(super) struct EventFields {
     block_hashes: Option<Vec<EngineHash>>,
     /// The position in the payload behind the last of them.
     pub(super) hashes_end: usize,
@@ -37,7 +37,7 @@ pub(super) struct Fields {
     cache_salt: Option<String>,
 }
 
-impl Fields {
+impl EventFields {
     pub(super) fn with_published_extra_keys() -> Self {
         Self {
             extra_keys: Some(Vec::new()),

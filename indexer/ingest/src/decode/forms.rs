@@ -5,7 +5,7 @@ use proto_model::Medium;
 use rmp::Marker;
 
 use super::error::Fault;
-use super::fields::Fields;
+use super::fields::EventFields;
 use super::reader::{Reader, name};
 use super::{BlockRemoved, BlockStored, EventProblem, value};
 
@@ -79,7 +79,7 @@ fn read_map(
     let mut tag = None;
     // In this form a field that is left out has its default: extra keys are
     // published, and there are none.
-    let mut fields = Fields::with_published_extra_keys();
+    let mut fields = EventFields::with_published_extra_keys();
     for _ in 0..pairs {
         match value::key(reader)? {
             // Mooncake sends both, meaning the same; the first one counts.
@@ -97,7 +97,7 @@ fn read_map(
     finish(reader, tag.ok_or(EventProblem::NoTag)?, fields)
 }
 
-fn finish(reader: &mut Reader<'_>, tag: Tag, fields: Fields) -> Result<Event, Fault> {
+fn finish(reader: &mut Reader<'_>, tag: Tag, fields: EventFields) -> Result<Event, Fault> {
     Ok(match tag {
         Tag::Stored => Event::Stored(fields.into_stored(reader)?),
         Tag::Removed => Event::Removed {
@@ -145,7 +145,7 @@ fn read_array(
         Tag::Removed => REMOVED,
         Tag::Cleared => CLEARED,
     };
-    let mut fields = Fields::default();
+    let mut fields = EventFields::default();
     let mut group = GroupCursor::default();
     for index in 0..length - 1 {
         let Some(&name) = names.get(index) else {
@@ -167,7 +167,7 @@ fn read_array(
 /// SGLang puts a map of metadata where vLLM has the LoRA name.
 fn read_metadata(
     reader: &mut Reader<'_>,
-    fields: &mut Fields,
+    fields: &mut EventFields,
     unknown_fields: &mut u32,
 ) -> Result<(), Fault> {
     let marker = reader.marker()?;
@@ -190,7 +190,7 @@ impl GroupCursor {
         &mut self,
         reader: &mut Reader<'_>,
         more_follow: bool,
-        fields: &mut Fields,
+        fields: &mut EventFields,
     ) -> Result<bool, Fault> {
         let marker = reader.peek()?;
         if self.0 == 0 && is_media_items(reader, marker, more_follow)? {

@@ -2,8 +2,8 @@
 
 use proto_model::{Cursor, Message, SequenceGap, Timestamp};
 
-use super::work::Step;
-use super::{Note, Phase, Position, ReplayEnd, ReplayRequest, Sequencer};
+use super::work::AppendStep;
+use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
 use crate::pending::PendingMessage;
 
 /// The time of a payload whose time could not be read.
@@ -30,23 +30,23 @@ impl Sequencer {
     fn pause(&mut self) {
         self.runs += 1;
         let (run, before) = (self.runs, self.position());
-        self.phase = Phase::Pausing { run, before };
+        self.phase = SequencerPhase::Pausing { run, before };
         self.pause = Some(run);
     }
 
     /// Pause `run` is over.
     pub(crate) fn paused(&mut self, run: u64) {
-        if let Phase::Pausing { run: of, before } = self.phase
+        if let SequencerPhase::Pausing { run: of, before } = self.phase
             && of == run
         {
             let before = Some(before);
-            self.phase = Phase::Asking { before };
+            self.phase = SequencerPhase::Asking { before };
         }
     }
 
     /// Another ingestor is ahead with the same replay.
     pub(super) fn leave_replay_to_another(&mut self) {
-        if matches!(self.phase, Phase::Replaying(_)) {
+        if matches!(self.phase, SequencerPhase::Replaying(_)) {
             self.ready.clear();
             self.pause();
         }
@@ -55,7 +55,7 @@ impl Sequencer {
     /// Begins the replay if the state has not moved since `before`. Otherwise another ingestor is
     /// bringing the missing messages: nothing is asked for once the oldest live message follows on
     /// them.
-    pub(super) fn replay_or_pause(&mut self, before: Option<Position>) {
+    pub(super) fn replay_or_pause(&mut self, before: Option<StoredPosition>) {
         let expected = self.expected();
         let is_filled = self.held.oldest().is_some_and(|oldest| oldest <= expected);
         match before {
@@ -72,7 +72,7 @@ impl Sequencer {
         self.runs += 1;
         let number = self.runs;
         let failures = self.stale.repeated();
-        self.phase = Phase::Replaying(ReplayRun {
+        self.phase = SequencerPhase::Replaying(ReplayRun {
             number,
             expected,
             from,
@@ -95,12 +95,14 @@ impl Sequencer {
         let mut left_out = messages.split_off(first.unwrap_or(0));
         let (hopeless, in_replay) = match &self.phase {
             // These messages belong to the incarnation that is being ended.
-            Phase::Resetting => return,
+            SequencerPhase::Resetting => return,
             // These messages predate the newest connection. The replay that is about to be
             // requested will return them if the engine has not restarted.
-            Phase::Pausing { .. } | Phase::Asking { .. } => return self.ready.clear(),
-            Phase::Replaying(run) => (run.from <= gap.expected, true),
-            Phase::Live => (self.was_tried(&gap), false),
+            SequencerPhase::Pausing { .. } | SequencerPhase::Asking { .. } => {
+                return self.ready.clear();
+            }
+            SequencerPhase::Replaying(run) => (run.from <= gap.expected, true),
+            SequencerPhase::Live => (self.was_tried(&gap), false),
         };
         let missing = gap.found.saturating_sub(gap.expected);
         if hopeless || !self.is_replayable() {
@@ -110,7 +112,7 @@ impl Sequencer {
                 found.unverified = false;
             }
             self.put_messages_back(left_out);
-            return self.ready.push_front(Step::Gap { next: gap.found });
+            return self.ready.push_front(AppendStep::Gap { next: gap.found });
         }
         self.put_messages_back(left_out);
         self.notes.push(Note::GapFound(missing));
@@ -136,14 +138,14 @@ impl Sequencer {
     pub(super) fn reset(&mut self) {
         // What waits belongs to the incarnation that ends.
         self.held.take();
-        if matches!(self.phase, Phase::Resetting) {
+        if matches!(self.phase, SequencerPhase::Resetting) {
             return;
         }
         self.notes.push(Note::ResetNeeded);
         self.ready.clear();
-        self.ready.push_back(Step::Reset);
+        self.ready.push_back(AppendStep::Reset);
         self.replay = None;
-        self.phase = Phase::Resetting;
+        self.phase = SequencerPhase::Resetting;
     }
 
     /// Fetches the new incarnation from its beginning.
@@ -159,7 +161,7 @@ impl Sequencer {
     /// A message of replay `run` came.
     pub(crate) fn replayed(&mut self, run: u64, mut pending: PendingMessage) {
         let known = self.known();
-        let Phase::Replaying(current) = &mut self.phase else {
+        let SequencerPhase::Replaying(current) = &mut self.phase else {
             return;
         };
         if current.number != run {
@@ -174,13 +176,13 @@ impl Sequencer {
         }
         current.last = Some((sequence, message.timestamp));
         pending.replayed = true;
-        self.ready.push_back(Step::Message(pending));
+        self.ready.push_back(AppendStep::Message(pending));
     }
 
     /// Replay `run` is over.
     pub(crate) fn replay_ended(&mut self, run: u64, end: ReplayEnd) {
         let known = self.known();
-        let Phase::Replaying(current) = &mut self.phase else {
+        let SequencerPhase::Replaying(current) = &mut self.phase else {
             return;
         };
         if current.number != run {
@@ -237,9 +239,9 @@ impl Sequencer {
             Some(first) => first.unverified = first.message.sequence > 0,
             None => self.joining = true,
         }
-        self.phase = Phase::Live;
+        self.phase = SequencerPhase::Live;
         for pending in held {
-            self.ready.push_back(Step::Message(pending));
+            self.ready.push_back(AppendStep::Message(pending));
         }
     }
 
@@ -254,7 +256,7 @@ impl Sequencer {
     /// Live messages go on. Those not newer than what the replay brought are dropped: the replay
     /// brought them too, or they belong to an earlier incarnation.
     fn release_held(&mut self, last: Option<(u64, Timestamp)>) {
-        self.phase = Phase::Live;
+        self.phase = SequencerPhase::Live;
         let seen = |pending: &PendingMessage| {
             let Message {
                 sequence,
@@ -271,7 +273,7 @@ impl Sequencer {
         };
         let held = self.held.take();
         for pending in held.into_iter().filter(|pending| !seen(pending)) {
-            self.ready.push_back(Step::Message(pending));
+            self.ready.push_back(AppendStep::Message(pending));
         }
     }
 }

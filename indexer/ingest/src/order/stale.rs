@@ -2,8 +2,8 @@
 
 use proto_model::{Cursor, Outcome};
 
-use super::work::Step;
-use super::{Note, Phase, Sequencer, position};
+use super::work::AppendStep;
+use super::{Note, Sequencer, SequencerPhase, position};
 use crate::pending::PendingMessage;
 
 /// Incarnations that were ended for messages which the state called stale, until the publisher is
@@ -80,14 +80,17 @@ impl Sequencer {
     /// applied to that incarnation.
     fn is_unexpectedly_stale(&self, messages: &[PendingMessage], before: Option<Cursor>) -> bool {
         if messages.iter().any(|message| message.replayed) {
-            return matches!(self.phase, Phase::Replaying(_) | Phase::Live);
+            return matches!(
+                self.phase,
+                SequencerPhase::Replaying(_) | SequencerPhase::Live
+            );
         }
         let follows = |now: Cursor| match (self.following, before) {
             (Some(followed), _) => followed == now.incarnation,
             (None, Some(before)) => before.incarnation == now.incarnation,
             (None, None) => true,
         };
-        matches!(self.phase, Phase::Live) && self.known().is_some_and(follows)
+        matches!(self.phase, SequencerPhase::Live) && self.known().is_some_and(follows)
     }
 
     /// Whether to end the incarnation for these messages: not if that was done for them before, and
@@ -113,7 +116,7 @@ impl Sequencer {
 
     fn mark_suspect(&mut self) {
         self.notes.push(Note::MarkedSuspect);
-        self.ready.push_front(Step::MarkSuspect);
+        self.ready.push_front(AppendStep::MarkSuspect);
     }
 }
 

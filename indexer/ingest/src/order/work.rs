@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use proto_model::{Command, EventsCommand, Incarnation, Publisher};
 
-use super::{Phase, Sequencer};
+use super::{Sequencer, SequencerPhase};
 use crate::pending::{PendingMessage, events_command};
 
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
@@ -49,10 +49,10 @@ impl Sequencer {
 
     fn next_work(&mut self, messages: usize, bytes: usize) -> Option<Work> {
         match self.ready.front() {
-            Some(Step::Message(_)) => {
+            Some(AppendStep::Message(_)) => {
                 Some(Work::Messages(self.ready.next_messages(messages, bytes)))
             }
-            Some(Step::Gap { next }) => {
+            Some(AppendStep::Gap { next }) => {
                 let work = Work::Gap {
                     incarnation: self.known().map(|c| c.incarnation),
                     next: *next,
@@ -60,7 +60,7 @@ impl Sequencer {
                 self.ready.pop_front();
                 Some(work)
             }
-            Some(Step::Reset) => {
+            Some(AppendStep::Reset) => {
                 let Some(cursor) = self.cursor else {
                     return Some(Work::AskCursor);
                 };
@@ -73,7 +73,7 @@ impl Sequencer {
                     incarnation: cursor.incarnation,
                 })
             }
-            Some(Step::MarkSuspect) => {
+            Some(AppendStep::MarkSuspect) => {
                 let Some(cursor) = self.cursor else {
                     return Some(Work::AskCursor);
                 };
@@ -86,7 +86,7 @@ impl Sequencer {
                     next: cursor.next,
                 })
             }
-            None => matches!(self.phase, Phase::Asking { .. }).then_some(Work::AskCursor),
+            None => matches!(self.phase, SequencerPhase::Asking { .. }).then_some(Work::AskCursor),
         }
     }
 
@@ -95,8 +95,8 @@ impl Sequencer {
         self.busy = false;
         match work {
             Work::Messages(messages) => self.put_messages_back(messages),
-            Work::Gap { next, .. } => self.ready.push_front(Step::Gap { next }),
-            Work::Reset { .. } => self.ready.push_front(Step::Reset),
+            Work::Gap { next, .. } => self.ready.push_front(AppendStep::Gap { next }),
+            Work::Reset { .. } => self.ready.push_front(AppendStep::Reset),
             Work::AskCursor => {}
         }
     }
@@ -105,7 +105,7 @@ impl Sequencer {
     /// stays under way.
     pub(crate) fn put_messages_back(&mut self, messages: Vec<PendingMessage>) {
         for message in messages.into_iter().rev() {
-            self.ready.push_front(Step::Message(message));
+            self.ready.push_front(AppendStep::Message(message));
         }
     }
 
@@ -175,7 +175,7 @@ pub(crate) enum Note {
 
 /// One thing to append, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum AppendStep {
     Message(PendingMessage),
     Gap {
         next: u64,
@@ -185,7 +185,7 @@ pub(super) enum Step {
     MarkSuspect,
 }
 
-impl Step {
+impl AppendStep {
     fn bytes(&self) -> usize {
         match self {
             Self::Message(message) => message.bytes(),
@@ -197,26 +197,26 @@ impl Step {
 /// What waits to be appended.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
-    steps: VecDeque<Step>,
+    steps: VecDeque<AppendStep>,
     bytes: usize,
 }
 
 impl ReadyQueue {
-    pub(super) fn push_back(&mut self, step: Step) {
+    pub(super) fn push_back(&mut self, step: AppendStep) {
         self.bytes += step.bytes();
         self.steps.push_back(step);
     }
 
-    pub(super) fn push_front(&mut self, step: Step) {
+    pub(super) fn push_front(&mut self, step: AppendStep) {
         self.bytes += step.bytes();
         self.steps.push_front(step);
     }
 
-    pub(super) fn front(&self) -> Option<&Step> {
+    pub(super) fn front(&self) -> Option<&AppendStep> {
         self.steps.front()
     }
 
-    pub(super) fn pop_front(&mut self) -> Option<Step> {
+    pub(super) fn pop_front(&mut self) -> Option<AppendStep> {
         let step = self.steps.pop_front()?;
         self.bytes = self.bytes.saturating_sub(step.bytes());
         Some(step)
@@ -230,8 +230,8 @@ impl ReadyQueue {
     pub(super) fn take_messages(&mut self) -> impl Iterator<Item = PendingMessage> + use<> {
         let steps = std::mem::take(self).steps.into_iter();
         steps.filter_map(|step| match step {
-            Step::Message(message) => Some(message),
-            Step::Gap { .. } | Step::Reset | Step::MarkSuspect => None,
+            AppendStep::Message(message) => Some(message),
+            AppendStep::Gap { .. } | AppendStep::Reset | AppendStep::MarkSuspect => None,
         })
     }
 
@@ -246,12 +246,12 @@ impl ReadyQueue {
     /// Takes the next messages up to the limits, but always at least one.
     pub(super) fn next_messages(&mut self, messages: usize, bytes: usize) -> Vec<PendingMessage> {
         let (mut taken, mut size) = (Vec::new(), 0);
-        while let Some(Step::Message(next)) = self.front() {
+        while let Some(AppendStep::Message(next)) = self.front() {
             size += next.bytes();
             if !taken.is_empty() && (taken.len() >= messages || size > bytes) {
                 break;
             }
-            if let Some(Step::Message(next)) = self.pop_front() {
+            if let Some(AppendStep::Message(next)) = self.pop_front() {
                 taken.push(next);
             }
         }

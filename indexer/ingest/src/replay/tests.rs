@@ -108,7 +108,7 @@ async fn slow(every: Duration) -> tokio::io::DuplexStream {
 async fn ask(replayer: &Replayer, stream: tokio::io::DuplexStream) -> Result<(), ReplayError> {
     let (limits, budget) = (replayer.limits, replayer.receiving.clone());
     let kind = SocketType::Dealer;
-    let opening = Connection::open(stream, kind, limits, budget, replayer.timeout);
+    let opening = ZmtpConnection::open(stream, kind, limits, budget, replayer.timeout);
     let mut connection = opening.await.unwrap();
     replayer.ask(&mut connection, &publisher(), ORDER).await
 }

@@ -14,7 +14,7 @@ use crate::decode::BlockStored;
 const HIDDEN_MISMATCHES: u64 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum HashVerdict {
     Match,
     /// The rules give this hash instead.
     Mismatch(EngineHash),
@@ -27,19 +27,19 @@ pub(super) enum Verdict {
 pub(super) struct HashCheck {
     hasher: Arc<EngineHasher>,
     digests: DigestCache,
-    all: Counts,
+    all: CheckCounts,
     /// Of first blocks alone: where chains go on from published hashes, later blocks match whatever
     /// the seed is.
-    first: Counts,
+    first: CheckCounts,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct CheckCounts {
     matched: u64,
     mismatched: u64,
 }
 
-impl Counts {
+impl CheckCounts {
     fn add(&mut self, matches: bool) {
         match matches {
             true => self.matched += 1,
@@ -57,8 +57,8 @@ impl HashCheck {
         Self {
             hasher,
             digests: DigestCache::new(digests),
-            all: Counts::default(),
-            first: Counts::default(),
+            all: CheckCounts::default(),
+            first: CheckCounts::default(),
         }
     }
 
@@ -74,13 +74,13 @@ impl HashCheck {
     }
 
     /// One verdict per block; empty if the event's blocks and tokens disagree.
-    pub(super) fn check(&mut self, event: &BlockStored, lora: Option<&Lora>) -> Vec<Verdict> {
+    pub(super) fn check(&mut self, event: &BlockStored, lora: Option<&Lora>) -> Vec<HashVerdict> {
         let Some(chunks) = event.chunks() else {
             return Vec::new();
         };
         let hasher = Arc::clone(&self.hasher);
         let Ok(lora_key) = lora.map(|lora| hasher.lora_key(lora)).transpose() else {
-            return vec![Verdict::Unknown; chunks.len()];
+            return vec![HashVerdict::Unknown; chunks.len()];
         };
         let mut chain = match event.parent_block_hash {
             None => Some(hasher.root()),
@@ -92,7 +92,7 @@ impl HashCheck {
             let hash = chunk.hash;
             let known = chunk.lookahead.len() == hasher.lookahead_tokens();
             let Some(current) = chain.as_mut().filter(|_| known) else {
-                verdicts.push(Verdict::Unknown);
+                verdicts.push(HashVerdict::Unknown);
                 chain = None;
                 continue;
             };
@@ -112,9 +112,9 @@ impl HashCheck {
             }
             if computed == hash {
                 self.digests.insert(hash, current.digest());
-                verdicts.push(Verdict::Match);
+                verdicts.push(HashVerdict::Match);
             } else {
-                verdicts.push(Verdict::Mismatch(computed));
+                verdicts.push(HashVerdict::Mismatch(computed));
                 chain = hasher.after_published(hash);
             }
         }

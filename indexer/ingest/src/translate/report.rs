@@ -2,7 +2,7 @@
 
 use proto_model::{EngineHash, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash};
 
-use super::hash_check::{HashCheck, Verdict};
+use super::hash_check::{HashCheck, HashVerdict};
 use super::hash_settings::OtherName;
 use super::{TranslateContext, Translator};
 use crate::decode::{BlockStored, Chunk, ExtraKeys};
@@ -80,9 +80,9 @@ impl Translator {
         let chunks = event.chunks().into_iter().flatten();
         for ((chunk, verdict), block) in chunks.zip(verdicts).zip(blocks) {
             match verdict {
-                Verdict::Match => metrics.add("match", 1),
-                Verdict::Unknown => metrics.add("unknown", 1),
-                Verdict::Mismatch(expected) if hidden => {
+                HashVerdict::Match => metrics.add("match", 1),
+                HashVerdict::Unknown => metrics.add("unknown", 1),
+                HashVerdict::Mismatch(expected) if hidden => {
                     // The engine also hashed what its events do not say. Only its hash tells this
                     // block from a plain one.
                     metrics.add("hidden", 1);
@@ -93,7 +93,7 @@ impl Translator {
                         self.report_mismatch(event, chunk, expected, context);
                     }
                 }
-                Verdict::Mismatch(expected) => {
+                HashVerdict::Mismatch(expected) => {
                     metrics.add("mismatch", 1);
                     self.report_mismatch(event, chunk, expected, context);
                 }

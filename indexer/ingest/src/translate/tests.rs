@@ -17,7 +17,7 @@ fn context() -> TranslateContext {
 }
 
 fn context_with(probe: SettingsProbe) -> TranslateContext {
-    let metrics = Metrics::register(&mut Registry::default());
+    let metrics = IngestMetrics::register(&mut Registry::default());
     let findings = Findings::new(10, metrics.findings.clone());
     let offloaded = OffloadedLimits {
         lifetimes: MediumLifetimes::default(),

@@ -27,7 +27,7 @@ const MESSAGE_TIME: Duration = Duration::from_secs(30);
 
 /// After the handshake.
 #[derive(Debug)]
-pub(crate) struct Connection<S = TcpStream> {
+pub(crate) struct ZmtpConnection<S = TcpStream> {
     stream: S,
     decoder: Decoder,
     buffer: BytesMut,
@@ -45,7 +45,7 @@ pub(crate) struct Received {
     pub(crate) room: Option<Room>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     /// Shakes hands within `timeout`. Large messages take room from `budget`.
     pub(crate) async fn open(
         stream: S,

@@ -15,7 +15,7 @@ use super::error::DiskError;
 use super::head::Memory;
 use super::index::Indexed;
 use super::record::{Piece, decode};
-use super::writer::Writer;
+use super::writer::DiskWriter;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
 
 /// Bytes of entries that one read for replication gives at most.
@@ -67,7 +67,7 @@ impl RaftLogStorage<TypeConfig> for Disk {
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
         let vote = Some(*vote);
-        let change = move |writer: &mut Writer| {
+        let change = move |writer: &mut DiskWriter| {
             writer.head.vote = vote;
             Ok(())
         };

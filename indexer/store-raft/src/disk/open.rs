@@ -20,7 +20,7 @@ use super::head::{self, Head, Memory};
 use super::index::{Index, Slots};
 use super::marker::{self, Marker, sync_directory};
 use super::scan::LogScan;
-use super::writer::Writer;
+use super::writer::DiskWriter;
 use super::{DiskSettings, Storage, Trees};
 use crate::types::NodeId;
 
@@ -223,7 +223,7 @@ impl Opening<'_> {
             committed: head.committed,
             index,
         }));
-        let writer = Writer {
+        let writer = DiskWriter {
             trees: trees.clone(),
             file,
             marker,

@@ -38,7 +38,7 @@ use super::{Disk, Trees};
 use crate::types::{NodeId, TypeConfig, next_index};
 
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct DiskWriter {
     pub(super) trees: Trees,
     /// The database's file. sled's flush hands its bytes to the device but does not
     /// make the device, or the file's length, durable.
@@ -54,7 +54,7 @@ impl Disk {
     /// As [`write_now`](Self::write_now), for tasks.
     pub(super) async fn write(
         &self,
-        change: impl FnOnce(&mut Writer) -> Result<(), String> + Send + 'static,
+        change: impl FnOnce(&mut DiskWriter) -> Result<(), String> + Send + 'static,
     ) -> Result<(), DiskError> {
         let disk = self.clone();
         let written = tokio::task::spawn_blocking(move || disk.write_now(change)).await;
@@ -68,7 +68,7 @@ impl Disk {
     /// Makes a change durable. Blocks.
     pub(super) fn write_now(
         &self,
-        change: impl FnOnce(&mut Writer) -> Result<(), String>,
+        change: impl FnOnce(&mut DiskWriter) -> Result<(), String>,
     ) -> Result<(), DiskError> {
         let mut writer = self.storage.writer.lock();
         let earlier = self.storage.failed.borrow().clone();
@@ -86,7 +86,7 @@ impl Disk {
     }
 }
 
-impl Writer {
+impl DiskWriter {
     fn write(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<(), String>,

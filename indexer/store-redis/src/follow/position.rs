@@ -4,7 +4,7 @@ use indexer_state::State;
 use indexer_store::{AppendError, History, HistorySettings};
 use proto_model::{Batch, Revision};
 
-use super::read::{Entry, What};
+use super::read::{EntryPayload, StreamEntry};
 
 #[derive(Debug)]
 pub(super) struct StreamPosition {
@@ -26,7 +26,7 @@ enum Replica {
 
 /// What an entry was.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum EntryOutcome {
     /// The next one.
     Taken,
     /// Entries are missing before this one.
@@ -63,9 +63,9 @@ impl StreamPosition {
     }
 
     /// Takes the entry if it is the next one.
-    pub(super) fn take(&mut self, entry: &Entry) -> Result<Step, AppendError> {
+    pub(super) fn take(&mut self, entry: &StreamEntry) -> Result<EntryOutcome, AppendError> {
         match &entry.what {
-            What::Batch {
+            EntryPayload::Batch {
                 batch,
                 total,
                 bytes,
@@ -73,7 +73,7 @@ impl StreamPosition {
                 self.apply(batch)?;
                 self.total = *total;
             }
-            What::Epoch { after } if *after == self.revision => {
+            EntryPayload::Epoch { after } if *after == self.revision => {
                 self.epoch = Some(entry.revision.0.to_string());
                 if let Replica::Shown(history) = &self.replica {
                     // The same state, under the number that all will see it by.
@@ -81,10 +81,12 @@ impl StreamPosition {
                     history.replace(state, entry.revision);
                 }
             }
-            What::Batch { .. } | What::Epoch { .. } => return Ok(Step::Hole),
+            EntryPayload::Batch { .. } | EntryPayload::Epoch { .. } => {
+                return Ok(EntryOutcome::Hole);
+            }
         }
         self.revision = entry.revision;
-        Ok(Step::Taken)
+        Ok(EntryOutcome::Taken)
     }
 
     /// Whether a batch follows what was taken. The sum of bytes tells a stream
@@ -139,10 +141,10 @@ impl StreamPosition {
 mod tests {
     use super::*;
 
-    fn batch(revision: u64) -> Entry {
-        Entry {
+    fn batch(revision: u64) -> StreamEntry {
+        StreamEntry {
             revision: Revision(revision),
-            what: What::Batch {
+            what: EntryPayload::Batch {
                 batch: Batch::default(),
                 total: revision * 10,
                 bytes: 10,
@@ -150,10 +152,10 @@ mod tests {
         }
     }
 
-    fn epoch(revision: u64, after: u64) -> Entry {
-        Entry {
+    fn epoch(revision: u64, after: u64) -> StreamEntry {
+        StreamEntry {
             revision: Revision(revision),
-            what: What::Epoch {
+            what: EntryPayload::Epoch {
                 after: Revision(after),
             },
         }
@@ -170,9 +172,15 @@ mod tests {
         let settings = HistorySettings::default();
         let mut position = position(10, 12);
         assert!(position.show(None, "e", &settings).is_none());
-        assert_eq!(position.take(&batch(11)).expect("open"), Step::Taken);
+        assert_eq!(
+            position.take(&batch(11)).expect("open"),
+            EntryOutcome::Taken
+        );
         assert!(position.show(None, "e", &settings).is_none());
-        assert_eq!(position.take(&batch(12)).expect("open"), Step::Taken);
+        assert_eq!(
+            position.take(&batch(12)).expect("open"),
+            EntryOutcome::Taken
+        );
         let history = position.show(None, "e", &settings).expect("is shown");
         assert_eq!((history.revision(), position.total), (Revision(12), 120));
     }
@@ -182,36 +190,51 @@ mod tests {
         let settings = HistorySettings::default();
         let mut position = position(10, 10);
         let history = position.show(None, "e", &settings).expect("is shown");
-        assert_eq!(position.take(&epoch(99, 9)).expect("open"), Step::Hole);
-        assert_eq!(position.take(&epoch(99, 10)).expect("open"), Step::Taken);
+        assert_eq!(
+            position.take(&epoch(99, 9)).expect("open"),
+            EntryOutcome::Hole
+        );
+        assert_eq!(
+            position.take(&epoch(99, 10)).expect("open"),
+            EntryOutcome::Taken
+        );
         assert_eq!(history.revision(), Revision(99));
         assert_eq!(position.epoch.as_deref(), Some("99"));
-        assert_eq!(position.take(&batch(101)).expect("open"), Step::Hole);
+        assert_eq!(
+            position.take(&batch(101)).expect("open"),
+            EntryOutcome::Hole
+        );
         let mut next = batch(100);
         assert_eq!(
             position.take(&next).expect("open"),
-            Step::Hole,
+            EntryOutcome::Hole,
             "another sum"
         );
-        if let What::Batch { total, .. } = &mut next.what {
+        if let EntryPayload::Batch { total, .. } = &mut next.what {
             *total = 110;
         }
-        assert_eq!(position.take(&next).expect("open"), Step::Taken);
+        assert_eq!(position.take(&next).expect("open"), EntryOutcome::Taken);
     }
 
     #[test]
     fn a_stream_that_was_put_back_and_went_on_otherwise_is_no_continuation() {
         let settings = HistorySettings::default();
         let mut position = position(10, 11);
-        assert_eq!(position.take(&batch(11)).expect("open"), Step::Taken);
+        assert_eq!(
+            position.take(&batch(11)).expect("open"),
+            EntryOutcome::Taken
+        );
         position.show(None, "e", &settings).expect("is shown");
         // Here 11 had ten bytes; where it had twelve, 12 says so.
         let mut other = batch(12);
-        if let What::Batch { total, .. } = &mut other.what {
+        if let EntryPayload::Batch { total, .. } = &mut other.what {
             *total += 2;
         }
-        assert_eq!(position.take(&other).expect("open"), Step::Hole);
+        assert_eq!(position.take(&other).expect("open"), EntryOutcome::Hole);
         assert_eq!(position.revision, Revision(11));
-        assert_eq!(position.take(&batch(12)).expect("open"), Step::Taken);
+        assert_eq!(
+            position.take(&batch(12)).expect("open"),
+            EntryOutcome::Taken
+        );
     }
 }

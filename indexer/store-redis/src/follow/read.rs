@@ -12,13 +12,13 @@ use crate::stored::{Keys, decode_batch, decode_piece};
 
 /// An entry of the stream.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct StreamEntry {
     pub(super) revision: Revision,
-    pub(super) what: What,
+    pub(super) what: EntryPayload,
 }
 
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum EntryPayload {
     /// A batch, and the bytes of all batches up to it.
     Batch {
         batch: Batch,
@@ -30,7 +30,7 @@ pub(super) enum What {
 }
 
 /// The entries in an answer to XREAD of one stream, oldest first.
-pub(super) fn entries(answer: Value) -> Result<Vec<Entry>, LinkError> {
+pub(super) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
     let form = || LinkError::Form {
         what: "the answer to XREAD",
     };
@@ -49,7 +49,7 @@ pub(super) fn entries(answer: Value) -> Result<Vec<Entry>, LinkError> {
     }
 }
 
-fn entry(value: Value) -> Result<Entry, LinkError> {
+fn entry(value: Value) -> Result<StreamEntry, LinkError> {
     let form = || LinkError::Form {
         what: "an entry of the stream",
     };
@@ -77,17 +77,17 @@ fn entry(value: Value) -> Result<Entry, LinkError> {
         }
     }
     let what = match (batch, total, after) {
-        (Some((batch, bytes)), Some(total), None) => What::Batch {
+        (Some((batch, bytes)), Some(total), None) => EntryPayload::Batch {
             batch,
             total,
             bytes,
         },
-        (None, None, Some(after)) => What::Epoch {
+        (None, None, Some(after)) => EntryPayload::Epoch {
             after: Revision(after),
         },
         _ => return Err(form()),
     };
-    Ok(Entry { revision, what })
+    Ok(StreamEntry { revision, what })
 }
 
 fn number(text: &[u8]) -> Option<u64> {
@@ -98,7 +98,7 @@ fn number(text: &[u8]) -> Option<u64> {
 const PIECES_AT_ONCE: u64 = 16;
 
 /// A state and its position.
-pub(super) struct Loaded {
+pub(super) struct LoadedState {
     pub(super) state: State,
     pub(super) revision: Revision,
     /// Bytes of all batches up to it.
@@ -112,11 +112,11 @@ pub(super) async fn load(
     keys: &Keys,
     opened: &Opened,
     settings: &RedisSettings,
-) -> Result<Loaded, LinkError> {
+) -> Result<LoadedState, LinkError> {
     let checkpoint = &opened.checkpoint;
     let limits = settings.history.limits.clone();
     if checkpoint.number == 0 {
-        return Ok(Loaded {
+        return Ok(LoadedState {
             state: State::new(limits),
             revision: opened.origin,
             total: 0,
@@ -148,7 +148,7 @@ pub(super) async fn load(
     }
     let state = restorer.finish();
     let state = state.map_err(|error| LinkError::Damaged(error.to_string()))?;
-    Ok(Loaded {
+    Ok(LoadedState {
         state,
         revision: checkpoint.revision,
         total: checkpoint.total,

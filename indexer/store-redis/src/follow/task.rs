@@ -8,9 +8,9 @@ use proto_model::Revision;
 use redis::Script;
 use tokio::time::Instant;
 
-use super::position::{Step, StreamPosition};
-use super::read::{self, What, load};
-use super::{Confirmed, Follower, Shared};
+use super::position::{EntryOutcome, StreamPosition};
+use super::read::{self, EntryPayload, load};
+use super::{Confirmed, FollowerState, StreamFollower};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
@@ -37,7 +37,7 @@ const RETRY: Backoff = Backoff {
 
 /// What follows.
 pub(super) struct Task {
-    shared: Arc<Shared>,
+    shared: Arc<FollowerState>,
     keys: Keys,
     link: Link,
     checkpointer: Checkpointer,
@@ -48,7 +48,7 @@ pub(super) struct Task {
 }
 
 /// Why reading the stream ended.
-enum Ended {
+enum ReadEnd {
     /// The server may be another, or is not where it should be.
     OpenAgain,
     /// What comes next is not what follows.
@@ -56,7 +56,7 @@ enum Ended {
 }
 
 impl Task {
-    pub(super) fn new(follower: &Follower) -> Self {
+    pub(super) fn new(follower: &StreamFollower) -> Self {
         let shared = Arc::clone(&follower.shared);
         let settings = Arc::clone(&shared.settings);
         Self {
@@ -87,8 +87,8 @@ impl Task {
         loop {
             let before = self.shared.seen.borrow().confirmed;
             match self.follow().await {
-                Ok(Ended::OpenAgain) => {}
-                Ok(Ended::Hole) => self.position = None,
+                Ok(ReadEnd::OpenAgain) => {}
+                Ok(ReadEnd::Hole) => self.position = None,
                 Err(error) => {
                     self.link.disconnect();
                     self.shared.metrics.follow_errors.inc();
@@ -108,7 +108,7 @@ impl Task {
     }
 
     /// Takes up the history and reads on until that ends.
-    async fn follow(&mut self) -> Result<Ended, LinkError> {
+    async fn follow(&mut self) -> Result<ReadEnd, LinkError> {
         // What was shown must not be followed by anything older.
         let history = self.shared.seen.borrow().history.clone();
         let shown = history.map_or(Revision(0), |history| history.revision());
@@ -139,9 +139,9 @@ impl Task {
     }
 
     /// Reads once, and asks Redis for its revision if there was nothing.
-    async fn read(&mut self, opened: &Opened) -> Result<Option<Ended>, LinkError> {
+    async fn read(&mut self, opened: &Opened) -> Result<Option<ReadEnd>, LinkError> {
         let Some(position) = &self.position else {
-            return Ok(Some(Ended::Hole));
+            return Ok(Some(ReadEnd::Hole));
         };
         let mut command = redis::cmd("XREAD");
         let block = u64::try_from(self.shared.settings.poll.as_millis()).unwrap_or(u64::MAX);
@@ -176,24 +176,24 @@ impl Task {
     }
 
     /// Takes the entries of one read.
-    fn take(&mut self, entries: Vec<read::Entry>) -> Option<Ended> {
+    fn take(&mut self, entries: Vec<read::StreamEntry>) -> Option<ReadEnd> {
         let Some(position) = &mut self.position else {
-            return Some(Ended::Hole);
+            return Some(ReadEnd::Hole);
         };
         let (mut bytes, count) = (0, entries.len());
         for entry in entries {
-            if let What::Batch { bytes: size, .. } = &entry.what {
+            if let EntryPayload::Batch { bytes: size, .. } = &entry.what {
                 bytes += size;
             }
             match position.take(&entry) {
-                Ok(Step::Taken) => {}
-                Ok(Step::Hole) => {
+                Ok(EntryOutcome::Taken) => {}
+                Ok(EntryOutcome::Hole) => {
                     let (at, found) = (position.revision.0, entry.revision.0);
                     tracing::info!(at, found, "the stream does not go on from here; loading");
-                    return Some(Ended::Hole);
+                    return Some(ReadEnd::Hole);
                 }
                 // The history was closed; so is the store.
-                Err(_) => return Some(Ended::OpenAgain),
+                Err(_) => return Some(ReadEnd::OpenAgain),
             }
         }
         if let Some(size) = bytes.checked_div(count) {
@@ -205,14 +205,14 @@ impl Task {
     }
 
     /// Asks Redis for its revision, and starts a checkpoint if one is due.
-    async fn ask(&mut self) -> Result<Option<Ended>, LinkError> {
+    async fn ask(&mut self) -> Result<Option<ReadEnd>, LinkError> {
         self.asked = Instant::now();
         let mut invocation = POLL.prepare_invoke();
         invocation.key(self.keys.meta());
         let sent = Confirmed::now();
         let mut answer = self.link.script(&mut invocation).await?;
         if answer.text()? != "same" {
-            return Ok(Some(Ended::OpenAgain));
+            return Ok(Some(ReadEnd::OpenAgain));
         }
         let _epoch = answer.text()?;
         let revision = Revision(answer.number()?);
@@ -220,10 +220,10 @@ impl Task {
         let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
         self.shared.metrics.stream(total, checkpoint_total);
         let Some(position) = &self.position else {
-            return Ok(Some(Ended::Hole));
+            return Ok(Some(ReadEnd::Hole));
         };
         if revision < position.revision {
-            return Ok(Some(Ended::OpenAgain));
+            return Ok(Some(ReadEnd::OpenAgain));
         }
         let all = revision == position.revision && position.shown().is_some();
         if let (Some(history), Some(epoch)) = (position.shown(), &position.epoch) {

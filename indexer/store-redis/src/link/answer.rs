@@ -6,11 +6,11 @@ use crate::error::LinkError;
 
 /// A script's answer, taken apart from the front.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ScriptReply {
     items: std::vec::IntoIter<Value>,
 }
 
-impl FromRedisValue for Answer {
+impl FromRedisValue for ScriptReply {
     fn from_redis_value(value: Value) -> Result<Self, ParsingError> {
         let items = match value {
             Value::Array(items) => items,
@@ -22,7 +22,7 @@ impl FromRedisValue for Answer {
     }
 }
 
-impl Answer {
+impl ScriptReply {
     pub(crate) fn text(&mut self) -> Result<String, LinkError> {
         let value = self.items.next();
         value.as_ref().and_then(text_of).ok_or(LinkError::Form {
@@ -60,10 +60,10 @@ fn number_of(value: &Value) -> Option<u64> {
 }
 
 /// The fields of a hash, and their values.
-pub(crate) type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+pub(crate) type HashFields = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// A hash as scripts give it: field, value, field, value.
-pub(crate) fn flat_pairs(value: Value) -> Result<Fields, LinkError> {
+pub(crate) fn flat_pairs(value: Value) -> Result<HashFields, LinkError> {
     let form = LinkError::Form { what: "a hash" };
     let Value::Array(items) = value else {
         return Err(form);

@@ -9,12 +9,12 @@ use super::{OpenError, io_error};
 
 /// What a file in the directory is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     Snapshot,
     Journal,
 }
 
-impl Kind {
+impl FileKind {
     fn prefix(self) -> &'static str {
         match self {
             Self::Snapshot => "snapshot-",
@@ -24,12 +24,15 @@ impl Kind {
 }
 
 /// `snapshot-00000000000000000042.kva`: sorts as the revisions do.
-pub(super) fn path(directory: &Path, kind: Kind, revision: Revision) -> PathBuf {
+pub(super) fn path(directory: &Path, kind: FileKind, revision: Revision) -> PathBuf {
     directory.join(format!("{}{:020}.kva", kind.prefix(), revision.0))
 }
 
 /// The files of one kind, ascending by revision.
-pub(super) fn list(directory: &Path, kind: Kind) -> Result<Vec<(Revision, PathBuf)>, OpenError> {
+pub(super) fn list(
+    directory: &Path,
+    kind: FileKind,
+) -> Result<Vec<(Revision, PathBuf)>, OpenError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
         let path = entry.map_err(io_error("list", directory))?.path();
@@ -103,7 +106,7 @@ pub(super) fn sync_directory(directory: &Path) -> std::io::Result<()> {
 
 /// Removes what a newer snapshot has made superfluous: everything older.
 pub(super) fn remove_before(directory: &Path, revision: Revision) -> Result<(), OpenError> {
-    for kind in [Kind::Journal, Kind::Snapshot] {
+    for kind in [FileKind::Journal, FileKind::Snapshot] {
         for (of, path) in list(directory, kind)? {
             if of < revision {
                 fs::remove_file(&path).map_err(io_error("remove", &path))?;

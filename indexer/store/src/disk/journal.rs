@@ -10,7 +10,7 @@ use std::path::Path;
 
 use proto_model::{Batch, Revision};
 
-use super::files::{self, Kind};
+use super::files::{self, FileKind};
 use super::frame::{FILE_HEADER, FORMAT, Frame, FrameReader, file_header, write_frame};
 use super::{OpenError, io_error};
 use crate::LoadProgress;
@@ -43,7 +43,7 @@ impl From<io::Error> for WriteError {
 impl Journal {
     /// Begins a journal for what comes after `revision`, durably.
     pub(super) fn create(directory: &Path, revision: Revision) -> io::Result<Self> {
-        let path = files::path(directory, Kind::Journal, revision);
+        let path = files::path(directory, FileKind::Journal, revision);
         let mut file = OpenOptions::new()
             .create_new(true)
             .append(true)

@@ -7,7 +7,7 @@ use std::path::Path;
 use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
 
-use super::files::{self, Kind};
+use super::files::{self, FileKind};
 use super::frame::{Frame, FrameReader, file_header, header_revision, write_frame};
 use super::{OpenError, io_error};
 use crate::{History, LoadProgress};
@@ -20,7 +20,7 @@ const BUFFER: usize = 1 << 20;
 /// Writes the state at `revision` under another name, and renames it when it is
 /// complete and durable.
 pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::Result<()> {
-    let path = files::path(directory, Kind::Snapshot, revision);
+    let path = files::path(directory, FileKind::Snapshot, revision);
     let unfinished = path.with_extension("tmp");
     let mut file = File::create(&unfinished)?;
     for bytes in encode(state, revision) {
@@ -67,7 +67,7 @@ impl Backup {
     /// The name that the file must have.
     #[must_use]
     pub fn file_name(&self) -> String {
-        let path = files::path(Path::new(""), Kind::Snapshot, self.revision);
+        let path = files::path(Path::new(""), FileKind::Snapshot, self.revision);
         path.display().to_string()
     }
 
@@ -120,7 +120,7 @@ pub(super) fn refuse_renamed(directory: &Path) -> Result<(), OpenError> {
         if path.is_file()
             && let Some(revision) = header_revision(&path, MAGIC)
         {
-            let expected = files::path(directory, Kind::Snapshot, revision);
+            let expected = files::path(directory, FileKind::Snapshot, revision);
             return Err(OpenError::Renamed { path, expected });
         }
     }

@@ -54,7 +54,7 @@ impl Journaled {
         let loaded = load(directory, &settings.history, &disk.progress)?;
         let history = History::of(loaded.core, settings.history);
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
-        let mut writer = Writer {
+        let mut writer = JournalWriter {
             directory: directory.to_owned(),
             history: history.clone(),
             journal: loaded.journal,
@@ -107,7 +107,7 @@ impl Journaled {
     }
 }
 
-struct Writer {
+struct JournalWriter {
     directory: PathBuf,
     history: History,
     journal: Journal,
@@ -117,18 +117,18 @@ struct Writer {
 
 /// Batches that share one fsync.
 #[derive(Default)]
-struct Group {
+struct CommitGroup {
     batches: Vec<Batch>,
     encoded: Vec<Vec<u8>>,
     answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>,
     bytes: usize,
 }
 
-impl Writer {
+impl JournalWriter {
     fn run(&mut self, mut queue: mpsc::Receiver<Job>) {
         let mut closing = false;
         while !closing {
-            let mut group = Group::default();
+            let mut group = CommitGroup::default();
             let mut next = queue.blocking_recv();
             while let Some(job) = next {
                 let Job::Append {
@@ -163,7 +163,7 @@ impl Writer {
     ///
     /// # Errors
     /// If nothing more may be written.
-    fn commit(&mut self, group: Group) -> Result<(), String> {
+    fn commit(&mut self, group: CommitGroup) -> Result<(), String> {
         let first = Revision(self.history.revision().0 + 1);
         let encoded = group.encoded.iter().map(Vec::as_slice);
         let directory = self.directory.display();
@@ -214,7 +214,7 @@ fn refuse(answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>, error: &
     }
 }
 
-impl Group {
+impl CommitGroup {
     fn push(
         &mut self,
         batch: Batch,

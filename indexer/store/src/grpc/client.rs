@@ -42,11 +42,11 @@ use crate::{
 /// Connections are made when they are needed. Use within a Tokio runtime.
 #[derive(Debug, Clone)]
 pub struct RemoteStore {
-    shared: Arc<Shared>,
+    shared: Arc<ClientState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ClientState {
     settings: RemoteSettings,
     nodes: Nodes,
     metrics: ClientMetrics,
@@ -58,7 +58,7 @@ impl RemoteStore {
     /// If the settings cannot work.
     pub fn connect(settings: RemoteSettings) -> Result<Self, InvalidSettings> {
         settings.validate()?;
-        let shared = Shared {
+        let shared = ClientState {
             nodes: Nodes::new(settings.addresses.clone()),
             settings,
             metrics: ClientMetrics::default(),

@@ -21,7 +21,7 @@ pub const STORE_FULL: &str = "blocks of the store";
 /// Shared by a history, its writers and its watchers. The lock is never
 /// held across an await.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedHistory {
     pub(crate) core: Mutex<Core>,
     /// Tells watchers that there is something new. The value means nothing.
     pub(crate) changed: watch::Sender<()>,

@@ -7,17 +7,17 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::{Shared, now_ms};
+use super::core::{SharedHistory, now_ms};
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
 use crate::seam::{WatchError, WatchItem, WatchStream};
 
-pub(super) fn watch(shared: Arc<Shared>, after: Option<Revision>) -> WatchStream {
+pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Revision>) -> WatchStream {
     let changed = shared.changed.subscribe();
-    let watcher = Watcher {
+    let watcher = HistoryWatcher {
         shared,
         changed,
-        phase: Phase::Start(after),
+        phase: WatchPhase::Start(after),
         open: None,
     };
     // Ends after an error, and drops the watcher before it is returned.
@@ -27,14 +27,14 @@ pub(super) fn watch(shared: Arc<Shared>, after: Option<Revision>) -> WatchStream
     }))
 }
 
-struct Watcher {
-    shared: Arc<Shared>,
+struct HistoryWatcher {
+    shared: Arc<SharedHistory>,
     changed: watch::Receiver<()>,
-    phase: Phase,
+    phase: WatchPhase,
     open: Option<Open>,
 }
 
-enum Phase {
+enum WatchPhase {
     /// Nothing was read yet.
     Start(Option<Revision>),
     Snapshot(Snapshot),
@@ -59,7 +59,7 @@ struct Snapshot {
 }
 
 /// Counts an open watch.
-struct Open(Arc<Shared>);
+struct Open(Arc<SharedHistory>);
 
 impl Drop for Open {
     fn drop(&mut self) {
@@ -68,7 +68,7 @@ impl Drop for Open {
 }
 
 /// Counts a reader of the pinned snapshot; the last one drops the snapshot.
-struct Reading(Arc<Shared>);
+struct Reading(Arc<SharedHistory>);
 
 impl Drop for Reading {
     fn drop(&mut self) {
@@ -82,16 +82,16 @@ impl Drop for Reading {
     }
 }
 
-impl Watcher {
+impl HistoryWatcher {
     async fn next(&mut self) -> Result<WatchItem, WatchError> {
         loop {
             let item = match &mut self.phase {
-                Phase::Start(after) => {
+                WatchPhase::Start(after) => {
                     let after = *after;
                     self.start(after)?
                 }
-                Phase::Snapshot(_) => self.next_of_snapshot().await?,
-                Phase::Live { .. } => self.next_of_ring().await?,
+                WatchPhase::Snapshot(_) => self.next_of_snapshot().await?,
+                WatchPhase::Live { .. } => self.next_of_ring().await?,
             };
             if let Some(item) = item {
                 return Ok(item);
@@ -116,13 +116,13 @@ impl Watcher {
         if let Some(at) = after
             && !matches!(core.ring.after(at), After::Unknown)
         {
-            self.phase = Phase::Live { at, quiet: true };
+            self.phase = WatchPhase::Live { at, quiet: true };
             return Ok(None);
         }
         let pinned = core.pin();
         core.pinned_readers += 1;
         core.snapshots += 1;
-        self.phase = Phase::Snapshot(Snapshot {
+        self.phase = WatchPhase::Snapshot(Snapshot {
             pinned: Arc::downgrade(&pinned),
             revision: pinned.revision,
             last: None,
@@ -134,7 +134,7 @@ impl Watcher {
     }
 
     async fn next_of_snapshot(&mut self) -> Result<Option<WatchItem>, WatchError> {
-        let Phase::Snapshot(snapshot) = &mut self.phase else {
+        let WatchPhase::Snapshot(snapshot) = &mut self.phase else {
             return Ok(None);
         };
         if let Some(piece) = snapshot.pieces.pop_front() {
@@ -142,7 +142,7 @@ impl Watcher {
         }
         let at = snapshot.revision;
         if snapshot.complete {
-            self.phase = Phase::Live { at, quiet: false };
+            self.phase = WatchPhase::Live { at, quiet: false };
             return Ok(Some(WatchItem::SnapshotEnd(at)));
         }
         let Some(pinned) = snapshot.pinned.upgrade() else {
@@ -161,7 +161,7 @@ impl Watcher {
     }
 
     async fn next_of_ring(&mut self) -> Result<Option<WatchItem>, WatchError> {
-        let Phase::Live { at, quiet } = &mut self.phase else {
+        let WatchPhase::Live { at, quiet } = &mut self.phase else {
             return Ok(None);
         };
         self.changed.mark_unchanged();
@@ -201,7 +201,7 @@ enum Look {
     Closed(String),
 }
 
-fn look(shared: &Shared, at: Revision) -> Look {
+fn look(shared: &SharedHistory, at: Revision) -> Look {
     let core = shared.core.lock();
     match core.ring.after(at) {
         After::Next(applied) => {

@@ -51,7 +51,7 @@ fn unsigned(value: TokenId) -> Packed {
             length: 2,
         };
     }
-    let Form {
+    let NumberEncoding {
         head,
         shift,
         length,
@@ -67,7 +67,7 @@ fn unsigned(value: TokenId) -> Packed {
 
 /// How a number is written.
 #[derive(Clone, Copy)]
-struct Form {
+struct NumberEncoding {
     /// The head's byte, 0 if the number itself is it.
     head: u8,
     /// Bits of its four bytes that are left out.
@@ -77,21 +77,21 @@ struct Form {
 }
 
 /// By the number's bits.
-const FORMS: [Form; TokenId::BITS as usize + 1] = {
-    let mut forms = [Form::new(0, 32, 1); TokenId::BITS as usize + 1];
+const FORMS: [NumberEncoding; TokenId::BITS as usize + 1] = {
+    let mut forms = [NumberEncoding::new(0, 32, 1); TokenId::BITS as usize + 1];
     let mut bits = 6;
     while bits < forms.len() {
         forms[bits] = match bits {
-            ..=8 => Form::new(24, 24, 2),
-            9..=16 => Form::new(25, 16, 3),
-            _ => Form::new(26, 0, 5),
+            ..=8 => NumberEncoding::new(24, 24, 2),
+            9..=16 => NumberEncoding::new(25, 16, 3),
+            _ => NumberEncoding::new(26, 0, 5),
         };
         bits += 1;
     }
     forms
 };
 
-impl Form {
+impl NumberEncoding {
     const fn new(head: u8, shift: u8, length: u8) -> Self {
         Self {
             head,

@@ -1,6 +1,6 @@
 //! When a scorer is left out, and when it is looked at again. Pure: time is given.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use services_edge::backoff::Backoff;
 
@@ -9,7 +9,7 @@ const LIMIT: u32 = 12;
 
 /// What went wrong, by how much it says about the scorer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum ScorerFailure {
     /// It cannot be reached, or says that it serves nobody.
     Away,
     /// No answer in the time that a request has.
@@ -18,7 +18,7 @@ pub(super) enum Trouble {
     Outrun,
 }
 
-impl Trouble {
+impl ScorerFailure {
     fn points(self) -> u32 {
         match self {
             Self::Away => LIMIT,
@@ -51,7 +51,7 @@ impl Breaker {
 
     /// Something went wrong. `jitter` is from 0 to 1. Returns whether the scorer
     /// is left out from now on.
-    pub(super) fn failed(&mut self, trouble: Trouble, now: Instant, jitter: f64) -> bool {
+    pub(super) fn failed(&mut self, trouble: ScorerFailure, now: Instant, jitter: f64) -> bool {
         if self.out_until.is_some() {
             return false;
         }
@@ -95,19 +95,21 @@ impl Breaker {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn who_cannot_be_reached_is_left_out_at_once_and_who_is_silent_after_three() {
         let now = Instant::now();
         let mut away = Breaker::default();
-        assert!(away.failed(Trouble::Away, now, 1.0));
+        assert!(away.failed(ScorerFailure::Away, now, 1.0));
         assert!(!away.is_closed());
         let mut silent = Breaker::default();
-        assert!(!silent.failed(Trouble::Silent, now, 1.0));
-        assert!(!silent.failed(Trouble::Silent, now, 1.0));
+        assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));
+        assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));
         assert!(silent.is_closed());
-        assert!(silent.failed(Trouble::Silent, now, 1.0));
+        assert!(silent.failed(ScorerFailure::Silent, now, 1.0));
         assert!(!silent.is_closed());
     }
 
@@ -116,8 +118,8 @@ mod tests {
         let now = Instant::now();
         let mut breaker = Breaker::default();
         for _ in 0..100 {
-            assert!(!breaker.failed(Trouble::Silent, now, 1.0));
-            assert!(!breaker.failed(Trouble::Outrun, now, 1.0));
+            assert!(!breaker.failed(ScorerFailure::Silent, now, 1.0));
+            assert!(!breaker.failed(ScorerFailure::Outrun, now, 1.0));
             breaker.answered();
         }
         assert!(breaker.is_closed());
@@ -127,7 +129,7 @@ mod tests {
     fn pauses_grow_to_a_bound_and_end_with_one_probe_each() {
         let mut now = Instant::now();
         let mut breaker = Breaker::default();
-        breaker.failed(Trouble::Away, now, 1.0);
+        breaker.failed(ScorerFailure::Away, now, 1.0);
         let mut pause = Backoff::default().min;
         for _ in 0..20 {
             assert!(!breaker.wants_probe(now + pause - Duration::from_millis(1)));
@@ -147,9 +149,9 @@ mod tests {
     fn who_is_well_but_does_not_answer_waits_longer_each_time() {
         let now = Instant::now();
         let mut breaker = Breaker::default();
-        breaker.failed(Trouble::Away, now, 1.0);
+        breaker.failed(ScorerFailure::Away, now, 1.0);
         breaker.probed(true, now, 1.0);
-        breaker.failed(Trouble::Away, now, 1.0);
+        breaker.failed(ScorerFailure::Away, now, 1.0);
         assert!(!breaker.wants_probe(now + Backoff::default().min));
         assert!(breaker.wants_probe(now + Backoff::default().min * 2));
     }

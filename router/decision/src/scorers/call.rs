@@ -16,9 +16,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use proto_api::{Failure, FailureKind, v1};
 
-use super::breaker::Trouble;
-use super::node::Node;
-use super::{ScoreError, Shared};
+use super::breaker::ScorerFailure;
+use super::node::ScorerNode;
+use super::{ScoreError, ScorerClient};
 
 /// Scorers asked for one question, at most.
 const ATTEMPTS: usize = 4;
@@ -28,22 +28,22 @@ const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
 
 /// One question on its way.
 pub(super) struct Call<'a> {
-    shared: &'a Shared,
+    shared: &'a ScorerClient,
     request: v1::ScoreRequest,
     /// The question's size, which its duration is compared by.
     bytes: usize,
     began: Instant,
     deadline: Instant,
-    asked: Vec<Arc<Node>>,
+    asked: Vec<Arc<ScorerNode>>,
     /// When each of them was asked.
     asked_at: Vec<Instant>,
     /// The position of the one that was asked because the first was slow.
     hedge: Option<usize>,
-    running: FuturesUnordered<BoxFuture<'static, Ended>>,
+    running: FuturesUnordered<BoxFuture<'static, AttemptResult>>,
 }
 
 /// The position of a scorer that was asked, and what came of it.
-type Ended = (usize, Result<v1::ScoreResponse, Failure>);
+type AttemptResult = (usize, Result<v1::ScoreResponse, Failure>);
 
 /// What happens next if nobody answers.
 enum Next {
@@ -54,7 +54,7 @@ enum Next {
 
 impl<'a> Call<'a> {
     pub(super) fn new(
-        shared: &'a Shared,
+        shared: &'a ScorerClient,
         request: v1::ScoreRequest,
         bytes: usize,
         deadline: Instant,
@@ -156,7 +156,7 @@ impl<'a> Call<'a> {
     }
 
     /// Whether an answer can be used; keeps the scorer's record.
-    fn judge(&self, (position, result): Ended) -> Result<v1::ScoreResponse, ScoreError> {
+    fn judge(&self, (position, result): AttemptResult) -> Result<v1::ScoreResponse, ScoreError> {
         let node = &self.asked[position];
         let scorer = || node.name.clone();
         let mut response = result.map_err(|failure| {
@@ -176,11 +176,11 @@ impl<'a> Call<'a> {
         Ok(response)
     }
 
-    fn note_failure(&self, node: &Node, failure: &Failure) {
+    fn note_failure(&self, node: &ScorerNode, failure: &Failure) {
         let trouble = match failure.kind {
-            FailureKind::Unavailable => Trouble::Away,
+            FailureKind::Unavailable => ScorerFailure::Away,
             FailureKind::DeadlineExceeded | FailureKind::Cancelled | FailureKind::Internal => {
-                Trouble::Silent
+                ScorerFailure::Silent
             }
             // It is well, and says no.
             _ => return node.answered(),
@@ -198,8 +198,8 @@ impl<'a> Call<'a> {
         let earlier = self.asked.iter().zip(&self.asked_at).take(winner);
         for (node, at) in earlier {
             let trouble = match at.elapsed() >= self.half() {
-                true => Trouble::Silent,
-                false => Trouble::Outrun,
+                true => ScorerFailure::Silent,
+                false => ScorerFailure::Outrun,
             };
             self.blame(node, trouble);
         }
@@ -207,12 +207,12 @@ impl<'a> Call<'a> {
 
     fn late(&self) -> ScoreError {
         for node in &self.asked {
-            self.blame(node, Trouble::Silent);
+            self.blame(node, ScorerFailure::Silent);
         }
         ScoreError::Late(self.began.elapsed())
     }
 
-    fn blame(&self, node: &Node, trouble: Trouble) {
+    fn blame(&self, node: &ScorerNode, trouble: ScorerFailure) {
         if node.failed(trouble) {
             self.shared.stats.left_out.inc();
         }

@@ -14,11 +14,11 @@ const WEIGHT: f64 = 1.0 / 16.0;
 pub(super) struct Hedging {
     /// Extra requests per request, at most.
     share: f64,
-    state: Mutex<State>,
+    state: Mutex<HedgeBudget>,
 }
 
 #[derive(Debug)]
-struct State {
+struct HedgeBudget {
     saved: f64,
     /// How many of the latest extra requests answered first, 0 to 1.
     wins: f64,
@@ -26,7 +26,7 @@ struct State {
 
 impl Hedging {
     pub(super) fn new(share: f64) -> Self {
-        let state = State {
+        let state = HedgeBudget {
             saved: 1.0,
             wins: 0.5,
         };
@@ -60,7 +60,7 @@ impl Hedging {
         state.wins += WEIGHT * (f64::from(u8::from(won)) - state.wins);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HedgeBudget> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

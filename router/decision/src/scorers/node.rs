@@ -11,12 +11,12 @@ use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
 
 use super::api::ScorerApi;
-use super::breaker::{Breaker, Trouble};
+use super::breaker::{Breaker, ScorerFailure};
 
 /// How long a look at a scorer that was left out may take.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Node {
+pub(super) struct ScorerNode {
     /// The address, or that the scorer runs in this process: for logs and errors.
     pub(super) name: String,
     api: Arc<dyn ScorerApi>,
@@ -26,7 +26,7 @@ pub(super) struct Node {
     stale: AtomicBool,
 }
 
-impl fmt::Debug for Node {
+impl fmt::Debug for ScorerNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Node").field(&self.name).finish()
     }
@@ -41,7 +41,7 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-impl Node {
+impl ScorerNode {
     pub(super) fn new(name: String, api: Arc<dyn ScorerApi>) -> Arc<Self> {
         Arc::new(Self {
             name,
@@ -133,7 +133,7 @@ impl Node {
     }
 
     /// Something went wrong; whether it is left out from now on.
-    pub(super) fn failed(&self, trouble: Trouble) -> bool {
+    pub(super) fn failed(&self, trouble: ScorerFailure) -> bool {
         let left_out = self
             .breaker()
             .failed(trouble, Instant::now(), rand::rng().random());

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::api::{GrpcScorer, ScorerApi};
-use super::node::Node;
+use super::node::ScorerNode;
 use crate::ScorersSettings;
 
 /// Scorers known at a time.
@@ -35,18 +35,18 @@ type Addresses = BTreeMap<SocketAddr, Option<String>>;
 
 /// Every scorer by address.
 #[derive(Debug)]
-pub(super) struct Pool {
-    nodes: ArcSwap<Vec<Arc<Node>>>,
+pub(super) struct ScorerPool {
+    nodes: ArcSwap<Vec<Arc<ScorerNode>>>,
     /// Where the next choice begins.
     next: AtomicUsize,
     tls: ClientTls,
     token: Option<Arc<TokenFile>>,
 }
 
-impl Pool {
+impl ScorerPool {
     /// The one that runs in this process, for good.
     pub(super) fn of_own(scorer: Arc<dyn ScorerApi>) -> Self {
-        let node = Node::new("in this process".to_owned(), scorer);
+        let node = ScorerNode::new("in this process".to_owned(), scorer);
         Self {
             nodes: ArcSwap::from_pointee(vec![node]),
             next: AtomicUsize::new(0),
@@ -74,17 +74,17 @@ impl Pool {
         pool
     }
 
-    pub(super) fn nodes(&self) -> Arc<Vec<Arc<Node>>> {
+    pub(super) fn nodes(&self) -> Arc<Vec<Arc<ScorerNode>>> {
         self.nodes.load_full()
     }
 
     /// Whom to ask next: the better of two that take turns, among those that are
     /// not left out and not in `tried`.
-    pub(super) fn choose(&self, tried: &[Arc<Node>]) -> Option<Arc<Node>> {
+    pub(super) fn choose(&self, tried: &[Arc<ScorerNode>]) -> Option<Arc<ScorerNode>> {
         let nodes = self.nodes.load();
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let rotated = (0..nodes.len()).map(|step| &nodes[first.wrapping_add(step) % nodes.len()]);
-        let is_tried = |node: &Arc<Node>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));
+        let is_tried = |node: &Arc<ScorerNode>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));
         rotated
             .filter(|node| node.is_in() && !is_tried(node))
             .take(2)
@@ -150,11 +150,11 @@ impl Pool {
         self.nodes.store(Arc::new(nodes));
     }
 
-    fn connect(&self, address: SocketAddr, host: Option<&str>) -> Option<Arc<Node>> {
+    fn connect(&self, address: SocketAddr, host: Option<&str>) -> Option<Arc<ScorerNode>> {
         let tls = host.map(|host| (&self.tls, host));
         GrpcScorer::new(address, tls, self.token.clone())
             .inspect_err(|error| tracing::error!(scorer = %address, error, "unusable address"))
-            .map(|scorer| Node::new(address.to_string(), Arc::new(scorer)))
+            .map(|scorer| ScorerNode::new(address.to_string(), Arc::new(scorer)))
             .ok()
     }
 }

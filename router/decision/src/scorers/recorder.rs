@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
+use super::ScorerClient;
 
 /// Records that wait; more are dropped, and counted.
 pub(super) const QUEUE: usize = 4096;
@@ -35,15 +35,15 @@ const RETRY: Backoff = Backoff {
 };
 
 /// A record that waits.
-pub(super) struct Waiting {
+pub(super) struct QueuedRecord {
     pub(super) request: v1::RecordRouteRequest,
     pub(super) since: Instant,
 }
 
 /// Sends what the queue holds, until `stop`; what waits then is lost.
 pub(super) async fn run(
-    shared: Arc<Shared>,
-    queue: mpsc::Receiver<Waiting>,
+    shared: Arc<ScorerClient>,
+    queue: mpsc::Receiver<QueuedRecord>,
     stop: CancellationToken,
 ) {
     let gathered = stream::unfold(queue, |mut queue| async move {
@@ -69,7 +69,7 @@ pub(super) async fn run(
 }
 
 /// Whether a scorer took it in its lifetime.
-async fn record(shared: &Shared, waiting: Waiting) -> bool {
+async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
     let lifetime = match waiting.request.lifetime_ms {
         0 => RECORD_TIMEOUT,
         millis => Duration::from_millis(u64::from(millis)),

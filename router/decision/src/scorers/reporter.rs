@@ -10,13 +10,13 @@ use proto_api::v1;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
+use super::ScorerClient;
 
 /// A scorer can explain a request so long after its end, at the latest.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long one scorer may take.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Decisions that wait; more push out the oldest.
 const WAITING: usize = 4096;
@@ -28,7 +28,7 @@ const TOGETHER: usize = 512;
 
 /// A decision that scorers are told of, and again when its request has ended.
 #[derive(Debug)]
-pub(crate) struct Report {
+pub(crate) struct DecisionReport {
     number: u64,
     decision: Mutex<v1::Decision>,
 }
@@ -39,10 +39,10 @@ pub(super) struct Reports {
     picker: String,
     next_number: AtomicU64,
     /// By number. Encoded when they are sent: most requests have ended by then.
-    waiting: Mutex<BTreeMap<u64, Arc<Report>>>,
+    waiting: Mutex<BTreeMap<u64, Arc<DecisionReport>>>,
 }
 
-impl Report {
+impl DecisionReport {
     fn decision(&self) -> MutexGuard<'_, v1::Decision> {
         self.decision.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -58,22 +58,22 @@ impl Reports {
         }
     }
 
-    pub(super) fn begin(&self, mut decision: v1::Decision) -> Arc<Report> {
+    pub(super) fn begin(&self, mut decision: v1::Decision) -> Arc<DecisionReport> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         decision.number = number;
         decision.picker.clone_from(&self.picker);
         let decision = Mutex::new(decision);
-        let report = Arc::new(Report { number, decision });
+        let report = Arc::new(DecisionReport { number, decision });
         self.add(&report);
         report
     }
 
-    pub(super) fn end(&self, report: &Arc<Report>, result: v1::DecisionResult) {
+    pub(super) fn end(&self, report: &Arc<DecisionReport>, result: v1::DecisionResult) {
         report.decision().result = Some(result);
         self.add(report);
     }
 
-    fn add(&self, report: &Arc<Report>) {
+    fn add(&self, report: &Arc<DecisionReport>) {
         let mut waiting = self.waiting();
         waiting.insert(report.number, Arc::clone(report));
         if waiting.len() > WAITING {
@@ -81,22 +81,22 @@ impl Reports {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Report>>> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<DecisionReport>>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+pub(super) async fn run(shared: Arc<ScorerClient>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         send(&shared).await;
     }
     // The last requests of a picker that drains.
-    let _ = tokio::time::timeout(PATIENCE, send(&shared)).await;
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, send(&shared)).await;
 }
 
-async fn send(shared: &Shared) {
+async fn send(shared: &ScorerClient) {
     let nodes = shared.pool.nodes();
     let reached: Vec<_> = nodes.iter().filter(|node| node.is_in()).collect();
     if reached.is_empty() {
@@ -111,7 +111,7 @@ async fn send(shared: &Shared) {
         };
         let told = reached
             .iter()
-            .map(|node| node.report_decisions(report.clone(), PATIENCE));
+            .map(|node| node.report_decisions(report.clone(), REPORT_TIMEOUT));
         join_all(told).await;
     }
 }

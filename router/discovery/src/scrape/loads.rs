@@ -15,7 +15,7 @@ use super::mistake::KINDS;
 /// How busy every endpoint of the pool is. Readers never wait.
 #[derive(Debug)]
 pub struct Loads {
-    slots: ArcSwap<HashMap<SocketAddr, Arc<Slot>>>,
+    slots: ArcSwap<HashMap<SocketAddr, Arc<LoadSlot>>>,
     stale_after: Duration,
     answered: AtomicU64,
     failed: [AtomicU64; KINDS.len()],
@@ -72,13 +72,13 @@ pub struct LoadCounters {
 
 /// What is kept of one endpoint.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct LoadSlot {
     sample: ArcSwapOption<EngineLoad>,
     failures: AtomicU32,
     is_unreachable: AtomicBool,
 }
 
-impl Slot {
+impl LoadSlot {
     pub(super) fn failures(&self) -> u32 {
         self.failures.load(Ordering::Relaxed)
     }
@@ -165,11 +165,11 @@ impl Loads {
         self.slots.store(Arc::new(slots));
     }
 
-    pub(super) fn slot(&self, address: &SocketAddr) -> Option<Arc<Slot>> {
+    pub(super) fn slot(&self, address: &SocketAddr) -> Option<Arc<LoadSlot>> {
         self.slots.load().get(address).cloned()
     }
 
-    pub(super) fn record(&self, slot: &Slot, outcome: &Result<EngineLoad, LoadMistake>) {
+    pub(super) fn record(&self, slot: &LoadSlot, outcome: &Result<EngineLoad, LoadMistake>) {
         let is_unreachable = matches!(outcome, Err(LoadMistake::Connect(_)));
         slot.is_unreachable.store(is_unreachable, Ordering::Relaxed);
         match outcome {

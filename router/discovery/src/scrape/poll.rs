@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::fetch::Fetcher;
-use super::loads::{Loads, Slot};
+use super::loads::{LoadSlot, Loads};
 use super::{EngineLoad, LoadMistake, ScrapeMistake, ScrapeSettings};
 use crate::endpoint::BaseUrl;
 use crate::{PoolEndpoint, PoolView};
@@ -31,10 +31,10 @@ const KEY_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Scraper {
     pool: watch::Receiver<Arc<PoolView>>,
     key_file: Option<PathBuf>,
-    shared: Arc<Shared>,
+    shared: Arc<ScrapeContext>,
 }
 
-struct Shared {
+struct ScrapeContext {
     settings: ScrapeSettings,
     authorization: ArcSwapOption<HeaderValue>,
     loads: Arc<Loads>,
@@ -53,7 +53,7 @@ impl Scraper {
         pool: watch::Receiver<Arc<PoolView>>,
     ) -> Result<Self, ScrapeMistake> {
         settings.validate()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ScrapeContext {
             settings,
             authorization: ArcSwapOption::empty(),
             loads: Arc::new(Loads::new(settings.stale_after)),
@@ -109,7 +109,7 @@ impl Scraper {
 }
 
 /// Starts the polls that are missing, and ends those of endpoints that left.
-fn follow(shared: &Arc<Shared>, view: &PoolView, polls: &mut Polls) {
+fn follow(shared: &Arc<ScrapeContext>, view: &PoolView, polls: &mut Polls) {
     let endpoints: HashMap<SocketAddr, &Arc<PoolEndpoint>> = view
         .all_endpoints()
         .map(|endpoint| (endpoint.address, endpoint))
@@ -134,7 +134,7 @@ fn follow(shared: &Arc<Shared>, view: &PoolView, polls: &mut Polls) {
     }
 }
 
-impl Shared {
+impl ScrapeContext {
     async fn follow_key(&self, path: &Path) {
         let mut logged = None;
         loop {
@@ -167,8 +167,8 @@ async fn read_key(path: &Path) -> std::io::Result<HeaderValue> {
 /// Asks one endpoint, again and again.
 struct Poll {
     fetcher: Fetcher,
-    shared: Arc<Shared>,
-    slot: Arc<Slot>,
+    shared: Arc<ScrapeContext>,
+    slot: Arc<LoadSlot>,
     /// The kind of failure that the log names last.
     logged_failure: Option<&'static str>,
     logged_stale: bool,

@@ -1,4 +1,7 @@
 //! An engine's load from its metrics in Prometheus text.
+//!
+//! Only the few lines that matter are parsed. Even so 76 kB take 0.14 to 0.26 ms, five times a
+//! second for each endpoint.
 
 use std::str::FromStr;
 use std::time::Instant;

@@ -15,7 +15,9 @@ use tonic::{Code, Status};
 use super::limits::{BufferedBytes, StreamContext, StreamPermit};
 use super::messages::{HEADERS_BYTES_MAX, Messages, Unread};
 use super::service::{Answers, WaitingAnswer};
-use crate::stream::{Action, Answer, Event, Question, Route, Stream, Violation, Waits};
+use crate::stream::{
+    Action, BufferedRequest, Event, PickerMessage, Route, Stream, Violation, Waits,
+};
 use crate::wire::{self, GatewayMessage};
 use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed};
 
@@ -23,7 +25,7 @@ use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest,
 /// better where to go than we do.
 const DECISION_GRACE: Duration = Duration::from_millis(250);
 
-pub(super) struct Driver {
+pub(super) struct StreamDriver {
     context: Arc<StreamContext>,
     permit: StreamPermit,
     answers: Answers,
@@ -39,14 +41,14 @@ pub(super) struct Driver {
     listening: bool,
 }
 
-enum Heard {
+enum StreamInput {
     Message(Box<GatewayMessage>),
     Decided(Result<Routed, Refused>),
     Late,
     Other(Event),
 }
 
-impl Driver {
+impl StreamDriver {
     pub(super) fn new(context: Arc<StreamContext>, permit: StreamPermit, answers: Answers) -> Self {
         let stream = Stream::new(context.settings.rules(), rand::random());
         let now = Instant::now();
@@ -85,31 +87,31 @@ impl Driver {
         &mut self,
         incoming: &mut Messages,
         stop: &mut std::pin::Pin<Box<WaitForCancellationFutureOwned>>,
-    ) -> Heard {
+    ) -> StreamInput {
         let until = self.until();
         tokio::select! {
             biased;
-            () = stop => Heard::Other(Event::Stopped),
+            () = stop => StreamInput::Other(Event::Stopped),
             decided = settled(&mut self.decision) => {
                 self.decision = None;
-                Heard::Decided(decided)
+                StreamInput::Decided(decided)
             }
             message = incoming.next(), if self.listening => self.heard(message),
-            () = self.answers.closed() => Heard::Other(Event::Reset),
-            () = sleep_until(until.unwrap_or(self.heard).into()), if until.is_some() => Heard::Late,
+            () = self.answers.closed() => StreamInput::Other(Event::Reset),
+            () = sleep_until(until.unwrap_or(self.heard).into()), if until.is_some() => StreamInput::Late,
         }
     }
 
-    fn heard(&mut self, message: Result<Option<GatewayMessage>, Unread>) -> Heard {
+    fn heard(&mut self, message: Result<Option<GatewayMessage>, Unread>) -> StreamInput {
         match message {
-            Ok(Some(message)) => Heard::Message(Box::new(message)),
+            Ok(Some(message)) => StreamInput::Message(Box::new(message)),
             Ok(None) => {
                 self.listening = false;
-                Heard::Other(Event::HalfClosed)
+                StreamInput::Other(Event::HalfClosed)
             }
             Err(reason) => {
                 self.listening = false;
-                Heard::Other(reason.event(self.stream.waits_for() == Waits::Response))
+                StreamInput::Other(reason.event(self.stream.waits_for() == Waits::Response))
             }
         }
     }
@@ -127,12 +129,12 @@ impl Driver {
         }
     }
 
-    async fn handle(&mut self, heard: Heard) -> ControlFlow<()> {
+    async fn handle(&mut self, heard: StreamInput) -> ControlFlow<()> {
         let event = match heard {
-            Heard::Message(message) => return self.message(*message).await,
-            Heard::Decided(decided) => self.decided(decided),
-            Heard::Late => self.late(),
-            Heard::Other(event) => event,
+            StreamInput::Message(message) => return self.message(*message).await,
+            StreamInput::Decided(decided) => self.decided(decided),
+            StreamInput::Late => self.late(),
+            StreamInput::Other(event) => event,
         };
         self.apply(event).await
     }
@@ -273,7 +275,7 @@ impl Driver {
         }
     }
 
-    fn ask(&mut self, question: Question) {
+    fn ask(&mut self, question: BufferedRequest) {
         let stats = &self.context.stats;
         let ignored = u64::try_from(question.subset_ignored).unwrap_or(u64::MAX);
         stats.subset_entries_ignored.add(ignored);
@@ -299,14 +301,14 @@ impl Driver {
 
     /// Waits for a gateway that does not read: for parts of a request only so
     /// long, for parts of a response as long as the client takes.
-    async fn send(&mut self, answer: Answer) -> ControlFlow<()> {
-        if let Answer::Immediate(refused) = &answer {
+    async fn send(&mut self, answer: PickerMessage) -> ControlFlow<()> {
+        if let PickerMessage::Immediate(refused) = &answer {
             self.context.stats.refused(refused.kind).inc();
             tracing::info!(kind = ?refused.kind, reason = %refused, "Request refused");
         }
         let bounded = answer.of_request();
         let held = match &answer {
-            Answer::ResponseBody { .. } => self.passing.take(),
+            PickerMessage::ResponseBody { .. } => self.passing.take(),
             _ => None,
         };
         let waiting = WaitingAnswer {

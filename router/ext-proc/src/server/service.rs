@@ -22,10 +22,10 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::server::NamedService;
 
-use super::driver::Driver;
+use super::driver::StreamDriver;
 use super::limits::{BufferedBytes, StreamContext, StreamPermit};
 use super::messages::Messages;
-use crate::stream::Answer;
+use crate::stream::PickerMessage;
 use crate::wire;
 
 /// Answers that wait for the gateway to read them. What they hold is counted.
@@ -91,7 +91,7 @@ impl Service<Request<Body>> for Processor {
                 tokio::spawn(drive(context, permit, request.into_body(), answers));
             }
             None => {
-                let refusal = wire::write(Answer::Immediate(crowded(&self.context)));
+                let refusal = wire::write(PickerMessage::Immediate(crowded(&self.context)));
                 // The channel is new: there is room.
                 let _ = answers.try_send(WaitingAnswer {
                     message: Ok(refusal),
@@ -126,7 +126,7 @@ fn trailers(status: &Status) -> Frame<Bytes> {
 
 async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, answers: Answers) {
     let mut incoming = Messages::new(body, &context);
-    let driver = Driver::new(context, permit, answers.clone());
+    let driver = StreamDriver::new(context, permit, answers.clone());
     let driven = AssertUnwindSafe(driver.run(&mut incoming)).catch_unwind();
     if Box::pin(driven).await.is_err() {
         // Ending with OK would make the gateway send an empty body on.
@@ -135,7 +135,7 @@ async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, an
     }
     incoming.forget();
     drop(answers);
-    // Whoever still sends after that is cut off.
+    // A client that still sends after that is cut off.
     let _ = timeout(LINGER, incoming.drain()).await;
 }
 

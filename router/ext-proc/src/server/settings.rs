@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use services_edge::config::{ByteSize, HumanDuration, Mistakes, byte_size, human_duration};
 use services_edge::tls::TlsSource;
 
-use crate::stream::Rules;
+use crate::stream::StreamRules;
 
 /// How ext_proc is served.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,8 +146,8 @@ impl Settings {
         }
     }
 
-    pub(super) fn rules(&self) -> Rules {
-        Rules {
+    pub(super) fn rules(&self) -> StreamRules {
+        StreamRules {
             body_bytes_max: self.body_bytes_max,
             destinations_max: self.destinations_max,
             test_selection: self.test_endpoint_selection,

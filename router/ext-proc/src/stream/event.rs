@@ -12,10 +12,10 @@ pub(crate) enum Event {
     /// How the gateway is configured; comes before the first message.
     Protocol(Protocol),
     RequestHeaders(RequestHead),
-    RequestBody(Chunk),
+    RequestBody(BodyChunk),
     RequestTrailers,
     ResponseHeaders(ResponseHead),
-    ResponseBody(Chunk),
+    ResponseBody(BodyChunk),
     ResponseTrailers,
     /// The question of [`Action::Decide`] has been answered.
     Decided(Result<Route, Refused>),
@@ -36,9 +36,9 @@ pub(crate) enum Event {
 pub(crate) enum Action {
     /// Find an endpoint; [`Event::Decided`] is the answer. At most once. Wanted for as long as
     /// the stream [waits for it](super::Waits::Decision).
-    Decide(Question),
+    Decide(BufferedRequest),
     /// Tell the gateway.
-    Send(Answer),
+    Send(PickerMessage),
     /// Tell the observer that the response has begun.
     Responded(u16, Option<SocketAddr>),
     /// Tell the observer that a part of the body has passed.
@@ -81,7 +81,7 @@ impl RequestHead {
 
 /// A part of a body: Envoy's `HttpBody` and `StreamedBodyResponse`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Chunk {
+pub(crate) struct BodyChunk {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) bytes: Bytes,
     #[prost(bool, tag = "2")]
@@ -97,7 +97,7 @@ pub(crate) struct ResponseHead {
 }
 
 /// A request in need of an endpoint. Holds a user's text.
-pub(crate) struct Question {
+pub(crate) struct BufferedRequest {
     pub(crate) request_id: String,
     pub(crate) path: String,
     pub(crate) headers: Headers,
@@ -107,7 +107,7 @@ pub(crate) struct Question {
     pub(crate) subset_ignored: usize,
 }
 
-impl std::fmt::Debug for Question {
+impl std::fmt::Debug for BufferedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Question")
             .field("request_id", &self.request_id)
@@ -128,7 +128,7 @@ pub(crate) struct Route {
 
 /// One message to the gateway.
 #[derive(PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum PickerMessage {
     RequestHeaders(Mutation),
     RequestBody {
         bytes: Bytes,
@@ -148,7 +148,7 @@ pub(crate) enum Answer {
     Immediate(Refused),
 }
 
-impl Answer {
+impl PickerMessage {
     /// It belongs to the request, whose parts must not wait for ever.
     pub(crate) fn of_request(&self) -> bool {
         matches!(
@@ -161,7 +161,7 @@ impl Answer {
     }
 }
 
-impl std::fmt::Debug for Answer {
+impl std::fmt::Debug for PickerMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::RequestHeaders(mutation) => write!(f, "RequestHeaders({mutation:?})"),

@@ -7,7 +7,7 @@ use super::*;
 
 const LIMIT: usize = 150_000;
 
-const RULES: Rules = Rules {
+const RULES: StreamRules = StreamRules {
     body_bytes_max: LIMIT,
     destinations_max: 1,
     test_selection: false,
@@ -100,15 +100,15 @@ impl Seen {
         Ok(())
     }
 
-    fn answer(&mut self, answer: &Answer) -> Result<(), TestCaseError> {
+    fn answer(&mut self, answer: &PickerMessage) -> Result<(), TestCaseError> {
         let rank = match answer {
-            Answer::RequestHeaders(_) => 1,
-            Answer::RequestBody { bytes, .. } => {
+            PickerMessage::RequestHeaders(_) => 1,
+            PickerMessage::RequestBody { bytes, .. } => {
                 prop_assert!(bytes.len() <= 62_000);
                 2
             }
-            Answer::RequestTrailers => 3,
-            Answer::Immediate(_) => {
+            PickerMessage::RequestTrailers => 3,
+            PickerMessage::Immediate(_) => {
                 prop_assert!(!self.routed);
                 return Ok(());
             }
@@ -118,7 +118,7 @@ impl Seen {
         prop_assert!(!self.after_the_end);
         self.after_the_end = matches!(
             answer,
-            Answer::RequestBody {
+            PickerMessage::RequestBody {
                 end_of_stream: true,
                 ..
             }
@@ -181,7 +181,7 @@ proptest! {
         actions.extend(stream.on(decided(None)));
         let (mut out, mut ends) = (Vec::new(), Vec::new());
         for action in &actions {
-            if let Action::Send(Answer::RequestBody { bytes, end_of_stream }) = action {
+            if let Action::Send(PickerMessage::RequestBody { bytes, end_of_stream }) = action {
                 out.extend_from_slice(bytes);
                 ends.push(*end_of_stream);
             }
@@ -211,7 +211,7 @@ proptest! {
             prop_assert_eq!(sent.len(), 1);
             let same = matches!(
                 sent[0],
-                Action::Send(Answer::ResponseBody { bytes: sent, end_of_stream })
+                Action::Send(PickerMessage::ResponseBody { bytes: sent, end_of_stream })
                     if sent.len() == *bytes && *end_of_stream == last
             );
             prop_assert!(same);

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Action, Answer, Chunk, Mutation, Question, RequestHead, Route, Stream, Violation};
+use super::{
+    Action, BodyChunk, BufferedRequest, Mutation, PickerMessage, RequestHead, Route, Stream,
+    Violation,
+};
 use super::{body_answers, subset};
 use router_decision::{Headers, Refused, RefusedKind};
 
@@ -80,7 +83,7 @@ impl Stream {
         self.request = Request::Gathering(Box::new(Gathering { head, body: None }));
     }
 
-    pub(super) fn request_body(&mut self, chunk: Chunk, out: &mut Vec<Action>) {
+    pub(super) fn request_body(&mut self, chunk: BodyChunk, out: &mut Vec<Action>) {
         let limit = self.rules.body_bytes_max;
         let gathering = match &mut self.request {
             Request::Awaited => return self.fail(Violation::NoHeaders, out),
@@ -131,7 +134,7 @@ impl Stream {
             new_request_id: (!has_id).then(|| request_id.clone()),
             remove: present(&headers),
         }));
-        out.push(Action::Decide(Question {
+        out.push(Action::Decide(BufferedRequest {
             request_id,
             path: path_of(&headers),
             headers,
@@ -178,7 +181,7 @@ impl Stream {
         let mut remove = pending.remove;
         remove.extend(route.remove_headers);
         remove.retain(|name| !set.iter().any(|(known, _)| known == name));
-        out.push(Action::Send(Answer::RequestHeaders(Mutation {
+        out.push(Action::Send(PickerMessage::RequestHeaders(Mutation {
             destination,
             set,
             remove,
@@ -188,7 +191,7 @@ impl Stream {
             body_answers(body, !trailers, out);
         }
         if trailers {
-            out.push(Action::Send(Answer::RequestTrailers));
+            out.push(Action::Send(PickerMessage::RequestTrailers));
         }
         if self.half_closed {
             self.leave(out);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::request::Request;
-use super::{Action, Answer, Chunk, ResponseHead, Stream};
+use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
 use router_decision::{End, Usage, UsageTap};
 
 /// How far the response has come. Its end is the stream's end.
@@ -32,16 +32,16 @@ impl Stream {
         let has_body = !head.end_of_stream && !self.headers_only;
         let model_name = self.model_name.take().filter(|_| has_body);
         self.model_name = model_name.and_then(|name| name.for_response(header));
-        let answer = Answer::ResponseHeaders {
+        let answer = PickerMessage::ResponseHeaders {
             served: head.served.filter(|_| self.rules.test_selection),
             is_resized: self.model_name.is_some(),
         };
         self.pass(answer, head.end_of_stream, out);
     }
 
-    pub(super) fn response_body(&mut self, chunk: Chunk, out: &mut Vec<Action>) {
+    pub(super) fn response_body(&mut self, chunk: BodyChunk, out: &mut Vec<Action>) {
         self.response_began_without_headers();
-        let Chunk {
+        let BodyChunk {
             bytes,
             end_of_stream,
         } = chunk;
@@ -55,7 +55,7 @@ impl Stream {
             Some(name) => name.restore(&bytes, end_of_stream),
             None => bytes,
         };
-        let answer = Answer::ResponseBody {
+        let answer = PickerMessage::ResponseBody {
             bytes,
             end_of_stream,
         };
@@ -65,17 +65,17 @@ impl Stream {
     pub(super) fn response_trailers(&mut self, out: &mut Vec<Action>) {
         self.response_began_without_headers();
         if let Some(name) = self.model_name.as_mut().filter(|name| name.is_holding()) {
-            out.push(Action::Send(Answer::ResponseBody {
+            out.push(Action::Send(PickerMessage::ResponseBody {
                 bytes: name.finish(),
                 end_of_stream: false,
             }));
         }
-        self.pass(Answer::ResponseTrailers, true, out);
+        self.pass(PickerMessage::ResponseTrailers, true, out);
     }
 
     /// The observer is told before the last answer: the gateway leaves as soon as it has that
     /// one.
-    fn pass(&mut self, answer: Answer, last: bool, out: &mut Vec<Action>) {
+    fn pass(&mut self, answer: PickerMessage, last: bool, out: &mut Vec<Action>) {
         if last {
             self.finish(End::Complete, out);
         }

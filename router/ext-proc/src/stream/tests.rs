@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use super::*;
 use router_decision::{Headers, Subset};
 
-const RULES: Rules = Rules {
+const RULES: StreamRules = StreamRules {
     body_bytes_max: 200_000,
     destinations_max: 1,
     test_selection: false,
@@ -36,7 +36,7 @@ fn head_with(pairs: &[(&str, &str)], hint: Option<&[&str]>, end_of_stream: bool)
 }
 
 pub(super) fn request_body(bytes: &[u8], end_of_stream: bool) -> Event {
-    Event::RequestBody(Chunk {
+    Event::RequestBody(BodyChunk {
         bytes: Bytes::copy_from_slice(bytes),
         end_of_stream,
     })
@@ -51,7 +51,7 @@ pub(super) fn response_head(end_of_stream: bool) -> Event {
 }
 
 pub(super) fn response_body(bytes: &[u8], end_of_stream: bool) -> Event {
-    Event::ResponseBody(Chunk {
+    Event::ResponseBody(BodyChunk {
         bytes: Bytes::copy_from_slice(bytes),
         end_of_stream,
     })
@@ -85,7 +85,7 @@ fn routed(body: &[u8]) -> Stream {
     stream
 }
 
-fn question(actions: Vec<Action>) -> Question {
+fn question(actions: Vec<Action>) -> BufferedRequest {
     match actions.into_iter().next() {
         Some(Action::Decide(question)) => question,
         other => panic!("not a question: {other:?}"),
@@ -94,7 +94,7 @@ fn question(actions: Vec<Action>) -> Question {
 
 fn mutation(actions: Vec<Action>) -> Mutation {
     match actions.into_iter().next() {
-        Some(Action::Send(Answer::RequestHeaders(mutation))) => mutation,
+        Some(Action::Send(PickerMessage::RequestHeaders(mutation))) => mutation,
         other => panic!("not the headers: {other:?}"),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) enum EngineError {
     Silent(Duration),
 }
 
-pub(crate) struct Connection {
+pub(crate) struct EngineConnection {
     sender: SendRequest<Full<Bytes>>,
     dispatcher: http1::Connection<TokioIo<EngineStream>, Full<Bytes>>,
     /// The dispatcher has finished and must not be polled again.
@@ -42,7 +42,7 @@ pub(crate) struct Connection {
     silence: Silence,
 }
 
-impl Connection {
+impl EngineConnection {
     pub(crate) async fn over(stream: EngineStream) -> hyper::Result<Self> {
         let (sender, dispatcher) = http1::handshake(TokioIo::new(stream)).await?;
         Ok(Self {

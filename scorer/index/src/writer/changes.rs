@@ -20,7 +20,7 @@ const LONG: usize = 64;
 
 /// The last change of a set, and how many blocks have made it.
 #[derive(Debug, Default)]
-pub(super) struct Step {
+pub(super) struct SetChange {
     known: Option<(SetId, SetId)>,
     pub(super) blocks: u32,
 }
@@ -33,7 +33,7 @@ impl Writer {
         while at < keys.len() {
             let end = keys.len().min(at + CHUNK);
             self.keep_books_for_stores(end - at);
-            let (mut step, mut stored) = (Step::default(), 0);
+            let (mut step, mut stored) = (SetChange::default(), 0);
             while at < end {
                 let group = self.near_group(&keys[at..], last);
                 if group.is_none()
@@ -82,8 +82,8 @@ impl Writer {
         let mut at = 0;
         while at < keys.len() {
             let end = keys.len().min(at + CHUNK);
-            self.keep_books(end - at, end - at);
-            let (mut step, mut removed) = (Step::default(), 0);
+            self.maintain(end - at, end - at);
+            let (mut step, mut removed) = (SetChange::default(), 0);
             while at < end {
                 let group = self.near_group(&keys[at..], last);
                 let near = group.or_else(|| self.near(keys[at], last));
@@ -109,7 +109,7 @@ impl Writer {
 
     /// Adds the membership to blocks that somebody holds; how many are new.
     #[inline]
-    fn join(&mut self, run: BlockRun, edit: Edit, step: &mut Step) -> i64 {
+    fn join(&mut self, run: BlockRun, edit: Edit, step: &mut SetChange) -> i64 {
         let before = self.set_at(run.first);
         let Ok(after) = self.step(before, edit, step) else {
             self.refuse(run.blocks.into());
@@ -130,7 +130,7 @@ impl Writer {
         &mut self,
         run: BlockRun,
         edit: Edit,
-        step: &mut Step,
+        step: &mut SetChange,
         hash: impl FnMut(&Core, usize) -> KeyHash,
     ) -> i64 {
         let before = self.set_at(run.first);
@@ -158,7 +158,7 @@ impl Writer {
         &mut self,
         before: SetId,
         edit: Edit,
-        step: &mut Step,
+        step: &mut SetChange,
     ) -> Result<SetId, SetsFull> {
         if let Some((_, after)) = step.known.filter(|(known, _)| *known == before) {
             return Ok(after);
@@ -170,7 +170,7 @@ impl Writer {
     }
 
     /// Moves the blocks' references from the set before to the set after.
-    fn settle(&mut self, step: &mut Step) {
+    fn settle(&mut self, step: &mut SetChange) {
         let blocks = std::mem::take(&mut step.blocks);
         if let Some((before, after)) = step.known.take().filter(|_| blocks > 0) {
             self.sets.refer(&self.core, after, blocks);

@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::{Conversation, Ending, Rules, Shown, Turn, field, text_part, with_joined_system};
+use super::{ChatRules, Conversation, Ending, Shown, Turn, field, text_part, with_joined_system};
 use crate::engine::Engine;
 use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
 use crate::render::ContentFormat;
 
-pub(super) fn conversation(parts: ChatParts, rules: Rules<'_>) -> Conversation {
+pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let engine = rules.options.engine;
     let mut messages = match parts.interface {
         ChatInterface::Messages => with_joined_system(parts.messages, "\n", !rules.late_system),
@@ -85,7 +85,7 @@ fn end(turns: &mut Vec<Turn>, continue_final_message: bool) -> Ending {
     }
 }
 
-fn turn(message: Message, rules: Rules<'_>) -> Turn {
+fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     let fields = if message.role == "user" {
         Vec::new()
     } else {
@@ -109,7 +109,7 @@ fn turn(message: Message, rules: Rules<'_>) -> Turn {
     }
 }
 
-fn content(content: Content, role: &str, rules: Rules<'_>) -> Shown {
+fn content(content: Content, role: &str, rules: ChatRules<'_>) -> Shown {
     let mut parts = match content {
         Content::Absent => return Shown::Text(String::new()),
         Content::Text(text) => return Shown::Text(text),

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    CONTINUE_TAG, Conversation, Ending, Media, Rules, Shown, Turn, field, text_part,
+    CONTINUE_TAG, ChatRules, Conversation, Ending, Media, Shown, Turn, field, text_part,
     with_joined_system,
 };
 use crate::engine::Engine;
@@ -13,7 +13,7 @@ use crate::read::{
 };
 use crate::render::ContentFormat;
 
-pub(super) fn conversation(parts: ChatParts, rules: Rules<'_>) -> Conversation {
+pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let (options, engine) = (rules.options, rules.options.engine);
     let developer = parts
         .messages
@@ -79,7 +79,7 @@ pub(super) fn conversation(parts: ChatParts, rules: Rules<'_>) -> Conversation {
     }
 }
 
-fn turn(message: Message, rules: Rules<'_>) -> Turn {
+fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     let engine = rules.options.engine;
     let mut parts = match message.content {
         Content::Absent => Vec::new(),
@@ -132,7 +132,7 @@ fn not_billed(part: Part) -> Option<Part> {
     }
 }
 
-fn content(parts: Vec<Part>, role: &str, rules: Rules<'_>) -> Shown {
+fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> Shown {
     let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::Aside(_));
     match rules.format {
         ContentFormat::String => Shown::Text(joined(parts, rules.media)),

@@ -33,7 +33,7 @@ pub(super) struct Fetched {
     pub(super) sha256: Option<String>,
 }
 
-struct Answer {
+struct HubResponse {
     response: Response<Body>,
     url: String,
     sha256: Option<String>,
@@ -92,7 +92,7 @@ impl Client {
     }
 
     /// The first answer that leads nowhere else; of a `HEAD`, the first with a commit.
-    fn ask(&self, method: &Method, path: &str, timeout: Duration) -> Result<Answer, HubError> {
+    fn ask(&self, method: &Method, path: &str, timeout: Duration) -> Result<HubResponse, HubError> {
         let mut url = self.url(path);
         let mut sha256 = None;
         for _ in 0..=MAX_REDIRECTS {
@@ -102,7 +102,7 @@ impl Client {
                 sha256.or_else(|| text(headers, "x-linked-etag").and_then(|etag| digest(&etag)));
             let is_enough = method == Method::HEAD && headers.contains_key(COMMIT);
             if is_enough || !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
-                return Ok(Answer {
+                return Ok(HubResponse {
                     response,
                     url,
                     sha256,
@@ -158,7 +158,7 @@ impl Client {
 
     /// What an answer without a file means. The hub says 401 of private, of
     /// restricted and of misspelt models alike; its error code tells them apart.
-    fn refusal(&self, answer: &Answer) -> HubError {
+    fn refusal(&self, answer: &HubResponse) -> HubError {
         let url = shown(&answer.url);
         let status = answer.response.status().as_u16();
         let code = text(answer.response.headers(), "x-error-code");
@@ -250,7 +250,7 @@ fn same_origin(a: &Uri, b: &Uri) -> bool {
     a.scheme() == b.scheme() && a.host() == b.host() && a.port_u16() == b.port_u16()
 }
 
-impl Answer {
+impl HubResponse {
     fn read(self, limit: u64) -> Result<Fetched, HubError> {
         let url = shown(&self.url);
         let length = text(self.response.headers(), "content-length");

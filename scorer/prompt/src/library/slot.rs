@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::{LibraryError, LoadedModel};
 
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct ModelSlot {
     known: Mutex<Known>,
     /// Held while loading: whoever waits for the model waits for it here.
     loading: Mutex<()>,
@@ -29,7 +29,7 @@ enum Known {
 }
 
 /// The right to load a slot's model in the background, until it is dropped.
-pub(super) struct Claim(Arc<Slot>);
+pub(super) struct Claim(Arc<ModelSlot>);
 
 impl Drop for Claim {
     fn drop(&mut self) {
@@ -37,7 +37,7 @@ impl Drop for Claim {
     }
 }
 
-impl Slot {
+impl ModelSlot {
     /// `None` if somebody else has the right.
     pub(super) fn claim(self: Arc<Self>) -> Option<Claim> {
         let taken = self.claimed.swap(true, Ordering::Acquire);

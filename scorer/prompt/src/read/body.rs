@@ -5,7 +5,7 @@ use std::fmt;
 use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
-use super::fields::{Fields, Path};
+use super::fields::{ObjectFields, Path};
 use super::{BodyError, ChatRequest, PlainPrompt, messages, responses};
 use crate::limits::RequestLimits;
 
@@ -21,7 +21,7 @@ pub struct ChatBody {
     interface: ChatInterface,
     model: Option<String>,
     salt: Option<CacheSalt>,
-    rest: Fields<'static>,
+    rest: ObjectFields<'static>,
     limits: RequestLimits,
 }
 
@@ -40,7 +40,7 @@ impl ChatBody {
         body: &[u8],
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
-        let mut fields = Fields::of_body(body, limits)?;
+        let mut fields = ObjectFields::of_body(body, limits)?;
         Ok(Self {
             interface,
             model: fields.string("model")?,
@@ -84,7 +84,7 @@ impl ChatBody {
 
     /// The fields of the `/v1/chat/completions` body that gives the same prompt, and where the
     /// client wrote them.
-    fn into_fields(self) -> Result<(Fields<'static>, Places), BodyError> {
+    fn into_fields(self) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
         let (fields, messages) = match self.interface {
             ChatInterface::Completions => (self.rest, Vec::new()),
             ChatInterface::Responses => responses::to_chat(self.rest, &self.limits)?,
@@ -93,7 +93,7 @@ impl ChatBody {
         let interface = self.interface;
         Ok((
             fields,
-            Places {
+            BodyPaths {
                 interface,
                 messages,
             },
@@ -102,13 +102,13 @@ impl ChatBody {
 }
 
 /// Where the parts of a chat stand in the client's body, for errors.
-pub(super) struct Places {
+pub(super) struct BodyPaths {
     pub(super) interface: ChatInterface,
     /// For each message the index in the client's own list; empty: the same.
     messages: Vec<usize>,
 }
 
-impl Places {
+impl BodyPaths {
     pub(super) fn of_completions() -> Self {
         Self {
             interface: ChatInterface::Completions,

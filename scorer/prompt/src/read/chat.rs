@@ -1,7 +1,7 @@
 use serde_json::{Map, Value};
 
-use super::body::Places;
-use super::fields::{Fields, Path, bad_value, wrong_type};
+use super::body::BodyPaths;
+use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
 use super::{BodyError, ChatInterface, Common};
@@ -41,13 +41,13 @@ impl ChatParts {
 
 impl ChatRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
-        let fields = Fields::of_body(body, limits)?;
-        Self::from_fields(fields, &Places::of_completions(), limits)
+        let fields = ObjectFields::of_body(body, limits)?;
+        Self::from_fields(fields, &BodyPaths::of_completions(), limits)
     }
 
     pub(super) fn from_fields(
-        mut fields: Fields<'_>,
-        places: &Places,
+        mut fields: ObjectFields<'_>,
+        places: &BodyPaths,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
         let common = fields.common(false)?;
@@ -79,7 +79,7 @@ impl ChatRequest {
 }
 
 fn parse_template(
-    fields: &mut Fields<'_>,
+    fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<Option<Result<String, BodyError>>, BodyError> {
     // vLLM falls back to the model's template if this one is empty.
@@ -97,8 +97,8 @@ fn parse_template(
 }
 
 fn parse_messages(
-    fields: &mut Fields<'_>,
-    places: &Places,
+    fields: &mut ObjectFields<'_>,
+    places: &BodyPaths,
     limits: &RequestLimits,
 ) -> Result<Vec<Message>, BodyError> {
     let Some(messages) = fields.array("messages", limits.messages)? else {
@@ -119,7 +119,7 @@ const RESERVED: [&str; 5] = [
     "tools",
 ];
 
-fn parse_variables(fields: &mut Fields<'_>) -> Result<Map<String, Value>, BodyError> {
+fn parse_variables(fields: &mut ObjectFields<'_>) -> Result<Map<String, Value>, BodyError> {
     let mut variables = fields.object("chat_template_kwargs")?.unwrap_or_default();
     let path = Path::Root.field("chat_template_kwargs");
     if let Some(name) = RESERVED.iter().find(|name| variables.contains_key(**name)) {
@@ -133,7 +133,7 @@ fn parse_variables(fields: &mut Fields<'_>) -> Result<Map<String, Value>, BodyEr
 }
 
 fn parse_documents(
-    fields: &mut Fields<'_>,
+    fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<Option<Value>, BodyError> {
     let Some(documents) = fields.array("documents", limits.items)? else {
@@ -149,8 +149,8 @@ fn parse_documents(
 }
 
 fn parse_reasoning_effort(
-    fields: &mut Fields<'_>,
-    places: &Places,
+    fields: &mut ObjectFields<'_>,
+    places: &BodyPaths,
 ) -> Result<Option<String>, BodyError> {
     let known = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
     let path = Path::Root.field(places.reasoning_effort());

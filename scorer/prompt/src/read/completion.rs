@@ -1,6 +1,6 @@
 use serde_json::Value;
 
-use super::fields::{Fields, Path, bad_number, within, wrong_type};
+use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
 use super::{BodyError, Common, TokenizeOptions};
 use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
@@ -22,7 +22,7 @@ pub enum CompletionPrompt {
 
 impl CompletionRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
-        let mut fields = Fields::of_body(body, limits)?;
+        let mut fields = ObjectFields::of_body(body, limits)?;
         let common = fields.common(true)?;
         if fields.has("prompt_embeds") {
             let kind = "prompt_embeds".to_owned();

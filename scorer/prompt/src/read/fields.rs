@@ -10,16 +10,16 @@ use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
 
 /// An object of the body whose fields are taken out one by one.
-pub(super) struct Fields<'a> {
+pub(super) struct ObjectFields<'a> {
     map: Map<String, Value>,
     path: Path<'a>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ObjectFields<'a> {
     pub(super) fn of_body(
         body: &[u8],
         limits: &RequestLimits,
-    ) -> Result<Fields<'static>, BodyError> {
+    ) -> Result<ObjectFields<'static>, BodyError> {
         if body.len() > limits.body_bytes {
             return Err(BodyError::TooLarge {
                 bytes: body.len(),
@@ -27,7 +27,7 @@ impl<'a> Fields<'a> {
             });
         }
         match json::parse(body).map_err(BodyError::Json)? {
-            Value::Object(map) => Ok(Fields {
+            Value::Object(map) => Ok(ObjectFields {
                 map,
                 path: Path::Root,
             }),

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::BodyError;
-use super::fields::{Fields, Path, bad_value, within, wrong_type};
+use super::fields::{ObjectFields, Path, bad_value, within, wrong_type};
 use super::tools::{self, ToolCall};
 use crate::limits::RequestLimits;
 
@@ -86,7 +86,7 @@ impl Message {
         path: Path<'_>,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
-        let mut fields = Fields::of(value, path)?;
+        let mut fields = ObjectFields::of(value, path)?;
         let Some(role) = fields.string("role")? else {
             return Err(fields.missing("role", "a string such as \"user\""));
         };
@@ -176,7 +176,7 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     if let Value::String(text) = part {
         return Ok(Some(Part::Text(text)));
     }
-    let mut fields = Fields::of(part, path)?;
+    let mut fields = ObjectFields::of(part, path)?;
     let kind = match fields.string("type")? {
         Some(kind) => kind,
         // A media part may leave its type out; its own field tells.

@@ -3,16 +3,16 @@
 use serde_json::{Map, Value, json};
 
 use super::BodyError;
-use super::fields::{Fields, Path, within};
+use super::fields::{ObjectFields, Path, within};
 use super::message::BILLING;
 use crate::limits::RequestLimits;
 
 /// The chat completion body that gives the same prompt, and which turn each of its messages
 /// is from.
 pub(super) fn to_chat(
-    mut body: Fields<'static>,
+    mut body: ObjectFields<'static>,
     limits: &RequestLimits,
-) -> Result<(Fields<'static>, Vec<usize>), BodyError> {
+) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     let mut messages = Vec::new();
     if let Some(system) = body.take("system") {
         push_system(&mut messages, system);
@@ -23,7 +23,11 @@ pub(super) fn to_chat(
     let path = Path::Root.field("messages");
     let mut places = vec![0; messages.len()];
     for (index, turn) in turns.into_iter().enumerate() {
-        push_turn(&mut messages, Fields::of(turn, path.index(index))?, limits)?;
+        push_turn(
+            &mut messages,
+            ObjectFields::of(turn, path.index(index))?,
+            limits,
+        )?;
         places.resize(messages.len(), index);
     }
     let mut chat = Map::new();
@@ -47,7 +51,7 @@ pub(super) fn to_chat(
         chat.insert("tools".to_owned(), Value::Array(tools));
     }
     chat.insert("messages".to_owned(), Value::Array(messages));
-    Ok((Fields::of(Value::Object(chat), Path::Root)?, places))
+    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, places))
 }
 
 /// System texts, without the billing line if it is a block of its own. Engines join them.
@@ -75,7 +79,7 @@ fn text_of(mut block: Value, field: &str) -> Option<String> {
 
 fn push_turn(
     messages: &mut Vec<Value>,
-    mut turn: Fields<'_>,
+    mut turn: ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<(), BodyError> {
     let Some(role) = turn.string("role")? else {

@@ -16,8 +16,8 @@ use proto_model::CacheSalt;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::body::Places;
-use super::fields::{Fields, Path, within, wrong_type};
+use super::body::BodyPaths;
+use super::fields::{ObjectFields, Path, within, wrong_type};
 use super::message::without_billing_line;
 use super::{BodyError, CompletionPrompt, CompletionRequest};
 use crate::limits::RequestLimits;
@@ -55,8 +55,8 @@ impl PlainPrompt {
     /// The fields of a chat, as far as `max_bytes` of the prompt. Takes those that
     /// [`super::ChatRequest`] refuses for want of the engine's processor.
     pub(super) fn of_chat(
-        mut fields: Fields<'_>,
-        places: &Places,
+        mut fields: ObjectFields<'_>,
+        places: &BodyPaths,
         (model, salt): (Option<String>, Option<CacheSalt>),
         limits: &RequestLimits,
         max_bytes: usize,
@@ -135,7 +135,7 @@ fn push_message(
     path: Path<'_>,
     limits: &RequestLimits,
 ) -> Result<(), BodyError> {
-    let mut fields = Fields::of(message, path)?;
+    let mut fields = ObjectFields::of(message, path)?;
     let Some(role) = fields.string("role")? else {
         return Err(fields.missing("role", "a string such as \"user\""));
     };

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::BodyError;
-use super::fields::{Fields, Path, within, wrong_type};
+use super::fields::{ObjectFields, Path, within, wrong_type};
 use crate::limits::RequestLimits;
 
 mod tools;
@@ -14,9 +14,9 @@ const SUMMARY: &str = "reasoning_content";
 /// The chat completion body that gives the same prompt, and which item each of its messages
 /// begins with.
 pub(super) fn to_chat(
-    mut body: Fields<'static>,
+    mut body: ObjectFields<'static>,
     limits: &RequestLimits,
-) -> Result<(Fields<'static>, Vec<usize>), BodyError> {
+) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     if body.has("previous_response_id") {
         return Err(BodyError::EarlierTurnsElsewhere);
     }
@@ -60,7 +60,7 @@ pub(super) fn to_chat(
     }
     // Unlike for chats, the engine has the tokenizer add what it adds to any text.
     chat.insert("add_special_tokens".to_owned(), true.into());
-    Ok((Fields::of(Value::Object(chat), Path::Root)?, places))
+    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, places))
 }
 
 /// Whether the prompt goes on with this last item instead of a new turn.

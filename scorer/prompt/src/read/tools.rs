@@ -3,8 +3,8 @@
 use serde_json::{Map, Value};
 
 use super::BodyError;
-use super::body::Places;
-use super::fields::{Fields, Path, bad_value, wrong_type};
+use super::body::BodyPaths;
+use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use crate::json::{self, JsonError};
 use crate::limits::RequestLimits;
 
@@ -40,7 +40,7 @@ pub(crate) struct ToolCall {
 
 /// An assistant message's tool calls; an empty list counts as none.
 pub(super) fn calls(
-    fields: &mut Fields<'_>,
+    fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<Option<Vec<ToolCall>>, BodyError> {
     let Some(calls) = fields.array("tool_calls", limits.items)? else {
@@ -57,13 +57,13 @@ pub(super) fn calls(
 }
 
 fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
-    let mut fields = Fields::of(call, path)?;
+    let mut fields = ObjectFields::of(call, path)?;
     check_type(&mut fields)?;
     let Some(function) = fields.take("function") else {
         return Err(fields.missing("function", "an object with name and arguments"));
     };
     let place = path.field("function");
-    let mut function = Fields::of(function, place)?;
+    let mut function = ObjectFields::of(function, place)?;
     let Some(name) = function.string("name")? else {
         return Err(function.missing("name", "the function's name"));
     };
@@ -76,7 +76,7 @@ fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
     })
 }
 
-fn check_type(fields: &mut Fields<'_>) -> Result<(), BodyError> {
+fn check_type(fields: &mut ObjectFields<'_>) -> Result<(), BodyError> {
     match fields.string("type")? {
         Some(kind) if kind != "function" => {
             let path = fields.path();
@@ -107,8 +107,8 @@ fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<Stri
 }
 
 pub(super) fn definitions(
-    fields: &mut Fields<'_>,
-    places: &Places,
+    fields: &mut ObjectFields<'_>,
+    places: &BodyPaths,
     limits: &RequestLimits,
 ) -> Result<Option<Vec<Tool>>, BodyError> {
     let Some(tools) = fields.array("tools", limits.items)? else {
@@ -122,7 +122,7 @@ pub(super) fn definitions(
 }
 
 fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
-    let mut fields = Fields::of(tool, path)?;
+    let mut fields = ObjectFields::of(tool, path)?;
     check_type(&mut fields)?;
     let Some(function) = fields.object("function")? else {
         return Err(fields.missing(
@@ -151,7 +151,7 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
 }
 
 /// `tool_choice`. Whatever else it may be makes no difference to the prompt.
-pub(super) fn choice(fields: &mut Fields<'_>) -> ToolChoice {
+pub(super) fn choice(fields: &mut ObjectFields<'_>) -> ToolChoice {
     match fields.take("tool_choice") {
         Some(Value::String(choice)) if choice == "none" => ToolChoice::None,
         Some(choice) => match choice.pointer("/function/name").and_then(Value::as_str) {

@@ -19,14 +19,14 @@ use tokio::io::AsyncReadExt as _;
 const ANSWER_BYTES: usize = 64 << 20;
 const KEY_BYTES: u64 = 16 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Who waits for the answer may give up earlier; it is remembered all the same.
+/// The caller may give up earlier. The answer is remembered all the same.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Engines close unused connections after 5 s.
 const IDLE: Duration = Duration::from_secs(4);
 
 /// Why an engine gave no answer that can be used. Never carries a prompt's text.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EngineError {
+pub(super) enum RenderCallError {
     #[error("it cannot be reached")]
     Unreachable(#[source] hyper_util::client::legacy::Error),
     #[error("it broke off its answer, or it has more than {ANSWER_BYTES} bytes")]
@@ -79,9 +79,9 @@ impl EngineClient {
         engine: SocketAddr,
         path: &str,
         json: Option<Bytes>,
-    ) -> Result<Bytes, EngineError> {
+    ) -> Result<Bytes, RenderCallError> {
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.answer(engine, path, json));
-        answer.await.unwrap_or(Err(EngineError::Late))
+        answer.await.unwrap_or(Err(RenderCallError::Late))
     }
 
     async fn answer(
@@ -89,7 +89,7 @@ impl EngineClient {
         engine: SocketAddr,
         path: &str,
         json: Option<Bytes>,
-    ) -> Result<Bytes, EngineError> {
+    ) -> Result<Bytes, RenderCallError> {
         let mut request = Request::new(Full::default());
         if let Some(json) = json {
             *request.method_mut() = Method::POST;
@@ -101,7 +101,7 @@ impl EngineClient {
         // An address and a path of ours make a URI.
         *request.uri_mut() = uri.path_and_query(path).build().unwrap_or_default();
         if let Some(path) = &self.key_file {
-            let key = |source| EngineError::Key {
+            let key = |source| RenderCallError::Key {
                 path: path.clone(),
                 source,
             };
@@ -109,14 +109,14 @@ impl EngineClient {
             request.headers_mut().insert(AUTHORIZATION, value);
         }
         let response = self.http.request(request).await;
-        let response = response.map_err(EngineError::Unreachable)?;
+        let response = response.map_err(RenderCallError::Unreachable)?;
         match response.status() {
             StatusCode::OK => {}
-            StatusCode::UNAUTHORIZED => return Err(EngineError::Unauthorized),
-            status => return Err(EngineError::Status(status)),
+            StatusCode::UNAUTHORIZED => return Err(RenderCallError::Unauthorized),
+            status => return Err(RenderCallError::Status(status)),
         }
         let body = Limited::new(response.into_body(), ANSWER_BYTES).collect();
-        let body = body.await.map_err(EngineError::Broken)?;
+        let body = body.await.map_err(RenderCallError::Broken)?;
         Ok(body.to_bytes())
     }
 }

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use scorer_prompt::{Engine, with_causes};
 use serde::Deserialize;
 
-use super::client::{EngineClient, EngineError};
-use super::question::{EngineTokens, Question, TOKENIZE};
+use super::client::{EngineClient, RenderCallError};
+use super::question::{EngineTokens, RenderRequest, TOKENIZE};
 
 /// How long an engine is taken for what it last said. It may be started anew with
 /// another version.
@@ -73,7 +73,7 @@ impl Peers {
     }
 
     /// Keeps the reason for `kvatlas doctor`, and logs at most one in [`PAUSE`].
-    pub(super) fn report(&self, engine: impl Display, error: &EngineError) {
+    pub(super) fn report(&self, engine: impl Display, error: &RenderCallError) {
         let error = with_causes(error);
         *self.failure.lock() = Some(format!("engine {engine}: {error}"));
         let mut logged = self.logged.lock();
@@ -84,7 +84,7 @@ impl Peers {
     }
 
     /// Whether the engine may have an answer, as far as is known.
-    pub(super) fn may_answer(&self, address: SocketAddr, question: &Question) -> bool {
+    pub(super) fn may_answer(&self, address: SocketAddr, question: &RenderRequest) -> bool {
         match self.known(address) {
             Some(Some(peer)) => self.path(peer, question).is_some(),
             Some(None) => false,
@@ -101,7 +101,7 @@ impl Peers {
             Ok(engine) => {
                 let peer = Peer::new(address, engine);
                 if matches!(engine, Engine::Vllm(_)) && !engine.since(0, 18, 0) {
-                    self.pause(address, &EngineError::TooOld(engine));
+                    self.pause(address, &RenderCallError::TooOld(engine));
                     return None;
                 }
                 self.note(address, Some(peer), KNOWN);
@@ -118,7 +118,7 @@ impl Peers {
     pub(super) async fn ask(
         &self,
         address: SocketAddr,
-        question: &Question,
+        question: &RenderRequest,
     ) -> Result<Option<(Peer, EngineTokens)>, Refused> {
         let Some(mut peer) = self.meet(address).await else {
             return Ok(None);
@@ -127,13 +127,13 @@ impl Peers {
             let body = question.body_for(path, peer.engine);
             let answer = self.client.ask(address, path, Some(body)).await;
             let tokens = answer
-                .and_then(|answer| EngineTokens::read(&answer).map_err(EngineError::NoTokens));
+                .and_then(|answer| EngineTokens::read(&answer).map_err(RenderCallError::NoTokens));
             match tokens {
                 Ok(tokens) => {
                     *self.failure.lock() = None;
                     return Ok(Some((peer, tokens)));
                 }
-                Err(EngineError::Status(
+                Err(RenderCallError::Status(
                     status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
                 )) if path == question.render => {
                     peer.renders = false;
@@ -144,9 +144,11 @@ impl Peers {
                             "engine has no render endpoints; start it with --enable-scale-out. Without them vLLM 0.33 and later tell the tokens of chats without pictures");
                     }
                 }
-                Err(EngineError::Status(StatusCode::NOT_FOUND)) if question.names_model => break,
-                Err(EngineError::Status(status)) if REFUSALS.contains(&status) => {
-                    self.report(address, &EngineError::Status(status));
+                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) if question.names_model => {
+                    break;
+                }
+                Err(RenderCallError::Status(status)) if REFUSALS.contains(&status) => {
+                    self.report(address, &RenderCallError::Status(status));
                     return Err(Refused);
                 }
                 Err(error) => {
@@ -159,16 +161,16 @@ impl Peers {
     }
 
     /// As [`Peer::path`]; a missing path is reported.
-    fn path(&self, peer: Peer, question: &Question) -> Option<&'static str> {
+    fn path(&self, peer: Peer, question: &RenderRequest) -> Option<&'static str> {
         let path = peer.path(question);
         if path.is_none() {
-            self.report(peer.address, &EngineError::NoEndpoint(peer.engine));
+            self.report(peer.address, &RenderCallError::NoEndpoint(peer.engine));
         }
         path
     }
 
     /// Which engine it is. One that does not say is taken for the newest vLLM.
-    async fn engine(&self, address: SocketAddr) -> Result<Engine, EngineError> {
+    async fn engine(&self, address: SocketAddr) -> Result<Engine, RenderCallError> {
         // Only vLLM has the first path; older SGLang has the last one only.
         for (name, path) in [
             ("vllm", "/version"),
@@ -185,7 +187,7 @@ impl Peers {
                     let tagged = engine.ok().filter(|engine: &Engine| engine.since(0, 4, 0));
                     return Ok(tagged.or_else(|| name.parse().ok()).unwrap_or_default());
                 }
-                Err(EngineError::Status(StatusCode::NOT_FOUND)) => {}
+                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -206,7 +208,7 @@ impl Peers {
         known.insert(address, (peer, now + valid));
     }
 
-    fn pause(&self, address: SocketAddr, error: &EngineError) {
+    fn pause(&self, address: SocketAddr, error: &RenderCallError) {
         self.note(address, None, PAUSE);
         self.report(address, error);
     }
@@ -222,7 +224,7 @@ impl Peer {
     }
 
     /// The best path at which the engine tells what the request becomes.
-    fn path(self, question: &Question) -> Option<&'static str> {
+    fn path(self, question: &RenderRequest) -> Option<&'static str> {
         if self.renders && question.suits_render(self.engine) {
             return Some(question.render);
         }

@@ -19,7 +19,7 @@ const MESSAGES: &str = "/v1/messages/render";
 
 /// A request for engines: the client's fields, but for the model's name and the salt.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct RenderRequest {
     /// Where vLLM says what the request becomes.
     pub(super) render: &'static str,
     body: Bytes,
@@ -36,7 +36,7 @@ pub(super) struct Question {
     is_approximate: bool,
 }
 
-impl Question {
+impl RenderRequest {
     /// `None` for what engines are not asked about. `parsed` is the input, and `model` the
     /// client's name for the model, which is sent only where the interface wants one.
     pub(super) fn of(
@@ -227,7 +227,7 @@ pub(crate) struct EngineTokens {
 /// vLLM's `GenerateRequest`, a list of one, or the answer of `/tokenize`.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Answer {
+enum RenderResponse {
     One(Rendered),
     Each([Rendered; 1]),
 }
@@ -254,7 +254,8 @@ struct Placeholder {
 
 impl EngineTokens {
     pub(super) fn read(answer: &[u8]) -> Result<Self, serde_json::Error> {
-        let (Answer::One(rendered) | Answer::Each([rendered])) = serde_json::from_slice(answer)?;
+        let (RenderResponse::One(rendered) | RenderResponse::Each([rendered])) =
+            serde_json::from_slice(answer)?;
         let mut items = Vec::new();
         if let Some(mut features) = rendered.features {
             for (kind, names) in features.mm_hashes {

@@ -24,7 +24,7 @@ use crate::metrics::Rpc;
 use crate::replica::Directory;
 use crate::scoring::{Row, SharedAddresses, View};
 use query::{DEFAULT_GROUP, Dialect, DialectJson, Selection};
-use replies::Counts;
+use replies::InstanceMatches;
 
 pub(super) async fn query(
     State(http): State<Http>,
@@ -71,7 +71,7 @@ fn in_dialect(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Respon
     let listed = rows.iter().map(|row| &row.publisher.endpoint);
     let view = View::of(http.scorer.scoring().replicas());
     let shared = SharedAddresses::among(&view.directories(), listed);
-    let counts = Counts::of(&rows, |endpoint| http.instances.id(endpoint, &shared));
+    let counts = InstanceMatches::of(&rows, |endpoint| http.instances.id(endpoint, &shared));
     match selection.dialect {
         Dialect::Dynamo => json::written(&replies::dynamo(&rows, &counts)),
         Dialect::Mooncake => json::written(&replies::mooncake(&selection.group, &counts)),

@@ -20,9 +20,13 @@ use crate::scoring::KeyCache;
 pub(super) struct ReplicaCollector(pub(super) Replicas);
 
 /// A name, its help, and where the number is read.
-type Number = (&'static str, &'static str, fn(&Replica, &Read) -> u64);
+type Number = (
+    &'static str,
+    &'static str,
+    fn(&Replica, &ReplicaSample) -> u64,
+);
 
-struct Read {
+struct ReplicaSample {
     revision: u64,
     publishers: u64,
     index: IndexStats,
@@ -69,7 +73,7 @@ impl ReplicaCollector {
         &self,
         encoder: &mut DescriptorEncoder<'_>,
         (name, help, of): Number,
-        read: &[Read],
+        read: &[ReplicaSample],
         metric: fn(u64) -> M,
     ) -> fmt::Result {
         let name = format!("kvatlas_scorer_{name}");
@@ -92,7 +96,7 @@ impl Collector for ReplicaCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let read = |replica: &Replica| {
             let content = replica.content();
-            Read {
+            ReplicaSample {
                 revision: content.revision().0,
                 publishers: content.directory().len() as u64,
                 index: content.index().stats(),

@@ -60,7 +60,7 @@ impl Content {
         self.index.overflowed() > 0
     }
 
-    /// Who is who. Hold it for a moment only: the follower waits for it.
+    /// The directory of holders. Hold it for a moment only: the follower waits for it.
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
     }

@@ -1,4 +1,4 @@
-//! Who is who: publishers, their holders, and the key spaces of every model.
+//! Publishers, their holders, and the key spaces of every model.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -141,7 +141,7 @@ async fn one_watch(replica: &Replica, watch: &dyn IndexWatch, led: &mut bool) ->
     }
 }
 
-struct Aside {
+struct StagedSnapshot {
     content: Content,
     /// When it began: it is as of then, or a little later.
     since: Instant,
@@ -164,11 +164,15 @@ fn delay(item: &WatchItem) -> Duration {
 }
 
 /// Takes one item. `aside` is the snapshot in the making.
-fn take(replica: &Replica, aside: &mut Option<Aside>, item: WatchItem) -> Result<Taken, WatchEnd> {
+fn take(
+    replica: &Replica,
+    aside: &mut Option<StagedSnapshot>,
+    item: WatchItem,
+) -> Result<Taken, WatchEnd> {
     let delay = delay(&item);
     let taken = match (item, aside.take()) {
         (WatchItem::SnapshotBegin, _) => {
-            *aside = Some(Aside {
+            *aside = Some(StagedSnapshot {
                 content: replica.aside(),
                 since: Instant::now(),
             });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_all;
-use proto_api::{ReplicaState, StoreStanding, limits};
+use proto_api::{ReplicaState, StorePosition, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_index::IndexLimits;
 
@@ -13,7 +13,7 @@ use super::memory::MemoryShare;
 use super::{FollowSettings, Replica};
 
 /// How long a new scorer waits for stores that cannot be reached.
-const STORE_PATIENCE: Duration = Duration::from_secs(10);
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One replica per store, in the configured order. Clones are the same replicas.
 #[derive(Debug, Clone)]
@@ -45,7 +45,7 @@ pub(crate) struct StoreFreshness {
     /// The only store's; of several, stale unless all are live.
     pub(crate) state: ReplicaState,
     /// Each of several; empty for one.
-    pub(crate) stores: Vec<StoreStanding>,
+    pub(crate) stores: Vec<StorePosition>,
 }
 
 impl From<Arc<Replica>> for Replicas {
@@ -121,7 +121,7 @@ impl Replicas {
     /// Returns once there is enough to answer from: a first snapshot of every store, or after
     /// 10 s of any. One cluster's lost store must not keep new scorers from the others.
     pub async fn ready(&self) {
-        let complete = tokio::time::timeout(STORE_PATIENCE, self.complete());
+        let complete = tokio::time::timeout(STORE_TIMEOUT, self.complete());
         if complete.await.is_err() {
             let each = self.iter().map(|replica| replica.reached(Revision(0)));
             select_all(each.map(Box::pin)).await;
@@ -144,7 +144,7 @@ impl Replicas {
             };
         }
         let each = self.iter().zip(revisions);
-        let each = each.map(|(replica, revision)| StoreStanding {
+        let each = each.map(|(replica, revision)| StorePosition {
             cluster: replica.name().to_owned(),
             revision,
             age_ms: replica.age_ms(),

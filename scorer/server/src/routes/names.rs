@@ -132,7 +132,7 @@ impl<'a> NamedEndpoint<'a> {
             .any(|known| self.own_name(known) == *own)
     }
 
-    /// Who is known by events under another form of the same address: a port is
+    /// A publisher known by events under another form of the same address: a port is
     /// compared only if both sides have one.
     fn at_host(&self, rank: Option<Rank>) -> Vec<&'a KnownPublisher> {
         let listed = &self.listed;

@@ -50,11 +50,11 @@ pub(super) struct QueueWorker {
 struct Job {
     command: Command,
     weight: usize,
-    waiting: Waiting,
+    waiting: WaitingCall,
 }
 
 /// The call that waits for a command.
-struct Waiting {
+struct WaitingCall {
     until: Instant,
     done: oneshot::Sender<Result<Revision, RouteError>>,
     /// What the command takes of the bounds.
@@ -90,7 +90,7 @@ impl Queue {
         let job = Job {
             command,
             weight,
-            waiting: Waiting {
+            waiting: WaitingCall {
                 until,
                 done,
                 _room: (room, self.metrics.queued()),
@@ -204,8 +204,8 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
     }
 }
 
-/// Whoever has gone meanwhile need not know.
-fn tell(waiting: Vec<Option<Waiting>>, appended: &Appended) {
+/// Callers that have left get no answer.
+fn tell(waiting: Vec<Option<WaitingCall>>, appended: &Appended) {
     for (place, outcome) in waiting.into_iter().zip(&appended.outcomes) {
         if let Some(waiting) = place {
             let _ = waiting.done.send(match outcome.refused {

@@ -231,7 +231,7 @@ impl<'a> Listing<'a> {
     ) {
         if self.unmatched {
             let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
-            // Who matched by a routing decision only may not be known to serve the model.
+            // An endpoint that matched by a route only may not be known to serve the model.
             for row in rows.iter().filter(|row| row.cursor.is_none()) {
                 self.mark(&row.publisher);
             }

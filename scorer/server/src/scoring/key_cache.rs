@@ -33,7 +33,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 256;
 /// Remembers hashes of prompts' chunks, within a bound. Shared by all threads.
 #[derive(Debug)]
 pub struct KeyCache {
-    chunks: Cache<u64, Arc<Chunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
+    chunks: Cache<u64, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
     evictions: Evictions,
     capacity_bytes: u64,
     hits: AtomicU64,
@@ -62,7 +62,7 @@ struct HashContext {
 }
 
 #[derive(Debug)]
-struct Chunk {
+struct HashedChunk {
     context: HashContext,
     tokens: Box<[TokenId]>,
     hashes: Box<[u64]>,
@@ -72,8 +72,8 @@ struct Chunk {
 #[derive(Debug, Clone)]
 struct ChunkWeight;
 
-impl Weighter<u64, Arc<Chunk>> for ChunkWeight {
-    fn weight(&self, _: &u64, chunk: &Arc<Chunk>) -> u64 {
+impl Weighter<u64, Arc<HashedChunk>> for ChunkWeight {
+    fn weight(&self, _: &u64, chunk: &Arc<HashedChunk>) -> u64 {
         let lists = size_of_val(&*chunk.tokens) + size_of_val(&*chunk.hashes);
         (CHUNK_OVERHEAD_BYTES + lists) as u64
     }
@@ -83,11 +83,11 @@ impl Weighter<u64, Arc<Chunk>> for ChunkWeight {
 #[derive(Debug, Clone, Default)]
 struct Evictions(Arc<AtomicU64>);
 
-impl Lifecycle<u64, Arc<Chunk>> for Evictions {
+impl Lifecycle<u64, Arc<HashedChunk>> for Evictions {
     /// Freed when the cache's lock has been released.
-    type RequestState = Vec<Arc<Chunk>>;
+    type RequestState = Vec<Arc<HashedChunk>>;
 
-    fn on_evict(&self, dropped: &mut Self::RequestState, _: u64, chunk: Arc<Chunk>) {
+    fn on_evict(&self, dropped: &mut Self::RequestState, _: u64, chunk: Arc<HashedChunk>) {
         self.0.fetch_add(1, Ordering::Relaxed);
         dropped.push(chunk);
     }
@@ -169,7 +169,7 @@ impl KeyCache {
             } else {
                 misses += 1;
                 let (hashes, last) = hashes(hasher, context.parent, tokens.chunks_exact(size));
-                let chunk = Arc::new(Chunk {
+                let chunk = Arc::new(HashedChunk {
                     context,
                     tokens: tokens.into(),
                     hashes,
@@ -187,7 +187,7 @@ impl KeyCache {
     }
 }
 
-impl Chunk {
+impl HashedChunk {
     fn is(&self, context: &HashContext, tokens: &[TokenId]) -> bool {
         self.context == *context && *self.tokens == *tokens
     }

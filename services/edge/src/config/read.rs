@@ -86,7 +86,7 @@ struct Remaining {
     removed: BTreeSet<KeyPath>,
 }
 
-struct Place {
+struct SettingPath {
     /// Keys and positions in the remaining tree.
     current: Vec<Segment>,
     /// As the user wrote it: elements of lists keep their numbers.
@@ -94,8 +94,8 @@ struct Place {
 }
 
 impl Remaining {
-    fn place(&self, path: &Path) -> Place {
-        let mut place = Place {
+    fn place(&self, path: &Path) -> SettingPath {
+        let mut place = SettingPath {
             current: Vec::new(),
             original: KeyPath::root(),
         };
@@ -118,7 +118,7 @@ impl Remaining {
         place
     }
 
-    fn at_mut(&mut self, place: &Place) -> Option<&mut Value> {
+    fn at_mut(&mut self, place: &SettingPath) -> Option<&mut Value> {
         place
             .current
             .iter()
@@ -130,7 +130,7 @@ impl Remaining {
     }
 
     /// `false` if there is nothing to remove.
-    fn remove(&mut self, mut place: Place) -> bool {
+    fn remove(&mut self, mut place: SettingPath) -> bool {
         let Some(last) = place.current.pop() else {
             return false;
         };

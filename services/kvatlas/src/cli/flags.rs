@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, ArgMatches};
 use serde_json::{Value, json};
 
-use self::Form::{List, One, Switch};
+use self::FlagArity::{List, One, Switch};
 use crate::config::{BindTarget, ConnectTarget};
 
 /// A flag of some commands, which are parted by spaces.
@@ -14,12 +14,12 @@ struct Flag {
     name: &'static str,
     value_name: &'static str,
     setting: &'static str,
-    form: Form,
+    form: FlagArity,
     help: &'static str,
 }
 
 #[derive(Clone, Copy)]
-enum Form {
+enum FlagArity {
     One(Parse),
     /// May be repeated: the setting is a list, and each flag gives one element.
     List(Parse),
@@ -110,7 +110,7 @@ const fn flag(
     name: &'static str,
     value_name: &'static str,
     setting: &'static str,
-    form: Form,
+    form: FlagArity,
     help: &'static str,
 ) -> Flag {
     Flag {

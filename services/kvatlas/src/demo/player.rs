@@ -24,7 +24,7 @@ const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
 const VISIBLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// What was predicted for one request, and what the engine said.
-pub(super) struct Row {
+pub(super) struct Prediction {
     /// What the prompt is, in a few words.
     pub(super) prompt: String,
     /// Tokens of the prompt as the scorer counted them.
@@ -61,7 +61,7 @@ impl<'a> Player<'a> {
     }
 
     /// Plays to the end.
-    pub(super) async fn play(&mut self) -> Result<Vec<Row>> {
+    pub(super) async fn play(&mut self) -> Result<Vec<Prediction>> {
         let mut rows = Vec::new();
         for request in &self.act.recording.requests {
             if request.kind == RequestKind::Reset {
@@ -111,7 +111,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    async fn ask(&mut self, request: &RecordedRequest) -> Result<Row> {
+    async fn ask(&mut self, request: &RecordedRequest) -> Result<Prediction> {
         let question = ScoreRequest {
             model: self.act.model.clone(),
             lora: (request.model() == ADAPTER).then(|| ADAPTER.to_owned()),
@@ -132,7 +132,7 @@ impl<'a> Player<'a> {
             .endpoints
             .first()
             .map_or(0, |endpoint| endpoint.reusable_tokens);
-        Ok(Row {
+        Ok(Prediction {
             prompt: headline(request),
             prompt_tokens: answer.prompt_tokens,
             predicted: u64::from(predicted),

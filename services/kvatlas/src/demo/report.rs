@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Act;
-use super::player::Row;
+use super::player::Prediction;
 use crate::cli::DemoArgs;
 use crate::table::Table;
 
@@ -14,33 +14,33 @@ const DIFFERENT: &str = "DIFFERENT";
 
 /// Counts of one recording, or of all.
 #[derive(Default, Clone, Copy)]
-struct Counts {
+struct DemoCounts {
     equal: usize,
     differing: usize,
     left_out: usize,
 }
 
 /// Prints tables as recordings end, or JSON at the end.
-pub(super) struct Report {
+pub(super) struct DemoReport {
     all_rows: bool,
     /// As JSON, if that is asked for.
     recordings: Option<Vec<Value>>,
-    all: Counts,
+    all: DemoCounts,
 }
 
-impl Report {
+impl DemoReport {
     pub(super) fn new(args: &DemoArgs) -> Self {
         Self {
             all_rows: args.all_rows,
             recordings: args.json.then(Vec::new),
-            all: Counts::default(),
+            all: DemoCounts::default(),
         }
     }
 
     #[expect(clippy::print_stdout, reason = "the table is this command's output")]
-    pub(super) fn recording(&mut self, act: &Act, rows: &[Row]) {
+    pub(super) fn recording(&mut self, act: &Act, rows: &[Prediction]) {
         let meta = &act.recording.meta;
-        let mut counts = Counts::default();
+        let mut counts = DemoCounts::default();
         let mut shown = Vec::new();
         for (index, row) in rows.iter().enumerate() {
             let verdict = counts.add(row);
@@ -123,8 +123,8 @@ impl Report {
     }
 }
 
-impl Counts {
-    fn add(&mut self, row: &Row) -> &'static str {
+impl DemoCounts {
+    fn add(&mut self, row: &Prediction) -> &'static str {
         if let Some(reason) = row.left_out {
             self.left_out += 1;
             return reason;

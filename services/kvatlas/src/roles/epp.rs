@@ -22,7 +22,7 @@ use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
 use tokio::net::TcpListener;
 
 pub(crate) use self::announced::follow_announced;
-pub(crate) use self::metrics::Writer;
+pub(crate) use self::metrics::MetricsEncoder;
 pub(crate) use self::picker::{Picker, scorers_settings};
 pub(crate) use self::pool::Pool;
 use super::port::{bind_http, local_url};

@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::Process;
-use super::epp::{Picker, Pool, Writer, scorers_settings};
+use super::epp::{MetricsEncoder, Picker, Pool, scorers_settings};
 use super::port::{bind_http, local_url};
 use crate::config::{Config, EppSection};
 use crate::{dashboard, standalone};
@@ -169,7 +169,7 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
         () = delayed => {}
         Ok(()) = ctrl_c() => {}
     }
-    // Whoever cancels it at a signal may be later than this.
+    // The signal handler may cancel it later than this.
     draining.cancelled().await;
 }
 
@@ -223,7 +223,7 @@ struct GatewayCollector(Arc<GatewayStats>);
 impl Collector for GatewayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         let stats = &self.0;
-        let mut writer = Writer {
+        let mut writer = MetricsEncoder {
             encoder: &mut encoder,
             prefix: "kvatlas_gateway",
         };

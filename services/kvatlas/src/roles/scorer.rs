@@ -35,7 +35,7 @@ const READINESS_TICK: Duration = Duration::from_millis(100);
 const LOADING_TICK: Duration = Duration::from_millis(10);
 
 /// How long a new scorer may be kept from its work by models that load.
-const MODELS_PATIENCE: Duration = Duration::from_secs(5);
+const MODELS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let mut stores = Vec::new();
@@ -281,7 +281,7 @@ async fn load_models(gate: ReadyGate, library: Arc<ModelLibrary>, stop: Cancella
         }
     };
     // Late or not, requests may come.
-    let _ = tokio::time::timeout(MODELS_PATIENCE, loaded).await;
+    let _ = tokio::time::timeout(MODELS_TIMEOUT, loaded).await;
     gate.ready();
     stop.cancelled().await;
 }

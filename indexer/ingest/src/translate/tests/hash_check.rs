@@ -12,7 +12,7 @@ use crate::ModelSettings;
 use crate::decode::{BlockStored, ExtraKeys};
 use crate::findings::FindingKind;
 use crate::translate::SettingsProbe;
-use crate::translate::hash_check::{HashCheck, Verdict};
+use crate::translate::hash_check::{HashCheck, HashVerdict};
 
 fn hasher(algorithm: HashAlgorithm, seed: &str) -> Arc<EngineHasher> {
     Arc::new(EngineHasher::new(HashRules::new(algorithm, Some(seed.to_owned()), None)).unwrap())
@@ -76,12 +76,12 @@ fn chains_go_on_across_events_for_every_algorithm() {
         let mut check = HashCheck::new(Arc::clone(&hasher), 100);
         assert_eq!(
             check.check(&first, None),
-            [Verdict::Match; 2],
+            [HashVerdict::Match; 2],
             "{algorithm}"
         );
         assert_eq!(
             check.check(&second, None),
-            [Verdict::Match; 2],
+            [HashVerdict::Match; 2],
             "{algorithm}"
         );
     }
@@ -93,7 +93,7 @@ fn an_unknown_parent_is_no_mismatch() {
     let mut chain = hasher.root();
     let event = event(&mut chain, Some(EngineHash(9)), (0..4).collect(), None);
     let mut check = HashCheck::new(Arc::clone(&hasher), 100);
-    assert_eq!(check.check(&event, None), [Verdict::Unknown]);
+    assert_eq!(check.check(&event, None), [HashVerdict::Unknown]);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_wrong_seed_is_found_and_named() {
     let verdicts = check.check(&event, None);
     assert!(matches!(
         verdicts[..],
-        [Verdict::Mismatch(_), Verdict::Unknown]
+        [HashVerdict::Mismatch(_), HashVerdict::Unknown]
     ));
     let probe = SettingsProbe::new(vec![configured]);
     let words = probe

@@ -14,11 +14,11 @@ fn header(flags: u8, length: usize) -> Vec<u8> {
     bytes
 }
 
-async fn open(budget: &Budget) -> (Connection<DuplexStream>, DuplexStream) {
+async fn open(budget: &Budget) -> (ZmtpConnection<DuplexStream>, DuplexStream) {
     let (ours, mut theirs) = tokio::io::duplex(MIB * 3 / 4);
     theirs.write_all(&opening("PUB")).await.unwrap();
     let timeout = Duration::from_secs(10);
-    let opening = Connection::open(ours, SocketType::Sub, LIMITS, budget.clone(), timeout);
+    let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, budget.clone(), timeout);
     (opening.await.unwrap(), theirs)
 }
 
@@ -31,7 +31,7 @@ async fn a_large_ready_is_refused_when_announced() {
         .unwrap();
     theirs.write_all(&header(6, 10_000)).await.unwrap();
     let timeout = Duration::from_secs(10);
-    let opening = Connection::open(ours, SocketType::Sub, LIMITS, Budget::new(MIB), timeout);
+    let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, Budget::new(MIB), timeout);
     let error = opening.await.unwrap_err();
     assert!(matches!(error, ZmtpError::TooLarge { limit: 8192, .. }));
 }

@@ -9,7 +9,7 @@ use services_edge::telemetry::inject_current;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
-use super::Shared;
+use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
 use crate::{AppendError, Appended};
 
@@ -23,7 +23,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 const LEAST_ATTEMPT: Duration = Duration::from_millis(10);
 
 /// Sends the batch until it is taken, refused for good, or the deadline has passed.
-pub(super) async fn append(client: &Shared, batch: &Batch) -> Result<Appended, AppendError> {
+pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
     let begun = Instant::now();
     let attempts = Attempts {
         client,
@@ -48,7 +48,7 @@ pub(super) async fn append(client: &Shared, batch: &Batch) -> Result<Appended, A
 }
 
 struct Attempts<'a> {
-    client: &'a Shared,
+    client: &'a ClientState,
     request: AppendRequest,
     commands: usize,
     begun: Instant,

@@ -22,11 +22,11 @@ pub(super) struct NodeClock {
     begin: Instant,
     /// The smallest offset of the window before.
     before: Option<i64>,
-    current: Option<Least>,
+    current: Option<MinOffset>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Least {
+struct MinOffset {
     offset: i64,
     since: Instant,
 }
@@ -77,11 +77,11 @@ impl NodeClock {
     fn delay(&mut self, now: Instant, at_ms: u64) -> u64 {
         let here = milliseconds(now.saturating_duration_since(self.begin));
         let offset = here.saturating_sub(i64::try_from(at_ms).unwrap_or(i64::MAX));
-        let fresh = Least { offset, since: now };
+        let fresh = MinOffset { offset, since: now };
         let current = match self.current {
             None => fresh,
             Some(least) => match now.saturating_duration_since(least.since) {
-                age if age < WINDOW => Least {
+                age if age < WINDOW => MinOffset {
                     offset: least.offset.min(offset),
                     since: least.since,
                 },

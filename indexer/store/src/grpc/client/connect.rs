@@ -7,7 +7,7 @@ use proto_model::Revision;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
-use super::Shared;
+use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
 use crate::WatchError;
 
@@ -27,7 +27,7 @@ pub(super) struct NodeWatch {
 /// snapshot: the latter may have lost its data. Its snapshot is taken only if no
 /// reachable node continues.
 pub(super) async fn open(
-    client: &Shared,
+    client: &ClientState,
     after: Option<Revision>,
 ) -> Result<NodeWatch, WatchError> {
     let begun = Instant::now();
@@ -70,7 +70,7 @@ pub(super) async fn open(
     }
 }
 
-fn opened(client: &Shared, watch: NodeWatch) -> NodeWatch {
+fn opened(client: &ClientState, watch: NodeWatch) -> NodeWatch {
     client.metrics.watch_opened("ok");
     client.nodes.served(&watch.address);
     watch
@@ -84,7 +84,7 @@ fn begins_with_snapshot(watch: &NodeWatch) -> bool {
 /// Every watch has its own connection, because a slow reader fills the connection's
 /// flow-control window.
 async fn open_at(
-    client: &Shared,
+    client: &ClientState,
     address: &str,
     after: Option<Revision>,
 ) -> Result<NodeWatch, StoreFailure> {

@@ -23,7 +23,7 @@ pub(super) struct ResumePosition {
 
 /// What becomes of a message.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum MessageAction {
     Deliver(WatchItem),
     /// More parts of a revision must come first.
     Incomplete,
@@ -55,35 +55,35 @@ impl ResumePosition {
         self.partial = PartialRevision::default();
     }
 
-    pub(super) fn take(&mut self, item: Item, bytes: usize) -> Result<Step, NodeFault> {
+    pub(super) fn take(&mut self, item: Item, bytes: usize) -> Result<MessageAction, NodeFault> {
         let step = match item {
             Item::SnapshotBegin(_) => self.snapshot_begin()?,
             Item::Snapshot(piece) if self.within_snapshot => {
-                Step::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
+                MessageAction::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
             }
             Item::Snapshot(_) => return Err(NodeFault::OutOfPlace("a snapshot piece")),
             Item::SnapshotEnd(end) => self.snapshot_end(Revision(end.revision))?,
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
         };
-        self.begun |= matches!(step, Step::Deliver(_));
+        self.begun |= matches!(step, MessageAction::Deliver(_));
         Ok(step)
     }
 
-    fn snapshot_begin(&mut self) -> Result<Step, NodeFault> {
+    fn snapshot_begin(&mut self) -> Result<MessageAction, NodeFault> {
         if self.within_snapshot || self.partial.is_open() {
             return Err(NodeFault::OutOfPlace("the beginning of a snapshot"));
         }
         match self.at {
-            Some(at) if self.begun => Ok(Step::NeedsSnapshot(at)),
+            Some(at) if self.begun => Ok(MessageAction::NeedsSnapshot(at)),
             _ => {
                 self.within_snapshot = true;
-                Ok(Step::Deliver(WatchItem::SnapshotBegin))
+                Ok(MessageAction::Deliver(WatchItem::SnapshotBegin))
             }
         }
     }
 
-    fn snapshot_end(&mut self, revision: Revision) -> Result<Step, NodeFault> {
+    fn snapshot_end(&mut self, revision: Revision) -> Result<MessageAction, NodeFault> {
         if !self.within_snapshot {
             return Err(NodeFault::OutOfPlace("the end of a snapshot"));
         }
@@ -96,10 +96,10 @@ impl ResumePosition {
             return Err(NodeFault::Elsewhere { found, at });
         }
         (self.at, self.within_snapshot) = (Some(revision), false);
-        Ok(Step::Deliver(WatchItem::SnapshotEnd(revision)))
+        Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(revision)))
     }
 
-    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<Step, NodeFault> {
+    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
         let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
             return Err(NodeFault::OutOfPlace("a change"));
         };
@@ -110,15 +110,15 @@ impl ResumePosition {
         let revision = Revision(changes.revision);
         let complete = self.partial.add(changes, bytes, self.revision_bytes_max)?;
         Ok(match complete {
-            None => Step::Incomplete,
+            None => MessageAction::Incomplete,
             Some(item) => {
                 self.at = Some(revision);
-                Step::Deliver(item)
+                MessageAction::Deliver(item)
             }
         })
     }
 
-    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<Step, NodeFault> {
+    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, NodeFault> {
         let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
             return Err(NodeFault::OutOfPlace("a heartbeat"));
         };
@@ -127,7 +127,7 @@ impl ResumePosition {
             let (found, at) = (heartbeat.revision, at.0);
             return Err(NodeFault::Elsewhere { found, at });
         }
-        Ok(Step::Deliver(WatchItem::Heartbeat {
+        Ok(MessageAction::Deliver(WatchItem::Heartbeat {
             revision: at,
             at_ms: heartbeat.at_ms,
         }))

@@ -8,10 +8,10 @@ use proto_api::{InvalidResponse, StoreFailure};
 use proto_model::Revision;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Shared;
+use super::ClientState;
 use super::clock::NodeClock;
 use super::connect::{NodeWatch, open};
-use super::position::{ResumePosition, Step};
+use super::position::{MessageAction, ResumePosition};
 use crate::{WatchError, WatchItem, WatchStream};
 
 /// Why a watch cannot continue at its node.
@@ -33,8 +33,8 @@ pub(super) enum NodeFault {
     Invalid(#[from] InvalidResponse),
 }
 
-pub(super) fn watch(client: Arc<Shared>, after: Option<Revision>) -> WatchStream {
-    let watcher = Watcher {
+pub(super) fn watch(client: Arc<ClientState>, after: Option<Revision>) -> WatchStream {
+    let watcher = RemoteWatcher {
         position: ResumePosition::new(after, client.settings.revision_bytes_max),
         client,
         node: None,
@@ -48,8 +48,8 @@ pub(super) fn watch(client: Arc<Shared>, after: Option<Revision>) -> WatchStream
     }))
 }
 
-struct Watcher {
-    client: Arc<Shared>,
+struct RemoteWatcher {
+    client: Arc<ClientState>,
     position: ResumePosition,
     node: Option<NodeWatch>,
     /// The clock of `node`.
@@ -63,7 +63,7 @@ struct Failing {
     attempts: u32,
 }
 
-impl Watcher {
+impl RemoteWatcher {
     async fn next(&mut self) -> Result<WatchItem, WatchError> {
         loop {
             let mut node = match self.node.take() {
@@ -76,12 +76,12 @@ impl Watcher {
                 }
             };
             match self.read(&mut node).await {
-                Ok(Step::Deliver(item)) => {
+                Ok(MessageAction::Deliver(item)) => {
                     (self.node, self.failing) = (Some(node), None);
                     return Ok(self.clock.translate(item));
                 }
-                Ok(Step::Incomplete) => self.node = Some(node),
-                Ok(Step::NeedsSnapshot(at)) => return Err(WatchError::Lagged { at }),
+                Ok(MessageAction::Incomplete) => self.node = Some(node),
+                Ok(MessageAction::NeedsSnapshot(at)) => return Err(WatchError::Lagged { at }),
                 Err(fault) => {
                     self.leave(&node.address, &fault)?;
                     drop(node);
@@ -91,7 +91,7 @@ impl Watcher {
         }
     }
 
-    async fn read(&mut self, node: &mut NodeWatch) -> Result<Step, NodeFault> {
+    async fn read(&mut self, node: &mut NodeWatch) -> Result<MessageAction, NodeFault> {
         let silent = self.client.settings.watch_silent;
         let message = match node.first.take() {
             Some(first) => first,
@@ -105,7 +105,7 @@ impl Watcher {
         self.client.metrics.watch_bytes.inc_by(bytes as u64);
         let item = message.item.ok_or(InvalidResponse::Missing("item"))?;
         let step = self.position.take(item, bytes)?;
-        if matches!(step, Step::Deliver(WatchItem::SnapshotBegin)) {
+        if matches!(step, MessageAction::Deliver(WatchItem::SnapshotBegin)) {
             self.client.metrics.snapshots.inc();
         }
         Ok(step)

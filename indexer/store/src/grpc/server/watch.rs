@@ -28,7 +28,7 @@ use crate::{WatchItem, WatchStream};
 const MESSAGE_BYTES: usize = 256 << 10;
 
 pub(super) struct WatchMessages {
-    source: Arc<Mutex<Source>>,
+    source: Arc<Mutex<WatchSource>>,
     messages: MessageBuilder,
     /// How the watch ended, sent after the messages that are still due.
     end: Option<StoreFailure>,
@@ -39,7 +39,7 @@ pub(super) struct WatchMessages {
 }
 
 /// Shared with the task that cuts slow watchers off.
-struct Source {
+struct WatchSource {
     /// `None` once the watcher was cut off.
     items: Option<WatchStream>,
     /// When the connection took the last message. `None` while it waits for the store.
@@ -56,7 +56,7 @@ impl WatchMessages {
         drain: CancellationToken,
         metrics: ServerMetrics,
     ) -> Self {
-        let source = Arc::new(Mutex::new(Source {
+        let source = Arc::new(Mutex::new(WatchSource {
             items: Some(items),
             idle_since: None,
             at: Revision(0),
@@ -140,7 +140,7 @@ impl Drop for WatchMessages {
 }
 
 async fn cut_off_if_slow(
-    source: Weak<Mutex<Source>>,
+    source: Weak<Mutex<WatchSource>>,
     slow_after: Duration,
     metrics: ServerMetrics,
 ) {

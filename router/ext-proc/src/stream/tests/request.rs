@@ -19,7 +19,7 @@ fn an_empty_body_is_a_body_and_is_sent_back() {
     let sent = stream.on(decided(None));
     assert!(matches!(
         &sent[1],
-        Action::Send(Answer::RequestBody { bytes, end_of_stream: true }) if bytes.is_empty()
+        Action::Send(PickerMessage::RequestBody { bytes, end_of_stream: true }) if bytes.is_empty()
     ));
     assert_eq!(sent.len(), 2);
 }
@@ -35,11 +35,11 @@ fn trailers_end_the_body_and_come_last() {
     assert!(matches!(
         &sent[1..],
         [
-            Action::Send(Answer::RequestBody {
+            Action::Send(PickerMessage::RequestBody {
                 end_of_stream: false,
                 ..
             }),
-            Action::Send(Answer::RequestTrailers)
+            Action::Send(PickerMessage::RequestTrailers)
         ]
     ));
 }
@@ -51,7 +51,10 @@ fn trailers_without_a_body_have_no_body_sent_back() {
     assert_eq!(question(stream.on(Event::RequestTrailers)).body, None);
     let sent = stream.on(decided(Some(b"not wanted")));
     assert_eq!(sent.len(), 2);
-    assert!(matches!(sent[1], Action::Send(Answer::RequestTrailers)));
+    assert!(matches!(
+        sent[1],
+        Action::Send(PickerMessage::RequestTrailers)
+    ));
 }
 
 #[test]
@@ -71,7 +74,7 @@ fn a_body_over_the_limit_is_413_and_the_rest_is_not_read() {
     let sent = stream.on(request_body(b"x", false));
     assert!(matches!(
         &sent[..],
-        [Action::Send(Answer::Immediate(refused)), Action::Close]
+        [Action::Send(PickerMessage::Immediate(refused)), Action::Close]
             if refused.kind == RefusedKind::TooLarge
     ));
     assert!(stream.on(request_body(b"x", true)).is_empty());
@@ -116,7 +119,7 @@ fn a_changed_body_gets_its_length() {
     assert!(shape(&sent).contains(r#"("content-length", "9")"#));
     assert!(matches!(
         &sent[1],
-        Action::Send(Answer::RequestBody { bytes, end_of_stream: true }) if bytes == "a new one"
+        Action::Send(PickerMessage::RequestBody { bytes, end_of_stream: true }) if bytes == "a new one"
     ));
 }
 
@@ -147,7 +150,7 @@ fn a_hint_that_says_nothing_allows_nothing() {
 fn the_conformance_header_counts_only_where_it_is_switched_on() {
     let event = || head_with(&[("test-epp-endpoint-selection", "10.0.0.9")], None, true);
     assert_eq!(question(stream().on(event())).subset, Subset::Whole);
-    let rules = Rules {
+    let rules = StreamRules {
         test_selection: true,
         ..RULES
     };

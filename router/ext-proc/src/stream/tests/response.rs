@@ -10,7 +10,7 @@ fn the_observer_is_told_before_the_last_answer() {
         stream.on(response_head(false))[..],
         [
             Action::Responded(200, None),
-            Action::Send(Answer::ResponseHeaders {
+            Action::Send(PickerMessage::ResponseHeaders {
                 served: None,
                 is_resized: false
             })
@@ -20,14 +20,14 @@ fn the_observer_is_told_before_the_last_answer() {
         stream.on(response_body(usage, false))[..],
         [
             Action::Progressed,
-            Action::Send(Answer::ResponseBody { .. })
+            Action::Send(PickerMessage::ResponseBody { .. })
         ]
     ));
     assert!(matches!(
         stream.on(response_body(b"", true))[..],
         [
             Action::Finished(End::Complete, Some(_)),
-            Action::Send(Answer::ResponseBody { .. }),
+            Action::Send(PickerMessage::ResponseBody { .. }),
             Action::Close
         ]
     ));
@@ -53,7 +53,7 @@ fn a_response_ends_at_its_headers_or_trailers_too() {
         at_trailers[..],
         [
             Action::Finished(End::Complete, None),
-            Action::Send(Answer::ResponseTrailers),
+            Action::Send(PickerMessage::ResponseTrailers),
             Action::Close
         ]
     ));
@@ -115,11 +115,14 @@ fn a_response_of_the_gateway_itself_passes_without_a_request() {
     let mut lone = stream();
     assert!(matches!(
         lone.on(response_head(false))[..],
-        [Action::Send(Answer::ResponseHeaders { .. })]
+        [Action::Send(PickerMessage::ResponseHeaders { .. })]
     ));
     assert!(matches!(
         lone.on(response_body(b"no healthy upstream", true))[..],
-        [Action::Send(Answer::ResponseBody { .. }), Action::Close]
+        [
+            Action::Send(PickerMessage::ResponseBody { .. }),
+            Action::Close
+        ]
     ));
     let mut early = deciding(b"abc");
     assert!(matches!(
@@ -167,7 +170,7 @@ fn the_answer_names_the_model_as_the_client_did() {
         headers[..],
         [
             _,
-            Action::Send(Answer::ResponseHeaders {
+            Action::Send(PickerMessage::ResponseHeaders {
                 is_resized: true,
                 ..
             })
@@ -176,7 +179,7 @@ fn the_answer_names_the_model_as_the_client_did() {
     let mut body = Vec::new();
     for (part, last) in [(&br#"data: {"mod"#[..], false), (br#"el":"q-next"}"#, true)] {
         for action in stream.on(response_body(part, last)) {
-            if let Action::Send(Answer::ResponseBody { bytes, .. }) = action {
+            if let Action::Send(PickerMessage::ResponseBody { bytes, .. }) = action {
                 body.extend_from_slice(&bytes);
             }
         }

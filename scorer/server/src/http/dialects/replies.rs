@@ -22,9 +22,9 @@ struct RankTokens<'a> {
 
 /// What each rank of each instance has, by id and rank.
 #[derive(Debug)]
-pub(super) struct Counts<'a>(Vec<RankTokens<'a>>);
+pub(super) struct InstanceMatches<'a>(Vec<RankTokens<'a>>);
 
-impl<'a> Counts<'a> {
+impl<'a> InstanceMatches<'a> {
     pub(super) fn of(rows: &[&'a Row], id: impl Fn(&'a Endpoint) -> Cow<'a, str>) -> Self {
         let counted = rows.iter().map(|row| RankTokens {
             id: id(&row.publisher.endpoint),
@@ -68,7 +68,10 @@ struct DynamoReply<'a> {
     instances: Instances<'a>,
 }
 
-pub(super) fn dynamo<'a>(rows: &[&Row], counts: &'a Counts<'_>) -> impl Serialize + use<'a> {
+pub(super) fn dynamo<'a>(
+    rows: &[&Row],
+    counts: &'a InstanceMatches<'_>,
+) -> impl Serialize + use<'a> {
     DynamoReply {
         scores: Scores(counts),
         frequencies: frequencies(rows),
@@ -80,19 +83,22 @@ pub(super) fn dynamo<'a>(rows: &[&Row], counts: &'a Counts<'_>) -> impl Serializ
 }
 
 /// Instances by tenant: always the one that was asked for.
-pub(super) fn mooncake<'a>(tenant: &'a str, counts: &'a Counts<'_>) -> impl Serialize + use<'a> {
+pub(super) fn mooncake<'a>(
+    tenant: &'a str,
+    counts: &'a InstanceMatches<'_>,
+) -> impl Serialize + use<'a> {
     let names = &["longest_matched", "GPU", "DP", "CPU", "DISK"];
     BTreeMap::from([(tenant, Instances { counts, names })])
 }
 
 /// GPU tokens by instance and rank.
-struct Scores<'a>(&'a Counts<'a>);
+struct Scores<'a>(&'a InstanceMatches<'a>);
 
 /// GPU tokens by rank.
 struct GpuByRank<'a>(&'a [RankTokens<'a>]);
 
 struct Instances<'a> {
-    counts: &'a Counts<'a>,
+    counts: &'a InstanceMatches<'a>,
     names: &'static [&'static str; 5],
 }
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a removal is tried. What is not removed then is forgotten by the
 /// ingestors, which miss the endpoint too.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who asks, and under which names.
 pub(super) struct Remover {
@@ -84,7 +84,7 @@ impl Remover {
                 address: address.clone(),
                 rank: None,
             };
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + REMOVAL_TIMEOUT;
             match self.scorers.remove_endpoint(request, deadline).await {
                 Ok(()) => tracing::info!(
                     endpoint = address,

@@ -33,12 +33,12 @@ impl std::fmt::Debug for EppCollector {
 }
 
 /// Writes numbers below one prefix.
-pub(crate) struct Writer<'a, 'e> {
+pub(crate) struct MetricsEncoder<'a, 'e> {
     pub(crate) encoder: &'a mut DescriptorEncoder<'e>,
     pub(crate) prefix: &'static str,
 }
 
-impl Writer<'_, '_> {
+impl MetricsEncoder<'_, '_> {
     pub(crate) fn count(&mut self, name: &str, help: &str, value: u64) -> std::fmt::Result {
         self.one(name, help, &ConstCounter::new(value))
     }
@@ -106,7 +106,7 @@ fn named<'a, const N: usize>(
 
 impl Collector for EppCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let mut writer = Writer {
+        let mut writer = MetricsEncoder {
             encoder: &mut encoder,
             prefix: "kvatlas_epp",
         };
@@ -123,7 +123,7 @@ impl Collector for EppCollector {
 }
 
 impl EppCollector {
-    fn decisions(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn decisions(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         let stats = &self.decisions;
         let modes = named(Mode::ALL.map(Mode::as_str), &stats.modes);
         let help = "Requests routed, by how it was decided";
@@ -149,7 +149,7 @@ impl EppCollector {
         writer.seconds("scorer_seconds", help, &stats.scoring)
     }
 
-    fn queue(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn queue(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         let stats = &self.decisions.queue;
         let (requests, bytes) = stats.waiting();
         let help = "Requests that wait because all endpoints are saturated";
@@ -163,7 +163,7 @@ impl EppCollector {
         writer.count("prefills", help, self.decisions.prefills.get())
     }
 
-    fn predictions(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn predictions(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         let stats = &self.decisions;
         let mut count = |name, count: &Count, help| writer.count(name, help, count.get());
         let help = "Tracking: finished requests whose engine said how much it reused";
@@ -178,7 +178,7 @@ impl EppCollector {
         count("prediction_error_tokens", &stats.error_tokens, help)
     }
 
-    fn models(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn models(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         type Tokens = fn(&ModelStats) -> &Count;
         let models = self.decisions.by_model.all();
         let mut tokens = |name, help, of: Tokens| {
@@ -204,7 +204,7 @@ impl EppCollector {
         Ok(())
     }
 
-    fn scorers(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn scorers(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         let stats = self.scorers.stats();
         let (known, asked) = self.scorers.known_and_asked();
         writer.gauge("scorers", "Scorers known", known as u64)?;
@@ -227,7 +227,7 @@ impl EppCollector {
         count("routes_lost", &stats.records_lost, help)
     }
 
-    fn pool(&self, writer: &mut Writer<'_, '_>) -> std::fmt::Result {
+    fn pool(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
         let view = Arc::clone(&self.views.borrow());
         let endpoints = view.endpoints.len() as u64;
         writer.gauge("endpoints", "Ready endpoints of the pool", endpoints)?;
@@ -278,7 +278,7 @@ impl EppCollector {
     }
 }
 
-fn write_streams(writer: &mut Writer<'_, '_>, stats: &StreamStats) -> std::fmt::Result {
+fn write_streams(writer: &mut MetricsEncoder<'_, '_>, stats: &StreamStats) -> std::fmt::Result {
     let open = stats.streams_open.get();
     writer.gauge("streams_open", "Streams of gateways", open)?;
     let help = "Bytes held for streams: headers, hints, bodies";

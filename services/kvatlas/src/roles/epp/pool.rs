@@ -20,7 +20,7 @@ const FIXED: &str = "default/fixed";
 pub(crate) struct Pool {
     /// Its endpoints and rules, as they change.
     pub(crate) discovery: Discovery,
-    /// Who is gone for good; `None` where nobody ever is.
+    /// Endpoints that have left for good; `None` where the source reports none.
     pub(super) departures: Option<mpsc::Receiver<Departure>>,
     /// Adds, drains and removes endpoints.
     pub(crate) control: PoolControl,

@@ -15,9 +15,9 @@ use services_edge::audit::Caller;
 
 use crate::pool::{Listed, ListedLoad, Pool};
 
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-struct Routes {
+struct PoolRoutes {
     pool: PoolControl,
     requests: Box<dyn Fn(SocketAddr) -> u32 + Send + Sync>,
     loads: Arc<Loads>,
@@ -32,7 +32,7 @@ pub(super) fn router(
     loads: Arc<Loads>,
     operators: Vec<IpNet>,
 ) -> Router {
-    let routes = Routes {
+    let routes = PoolRoutes {
         pool,
         requests: Box::new(requests),
         loads,
@@ -44,7 +44,7 @@ pub(super) fn router(
         .with_state(Arc::new(routes))
 }
 
-async fn list(State(routes): State<Arc<Routes>>) -> Json<Pool> {
+async fn list(State(routes): State<Arc<PoolRoutes>>) -> Json<Pool> {
     Json(Pool {
         endpoints: routes.described(routes.pool.list()),
         troubles: routes.pool.troubles(),
@@ -53,17 +53,17 @@ async fn list(State(routes): State<Arc<Routes>>) -> Json<Pool> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Change {
+struct PoolEdit {
     endpoint: String,
 }
 
 /// Answers with the endpoints that were changed, and what they are working on.
 async fn change(
-    State(routes): State<Arc<Routes>>,
+    State(routes): State<Arc<PoolRoutes>>,
     Path(change): Path<String>,
     caller: Caller,
-    Json(Change { endpoint }): Json<Change>,
-) -> Result<Json<Pool>, Refusal> {
+    Json(PoolEdit { endpoint }): Json<PoolEdit>,
+) -> Result<Json<Pool>, HttpError> {
     if !caller.is_administrator() {
         check(caller.address(), &routes.operators)?;
     }
@@ -85,7 +85,7 @@ async fn change(
 }
 
 /// Whoever adds an endpoint is sent prompts.
-fn check(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), Refusal> {
+fn check(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), HttpError> {
     let ip = client.map(|client| client.ip().to_canonical());
     let is_operator = |ip: IpAddr| operators.iter().any(|network| network.contains(&ip));
     if ip.is_some_and(|ip| ip.is_loopback() || is_operator(ip)) {
@@ -99,7 +99,7 @@ fn check(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), Refusal>
     Err((StatusCode::FORBIDDEN, reason))
 }
 
-impl Routes {
+impl PoolRoutes {
     fn described(&self, listed: Vec<ListedEndpoint>) -> Vec<Listed> {
         let load = |address| {
             let said = self.loads.get(&address)?.load;

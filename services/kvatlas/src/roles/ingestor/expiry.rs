@@ -18,12 +18,12 @@ use proto_model::{Batch, Command, Cursor, EventsCommand, Incarnation, Publisher}
 use scorer_server::Replica;
 
 /// A publisher's incarnation and next sequence in the store; `None` if it is unknown there.
-type Position = Option<(Incarnation, u64)>;
+type KnownPosition = Option<(Incarnation, u64)>;
 
 struct Absence {
     since: Instant,
     /// When it was last looked up.
-    position: Position,
+    position: KnownPosition,
 }
 
 /// Publishers without a connection, and when they are forgotten.
@@ -67,8 +67,8 @@ impl Expiry {
         }
     }
 
-    /// Whoever has been absent for long enough. Their time begins anew.
-    fn due(&mut self, absent: BTreeMap<Publisher, Position>, now: Instant) -> Vec<Publisher> {
+    /// Publishers that have been absent for long enough. Their time begins anew.
+    fn due(&mut self, absent: BTreeMap<Publisher, KnownPosition>, now: Instant) -> Vec<Publisher> {
         self.absent.retain(|known, _| absent.contains_key(known));
         for (publisher, position) in absent {
             let since = now;
@@ -160,7 +160,7 @@ mod tests {
         }
     }
 
-    async fn publish(store: &EmbeddedStore, publisher: &Publisher, sequence: u64) -> Position {
+    async fn publish(store: &EmbeddedStore, publisher: &Publisher, sequence: u64) -> KnownPosition {
         let message = Message {
             sequence,
             timestamp: Timestamp(1_000_000 + sequence),

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::epoch::open;
 use crate::error::LinkError;
-use crate::follow::Follower;
+use crate::follow::StreamFollower;
 use crate::headers::{EndpointHeaders, EndpointWrite, Headers};
 use crate::judge::{Judge, endpoints};
-use crate::link::{Answer, COMMAND_TIMEOUT, Fields, Link, flat_pairs};
-use crate::metrics::Metrics;
+use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs};
+use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
 
@@ -31,7 +31,7 @@ const CONFLICT: Backoff = Backoff {
 const TRIES_MAX: u32 = 64;
 
 /// A batch that waits for its commit.
-pub(crate) struct Waiting {
+pub(crate) struct QueuedBatch {
     pub(crate) batch: Batch,
     /// The batch as the stream carries it, if all of it is new.
     pub(crate) payload: Vec<u8>,
@@ -44,8 +44,8 @@ pub(crate) struct GroupCommitter {
     pub(crate) settings: Arc<RedisSettings>,
     pub(crate) keys: Keys,
     pub(crate) link: Link,
-    pub(crate) follower: Follower,
-    pub(crate) metrics: Metrics,
+    pub(crate) follower: StreamFollower,
+    pub(crate) metrics: RedisMetrics,
     pub(crate) headers: Headers,
     pub(crate) epoch: String,
     pub(crate) publishers: u64,
@@ -65,7 +65,7 @@ impl GroupCommitter {
     /// Gives up at the latest deadline of the group.
     pub(crate) async fn commit_in_time(
         &mut self,
-        group: &[Waiting],
+        group: &[QueuedBatch],
     ) -> Result<Vec<Appended>, AppendError> {
         let Some(deadline) = group.iter().map(|waiting| waiting.deadline).max() else {
             return Ok(Vec::new());
@@ -88,7 +88,7 @@ impl GroupCommitter {
         Ok(())
     }
 
-    async fn commit(&mut self, group: &[Waiting]) -> Result<Vec<Appended>, AppendError> {
+    async fn commit(&mut self, group: &[QueuedBatch]) -> Result<Vec<Appended>, AppendError> {
         for attempt in 0..TRIES_MAX {
             if attempt > 0 {
                 self.metrics.conflicts.inc();
@@ -121,7 +121,7 @@ impl GroupCommitter {
         })
     }
 
-    async fn read_headers(&mut self, group: &[Waiting]) -> Result<(), LinkError> {
+    async fn read_headers(&mut self, group: &[QueuedBatch]) -> Result<(), LinkError> {
         let named = group.iter().flat_map(|waiting| endpoints(&waiting.batch));
         let missing: BTreeSet<&Endpoint> = named
             .filter(|endpoint| !self.headers.knows(endpoint))
@@ -133,7 +133,7 @@ impl GroupCommitter {
         for endpoint in &missing {
             commands.hgetall(self.keys.headers(endpoint));
         }
-        let found: Vec<Fields> = self.link.commands(&commands).await?;
+        let found: Vec<HashFields> = self.link.commands(&commands).await?;
         for (endpoint, fields) in missing.into_iter().zip(found) {
             let headers = EndpointHeaders::read(fields)?;
             self.headers.put(endpoint.clone(), headers);
@@ -141,7 +141,7 @@ impl GroupCommitter {
         Ok(())
     }
 
-    fn judge(&self, group: &[Waiting]) -> Result<Plan, LinkError> {
+    fn judge(&self, group: &[QueuedBatch]) -> Result<Plan, LinkError> {
         let limits = &self.settings.history.limits;
         let mut judge = Judge::new(&self.headers, limits, self.publishers);
         let (mut payloads, mut outcomes) = (Vec::new(), Vec::new());
@@ -250,7 +250,7 @@ struct Done {
 async fn append(
     committer: &GroupCommitter,
     plan: &Plan,
-    group: &[Waiting],
+    group: &[QueuedBatch],
 ) -> Result<Answered, LinkError> {
     let mut invocation = APPEND.prepare_invoke();
     invocation
@@ -276,7 +276,7 @@ async fn append(
     read(committer.link.script(&mut invocation).await?)
 }
 
-fn read(mut answer: Answer) -> Result<Answered, LinkError> {
+fn read(mut answer: ScriptReply) -> Result<Answered, LinkError> {
     match answer.text()?.as_str() {
         "done" => Ok(Answered::Done(Done {
             revision: answer.number()?,
