@@ -29,6 +29,7 @@ until [ -s "$KUBECONFIG" ]; do sleep 0.1; done
 
 required=(--set image.repository=kvatlas --set modelServers.matchLabels.app=engine)
 "$HELM" lint --quiet ../chart "${required[@]}"
+./values.sh
 for size in small replicated; do
   for front_end in picker gateway; do
     for provider in none envoy-gateway istio gke agentgateway ack; do

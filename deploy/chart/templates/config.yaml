@@ -25,7 +25,11 @@ models: {{ toJson . }}
 ingest:
   replay_port: {{ .Values.modelServers.replayPort | toJson }}
   {{- with .Values.modelServers.eventPort }}
-  connect: [{address: "tcp://{{ $name }}-engines:{{ . }}"}]
+  connect:
+  - address: tcp://{{ $name }}-engines:{{ . }}
+    {{- with $.Values.modelServers.replayPort }}
+    replay: tcp://{{ $name }}-engines:{{ . }}
+    {{- end }}
   {{- end }}
   queue_bytes: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.ingestor) ($small | ternary 0.03 0.12)) }}
 scorer:

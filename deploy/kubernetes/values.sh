@@ -1,0 +1,17 @@
+#!/usr/bin/env bash
+# Checks what deploy/chart makes of single values, and of mistakes in them. Needs helm.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")"
+
+# VALUES, then texts that Helm prints for them: in objects, notes or its refusal.
+gives() {
+  local printed text
+  printed="$("${HELM:-helm}" install q ../chart --dry-run=client --set access.enabled=false \
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine --set "$1" 2>&1)" || true
+  for text in "${@:2}"; do
+    [[ "$printed" == *"$text"* ]] || { printf '%s\n--set %s: expected %s\n' "$printed" "$1" "$text" >&2; exit 1; }
+  done
+}
+
+gives modelServers.eventPort=5557,modelServers.replayPort=5600 \
+  'replay: tcp://q-engines:5600' '"replay_endpoint": "tcp://*:5600"'
