@@ -66,11 +66,8 @@ class Cluster:
             names = f"{name} {name}.{NAMESPACE}.svc {name}.{NAMESPACE}.svc.cluster.local"
             if name.endswith("-engines"):
                 lines += [f"{address} {names}" for address in self.engines]
-            elif spec.get("clusterIP") != "None":
-                lines.append(f"{HOST} {names}")
             for pod in self.selected(spec["selector"], spec.get("publishNotReadyAddresses")):
-                if spec.get("clusterIP") == "None":
-                    lines.append(f"{pod.address} {names} {pod.name}.{name}")
+                lines.append(f"{pod.address} {names} {pod.name}.{name}")
         with self.lock, self.hosts.open("r+") as file:  # the same file, as it is mounted
             file.write("\n".join(lines) + "\n")
             file.truncate()
@@ -254,6 +251,15 @@ def start_engines(cluster, simulator, tokenizers):
         cluster.engines.append(address)
 
 
+def check_doctor(cluster):
+    """In a pod of each role `kvatlas doctor` reaches the other roles without flags."""
+    for pod in {pod.workload["metadata"]["name"]: pod for pod in cluster.pods}.values():
+        doctor = subprocess.run([*PODMAN, "exec", pod.name, "kvatlas", "doctor"], capture_output=True, text=True)
+        print(f"doctor in {pod.name}: {doctor.stdout}{doctor.stderr}", end="", flush=True)
+        if " endpoints, " not in doctor.stdout or re.search("(process|ingestor) at http", doctor.stdout):
+            raise SystemExit("expected the reports of a scorer and an ingestor")
+
+
 def main():
     image, simulator, tokenizers = sys.argv[1], *(pathlib.Path(path).resolve() for path in sys.argv[2:])
     cluster = Cluster([thing for thing in yaml.safe_load_all(sys.stdin) if thing], image)
@@ -278,6 +284,7 @@ def main():
         load = Load(cluster, workloads["router"]["spec"]["selector"]["matchLabels"])
         try:
             time.sleep(10)
+            check_doctor(cluster)
             for role, workload in workloads.items():
                 began = time.monotonic()
                 replace(cluster, workload)

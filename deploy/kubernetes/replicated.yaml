@@ -282,6 +282,10 @@ spec:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        # For commands in this container.
+        - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
+        - {name: KVATLAS_HTTP, value: "http://127.0.0.1:7501"}
+        - {name: KVATLAS_INGESTORS, value: "http://127.0.0.1:7501"}
         ports:
         - {name: events, containerPort: 5557}
         - {name: http, containerPort: 7501}
@@ -363,6 +367,10 @@ spec:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        # For commands in this container.
+        - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
+        - {name: KVATLAS_HTTP, value: "http://127.0.0.1:9090"}
+        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-ext-proc, containerPort: 9002}
         - {name: grpc-health, containerPort: 9003}
@@ -441,6 +449,10 @@ spec:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        # For commands in this container.
+        - {name: KVATLAS_SERVER, value: "http://127.0.0.1:50051"}
+        - {name: KVATLAS_HTTP, value: "http://127.0.0.1:8090"}
+        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-scorer, containerPort: 50051}
         - {name: http, containerPort: 8090}
@@ -525,6 +537,10 @@ spec:
         - {name: KVATLAS_STORE, value: "vllm-qwen3-32b-store-1.vllm-qwen3-32b-store:7400"}
         - name: KVATLAS__STORE__NODE_ID
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+        # For commands in this container.
+        - {name: KVATLAS_SERVER, value: "http://vllm-qwen3-32b-scorer:50051"}
+        - {name: KVATLAS_HTTP, value: "http://127.0.0.1:7401"}
+        - {name: KVATLAS_INGESTORS, value: "http://vllm-qwen3-32b-ingestor:7501"}
         ports:
         - {name: grpc-store, containerPort: 7400}
         - {name: http, containerPort: 7401}

@@ -55,19 +55,24 @@ spec:
     - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
     - name: NAMESPACE
       valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-    {{- if eq .role "store" }}
     {{- $name := .root.Release.Name }}
+    {{- if eq .role "store" }}
     - {name: KVATLAS_STORE, value: "{{ $name }}-store-1.{{ $name }}-store:7400"}
     - name: KVATLAS__STORE__NODE_ID
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
     {{- end }}
-    {{- if $access }}
     # For commands in this container.
+    {{- if $access }}
     - {name: KVATLAS_CA, value: /etc/kvatlas-access/ca.crt}
     - {name: KVATLAS_TOKEN_FILE, value: /etc/kvatlas-access/token}
-    - {name: KVATLAS_SERVER, value: "https://127.0.0.1:50051"}
-    - {name: KVATLAS_HTTP, value: "https://127.0.0.1:{{ .ports.http }}"}
-    - {name: KVATLAS_PICKERS, value: "https://127.0.0.1:{{ .ports.http }}"}
+    {{- end }}
+    {{- $scheme := empty $access | ternary "http" "https" }}
+    {{- $scorer := hasKey .ports "grpc-scorer" | ternary "127.0.0.1" (printf "%s-scorer" $name) }}
+    - {name: KVATLAS_SERVER, value: "{{ $scheme }}://{{ $scorer }}:50051"}
+    - {name: KVATLAS_HTTP, value: "{{ $scheme }}://127.0.0.1:{{ .ports.http }}"}
+    {{- if eq $values.size "replicated" }}
+    {{- $ingestor := eq .role "ingestor" | ternary "127.0.0.1" (printf "%s-ingestor" $name) }}
+    - {name: KVATLAS_INGESTORS, value: "{{ $scheme }}://{{ $ingestor }}:7501"}
     {{- end }}
     {{- $token := $values.hub.tokenSecret }}
     {{- if and $token.name (or (eq .role "scorer") (eq $values.size "small")) }}

@@ -162,6 +162,9 @@ spec:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        # For commands in this container.
+        - {name: KVATLAS_SERVER, value: "http://127.0.0.1:50051"}
+        - {name: KVATLAS_HTTP, value: "http://127.0.0.1:8090"}
         ports:
         - {name: events, containerPort: 5557}
         - {name: grpc-ext-proc, containerPort: 9002}
