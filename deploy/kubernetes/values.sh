@@ -16,3 +16,5 @@ gives() {
 gives modelServers.eventPort=5557,modelServers.replayPort=5600 \
   'replay: tcp://q-engines:5600' '"replay_endpoint": "tcp://*:5600"'
 gives size=replicated http://q-scorer:50051 http://q-ingestor:7501
+gives 'modelServers.matchLabels.llm-d\.ai/inferenceServing=true' '"llm-d.ai/inferenceServing":"true"'
+gives provider=gke,httpRoute.requestTimeout=1h30m 'timeoutSec: 5400'

@@ -6,6 +6,15 @@ app.kubernetes.io/instance: {{ $root.Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
+{{/* The labels of the engines' pods. Kubernetes takes only texts, and --set makes a boolean of true. */}}
+{{- define "kvatlas.engineLabels" -}}
+{{- $labels := dict }}
+{{- range $name, $value := .Values.modelServers.matchLabels }}
+{{- $_ := set $labels $name (toJson $value | trimAll "\"") }}
+{{- end }}
+{{- toJson $labels }}
+{{- end }}
+
 {{/* The InferencePool. */}}
 {{- define "kvatlas.pool" -}}
 {{ .Values.pool.name | default .Release.Name }}

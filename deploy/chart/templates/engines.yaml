@@ -10,7 +10,7 @@ metadata:
   name: {{ .Release.Name }}-engines
 spec:
   clusterIP: None
-  selector: {{ toJson .Values.modelServers.matchLabels }}
+  selector: {{ include "kvatlas.engineLabels" . }}
   ports:
   {{- range $ports }}
   - {name: port-{{ . }}, port: {{ . }}}

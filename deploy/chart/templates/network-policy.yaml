@@ -22,7 +22,7 @@ spec:
   - ports: [{port: events}]
     from:
     - podSelector:
-        matchLabels: {{ toJson .Values.modelServers.matchLabels }}
+        matchLabels: {{ include "kvatlas.engineLabels" . }}
   {{- with .Values.networkPolicy.operators }}
   - ports: [{port: http}, {port: grpc-scorer}]
     from: {{ toJson . }}

@@ -6,7 +6,7 @@ metadata:
   name: {{ $pool }}
 spec:
   selector:
-    matchLabels: {{ toJson .Values.modelServers.matchLabels }}
+    matchLabels: {{ include "kvatlas.engineLabels" . }}
   targetPorts:
   {{- range .Values.modelServers.targetPorts }}
   - number: {{ . }}

@@ -32,7 +32,8 @@ metadata:
 spec:
   targetRef: {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool }}}
   default:
-    timeoutSec: {{ trimSuffix "s" .Values.httpRoute.requestTimeout | int }}
+    {{- $now := now }}
+    timeoutSec: {{ sub (mustDateModify .Values.httpRoute.requestTimeout $now | unixEpoch) (unixEpoch $now) }}
 {{- else if and (has .Values.provider (list "envoy-gateway" "ack")) .Values.httpRoute.create }}
 # Envoy allows 1,024 requests at a time, and refuses the rest.
 apiVersion: gateway.envoyproxy.io/v1alpha1
