@@ -18,3 +18,5 @@ gives modelServers.eventPort=5557,modelServers.replayPort=5600 \
 gives size=replicated http://q-scorer:50051 http://q-ingestor:7501
 gives 'modelServers.matchLabels.llm-d\.ai/inferenceServing=true' '"llm-d.ai/inferenceServing":"true"'
 gives provider=gke,httpRoute.requestTimeout=1h30m 'timeoutSec: 5400'
+gives frontEnd=gateway,discovery=kubernetes 'kind: InferencePool'
+gives pool.create=false,modelServers.eventPort=5557,modelServers.matchLabels=null 'set modelServers.matchLabels'

@@ -1,5 +1,5 @@
 {{- $pool := include "kvatlas.pool" . }}
-{{- if and (eq .Values.frontEnd "picker") .Values.pool.create }}
+{{- if and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq (include "kvatlas.discovery" .) "kubernetes")) }}
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:

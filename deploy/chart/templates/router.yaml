@@ -2,7 +2,7 @@
 {{- $small := eq .Values.size "small" }}
 {{- $gateway := eq .Values.frontEnd "gateway" }}
 {{- $kubernetes := eq (include "kvatlas.discovery" .) "kubernetes" }}
-{{- $selects := or (not $kubernetes) (and .Values.pool.create (not $gateway)) }}
+{{- $selects := or (not $kubernetes) .Values.pool.create .Values.modelServers.eventPort }}
 {{- if and $selects (not .Values.modelServers.matchLabels) }}
 {{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
 {{- end }}
