@@ -34,7 +34,8 @@ for size in small replicated; do
   for front_end in picker gateway; do
     for provider in none envoy-gateway istio gke agentgateway ack; do
       settings=("${required[@]}" --set "size=$size,frontEnd=$front_end,provider=$provider"
-        --set httpRoute.create=true,monitoring.enabled=true,small.persistence.enabled=true)
+        --set monitoring.enabled=true,small.persistence.enabled=true)
+      [ "$front_end" = gateway ] || settings+=(--set httpRoute.create=true)
       rendered="$("$HELM" template check ../chart --namespace check "${settings[@]}")"
       "$kubectl" apply --dry-run=server --validate=false --filename - <<<"$rendered" >/dev/null ||
         { echo "refused: $size, $front_end, $provider" >&2; exit 1; }

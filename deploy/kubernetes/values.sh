@@ -20,3 +20,7 @@ gives 'modelServers.matchLabels.llm-d\.ai/inferenceServing=true' '"llm-d.ai/infe
 gives provider=gke,httpRoute.requestTimeout=1h30m 'timeoutSec: 5400'
 gives frontEnd=gateway,discovery=kubernetes 'kind: InferencePool'
 gives pool.create=false,modelServers.eventPort=5557,modelServers.matchLabels=null 'set modelServers.matchLabels'
+gives frontend=gateway,httpRoute.inferenceGatewayName=mine Error frontEnd inferenceGatewayName gatewayNamespace
+gives image.repository=registry:5000/kvatlas 'image: registry:5000/kvatlas:'
+gives image.repository=registry/kvatlas:1 'set image.tag'
+gives frontEnd=gateway,httpRoute.create=true 'needs frontEnd=picker'

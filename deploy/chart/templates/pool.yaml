@@ -16,7 +16,7 @@ spec:
     port: {number: 9002}
     failureMode: {{ .Values.pool.failureMode }}
 {{- end }}
-{{- if and (eq .Values.frontEnd "picker") .Values.httpRoute.create }}
+{{- if .Values.httpRoute.create }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute

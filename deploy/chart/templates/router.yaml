@@ -6,6 +6,12 @@
 {{- if and $selects (not .Values.modelServers.matchLabels) }}
 {{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
 {{- end }}
+{{- if regexMatch ":[^/]*$" .Values.image.repository }}
+{{- fail (printf "image.repository is %q; write it without a tag, and set image.tag" .Values.image.repository) }}
+{{- end }}
+{{- if and $gateway .Values.httpRoute.create }}
+{{- fail (printf "httpRoute.create needs frontEnd=picker; with frontEnd=gateway leave it out, and route to port 80 of the Service %s-epp" .Release.Name) }}
+{{- end }}
 {{- $args := list ($gateway | ternary "gateway" ($small | ternary "standalone" "epp")) }}
 {{- if $kubernetes }}
 {{- $args = concat $args (list "--kubernetes" (printf "--pool-name=%s" (include "kvatlas.pool" .)) "--pool-namespace=$(NAMESPACE)") }}
