@@ -24,3 +24,4 @@ gives frontend=gateway,httpRoute.inferenceGatewayName=mine Error frontEnd infere
 gives image.repository=registry:5000/kvatlas 'image: registry:5000/kvatlas:'
 gives image.repository=registry/kvatlas:1 'set image.tag'
 gives frontEnd=gateway,httpRoute.create=true 'needs frontEnd=picker'
+gives monitoring.enabled=true 'service=~\"q-(' 'release: "q"'

@@ -1,4 +1,4 @@
-# OURS becomes the labels of this release's namespace.
+# OURS becomes the labels of this release's Services.
 - alert: KVAtlasNoEndpoints
   expr: max(kvatlas_epp_endpoints{OURS}) == 0
   for: 2m

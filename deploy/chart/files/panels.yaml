@@ -1,4 +1,4 @@
-# OURS becomes the labels of this release's namespace.
+# OURS becomes the labels of this release's Services.
 - title: Requests routed, by how it was decided
   unit: reqps
   expr: sum by (mode) (rate(kvatlas_epp_decisions_total{OURS}[$__rate_interval]))

@@ -1,6 +1,6 @@
 {{- if .Values.monitoring.enabled }}
 {{- $name := printf "%s-kvatlas" .Release.Name }}
-{{- $ours := printf "namespace=%q" .Release.Namespace }}
+{{- $ours := printf `namespace=%q,service=~"%s-(epp|ingestor|scorer|store)"` .Release.Namespace .Release.Name }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -36,7 +36,7 @@ spec:
       {{- with .for }}
       for: {{ . }}
       {{- end }}
-      labels: {severity: warning}
+      labels: {severity: warning, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}}
       annotations: {summary: {{ toJson .summary }}}
     {{- end }}
 ---
