@@ -103,9 +103,10 @@ impl PickerConfig {
         let unknown = sections.filter(|name| !SECTIONS.contains(&name.as_str()));
         read.ignored.extend(unknown.cloned());
         for feature in items(&config["featureGates"]).map(text_of) {
-            match feature {
-                FLOW_CONTROL => read.flow_control = true,
-                other => drop(read.ignored.insert(other.to_owned())),
+            match feature.split_once('=').unwrap_or((feature, "true")) {
+                (FLOW_CONTROL, "true") => read.flow_control = true,
+                (FLOW_CONTROL, "false") => read.flow_control = false,
+                _ => drop(read.ignored.insert(feature.to_owned())),
             }
         }
         read.take_plugins(&config)?;
@@ -232,6 +233,15 @@ schedulingProfiles:
             assert_eq!(found, (Some(8), Some(0.9)), "{text}");
             assert_eq!(ignored(&read), ignores);
             assert_eq!(read.flow_control, text.contains("flowControl"));
+        }
+    }
+
+    #[test]
+    fn a_feature_gate_may_have_a_value() {
+        for on in [true, false] {
+            let text = format!("kind: EndpointPickerConfig\nfeatureGates: [flowControl={on}]");
+            let read = PickerConfig::read(&text).unwrap();
+            assert_eq!((read.flow_control, ignored(&read)), (on, vec![]));
         }
     }
 
