@@ -1,7 +1,11 @@
 # The program in an image without a shell, for a user that is not root. From the
 # repository's root:
 #
-#   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg COMMIT="$(git rev-parse --short HEAD)" .
+#   docker build -f deploy/image/Dockerfile -t kvatlas .
+#
+# COMMIT names the commit where the folder is no clone. For x86_64 and arm64 under one name:
+#
+#   docker buildx build -f deploy/image/Dockerfile --platform linux/amd64,linux/arm64 -t REGISTRY/kvatlas --push .
 #
 # A program that is there already, built for Debian 12 or older, needs no compiler:
 #
