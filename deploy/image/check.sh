@@ -23,5 +23,9 @@ run=("${podman[@]}" run --rm --read-only --read-only-tmpfs=false --cap-drop all
 
 "${run[@]}" --detach --name kvatlas-check kvatlas-check gateway --endpoint announced >/dev/null
 trap '"${podman[@]}" rm --force --time 1 kvatlas-check >/dev/null' EXIT
-until "${podman[@]}" exec kvatlas-check kvatlas endpoints 2>/dev/null; do sleep 0.1; done
+SECONDS=0
+until said="$("${podman[@]}" exec kvatlas-check kvatlas endpoints 2>&1)"; do
+  ((SECONDS < 60)) || { echo "the gateway does not answer after 60 s: $said" >&2; exit 1; }
+  sleep 0.1
+done
 echo "the image is right"

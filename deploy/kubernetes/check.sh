@@ -25,7 +25,7 @@ fi
 rm -f "$KUBECONFIG"
 "$kept/python/bin/python" apiserver.py "$kept/crds" "$KUBECONFIG" &
 trap 'kill %1' EXIT
-until [ -s "$KUBECONFIG" ]; do sleep 0.1; done
+until [ -s "$KUBECONFIG" ]; do kill -0 $!; sleep 0.1; done
 
 required=(--set image.repository=kvatlas --set modelServers.matchLabels.app=engine)
 "$HELM" lint --quiet ../chart "${required[@]}"
