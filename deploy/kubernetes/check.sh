@@ -25,15 +25,17 @@ fi
 rm -f "$KUBECONFIG"
 "$kept/python/bin/python" apiserver.py "$kept/crds" "$KUBECONFIG" &
 trap 'kill %1' EXIT
-until [ -s "$KUBECONFIG" ]; do sleep 0.1; done
+until [ -s "$KUBECONFIG" ]; do kill -0 $!; sleep 0.1; done
 
 required=(--set image.repository=kvatlas --set modelServers.matchLabels.app=engine)
 "$HELM" lint --quiet ../chart "${required[@]}"
+./values.sh
 for size in small replicated; do
   for front_end in picker gateway; do
     for provider in none envoy-gateway istio gke agentgateway ack; do
       settings=("${required[@]}" --set "size=$size,frontEnd=$front_end,provider=$provider"
-        --set httpRoute.create=true,monitoring.enabled=true,small.persistence.enabled=true)
+        --set monitoring.enabled=true,small.persistence.enabled=true)
+      [ "$front_end" = gateway ] || settings+=(--set httpRoute.create=true)
       rendered="$("$HELM" template check ../chart --namespace check "${settings[@]}")"
       "$kubectl" apply --dry-run=server --validate=false --filename - <<<"$rendered" >/dev/null ||
         { echo "refused: $size, $front_end, $provider" >&2; exit 1; }

@@ -1,12 +1,12 @@
 {{- $pool := include "kvatlas.pool" . }}
-{{- if and (eq .Values.frontEnd "picker") .Values.pool.create }}
+{{- if and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq (include "kvatlas.discovery" .) "kubernetes")) }}
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
   name: {{ $pool }}
 spec:
   selector:
-    matchLabels: {{ toJson .Values.modelServers.matchLabels }}
+    matchLabels: {{ include "kvatlas.engineLabels" . }}
   targetPorts:
   {{- range .Values.modelServers.targetPorts }}
   - number: {{ . }}
@@ -16,7 +16,7 @@ spec:
     port: {number: 9002}
     failureMode: {{ .Values.pool.failureMode }}
 {{- end }}
-{{- if and (eq .Values.frontEnd "picker") .Values.httpRoute.create }}
+{{- if .Values.httpRoute.create }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
