@@ -63,7 +63,8 @@ impl Cli {
 
     /// Reads the command line, or ends the process saying what is wrong.
     pub(crate) fn read() -> Self {
-        let matches = Self::with_flags().get_matches();
+        let typed = other_pickers::with_command(std::env::args_os());
+        let matches = Self::with_flags().get_matches_from(typed);
         Self::from_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 

@@ -1,6 +1,7 @@
 //! Flags of other endpoint pickers, which their charts pass and users cannot leave out.
 //! They are taken. Only those that would send requests to other endpoints are refused.
 
+use std::ffi::OsString;
 use std::fs;
 
 use clap::error::ErrorKind;
@@ -180,6 +181,18 @@ impl RoleFlags {
     }
 }
 
+/// The command line, with the command `epp` if it has none and names a pool. Charts of other
+/// pickers pass only flags to the image.
+pub(super) fn with_command(typed: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut typed: Vec<OsString> = typed.into_iter().collect();
+    let begins = |word: &OsString, start: &str| word.to_string_lossy().starts_with(start);
+    let flag_first = typed.get(1).is_some_and(|word| begins(word, "-"));
+    if flag_first && typed.iter().any(|word| begins(word, "--pool-name")) {
+        typed.insert(1, "epp".into());
+    }
+    typed
+}
+
 /// Every flag, each once.
 fn names() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(flags, _)| flags.split(' '));
@@ -247,6 +260,16 @@ mod tests {
             assert!(ignored.contains(name), "{ignored}");
         }
         assert_eq!(flags.ignored.len(), 4, "{ignored}");
+    }
+
+    #[test]
+    fn flags_without_a_command_start_a_picker_if_they_name_a_pool() {
+        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        let completed = with_command(words("kvatlas --v 4 --pool-name=q"));
+        assert_eq!(completed, words("kvatlas epp --v 4 --pool-name=q"));
+        for line in ["kvatlas", "kvatlas --help", "kvatlas gateway --pool-name q"] {
+            assert_eq!(with_command(words(line)), words(line));
+        }
     }
 
     #[test]
