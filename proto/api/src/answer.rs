@@ -23,7 +23,7 @@ pub struct ScoreAnswer {
     /// Where the replica stands; of several, stale unless all are live.
     pub state: ReplicaState,
     /// Each store, where several are followed; else empty.
-    pub stores: Vec<StorePosition>,
+    pub stores: Vec<StoreStanding>,
     /// What the caller should know; bounded by [`crate::limits::WARNINGS`].
     pub warnings: Vec<String>,
     /// Candidates not known as serving this model, as they were named.
@@ -149,7 +149,7 @@ impl EndpointScore {
 
 /// How far one of several followed stores is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StorePosition {
+pub struct StoreStanding {
     /// The cluster that its endpoints are listed under, or the store's number.
     pub cluster: String,
     /// Every change up to here is counted.

@@ -2,7 +2,7 @@
 
 use proto_model::{KeySpace, Medium, PublisherStatus, Revision};
 
-use crate::{ReplicaState, StorePosition, v1};
+use crate::{ReplicaState, StoreStanding, v1};
 
 /// One endpoint and rank, with what it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct StatsInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreStats {
     /// Which store, and how far it is known.
-    pub standing: StorePosition,
+    pub standing: StoreStanding,
     pub publishers: u64,
     pub memberships: u64,
     pub blocks: u64,

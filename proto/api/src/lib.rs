@@ -25,7 +25,7 @@ mod secret;
 mod store_failure;
 
 pub use answer::{
-    EndpointScore, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer, StorePosition,
+    EndpointScore, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer, StoreStanding,
 };
 pub use batch::{AppendRequest, InvalidBatch};
 pub use candidate::{Candidate, CandidateError};

@@ -2,7 +2,7 @@
 
 use proto_model::Medium;
 
-use crate::{EndpointScore, RouteKeys, ScoreAnswer, StorePosition, v1};
+use crate::{EndpointScore, RouteKeys, ScoreAnswer, StoreStanding, v1};
 
 impl ScoreAnswer {
     /// The answer as a message; `request_id` is the request's.
@@ -49,8 +49,8 @@ impl From<RouteKeys> for v1::RouteKeys {
     }
 }
 
-impl From<&StorePosition> for v1::StoreStanding {
-    fn from(standing: &StorePosition) -> Self {
+impl From<&StoreStanding> for v1::StoreStanding {
+    fn from(standing: &StoreStanding) -> Self {
         Self {
             cluster: standing.cluster.clone(),
             revision: standing.revision.0,

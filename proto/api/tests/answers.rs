@@ -2,7 +2,7 @@
 
 use proto_api::{
     EndpointScore, InvalidResponse, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer,
-    StorePosition, v1,
+    StoreStanding, v1,
 };
 use proto_model::{
     BlockKey, CacheGroup, Cursor, Delta, Endpoint, Extras, GroupNeeds, Holder, Incarnation,
@@ -39,7 +39,7 @@ fn answer() -> ScoreAnswer {
         revision: Revision(9),
         age_ms: 5,
         state: ReplicaState::Stale,
-        stores: vec![StorePosition {
+        stores: vec![StoreStanding {
             cluster: "east".to_owned(),
             revision: Revision(9),
             age_ms: 5,

@@ -32,7 +32,7 @@ const NAMED: usize = 20;
 /// Changes which endpoints a pool has. Clones change the same pool.
 #[derive(Clone)]
 pub struct PoolControl {
-    shared: Arc<Shared>,
+    shared: Arc<SharedControl>,
 }
 
 /// An endpoint, whether it gets requests or not.
@@ -84,15 +84,15 @@ pub enum PoolControlError {
     Full,
 }
 
-struct Shared {
+struct SharedControl {
     resolver: Arc<dyn Resolver>,
-    state: Mutex<State>,
+    state: Mutex<EndpointSources>,
     views: watch::Sender<Arc<PoolView>>,
     status: watch::Receiver<Arc<SourceStatus>>,
 }
 
 #[derive(Default)]
-struct State {
+struct EndpointSources {
     /// As manifests or Kubernetes say.
     pool: Arc<PoolView>,
     /// By URL.
@@ -128,14 +128,14 @@ impl PoolControl {
             };
             (named.endpoint.url().to_string(), named)
         });
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedControl {
             resolver,
             status: pool.status(),
             views: watch::Sender::new(Arc::clone(&view)),
-            state: Mutex::new(State {
+            state: Mutex::new(EndpointSources {
                 pool: view,
                 named: named.collect(),
-                ..State::default()
+                ..EndpointSources::default()
             }),
         });
         shared.look_up_names().await;
@@ -250,13 +250,13 @@ impl PoolControl {
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SharedControl {
+    fn state(&self) -> MutexGuard<'_, EndpointSources> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state, and publishes the view that follows from it.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut EndpointSources) -> T) -> T {
         let mut state = self.state();
         let answer = change(&mut state);
         let view = state.view();
@@ -308,8 +308,8 @@ impl Named {
     }
 }
 
-impl State {
-    /// Who lists an address first names it.
+impl EndpointSources {
+    /// The first source that lists an address names it.
     fn list(&self) -> Vec<ListedEndpoint> {
         let named = self.named.values().flat_map(|named| &named.found);
         let pool = self.pool.all_endpoints().map(|e| (e, ListedBy::Pool));

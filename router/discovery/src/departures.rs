@@ -13,7 +13,7 @@ use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Departures that wait for the reader; more wait in the book.
+/// Departures that wait for the reader; more wait in the tracker.
 pub(crate) const QUEUE: usize = 1_024;
 /// Absent endpoints that are kept in mind.
 const MOST_ABSENT: usize = 50_000;
@@ -31,7 +31,7 @@ pub struct Departure {
 
 /// Which endpoints are there, and since when others are not. Has no clock.
 #[derive(Debug)]
-pub(crate) struct Book {
+pub(crate) struct DepartureTracker {
     grace: Duration,
     present: BTreeMap<SocketAddr, String>,
     absent: BTreeMap<SocketAddr, Absent>,
@@ -45,7 +45,7 @@ struct Absent {
     waits: u32,
 }
 
-impl Book {
+impl DepartureTracker {
     pub(crate) fn new(grace: Duration) -> Self {
         Self {
             grace,
@@ -154,66 +154,66 @@ mod tests {
         SocketAddr::from(([10, 0, 0, 1], port))
     }
 
-    fn due(book: &Book, now: Instant) -> Vec<u16> {
-        let due = book.due(now, 100);
+    fn due(tracker: &DepartureTracker, now: Instant) -> Vec<u16> {
+        let due = tracker.due(now, 100);
         due.iter().map(|gone| gone.address.port()).collect()
     }
 
     #[test]
     fn an_endpoint_departs_after_the_grace_and_not_if_it_comes_back() {
         let start = Instant::now();
-        let mut book = Book::new(GRACE);
-        book.observe(start, [(at(1), "a"), (at(2), "b")]);
-        book.observe(start, []);
-        assert!(due(&book, start + GRACE / 2).is_empty());
-        book.observe(start + GRACE / 2, [(at(2), "b")]);
-        assert_eq!(due(&book, start + GRACE), [1]);
-        book.departed(at(1));
-        assert!(due(&book, start + GRACE * 10).is_empty());
+        let mut tracker = DepartureTracker::new(GRACE);
+        tracker.observe(start, [(at(1), "a"), (at(2), "b")]);
+        tracker.observe(start, []);
+        assert!(due(&tracker, start + GRACE / 2).is_empty());
+        tracker.observe(start + GRACE / 2, [(at(2), "b")]);
+        assert_eq!(due(&tracker, start + GRACE), [1]);
+        tracker.departed(at(1));
+        assert!(due(&tracker, start + GRACE * 10).is_empty());
     }
 
     #[test]
     fn while_the_source_cannot_be_read_nothing_departs() {
         let start = Instant::now();
-        let mut book = Book::new(GRACE);
-        book.observe(start, [(at(1), "a")]);
-        book.observe(start, []);
-        book.hold(start + GRACE * 5);
-        assert!(due(&book, start + GRACE * 5).is_empty());
-        assert_eq!(due(&book, start + GRACE * 6), [1]);
+        let mut tracker = DepartureTracker::new(GRACE);
+        tracker.observe(start, [(at(1), "a")]);
+        tracker.observe(start, []);
+        tracker.hold(start + GRACE * 5);
+        assert!(due(&tracker, start + GRACE * 5).is_empty());
+        assert_eq!(due(&tracker, start + GRACE * 6), [1]);
     }
 
     #[test]
     fn what_is_still_somewhere_is_asked_for_less_and_less_often() {
         let start = Instant::now();
-        let mut book = Book::new(GRACE);
-        book.observe(start, [(at(1), "a")]);
-        book.observe(start, []);
-        book.postpone(start + GRACE, at(1));
-        assert!(due(&book, start + GRACE * 2).is_empty());
-        assert_eq!(due(&book, start + GRACE * 3), [1]);
+        let mut tracker = DepartureTracker::new(GRACE);
+        tracker.observe(start, [(at(1), "a")]);
+        tracker.observe(start, []);
+        tracker.postpone(start + GRACE, at(1));
+        assert!(due(&tracker, start + GRACE * 2).is_empty());
+        assert_eq!(due(&tracker, start + GRACE * 3), [1]);
         for _ in 0..100 {
-            book.postpone(start, at(1));
+            tracker.postpone(start, at(1));
         }
-        assert_eq!(due(&book, start + LONGEST_WAIT), [1]);
+        assert_eq!(due(&tracker, start + LONGEST_WAIT), [1]);
     }
 
     #[test]
     fn a_full_queue_loses_nothing() {
         let start = Instant::now();
-        let mut book = Book::new(Duration::ZERO);
-        book.observe(start, (1..=2_000).map(|port| (at(port), "e")));
-        book.observe(start, []);
+        let mut tracker = DepartureTracker::new(Duration::ZERO);
+        tracker.observe(start, (1..=2_000).map(|port| (at(port), "e")));
+        tracker.observe(start, []);
         let (queue, mut reader) = mpsc::channel(QUEUE);
         let mut told = 0;
-        for gone in book.due(start, 5_000) {
-            told += usize::from(book.tell(&queue, gone));
+        for gone in tracker.due(start, 5_000) {
+            told += usize::from(tracker.tell(&queue, gone));
         }
-        assert_eq!((told, due(&book, start).len()), (QUEUE, 100));
+        assert_eq!((told, due(&tracker, start).len()), (QUEUE, 100));
         while reader.try_recv().is_ok() {}
-        for gone in book.due(start, 5_000) {
-            assert!(book.tell(&queue, gone));
+        for gone in tracker.due(start, 5_000) {
+            assert!(tracker.tell(&queue, gone));
         }
-        assert!(due(&book, start).is_empty());
+        assert!(due(&tracker, start).is_empty());
     }
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::departures::{Book, Departure, QUEUE};
+use crate::departures::{Departure, DepartureTracker, QUEUE};
 use crate::manifest::{Mistake, Mistakes, Resolved};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::Strategy;
-use load::{Loaded, load};
-use missing::{Gone, Missing};
-use read::{Held, Seen, read_all, same_contents};
+use load::{LoadedPool, load};
+use missing::{Missing, MissingFiles};
+use read::{FileContent, Seen, read_all, same_contents};
 
 /// Between two readings, whatever the settings say.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
@@ -78,9 +78,9 @@ pub async fn follow_files(
     let settings = Arc::new(settings);
     let seen = settled(&settings, read(&settings).await).await?;
     let files = seen.clone().map_err(Mistakes::some)?;
-    let Loaded {
+    let LoadedPool {
         resolved, files, ..
-    } = judge(&settings, files, Gone::default(), Vec::new()).await?;
+    } = judge(&settings, files, MissingFiles::default(), Vec::new()).await?;
     tracing::info!(
         pool = %resolved.pool,
         endpoints = resolved.endpoints.len(),
@@ -89,8 +89,8 @@ pub async fn follow_files(
     let publisher = Publisher::new(resolved.view(true, &settings.strategy));
     let mut discovery = publisher.discovery();
     let (queue, departures) = mpsc::channel(QUEUE);
-    let mut follower = Follower {
-        book: Book::new(settings.departure_grace),
+    let mut follower = FileFollower {
+        tracker: DepartureTracker::new(settings.departure_grace),
         missing: Missing::new(settings.departure_grace),
         settings,
         seen: Some(seen),
@@ -104,22 +104,22 @@ pub async fn follow_files(
     Ok((discovery, departures))
 }
 
-struct Follower {
+struct FileFollower {
     settings: Arc<FileSettings>,
     missing: Missing,
     /// What the files held when they were last taken or refused; `None` where
     /// they never held still since.
     seen: Option<Seen>,
     /// What was last taken.
-    taken: Vec<Held>,
+    taken: Vec<FileContent>,
     /// As the files stand now; `None` while they are broken.
     resolved: Option<Resolved>,
     publisher: Publisher,
-    book: Book,
+    tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
 }
 
-impl Follower {
+impl FileFollower {
     async fn run(mut self) {
         loop {
             sleep(self.settings.poll.max(SHORTEST_PAUSE)).await;
@@ -171,8 +171,8 @@ impl Follower {
         }
     }
 
-    fn take(&mut self, loaded: Loaded) {
-        let Loaded {
+    fn take(&mut self, loaded: LoadedPool) {
+        let LoadedPool {
             resolved,
             files,
             kept,
@@ -219,18 +219,18 @@ impl Follower {
     /// Notes which endpoints are there, if that is known.
     fn observe(&mut self, now: Instant) {
         let Some(resolved) = &self.resolved else {
-            self.book.hold(now);
+            self.tracker.hold(now);
             return;
         };
-        self.book.observe(now, resolved.present());
+        self.tracker.observe(now, resolved.present());
     }
 
     fn tell_departures(&mut self) {
         let now = Instant::now();
         self.observe(now);
-        for gone in self.book.due(now, TOLD_AT_ONCE) {
+        for gone in self.tracker.due(now, TOLD_AT_ONCE) {
             tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
-            if !self.book.tell(&self.queue, gone) {
+            if !self.tracker.tell(&self.queue, gone) {
                 return;
             }
         }
@@ -261,10 +261,10 @@ async fn settled(settings: &Arc<FileSettings>, mut last: Seen) -> Result<Seen, M
 
 async fn judge(
     settings: &Arc<FileSettings>,
-    there: Vec<Held>,
-    gone: Gone,
-    taken: Vec<Held>,
-) -> Result<Loaded, Mistakes> {
+    there: Vec<FileContent>,
+    gone: MissingFiles,
+    taken: Vec<FileContent>,
+) -> Result<LoadedPool, Mistakes> {
     let settings = Arc::clone(settings);
     blocking(move || load(&settings, there, &gone, &taken)).await
 }

@@ -27,7 +27,7 @@ pub use mistake::{Mistake, Mistakes, Origin};
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;
 pub(crate) use pool::{InferencePool, PoolChoice};
-pub(crate) use resolve::{Resolved, Rules, endpoints_of, resolve, rules_of};
+pub(crate) use resolve::{PoolRules, Resolved, endpoints_of, resolve, rules_of};
 pub(crate) use resource::{
     Kind, Read, Resource, ResourceName, Spec, is_about_routing, read_object,
 };

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use services_edge::listener::{BoundPort, EngineConnection, ListenerSettings};
+use services_edge::listener::{BoundPort, Connection, ListenerSettings};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -93,7 +93,7 @@ struct Server {
 }
 
 impl Server {
-    async fn converse(self: Arc<Self>, connection: EngineConnection) {
+    async fn converse(self: Arc<Self>, connection: Connection) {
         let Some(client) = connection.client().address() else {
             // It has been closed already.
             return;

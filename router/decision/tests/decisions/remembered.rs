@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::pool::{Picker, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
-use crate::tracking::{A, B, answering, precise};
+use crate::tracking::{answering, precise};
 
 const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";

@@ -16,8 +16,8 @@ use crate::eventually;
 use crate::pool::{Picker, chat, fallbacks, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 
-pub(crate) const A: &str = "10.0.0.1:8000";
-pub(crate) const B: &str = "10.0.0.2:8000";
+const A: &str = "10.0.0.1:8000";
+const B: &str = "10.0.0.2:8000";
 
 fn tracking() -> Strategy {
     Strategy::Tracking(TrackingRouting::default())

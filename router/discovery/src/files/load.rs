@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::FileSettings;
-use super::missing::Gone;
-use super::read::Held;
+use super::missing::MissingFiles;
+use super::read::FileContent;
 use crate::manifest::{
     Document, Mistake, Mistakes, Origin, PoolChoice, Read, Resolved, documents, is_about_routing,
     read_object, resolve,
@@ -15,10 +15,10 @@ use crate::manifest::{
 const NAMESPACE: &str = "default";
 
 /// What was made of the files.
-pub(super) struct Loaded {
+pub(super) struct LoadedPool {
     pub(super) resolved: Resolved,
     /// What it was made of.
-    pub(super) files: Vec<Held>,
+    pub(super) files: Vec<FileContent>,
     /// Files that are missing and counted as if they were there.
     pub(super) kept: usize,
 }
@@ -28,18 +28,18 @@ pub(super) struct Loaded {
 /// it was moved.
 pub(super) fn load(
     settings: &FileSettings,
-    there: Vec<Held>,
-    gone: &Gone,
-    taken: &[Held],
-) -> Result<Loaded, Mistakes> {
+    there: Vec<FileContent>,
+    gone: &MissingFiles,
+    taken: &[FileContent],
+) -> Result<LoadedPool, Mistakes> {
     let emptied = emptied(&there, taken);
     if gone.kept.is_empty() || !emptied.is_empty() {
         return load_all(settings, there, emptied);
     }
-    let mut with: Vec<Held> = there.iter().chain(&gone.kept).cloned().collect();
+    let mut with: Vec<FileContent> = there.iter().chain(&gone.kept).cloned().collect();
     with.sort_by(|a, b| a.path.cmp(&b.path));
     match load_all(settings, with, Vec::new()) {
-        Ok(loaded) => Ok(Loaded {
+        Ok(loaded) => Ok(LoadedPool {
             kept: gone.kept.len(),
             ..loaded
         }),
@@ -49,10 +49,11 @@ pub(super) fn load(
 
 /// A file that held manifests and now holds none was emptied by mistake, or is
 /// being written.
-fn emptied(there: &[Held], taken: &[Held]) -> Vec<Mistake> {
-    let says_nothing =
-        |held: &Held| str::from_utf8(&held.bytes).is_ok_and(|text| documents(text).is_empty());
-    let was_emptied = |held: &&Held| {
+fn emptied(there: &[FileContent], taken: &[FileContent]) -> Vec<Mistake> {
+    let says_nothing = |held: &FileContent| {
+        str::from_utf8(&held.bytes).is_ok_and(|text| documents(text).is_empty())
+    };
+    let was_emptied = |held: &&FileContent| {
         let before = taken.iter().find(|before| before.path == held.path);
         before.is_some_and(|before| {
             !Arc::ptr_eq(&before.bytes, &held.bytes)
@@ -71,9 +72,9 @@ fn emptied(there: &[Held], taken: &[Held]) -> Vec<Mistake> {
 
 fn load_all(
     settings: &FileSettings,
-    files: Vec<Held>,
+    files: Vec<FileContent>,
     mut mistakes: Vec<Mistake>,
-) -> Result<Loaded, Mistakes> {
+) -> Result<LoadedPool, Mistakes> {
     let namespace = settings.pool_namespace.as_deref().unwrap_or(NAMESPACE);
     let (mut resources, mut skipped) = (Vec::new(), BTreeMap::<String, usize>::new());
     // If not, nobody knows whether what others refer to is there.
@@ -103,7 +104,7 @@ fn load_all(
     };
     let resolved = resolve(&resources, all_pools, &choice, &mut mistakes);
     match (resolved, Mistakes::of(mistakes)) {
-        (Some(resolved), None) => Ok(Loaded {
+        (Some(resolved), None) => Ok(LoadedPool {
             resolved,
             files,
             kept: 0,
@@ -114,7 +115,7 @@ fn load_all(
 }
 
 /// What each document of a file says.
-fn read_file(held: &Held, namespace: &str) -> Vec<Read> {
+fn read_file(held: &FileContent, namespace: &str) -> Vec<Read> {
     let unreadable = |document, reason| Read {
         mistakes: vec![held.mistake(document, reason)],
         pool_unread: true,

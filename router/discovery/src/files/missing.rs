@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::read::Held;
+use super::read::FileContent;
 
 /// Which of the files that were taken are missing, and since when.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub(super) struct Missing {
 
 /// The files that are missing.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Gone {
+pub(super) struct MissingFiles {
     /// For less than the grace period, as they were.
-    pub(super) kept: Vec<Held>,
+    pub(super) kept: Vec<FileContent>,
     /// For longer.
     pub(super) given_up: Vec<PathBuf>,
 }
@@ -37,9 +37,14 @@ impl Missing {
     }
 
     /// Compares what was taken last with what is there.
-    pub(super) fn look(&mut self, now: Instant, taken: &[Held], there: &[Held]) -> Gone {
+    pub(super) fn look(
+        &mut self,
+        now: Instant,
+        taken: &[FileContent],
+        there: &[FileContent],
+    ) -> MissingFiles {
         let there: BTreeSet<&Path> = there.iter().map(|held| held.path.as_path()).collect();
-        let mut gone = Gone::default();
+        let mut gone = MissingFiles::default();
         let mut since = BTreeMap::new();
         self.next = None;
         for held in taken {
@@ -73,8 +78,8 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(30);
 
-    fn held(path: &str) -> Held {
-        Held {
+    fn held(path: &str) -> FileContent {
+        FileContent {
             path: PathBuf::from(path),
             bytes: path.as_bytes().into(),
             stamp: Stamp {
@@ -89,7 +94,7 @@ mod tests {
         let start = Instant::now();
         let mut missing = Missing::new(GRACE);
         let taken = [held("a"), held("b")];
-        assert_eq!(missing.look(start, &taken, &taken), Gone::default());
+        assert_eq!(missing.look(start, &taken, &taken), MissingFiles::default());
         assert!(!missing.is_due(start + GRACE));
         let there = [held("b")];
         assert_eq!(missing.look(start, &taken, &there).kept, [held("a")]);

@@ -19,17 +19,17 @@ const FOLDER_ENTRIES: usize = 10_000;
 
 /// What the files held, in order of their names; or what kept them from being
 /// read.
-pub(super) type Seen = Result<Vec<Held>, Vec<Mistake>>;
+pub(super) type Seen = Result<Vec<FileContent>, Vec<Mistake>>;
 
 /// One file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct FileContent {
     pub(super) path: PathBuf,
     pub(super) bytes: Arc<[u8]>,
     pub(super) stamp: Stamp,
 }
 
-impl Held {
+impl FileContent {
     /// In a document of the file, from 1; 0 means the file.
     pub(super) fn mistake(&self, document: usize, reason: String) -> Mistake {
         mistake(&self.path, document, reason)
@@ -49,7 +49,8 @@ pub(super) struct Stamp {
 pub(super) fn same_contents(one: &Seen, other: &Seen) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => {
-            let same = |(a, b): (&Held, &Held)| a.path == b.path && a.bytes == b.bytes;
+            let same =
+                |(a, b): (&FileContent, &FileContent)| a.path == b.path && a.bytes == b.bytes;
             one.len() == other.len() && one.iter().zip(other).all(same)
         }
         (Err(one), Err(other)) => one == other,
@@ -84,7 +85,7 @@ pub(super) fn read_all(paths: &[PathBuf]) -> Seen {
                     mistakes.push(mistake(&path, 0, reason));
                     break;
                 }
-                held.push(Held {
+                held.push(FileContent {
                     path,
                     bytes: bytes.into(),
                     stamp,

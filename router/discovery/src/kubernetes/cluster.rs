@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::follow::Object;
 use crate::manifest::{
-    InferencePool, Kind, Mistake, Mistakes, PoolGroup, Resolved, Resource, ResourceName, Rules,
+    InferencePool, Kind, Mistake, Mistakes, PoolGroup, PoolRules, Resolved, Resource, ResourceName,
     Spec, endpoints_of, rules_of,
 };
 
@@ -16,7 +16,7 @@ pub(super) struct Cluster {
     /// Of the kinds that are followed.
     objects: BTreeMap<Kind, Objects>,
     /// The last rules that made sense.
-    rules: Rules,
+    rules: PoolRules,
     /// Everything has been listed once, and the pool was there.
     pub(super) synced: bool,
 }
@@ -55,7 +55,7 @@ impl Cluster {
         Self {
             pool,
             objects: BTreeMap::new(),
-            rules: Rules::default(),
+            rules: PoolRules::default(),
             synced: false,
         }
     }
@@ -171,7 +171,7 @@ impl Cluster {
             .flat_map(|objects| objects.wrong.values());
         let mut mistakes: Vec<Mistake> = wrong.flatten().cloned().collect();
         let mut endpoints = BTreeMap::<_, (Arc<_>, bool)>::new();
-        let mut rules = Some(Rules::default());
+        let mut rules = Some(PoolRules::default());
         if let Some(pool) = self.pool() {
             rules = rules_of(pool, good())
                 .map_err(|wrong| mistakes.extend(wrong))

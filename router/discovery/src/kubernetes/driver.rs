@@ -12,9 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::KubernetesSettings;
 use super::cluster::Cluster;
-use super::follow::{Change, Follower, Progress};
-use super::pod_checks::{CHECKS, PodChecks, Verdict};
-use crate::departures::{Book, Departure, QUEUE};
+use super::follow::{KindChange, KindFollower, Progress};
+use super::pod_checks::{CHECKS, PodChecks, PodVerdict};
+use crate::departures::{Departure, DepartureTracker, QUEUE};
 use crate::manifest::{Kind, Mistakes, Resolved, ResourceName};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::PoolView;
@@ -40,10 +40,10 @@ pub(super) fn start(
     let mut discovery = publisher.discovery();
     let (queue, departures) = mpsc::channel(QUEUE);
     let (changes, inbox) = mpsc::channel(INBOX);
-    let mut driver = Driver {
+    let mut driver = ClusterDriver {
         cluster: Cluster::new(pool.clone()),
         resolved: Resolved::default(),
-        book: Book::new(settings.departure_grace),
+        tracker: DepartureTracker::new(settings.departure_grace),
         settings,
         client,
         pool,
@@ -74,7 +74,7 @@ pub(super) fn start(
     (discovery, departures)
 }
 
-struct Driver {
+struct ClusterDriver {
     settings: KubernetesSettings,
     client: Client,
     pool: ResourceName,
@@ -84,9 +84,9 @@ struct Driver {
     /// What was wrong then.
     mistakes: Option<Arc<Mistakes>>,
     publisher: Publisher,
-    book: Book,
+    tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
-    changes: mpsc::Sender<(u64, Kind, Change)>,
+    changes: mpsc::Sender<(u64, Kind, KindChange)>,
     followers: BTreeMap<Kind, RunningFollower>,
     /// Followers that were ever started.
     started: u64,
@@ -100,8 +100,8 @@ struct RunningFollower {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Driver {
-    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Kind, Change)>) {
+impl ClusterDriver {
+    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Kind, KindChange)>) {
         let tick = DEPARTURE_TICK.min(self.settings.departure_grace / 4);
         let mut ticks = interval(tick.max(Duration::from_millis(20)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -139,7 +139,7 @@ impl Driver {
     fn follow(&mut self, kind: Kind, labels: Option<String>) {
         self.started += 1;
         self.cluster.follow(kind);
-        let follower = Follower {
+        let follower = KindFollower {
             api: self.api(kind),
             kind,
             pool: self.pool.clone(),
@@ -179,29 +179,29 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, (follower, kind, change): (u64, Kind, Change)) {
+    fn take(&mut self, (follower, kind, change): (u64, Kind, KindChange)) {
         let current = self.followers.get(&kind).map(|current| current.number);
         if current != Some(follower) {
             return;
         }
         match change {
-            Change::Applied(object) => return self.cluster.applied(kind, *object),
-            Change::Deleted(name) => return self.cluster.deleted(kind, &name),
-            Change::OtherPools(names) => return self.cluster.other_pools(kind, names),
-            Change::Lost(reason) => return self.troubles.unreadable(kind, reason),
-            Change::Forbidden(reason) => {
+            KindChange::Applied(object) => return self.cluster.applied(kind, *object),
+            KindChange::Deleted(name) => return self.cluster.deleted(kind, &name),
+            KindChange::OtherPools(names) => return self.cluster.other_pools(kind, names),
+            KindChange::Lost(reason) => return self.troubles.unreadable(kind, reason),
+            KindChange::Forbidden(reason) => {
                 if !decides_endpoints(kind) {
                     self.cluster.unreadable(kind);
                 }
                 return self.troubles.forbidden(kind, &reason);
             }
-            Change::Absent if kind == Kind::Pod => {
+            KindChange::Absent if kind == Kind::Pod => {
                 let reason = "the API server does not know pods".to_owned();
                 return self.troubles.unreadable(kind, reason);
             }
-            Change::Absent => self.cluster.absent(kind),
-            Change::Listed(objects) => self.cluster.listed(kind, objects),
-            Change::Connected => {}
+            KindChange::Absent => self.cluster.absent(kind),
+            KindChange::Listed(objects) => self.cluster.listed(kind, objects),
+            KindChange::Connected => {}
         }
         self.troubles.readable(kind);
     }
@@ -234,10 +234,10 @@ impl Driver {
     /// Notes which endpoints are there, if that is known.
     fn observe(&mut self, now: Instant) -> bool {
         if !self.fresh() {
-            self.book.hold(now);
+            self.tracker.hold(now);
             return false;
         }
-        self.book.observe(now, self.resolved.present());
+        self.tracker.observe(now, self.resolved.present());
         true
     }
 
@@ -250,25 +250,25 @@ impl Driver {
         let now = Instant::now();
         if self.observe(now) {
             let pods = self.api(Kind::Pod);
-            for gone in self.book.due(now, CHECKS * 2) {
+            for gone in self.tracker.due(now, CHECKS * 2) {
                 self.checks.ask(&pods, gone);
             }
         }
     }
 
-    fn checked(&mut self, gone: Departure, verdict: &Verdict) {
+    fn checked(&mut self, gone: Departure, verdict: &PodVerdict) {
         let now = Instant::now();
         // It may have come back, or the API server may have been lost meanwhile.
-        if !self.fresh() || !self.book.is_due(now, gone.address) {
+        if !self.fresh() || !self.tracker.is_due(now, gone.address) {
             return;
         }
         match verdict {
-            Verdict::Gone => {
+            PodVerdict::Gone => {
                 tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
-                self.book.tell(&self.queue, gone);
+                self.tracker.tell(&self.queue, gone);
             }
-            Verdict::Elsewhere => self.book.postpone(now, gone.address),
-            Verdict::Unknown => self.book.hold(now),
+            PodVerdict::Elsewhere => self.tracker.postpone(now, gone.address),
+            PodVerdict::Unknown => self.tracker.hold(now),
         }
     }
 }

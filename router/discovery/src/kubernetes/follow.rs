@@ -47,7 +47,7 @@ const FIRST_PAUSE: u32 = 50;
 
 /// What happened to the objects of one kind, as far as they are about the pool.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum KindChange {
     /// These are all there are.
     Listed(Vec<Object>),
     /// The pool is not there; these are.
@@ -80,7 +80,7 @@ enum Fault {
     Other(String),
 }
 
-pub(super) struct Follower {
+pub(super) struct KindFollower {
     pub(super) api: Api<DynamicObject>,
     pub(super) kind: Kind,
     pub(super) pool: ResourceName,
@@ -88,7 +88,7 @@ pub(super) struct Follower {
     pub(super) labels: Option<String>,
     pub(super) settings: KubernetesSettings,
     /// With the follower's number.
-    pub(super) changes: mpsc::Sender<(u64, Kind, Change)>,
+    pub(super) changes: mpsc::Sender<(u64, Kind, KindChange)>,
     pub(super) number: u64,
     pub(super) progress: Progress,
     /// Fields that were named in the log.
@@ -107,7 +107,7 @@ pub(super) struct Progress {
     known: bool,
 }
 
-impl Follower {
+impl KindFollower {
     /// Runs until it is dropped.
     pub(super) async fn run(mut self) {
         loop {
@@ -121,7 +121,7 @@ impl Follower {
         }
     }
 
-    async fn tell(&self, change: Change) {
+    async fn tell(&self, change: KindChange) {
         // The driver ends its followers before it stops reading.
         let _ = self.changes.send((self.number, self.kind, change)).await;
     }
@@ -148,14 +148,14 @@ impl Follower {
                 let patience = self.settings.absent_retry;
                 // An API server that is just starting may not know it yet.
                 if !self.progress.known || since.elapsed() >= patience {
-                    self.tell(Change::Absent).await;
+                    self.tell(KindChange::Absent).await;
                     return sleep(patience).await;
                 }
                 let reason = "the API server does not know this kind any more";
-                self.tell(Change::Lost(reason.to_owned())).await;
+                self.tell(KindChange::Lost(reason.to_owned())).await;
             }
-            Fault::Forbidden(reason) => self.tell(Change::Forbidden(reason)).await,
-            Fault::Other(reason) => self.tell(Change::Lost(reason)).await,
+            Fault::Forbidden(reason) => self.tell(KindChange::Forbidden(reason)).await,
+            Fault::Other(reason) => self.tell(KindChange::Lost(reason)).await,
         }
         self.pause().await;
     }
@@ -212,9 +212,9 @@ impl Follower {
         };
         if objects.is_empty() && matches!(self.kind, Kind::Pool(_)) {
             let others = self.other_pools().await;
-            self.tell(Change::OtherPools(others)).await;
+            self.tell(KindChange::OtherPools(others)).await;
         }
-        self.tell(Change::Listed(objects)).await;
+        self.tell(KindChange::Listed(objects)).await;
         Ok(())
     }
 
@@ -239,7 +239,7 @@ impl Follower {
         let api = self.api.clone();
         let starting = api.watch(&params, version);
         let mut events = pin!(within(self.settings.answer_timeout, starting).await?);
-        self.tell(Change::Connected).await;
+        self.tell(KindChange::Connected).await;
         let idle = self.settings.watch_timeout + WATCH_MARGIN;
         // Ends as asked to, or dies without a word.
         while let Ok(event) = timeout(idle, events.try_next()).await {
@@ -262,7 +262,7 @@ impl Follower {
             self.progress.failures = 0;
             let read = self.read(&object).filter(|_| is_there).map(Box::new);
             let name = object.metadata.name.unwrap_or_default();
-            self.tell(read.map_or(Change::Deleted(name), Change::Applied))
+            self.tell(read.map_or(KindChange::Deleted(name), KindChange::Applied))
                 .await;
         }
         if begun.elapsed() < SHORT_WATCH {

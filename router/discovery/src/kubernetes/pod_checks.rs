@@ -19,7 +19,7 @@ pub(super) const CHECKS: usize = 8;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the API server says of an endpoint that is not in the pool any more.
-pub(super) enum Verdict {
+pub(super) enum PodVerdict {
     /// Its pod is gone, or has another address.
     Gone,
     /// Its pod is there: it left the pool, or the pool is gone, and it keeps its
@@ -32,7 +32,7 @@ pub(super) enum Verdict {
 /// Endpoints that are being asked for.
 #[derive(Default)]
 pub(super) struct PodChecks {
-    tasks: JoinSet<(Departure, Verdict)>,
+    tasks: JoinSet<(Departure, PodVerdict)>,
     addresses: BTreeSet<SocketAddr>,
 }
 
@@ -49,7 +49,7 @@ impl PodChecks {
     }
 
     /// The next verdict; waits for ever while nothing is asked.
-    pub(super) async fn next(&mut self) -> (Departure, Verdict) {
+    pub(super) async fn next(&mut self) -> (Departure, PodVerdict) {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok((gone, verdict))) => {
@@ -63,19 +63,19 @@ impl PodChecks {
     }
 }
 
-async fn check(pods: &Api<DynamicObject>, gone: &Departure) -> Verdict {
+async fn check(pods: &Api<DynamicObject>, gone: &Departure) -> PodVerdict {
     let (namespace, name) = gone.name.split_once('/').unwrap_or_default();
     let pod = match timeout(CHECK_TIMEOUT, pods.get_opt(name)).await {
         Ok(Ok(pod)) => pod.map(|pod| read(Kind::Pod, namespace, &pod)),
         Ok(Err(error)) => {
             tracing::debug!(name, %error, "cannot ask whether the pod is there");
-            return Verdict::Unknown;
+            return PodVerdict::Unknown;
         }
-        Err(_) => return Verdict::Unknown,
+        Err(_) => return PodVerdict::Unknown,
     };
     let pod = pod.and_then(|mut read| read.resources.pop());
     match pod.map(|pod| pod.spec) {
-        Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => Verdict::Elsewhere,
-        _ => Verdict::Gone,
+        Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => PodVerdict::Elsewhere,
+        _ => PodVerdict::Gone,
     }
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde_json::Value;
 
 use super::mistake::{Origin, quoted};
-use super::node::{Fields, Node};
+use super::node::{ManifestFields, ManifestNode};
 
 /// Endpoints of one list.
 const MOST_ENDPOINTS: usize = 10_000;
@@ -45,12 +45,12 @@ impl EngineAddress {
     }
 }
 
-pub(super) fn endpoint_list(spec: &mut Fields<'_>) -> Vec<EngineAddress> {
+pub(super) fn endpoint_list(spec: &mut ManifestFields<'_>) -> Vec<EngineAddress> {
     let items = spec.required("endpoints").items(MOST_ENDPOINTS);
     items.iter().filter_map(endpoint).collect()
 }
 
-fn endpoint(item: &Node<'_>) -> Option<EngineAddress> {
+fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
     item.fields(|fields| {
         let name = fields.optional("name").present();
         let labels = fields.optional("labels").labels();
@@ -66,7 +66,7 @@ fn endpoint(item: &Node<'_>) -> Option<EngineAddress> {
     })
 }
 
-fn address(node: &Node<'_>) -> Option<(IpAddr, Option<u16>)> {
+fn address(node: &ManifestNode<'_>) -> Option<(IpAddr, Option<u16>)> {
     let text = node.text();
     let with_port = text.parse::<SocketAddr>().ok().filter(|a| a.port() != 0);
     let found = with_port.map(|address| (address.ip(), Some(address.port())));
@@ -81,8 +81,8 @@ fn address(node: &Node<'_>) -> Option<(IpAddr, Option<u16>)> {
 pub(super) fn pod(
     name: String,
     origin: &Origin,
-    metadata: &mut Fields<'_>,
-    pod: &mut Fields<'_>,
+    metadata: &mut ManifestFields<'_>,
+    pod: &mut ManifestFields<'_>,
 ) -> Option<EngineAddress> {
     let leaving = metadata.optional("deletionTimestamp").present().is_some();
     let labels = metadata.optional("labels").labels();
@@ -119,7 +119,7 @@ pub(super) fn pod(
     })
 }
 
-fn active_ports(annotations: &Node<'_>) -> Option<Vec<u16>> {
+fn active_ports(annotations: &ManifestNode<'_>) -> Option<Vec<u16>> {
     let annotation = |name: &&str| annotations.value().and_then(|value| value.get(*name));
     let text = ACTIVE_PORTS.iter().find_map(annotation)?.as_str()?;
     let ports = text.split(',').map(|port| port.trim().parse::<u16>());

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::mistake::{Mistake, Origin, quoted};
 
 /// Collects what is wrong in one document.
-pub(super) struct Report {
+pub(super) struct DocumentMistakes {
     pub(super) origin: Origin,
     pub(super) mistakes: RefCell<Vec<Mistake>>,
     /// What this version does not know in an object of an API server.
@@ -24,24 +24,24 @@ pub(super) struct Report {
 
 /// A value, and where it stands.
 #[derive(Clone)]
-pub(super) struct Node<'v> {
+pub(super) struct ManifestNode<'v> {
     /// `None` where there is none, or where that is reported already.
     value: Option<&'v Value>,
     path: String,
-    report: &'v Report,
+    report: &'v DocumentMistakes,
 }
 
 /// An object whose fields are being read.
-pub(super) struct Fields<'v> {
+pub(super) struct ManifestFields<'v> {
     map: Option<&'v Map<String, Value>>,
-    node: Node<'v>,
+    node: ManifestNode<'v>,
     known: Vec<&'static str>,
     refused: Vec<&'static str>,
     others_allowed: bool,
 }
 
-impl<'v> Node<'v> {
-    pub(super) fn root(value: &'v Value, report: &'v Report) -> Self {
+impl<'v> ManifestNode<'v> {
+    pub(super) fn root(value: &'v Value, report: &'v DocumentMistakes) -> Self {
         Self {
             value: Some(value),
             path: String::new(),
@@ -57,7 +57,7 @@ impl<'v> Node<'v> {
         }
     }
 
-    pub(super) fn report(&self) -> &'v Report {
+    pub(super) fn report(&self) -> &'v DocumentMistakes {
         self.report
     }
 
@@ -112,12 +112,12 @@ impl<'v> Node<'v> {
     }
 
     /// Reads an object's fields; those that `read` does not ask for are mistakes.
-    pub(super) fn fields<T>(&self, read: impl FnOnce(&mut Fields<'v>) -> T) -> T {
+    pub(super) fn fields<T>(&self, read: impl FnOnce(&mut ManifestFields<'v>) -> T) -> T {
         let map = self.value.and_then(Value::as_object);
         if map.is_none() {
             self.not("an object");
         }
-        let mut fields = Fields {
+        let mut fields = ManifestFields {
             map,
             node: self.clone(),
             known: Vec::new(),
@@ -207,16 +207,16 @@ impl<'v> Node<'v> {
     }
 }
 
-impl<'v> Fields<'v> {
+impl<'v> ManifestFields<'v> {
     /// A field that may be absent; null means absent.
-    pub(super) fn optional(&mut self, name: &'static str) -> Node<'v> {
+    pub(super) fn optional(&mut self, name: &'static str) -> ManifestNode<'v> {
         self.known.push(name);
         let value = self.map.and_then(|map| map.get(name));
         let value = value.filter(|value| !value.is_null());
         self.node.at(value, joined(&self.node.path, name))
     }
 
-    pub(super) fn required(&mut self, name: &'static str) -> Node<'v> {
+    pub(super) fn required(&mut self, name: &'static str) -> ManifestNode<'v> {
         let found = self.optional(name);
         if found.value.is_none() && self.map.is_some() {
             found.wrong("missing");

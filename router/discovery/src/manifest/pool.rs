@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::mistake::quoted;
-use super::node::{Fields, Node};
+use super::node::{ManifestFields, ManifestNode};
 use super::resource::ResourceName;
 use crate::view::{EstimatedRouting, Strategy};
 
@@ -76,7 +76,7 @@ pub(crate) struct PoolReference {
 }
 
 impl PoolReference {
-    pub(super) fn read(node: &Node<'_>) -> Self {
+    pub(super) fn read(node: &ManifestNode<'_>) -> Self {
         let groups = PoolGroup::ALL.map(|group| (group.name(), group));
         node.fields(|fields| {
             fields.optional("kind").choice(&[("InferencePool", ())]);
@@ -106,8 +106,8 @@ impl fmt::Display for PoolReference {
 pub(super) fn inference_pool(
     group: PoolGroup,
     name: ResourceName,
-    annotations: &Node<'_>,
-    spec: &mut Fields<'_>,
+    annotations: &ManifestNode<'_>,
+    spec: &mut ManifestFields<'_>,
 ) -> InferencePool {
     let (selector, ports) = match group {
         PoolGroup::Stable => {
@@ -142,7 +142,7 @@ pub(super) fn inference_pool(
 }
 
 /// Who picks endpoints is the gateway's business; only its form is checked.
-fn check_picker(picker: &mut Fields<'_>) {
+fn check_picker(picker: &mut ManifestFields<'_>) {
     for name in ["group", "kind"] {
         let field = picker.optional(name);
         if field.value().is_some_and(|value| value != "") {
@@ -154,7 +154,7 @@ fn check_picker(picker: &mut Fields<'_>) {
     mode.one_of(&["FailOpen", "FailClose"]);
 }
 
-fn labels(node: &Node<'_>) -> BTreeMap<String, String> {
+fn labels(node: &ManifestNode<'_>) -> BTreeMap<String, String> {
     if node
         .value()
         .is_some_and(|value| *value == Value::Object(serde_json::Map::new()))
@@ -164,7 +164,7 @@ fn labels(node: &Node<'_>) -> BTreeMap<String, String> {
     node.labels()
 }
 
-fn ports(node: &Node<'_>) -> Vec<u16> {
+fn ports(node: &ManifestNode<'_>) -> Vec<u16> {
     if node
         .value()
         .is_some_and(|value| *value == Value::Array(Vec::new()))
@@ -183,7 +183,7 @@ fn ports(node: &Node<'_>) -> Vec<u16> {
     ports
 }
 
-fn annotated_strategy(annotations: &Node<'_>) -> Option<Strategy> {
+fn annotated_strategy(annotations: &ManifestNode<'_>) -> Option<Strategy> {
     let value = annotations
         .value()
         .and_then(|value| value.get(STRATEGY_ANNOTATION));

@@ -16,7 +16,7 @@ const MOST_ENDPOINTS: usize = 10_000;
 
 /// How requests to one pool are routed.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Rules {
+pub(crate) struct PoolRules {
     /// `None`: no policy and no annotation says it.
     strategy: Option<Strategy>,
     models: BTreeMap<String, ModelRule>,
@@ -36,7 +36,7 @@ pub(crate) struct FoundEndpoint<'r> {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Resolved {
     pub(crate) pool: String,
-    pub(crate) rules: Rules,
+    pub(crate) rules: PoolRules,
     /// With whether it is ready.
     pub(crate) endpoints: BTreeMap<SocketAddr, (Arc<PoolEndpoint>, bool)>,
 }
@@ -67,10 +67,10 @@ impl Resolved {
 pub(crate) fn rules_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
-) -> Result<Rules, Vec<Mistake>> {
-    let mut rules = Rules {
+) -> Result<PoolRules, Vec<Mistake>> {
+    let mut rules = PoolRules {
         strategy: pool.strategy.clone(),
-        ..Rules::default()
+        ..PoolRules::default()
     };
     let (mut policy, mut models, mut rewrites) = (None, BTreeMap::new(), Vec::new());
     let mut mistakes = Vec::new();

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::endpoints::{EngineAddress, endpoint_list, pod};
 use super::mistake::{Mistake, Origin, quoted};
-use super::node::{Fields, Node, Report};
+use super::node::{DocumentMistakes, ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup, PoolReference, inference_pool};
 use super::routing::{RewriteRule, model_rule, rewrite_rules, traffic_policy};
 use crate::view::{ModelRule, Strategy};
@@ -242,14 +242,14 @@ pub(crate) struct Read {
 /// Reads one manifest, or a list of them. Resources without a namespace get
 /// `namespace`.
 pub(crate) fn read_object(value: &Value, origin: Origin, namespace: &str) -> Read {
-    let report = Report {
+    let report = DocumentMistakes {
         origin,
         mistakes: RefCell::default(),
         ignored: RefCell::default(),
     };
     let mut read = Read::default();
     read_node(
-        &Node::root(value, &report),
+        &ManifestNode::root(value, &report),
         namespace,
         LIST_DEPTH,
         &mut read,
@@ -259,7 +259,7 @@ pub(crate) fn read_object(value: &Value, origin: Origin, namespace: &str) -> Rea
     read
 }
 
-fn read_node(node: &Node<'_>, namespace: &str, depth: usize, read: &mut Read) {
+fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
     let mistakes = || node.report().mistakes.borrow().len();
     let before = mistakes();
     let found = node.fields(|fields| {
@@ -302,7 +302,12 @@ fn read_node(node: &Node<'_>, namespace: &str, depth: usize, read: &mut Read) {
     }
 }
 
-fn resource(kind: Kind, origin: &Origin, fields: &mut Fields<'_>, namespace: &str) -> Resource {
+fn resource(
+    kind: Kind,
+    origin: &Origin,
+    fields: &mut ManifestFields<'_>,
+    namespace: &str,
+) -> Resource {
     fields.required("metadata").fields(|metadata| {
         // Owners, managed fields and the like are the API server's.
         metadata.allow_others();
@@ -336,8 +341,8 @@ fn resource(kind: Kind, origin: &Origin, fields: &mut Fields<'_>, namespace: &st
 fn read_spec(
     kind: Kind,
     name: &ResourceName,
-    metadata: &mut Fields<'_>,
-    spec: &mut Fields<'_>,
+    metadata: &mut ManifestFields<'_>,
+    spec: &mut ManifestFields<'_>,
 ) -> (Option<PoolReference>, Spec) {
     let pool = match kind {
         Kind::Pool(_) | Kind::Pod => None,

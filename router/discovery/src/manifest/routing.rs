@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::node::{Fields, Node};
+use super::node::{ManifestFields, ManifestNode};
 use crate::view::{
     Criticality, EstimatedRouting, ModelRule, Strategy, TargetModel, TrackingRouting,
 };
@@ -31,7 +31,7 @@ pub(crate) struct RewriteRule {
 }
 
 /// What an InferenceTrafficPolicy asks for.
-pub(super) fn traffic_policy(spec: &mut Fields<'_>) -> Strategy {
+pub(super) fn traffic_policy(spec: &mut ManifestFields<'_>) -> Strategy {
     const SPLIT: &str = "not supported; accepted: single, beside labels llm-d.ai/role on pods for prefill and decode";
     spec.required("profile").fields(|profile| {
         profile.unsupported("pd", SPLIT);
@@ -43,7 +43,7 @@ pub(super) fn traffic_policy(spec: &mut Fields<'_>) -> Strategy {
     })
 }
 
-fn prefix_cache(fields: &mut Fields<'_>) -> Strategy {
+fn prefix_cache(fields: &mut ManifestFields<'_>) -> Strategy {
     let modes = [
         ("tracking", true),
         ("estimate", false),
@@ -64,7 +64,7 @@ fn prefix_cache(fields: &mut Fields<'_>) -> Strategy {
     Strategy::Tracking(tracking)
 }
 
-fn token_processor(config: &mut Fields<'_>) -> TrackingRouting {
+fn token_processor(config: &mut ManifestFields<'_>) -> TrackingRouting {
     let block_size = config.optional("blockSize").present();
     let hash_seed = config.optional("hashSeed").present();
     let model = config.optional("model").present();
@@ -77,7 +77,7 @@ fn token_processor(config: &mut Fields<'_>) -> TrackingRouting {
 
 /// A whole number as Python takes it, or the same as text. The engine hashes
 /// the text, so `042` would be another seed than `42`.
-fn hash_seed(node: &Node<'_>) -> u64 {
+fn hash_seed(node: &ManifestNode<'_>) -> u64 {
     let number = match node.value() {
         Some(Value::String(text)) => text
             .parse::<i64>()
@@ -98,7 +98,7 @@ fn hash_seed(node: &Node<'_>) -> u64 {
 }
 
 /// What an InferenceModel says of the model that it names.
-pub(super) fn model_rule(spec: &mut Fields<'_>) -> ModelRule {
+pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRule {
     let criticality = spec.optional("criticality").present();
     let criticality = criticality.map(|node| {
         node.choice(&[
@@ -117,12 +117,12 @@ pub(super) fn model_rule(spec: &mut Fields<'_>) -> ModelRule {
 }
 
 /// What an InferenceModelRewrite asks for, the first rule for a model first.
-pub(super) fn rewrite_rules(spec: &mut Fields<'_>) -> Vec<RewriteRule> {
+pub(super) fn rewrite_rules(spec: &mut ManifestFields<'_>) -> Vec<RewriteRule> {
     let rules = spec.required("rules").items(MOST_REWRITES);
     rules.iter().map(rewrite_rule).collect()
 }
 
-fn rewrite_rule(rule: &Node<'_>) -> RewriteRule {
+fn rewrite_rule(rule: &ManifestNode<'_>) -> RewriteRule {
     rule.fields(|fields| {
         let matches = fields.optional("matches").present();
         let matches = matches.map(|node| node.items(MOST_REWRITES));
@@ -143,7 +143,7 @@ fn rewrite_rule(rule: &Node<'_>) -> RewriteRule {
     })
 }
 
-fn matched_model(item: &Node<'_>) -> String {
+fn matched_model(item: &ManifestNode<'_>) -> String {
     item.fields(|fields| {
         fields.required("model").fields(|model| {
             model.optional("type").choice(&[("Exact", ())]);
@@ -153,9 +153,9 @@ fn matched_model(item: &Node<'_>) -> String {
 }
 
 /// `name` is the field with the target's name.
-fn targets_of(node: &Node<'_>, name: &'static str, most: usize) -> Vec<TargetModel> {
+fn targets_of(node: &ManifestNode<'_>, name: &'static str, most: usize) -> Vec<TargetModel> {
     let (mut names, mut weighted) = (BTreeSet::new(), 0);
-    let target = |item: Node<'_>| {
+    let target = |item: ManifestNode<'_>| {
         let (name, weight) = item.fields(|fields| {
             let weight = fields.optional("weight").present();
             (fields.required(name).text(), weight)

@@ -9,7 +9,7 @@ use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use proto_api::{Failure, FailureKind, StorePosition, limits};
+use proto_api::{Failure, FailureKind, StoreStanding, limits};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -183,15 +183,15 @@ impl Visitor<'_> for HashVisitor {
 
 /// Fields as in `kvatlas.v1.StoreStanding`.
 #[derive(Serialize)]
-pub(super) struct StorePositionJson<'a> {
+pub(super) struct StandingJson<'a> {
     cluster: &'a str,
     revision: u64,
     age_ms: u64,
     state: &'static str,
 }
 
-impl<'a> From<&'a StorePosition> for StorePositionJson<'a> {
-    fn from(standing: &'a StorePosition) -> Self {
+impl<'a> From<&'a StoreStanding> for StandingJson<'a> {
+    fn from(standing: &'a StoreStanding) -> Self {
         Self {
             cluster: &standing.cluster,
             revision: standing.revision.0,

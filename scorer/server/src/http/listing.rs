@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::Http;
-use super::json::{self, HttpFailure, StorePositionJson};
+use super::json::{self, HttpFailure, StandingJson};
 use crate::listing::{self, EndpointFilter};
 use crate::replica::Directory;
 use crate::scoring::{Scoring, View};
@@ -38,7 +38,7 @@ pub(super) async fn endpoints(
         "revision": page.freshness.revision.0,
         "age_ms": page.freshness.age_ms,
     });
-    let stores = page.freshness.stores.iter().map(StorePositionJson::from);
+    let stores = page.freshness.stores.iter().map(StandingJson::from);
     let stores: Vec<_> = stores.collect();
     if !stores.is_empty() {
         answer["stores"] = json!(stores);
@@ -102,7 +102,7 @@ fn stats_json(info: StatsInfo) -> Value {
     });
     if !info.stores.is_empty() {
         let stores = info.stores.into_iter().map(|stats| {
-            let mut store = json!(StorePositionJson::from(&stats.standing));
+            let mut store = json!(StandingJson::from(&stats.standing));
             store["publishers"] = stats.publishers.into();
             store["memberships"] = stats.memberships.into();
             store["blocks"] = stats.blocks.into();

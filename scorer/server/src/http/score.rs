@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::Http;
-use super::json::{self, HashNumber, HttpFailure, ReceivedBody, StorePositionJson};
+use super::json::{self, HashNumber, HttpFailure, ReceivedBody, StandingJson};
 use crate::metrics::Rpc;
 
 pub(super) async fn score(
@@ -162,7 +162,7 @@ struct AnswerJson<'a> {
     age_ms: u64,
     state: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    stores: Vec<StorePositionJson<'a>>,
+    stores: Vec<StandingJson<'a>>,
     warnings: &'a [String],
     unknown_candidates: &'a [String],
     #[serde(skip_serializing_if = "<[_]>::is_empty")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_all;
-use proto_api::{ReplicaState, StorePosition, limits};
+use proto_api::{ReplicaState, StoreStanding, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_index::IndexLimits;
 
@@ -45,7 +45,7 @@ pub(crate) struct StoreFreshness {
     /// The only store's; of several, stale unless all are live.
     pub(crate) state: ReplicaState,
     /// Each of several; empty for one.
-    pub(crate) stores: Vec<StorePosition>,
+    pub(crate) stores: Vec<StoreStanding>,
 }
 
 impl From<Arc<Replica>> for Replicas {
@@ -144,7 +144,7 @@ impl Replicas {
             };
         }
         let each = self.iter().zip(revisions);
-        let each = each.map(|(replica, revision)| StorePosition {
+        let each = each.map(|(replica, revision)| StoreStanding {
             cluster: replica.name().to_owned(),
             revision,
             age_ms: replica.age_ms(),

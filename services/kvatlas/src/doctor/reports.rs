@@ -98,7 +98,10 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
     let mute = mute.map(|endpoint| Diagnosis {
         level: Level::Error,
         subject: format!("endpoint {}", endpoint.name),
-        seen: format!("no load from {}/metrics", endpoint.url),
+        seen: format!(
+            "no load from {}/metrics at {}",
+            endpoint.url, endpoint.address
+        ),
         expected: "an engine that answers there".to_owned(),
         advice: "start the engine (SGLang with --enable-metrics), or remove the endpoint; \
                  epp.scrape.key_file names the key that engines want"

@@ -174,7 +174,7 @@ fn other_name<'a>(announced: &ModelInfo, stats: &'a StatsResponse) -> Option<&'a
 
 #[cfg(test)]
 mod tests {
-    use proto_api::v1::{StorePosition, StoreStats};
+    use proto_api::v1::{StoreStanding, StoreStats};
 
     use super::*;
 
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_lost_store_is_named_with_the_reason() {
         let store = |cluster: &str, state: ReplicaState, trouble: &str| StoreStats {
-            standing: Some(StorePosition {
+            standing: Some(StoreStanding {
                 cluster: cluster.to_owned(),
                 state: state.into(),
                 ..Default::default()
