@@ -54,6 +54,14 @@ fn processes_with_tls_and_tokens_are_measured_beside_plain_ones() {
 }
 
 #[test]
+fn a_picker_is_measured_beside_its_floor() {
+    let arguments =
+        "gateway cost --ways floor,load --prompt-tokens 100 --connections 1 --seconds 1";
+    let rows = &tables(arguments)[0]["rows"];
+    assert_eq!(rows[1]["way"], "load", "{rows}");
+}
+
+#[test]
 fn a_gateway_holds_many_streams_in_little_memory() {
     let rows = &tables("gateway memory --streams 500 --requests 0")[0]["rows"];
     assert_eq!(rows[2]["after"], "500 streams open", "{rows}");

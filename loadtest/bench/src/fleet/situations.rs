@@ -44,6 +44,9 @@ const SIMPLER: std::ops::RangeInclusive<usize> = 1..=3;
 /// A name, and what differs from [`usual`].
 type Situation = (&'static str, fn(&mut FleetOptions));
 
+/// Takes a minute for each seed, so it runs with the first one only.
+const LARGEST: &str = "1,000 engines, one seed";
+
 const SITUATIONS: [Situation; 30] = [
     ("own contexts", |_| {}),
     ("half share a context", |fleet| fleet.workload.shared = 0.5),
@@ -126,7 +129,7 @@ const SITUATIONS: [Situation; 30] = [
         fleet.workload.shared = 1.0;
     }),
     ("64 engines", |fleet| many(fleet, 64)),
-    ("1,000 engines", |fleet| many(fleet, 1_000)),
+    (LARGEST, |fleet| many(fleet, 1_000)),
 ];
 
 /// A figure of a run; `higher` is better, or lower.
@@ -218,8 +221,12 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         .iter()
         .filter(|(name, _)| name.contains(&args.only));
     for (name, change) in situations {
+        let seeds = match *name == LARGEST {
+            true => &args.seed[..1],
+            false => &args.seed[..],
+        };
         let jobs = STRATEGIES.iter().flat_map(|strategy| {
-            let seeds = args.seed.iter();
+            let seeds = seeds.iter();
             seeds.map(move |seed| (*strategy, *seed))
         });
         let jobs: Vec<_> = jobs.collect();
@@ -230,7 +237,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
             anyhow::Ok(Summary::of(&outcome.stages))
         };
         let summaries: Vec<_> = jobs.par_iter().map(run).collect::<Result<_>>()?;
-        let runs: Vec<_> = summaries.chunks(args.seed.len()).collect();
+        let runs: Vec<_> = summaries.chunks(seeds.len()).collect();
         for (strategy, seeds) in STRATEGIES.iter().zip(&runs) {
             report.row(row(name, *strategy, seeds));
         }

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result, bail};
-use loadtest_engines::{Program, Proxy, free_ports};
+use loadtest_engines::{Program, Proxy, free_ports, wait_for_port};
 use tokio::process::Command;
 
 use super::Cluster;
 use crate::config;
 use crate::links::Who;
-use crate::member::{Member, Probe};
+use crate::member::{Member, Probe, READY_LIMIT};
 use crate::scenario::Scenario;
 use crate::settings::Backend;
 
@@ -73,6 +73,7 @@ impl Cluster {
         let mut node = self.raft_node(id, free_ports().await?, &[]).await?;
         let named = format!("{id}={}", node.proxy.address());
         node.member.start()?;
+        wait_for_port(node.http, READY_LIMIT).await?;
         self.nodes.push(node);
         self.administer(at, &["join", "--node", &named]).await?;
         self.promote(id).await

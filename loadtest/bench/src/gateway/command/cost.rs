@@ -170,7 +170,8 @@ impl Route {
             Way::Envoy | Way::Floor => Self::plain(way, programs, &engines).await,
             Way::Load => {
                 let manifests = Manifests::new(&engines, Mode::Load);
-                let setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+                let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+                setup.settings.push("epp.strategy=load".to_owned());
                 let gateway = Gateway::start(programs, &setup).await?;
                 decides_by(&gateway, "load").await?;
                 Ok(Self {
