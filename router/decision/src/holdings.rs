@@ -5,17 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use proto_api::v1;
 
-/// What one publisher holds of a prompt.
-#[derive(Debug)]
-struct PublisherScore {
-    port: Option<u16>,
-    score: v1::EndpointScore,
-}
-
 /// Who holds what of a prompt that was cut in one way.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
-    by_ip: HashMap<IpAddr, Vec<PublisherScore>>,
+    by_address: HashMap<(IpAddr, Option<u16>), Vec<v1::EndpointScore>>,
     /// The prompt's keys, one list for each kind of block.
     pub(crate) keys: Vec<v1::RouteKeys>,
 }
@@ -35,28 +28,22 @@ impl Holdings {
     /// Rows of endpoints that are named by anything but an IP address are left
     /// out: no request can go there by name.
     pub(crate) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
-        let mut by_ip: HashMap<_, Vec<PublisherScore>> = HashMap::new();
-        for score in rows {
-            if let Some((ip, port)) = parsed(&score.address) {
-                by_ip
-                    .entry(ip)
-                    .or_default()
-                    .push(PublisherScore { port, score });
+        let mut by_address: HashMap<_, Vec<_>> = HashMap::with_capacity(rows.len());
+        for row in rows {
+            if let Some(address) = parsed(&row.address) {
+                let ranks = by_address.entry(address);
+                ranks.or_insert_with(|| Vec::with_capacity(1)).push(row);
             }
         }
-        Self { by_ip, keys }
+        Self { by_address, keys }
     }
 
     /// What an address holds; the most blocks, then the best score and the lowest
     /// rank. `None`: no row is about it.
     pub(crate) fn of(&self, address: SocketAddr) -> Option<Holding<'_>> {
-        let rows = self.by_ip.get(&address.ip().to_canonical())?;
-        let here = || {
-            let here = rows
-                .iter()
-                .filter(|row| row.port.is_none_or(|port| port == address.port()));
-            here.map(|row| &row.score)
-        };
+        let ip = address.ip().to_canonical();
+        let rows = [None, Some(address.port())].map(|port| self.by_address.get(&(ip, port)));
+        let here = || rows.into_iter().flatten().flatten();
         let best = here().max_by(|a, b| {
             let order = a.matched_blocks.cmp(&b.matched_blocks);
             let order = order.then(a.score.total_cmp(&b.score));
@@ -73,9 +60,8 @@ impl Holdings {
 
     /// The block sizes that engines announce.
     pub(crate) fn block_sizes(&self) -> impl Iterator<Item = u32> {
-        let rows = self.by_ip.values().flatten();
-        rows.map(|row| row.score.block_size)
-            .filter(|size| *size > 0)
+        let rows = self.by_address.values().flatten();
+        rows.map(|row| row.block_size).filter(|size| *size > 0)
     }
 }
 

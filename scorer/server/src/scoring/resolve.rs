@@ -172,15 +172,21 @@ const WALKED: usize = 4;
 #[derive(Debug)]
 pub(crate) struct CandidateSet<'a> {
     candidates: &'a [Candidate],
-    by_host: HashMap<&'a str, Vec<usize>>,
+    /// Port and index of each candidate, by port: one host may have hundreds.
+    by_host: HashMap<&'a str, Vec<(Option<&'a str>, usize)>>,
 }
 
 impl<'a> CandidateSet<'a> {
     pub(crate) fn new(candidates: &'a [Candidate]) -> Self {
-        let mut by_host: HashMap<&str, Vec<usize>> = HashMap::with_capacity(candidates.len());
+        let mut by_host: HashMap<_, Vec<_>> = HashMap::with_capacity(candidates.len());
         for (index, candidate) in candidates.iter().enumerate() {
-            by_host.entry(candidate.host()).or_default().push(index);
+            let port = Candidate::port_of(candidate.address());
+            by_host
+                .entry(candidate.host())
+                .or_default()
+                .push((port, index));
         }
+        by_host.values_mut().for_each(|ports| ports.sort_unstable());
         Self {
             candidates,
             by_host,
@@ -195,9 +201,18 @@ impl<'a> CandidateSet<'a> {
     pub(crate) fn naming(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
         let host = Candidate::host_of(publisher.endpoint.address());
         let at_host = self.by_host.get(host).map_or(&[][..], Vec::as_slice);
-        at_host
+        let end_of = |port| at_host.partition_point(|(own, _)| *own <= port);
+        let (any_port, same_port) = match Candidate::port_of(publisher.endpoint.address()) {
+            None => (at_host, &[][..]),
+            port => {
+                let first = at_host.partition_point(|(own, _)| *own < port);
+                (&at_host[..end_of(None)], &at_host[first..end_of(port)])
+            }
+        };
+        any_port
             .iter()
-            .copied()
+            .chain(same_port)
+            .map(|(_, index)| *index)
             .filter(|index| self.candidates[*index].matches(publisher))
     }
 
@@ -228,5 +243,27 @@ impl<'a> CandidateSet<'a> {
 
     pub(crate) fn len(&self) -> usize {
         self.candidates.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_model::Rank;
+
+    use super::*;
+
+    #[test]
+    fn candidates_of_one_host_are_found_by_their_port() {
+        let names = ["h:81", "h", "g:80", "h:80", "c/h:80#0", "h:80#1", "h:8"];
+        let candidates = names.map(|name| name.parse().unwrap());
+        let set = CandidateSet::new(&candidates);
+        let naming = |endpoint: &str| {
+            let (endpoint, rank) = (endpoint.parse().unwrap(), Rank(0));
+            let publisher = Publisher { endpoint, rank };
+            set.naming(&publisher).collect::<BTreeSet<_>>()
+        };
+        assert_eq!(naming("c/h:80"), [1, 3, 4].into());
+        assert_eq!(naming("c/h:82"), [1].into());
+        assert_eq!(naming("c/h"), [0, 1, 3, 4, 6].into());
     }
 }
