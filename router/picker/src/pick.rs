@@ -131,12 +131,18 @@ fn draw(
     let load = mean(alike().map(|at| costs[at].load()));
     let limit = costs[cheapest].total() + 2.0 * others * load;
     // Of exponential times, the first is each one's with a chance in proportion to its rate.
-    let times = alike().filter_map(|at| {
-        let rate = limit - costs[at].total();
-        (rate > 0.0).then(|| (-(1.0 - spread.of(at)).ln() / rate, at))
-    });
-    let first = times.min_by(|a, b| a.0.total_cmp(&b.0));
-    first.map_or(cheapest, |(_, at)| at)
+    let (mut first, mut earliest) = (cheapest, f64::INFINITY);
+    for at in alike() {
+        let (rate, drawn) = (limit - costs[at].total(), spread.of(at));
+        // The time is at least drawn / rate, which spares most logarithms.
+        if rate > 0.0 && drawn < earliest * rate {
+            let time = -(1.0 - drawn).ln() / rate;
+            if time < earliest {
+                (first, earliest) = (at, time);
+            }
+        }
+    }
+    first
 }
 
 fn reason(model: &CostModel<'_>, first: usize, candidates: usize) -> Reason {

@@ -46,6 +46,14 @@ impl Ranking {
             self.best.push(entry);
             return;
         }
+        // Most candidates end here.
+        if self
+            .best
+            .get(self.room - 1)
+            .is_some_and(|last| last.key < entry.key)
+        {
+            return;
+        }
         let position = self
             .best
             .partition_point(|held| held.order(&entry) == Ordering::Less);
