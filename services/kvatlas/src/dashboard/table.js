@@ -2,8 +2,8 @@
 
 // How names, numbers and lists are shown.
 
-// Rows of a table that are drawn at first, and with each scroll to its end.
-const ROWS = 200;
+// Rows of a table that are drawn at first, and with each scroll to its end: more than fit.
+const ROWS = Math.ceil(Math.max(screen.height, innerHeight, 1_000) / 16);
 const NAMED = 8;
 const MEDIA = ['gpu', 'cpu', 'disk', 'remote'];
 
