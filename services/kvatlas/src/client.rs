@@ -101,7 +101,11 @@ impl AskArgs {
     /// Connects, or says what to check.
     pub(crate) async fn connect(&self, url: &str) -> Result<AuthorizedChannel> {
         let mut endpoint = Channel::from_shared(url.to_owned())
-            .with_context(|| format!("{url:?} is not a URL such as http://127.0.0.1:50051"))?;
+            .with_context(|| format!("{url:?} is not a URL such as http://127.0.0.1:50051"))?
+            .connect_timeout(HTTP_TIMEOUT)
+            // A score may wait long for a tokenizer, but a process that hangs answers no ping.
+            .http2_keep_alive_interval(HTTP_TIMEOUT / 2)
+            .keep_alive_timeout(HTTP_TIMEOUT);
         if url.starts_with("https://") {
             let tls = match self.authority()? {
                 Some(pem) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)),
