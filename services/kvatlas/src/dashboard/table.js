@@ -8,8 +8,10 @@ const NAMED = 8;
 const MEDIA = ['gpu', 'cpu', 'disk', 'remote'];
 
 const find = (selector) => document.querySelector(selector);
-const count = new Intl.NumberFormat('en', { maximumFractionDigits: 1 }).format;
-const compare = new Intl.Collator('en', { numeric: true }).compare;
+// Without Intl, whose data a new page would have to load first.
+const count = (number) => String(Math.round(number * 10) / 10).replace(/\B(?=(\d{3})+\b)/g, ',');
+// Numbers within a text are sorted by their value.
+const sortKey = (value) => (typeof value === 'string' ? value.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(10, '0')) : value);
 
 function make(tag, properties = {}, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
@@ -65,8 +67,8 @@ class Table {
 
   show(rows) {
     const sign = this.ascending ? 1 : -1;
-    const keyed = rows.map((row) => [this.sorted.of(row) ?? '', row]);
-    keyed.sort(([a], [b]) => (a === '') - (b === '') || sign * (typeof a === 'number' ? a - b : compare(a, b)));
+    const keyed = rows.map((row) => [sortKey(this.sorted.of(row) ?? ''), row]);
+    keyed.sort(([a], [b]) => (a === '') - (b === '') || sign * ((a > b) - (a < b)));
     this.rows = keyed.map(([, row]) => row);
     for (const column of this.columns) {
       column.isEmpty = !rows.some((row) => (column.of(row) ?? '') !== '');
