@@ -47,10 +47,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".kvatlas.v1.Estimation", "#[serde(default)]")
         // Batches come from a socket, and are read in bounds (src/batch.rs).
         .extern_path(".kvatlas.v1.AppendRequest", "crate::AppendRequest")
+        .extern_path(".kvatlas.v1.TokenIds", "crate::v1::TokenIds")
         // A user's text and salt must not be printable by accident.
         .skip_debug([
             ".kvatlas.v1.ScoreRequest",
-            ".kvatlas.v1.TokenIds",
             ".indexer.v1.GetPodScoresRequest",
         ])
         .skip_debug([".kvatlas.v1.ScoreRequest.input"])

@@ -23,6 +23,8 @@ mod response;
 mod routes;
 mod secret;
 mod store_failure;
+mod token_ids;
+mod varints;
 
 pub use answer::{
     EndpointScore, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer, StoreStanding,
@@ -48,6 +50,8 @@ pub use v1::MediumWeights;
     reason = "generated"
 )]
 pub mod v1 {
+    pub use crate::token_ids::TokenIds;
+
     tonic::include_proto!("kvatlas.v1");
 }
 

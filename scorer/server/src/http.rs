@@ -1,6 +1,7 @@
 //! The HTTP side: JSON for those who do not speak gRPC, and the query routes of
 //! Dynamo's and Mooncake's indexers.
 
+mod decimals;
 mod dialects;
 mod instances;
 mod json;

@@ -1,12 +1,14 @@
 //! A long list of token ids in a JSON body.
 //!
-//! A prompt of some thousand ids is nearly all of its body. Of 7,200 ids serde_json reads a
-//! question in 113 us, this file in 56, beside some 120 us for everything else that the
-//! server does for it. The list is read here, and the rest of the body, which is short, by
+//! A prompt of some thousand ids is nearly all of its body. serde_json reads 7,200 ids in 113 us,
+//! about as long as the whole question takes with this file.
+//! The list is read here, and the rest of the body, which is short, by
 //! serde_json. Whatever looks unusual is left to serde_json as a whole, so that no body means
 //! anything else here.
 
 use std::ops::Range;
+
+use super::decimals;
 
 /// A list, and where in the body it stands, brackets included.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,9 +84,11 @@ impl<'a> Reader<'a> {
     fn list(&mut self) -> Option<Vec<u32>> {
         self.expect(b'[')?;
         self.skip_blanks();
-        let mut rest = &self.body[self.at..];
         // Ids of five digits and their commas; a list of shorter ones grows.
-        let mut ids = Vec::with_capacity(rest.len() / 6 + 1);
+        let mut ids = Vec::with_capacity((self.body.len() - self.at) / 6 + 1);
+        let mut rest = self
+            .body
+            .get(decimals::read(self.body, self.at, &mut ids)..)?;
         loop {
             let (id, digits) = number(rest)?;
             ids.push(id);
@@ -103,30 +107,13 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The number that a text begins with, and how many digits it has: at most seven, which are
-/// read at once. Longer ones are no token ids.
-#[inline]
+/// The number that a text begins with, and how many digits it has. Token ids have at most seven.
 fn number(text: &[u8]) -> Option<(u32, usize)> {
-    const HIGH: u64 = 0x8080_8080_8080_8080;
-    let bytes = text.first_chunk().copied().unwrap_or_else(|| {
-        let mut last = [0; 8];
-        last[..text.len()].copy_from_slice(text);
-        last
-    });
-    let values = u64::from_le_bytes(bytes) ^ 0x3030_3030_3030_3030;
-    // Ten and more carry into the high bit of their byte, and no further.
-    let others = (((values & !HIGH) + 0x7676_7676_7676_7676) | values) & HIGH;
-    let digits = others.trailing_zeros() as usize / 8;
-    let is_padded = digits > 1 && bytes[0] == b'0';
-    if !(1..8).contains(&digits) || is_padded {
+    let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if !(1..8).contains(&digits) || digits > 1 && text[0] == b'0' {
         return None;
     }
-    // Digits are added up in pairs, fours, all; the first is in the lowest byte.
-    let add_up =
-        |values: u64, base: u64, bits: u32| values.wrapping_mul(base).wrapping_add(values >> bits);
-    let pairs = add_up(values << (64 - 8 * digits), 10, 8) & 0x00ff_00ff_00ff_00ff;
-    let fours = add_up(pairs, 100, 16) & 0x0000_ffff_0000_ffff;
-    Some(((add_up(fours, 10_000, 32) & 0xffff_ffff) as u32, digits))
+    Some((str::from_utf8(&text[..digits]).ok()?.parse().ok()?, digits))
 }
 
 #[cfg(test)]
