@@ -1,5 +1,4 @@
-//! The latest decisions of every picker that reports here: for whoever asks why a request went
-//! where it went.
+//! The latest decisions that pickers have reported, kept to explain where requests went.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -8,24 +7,24 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto_api::v1::Decision;
 
-/// Decisions that are kept: some 10 MB, and 50 MB if all are as large as they may be.
-const DECISIONS: usize = 8192;
+/// The most decisions that are kept: about 10 MB, or 50 MB if all have the maximum size.
+const CAPACITY: usize = 8192;
 
-/// Requests per second are counted over this period, if all its decisions are kept.
-const COUNTED_MS: u64 = 10_000;
-
-#[derive(Debug, Default)]
-pub struct Decisions(Mutex<Kept>);
+/// The window for requests per second. It is shorter if older decisions were evicted.
+const RATE_WINDOW_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
-struct Kept {
+pub struct Decisions(Mutex<History>);
+
+#[derive(Debug, Default)]
+struct History {
     by_number: HashMap<u64, Arc<Decision>>,
-    /// Numbers, as they came.
+    /// Decision numbers, in order of arrival.
     order: VecDeque<u64>,
 }
 
 impl Decisions {
-    /// Keeps what a picker reports; a decision that is known is replaced.
+    /// Stores reported decisions. A decision with a known number replaces the earlier report.
     pub fn keep(&self, reported: Vec<Decision>) {
         let mut kept = self.0.lock();
         for decision in reported {
@@ -33,7 +32,7 @@ impl Decisions {
             if kept.by_number.insert(number, Arc::new(decision)).is_none() {
                 kept.order.push_back(number);
             }
-            if kept.order.len() > DECISIONS
+            if kept.order.len() > CAPACITY
                 && let Some(oldest) = kept.order.pop_front()
             {
                 kept.by_number.remove(&oldest);
@@ -41,7 +40,7 @@ impl Decisions {
         }
     }
 
-    /// The newest first, at most `limit`; of one request, if it is named.
+    /// At most `limit` decisions, newest first; only those of `request_id` if that is given.
     pub(crate) fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Arc<Decision>> {
         let is_wanted = |decision: &&Arc<Decision>| {
             request_id.is_none_or(|wanted| decision.request_id == wanted)
@@ -55,12 +54,13 @@ impl Decisions {
         latest
     }
 
-    /// Of each endpoint that got any lately.
+    /// The request rate of each endpoint that received requests within the window.
     pub(crate) fn requests_per_second(&self, now_ms: u64) -> BTreeMap<String, f64> {
-        let latest = self.latest(None, DECISIONS);
-        let since = match latest.get(DECISIONS - 1) {
-            Some(oldest) => oldest.decided_at_ms.max(now_ms.saturating_sub(COUNTED_MS)),
-            None => now_ms.saturating_sub(COUNTED_MS),
+        let latest = self.latest(None, CAPACITY);
+        let window_start = now_ms.saturating_sub(RATE_WINDOW_MS);
+        let since = match latest.get(CAPACITY - 1) {
+            Some(oldest) => oldest.decided_at_ms.max(window_start),
+            None => window_start,
         };
         let each = 1000.0 / now_ms.saturating_sub(since).max(1) as f64;
         let mut rates = BTreeMap::new();
@@ -96,16 +96,16 @@ mod tests {
     #[test]
     fn the_latest_are_kept_as_last_reported() {
         let decisions = Decisions::default();
-        decisions.keep((0..DECISIONS as u64 + 2).map(decision).collect());
+        decisions.keep((0..CAPACITY as u64 + 2).map(decision).collect());
         let ended = Decision {
             result: Some(DecisionResult::default()),
             ..decision(3)
         };
         decisions.keep(vec![ended.clone()]);
         let all = decisions.latest(None, usize::MAX);
-        assert_eq!(all.len(), DECISIONS);
-        assert_eq!(all[0].number, DECISIONS as u64 + 1);
-        assert_eq!(*all[DECISIONS - 2], ended);
+        assert_eq!(all.len(), CAPACITY);
+        assert_eq!(all[0].number, CAPACITY as u64 + 1);
+        assert_eq!(*all[CAPACITY - 2], ended);
         let of_one = decisions.latest(Some("r1"), 2);
         assert!(of_one.len() == 2 && of_one.iter().all(|found| found.request_id == "r1"));
     }
@@ -116,12 +116,12 @@ mod tests {
         let rate = |now| decisions.requests_per_second(now).into_values().next();
         assert_eq!(rate(0), None);
         decisions.keep((0..100).map(decision).collect());
-        let few = rate(COUNTED_MS).unwrap();
+        let few = rate(RATE_WINDOW_MS).unwrap();
         assert!((few - 10.0).abs() < 0.001, "{few}");
-        assert_eq!(rate(COUNTED_MS + 100), None);
+        assert_eq!(rate(RATE_WINDOW_MS + 100), None);
         // One in each millisecond.
-        decisions.keep((0..DECISIONS as u64).map(decision).collect());
-        let busy = rate(DECISIONS as u64).unwrap();
+        decisions.keep((0..CAPACITY as u64).map(decision).collect());
+        let busy = rate(CAPACITY as u64).unwrap();
         assert!((busy - 1000.0).abs() < 1.0, "{busy}");
     }
 }

@@ -1,10 +1,10 @@
-//! Engines asked which tokens a request becomes: where that cannot be computed here,
-//! and, of a few requests, whether they agree where it can.
+//! Asks engines to tokenise requests that the scorer cannot tokenise itself, and compares a sample
+//! of the scorer's own token ids with an engine's.
 
 mod client;
 mod judge;
 mod peers;
-mod question;
+mod render;
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::RandomState;
@@ -25,26 +25,26 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use client::RenderCallError;
-use judge::{Difference, Judge};
+use judge::{Comparisons, Difference};
 use peers::{Peer, Peers};
-use question::{EngineTokens, RenderRequest};
+use render::{EngineTokens, RenderRequest};
 
 use crate::scoring::{CandidateSet, Outcome, ScoreError, Scoring, Target, View};
 
-/// Section `scorer.engines` of the configuration: whether engines are asked about prompts.
+/// Section `scorer.engines` of the configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
-    /// Whether they are asked about prompts that cannot be computed here.
+    /// Ask engines about prompts that the scorer cannot tokenise.
     pub prompts: bool,
-    /// Whether they are asked about pictures, sounds and videos, which costs them
-    /// about what preparing the request itself will.
+    /// Ask engines about prompts with images, audio or video. This costs an engine about as much as
+    /// preprocessing the request itself.
     pub media: bool,
     /// The share of requests, 0 to 1, whose token ids are compared with an engine's.
     pub compared: f64,
-    /// The port of engines whose names have none.
+    /// The HTTP port of engines whose address has none.
     pub port: u16,
-    /// A file with the key that engines want (`--api-key`).
+    /// A file with the engines' `--api-key`.
     pub key_file: Option<PathBuf>,
 }
 
@@ -61,42 +61,42 @@ impl Default for EngineSettings {
 }
 
 impl EngineSettings {
-    fn is_any_asked(&self) -> bool {
+    fn is_enabled(&self) -> bool {
         self.prompts || self.media || self.compared > 0.0
     }
 }
 
-/// Questions at a time; beyond it nobody is asked.
+/// Concurrent requests to engines. Beyond the limit no engine is asked.
 const IN_FLIGHT: usize = 16;
 
-/// Engines that are asked about one prompt.
+/// The most engines that are tried for one prompt.
 const ATTEMPTS: usize = 3;
 
-/// Memory for answers, and how many there is room for from the beginning.
-const ANSWERS_BYTES: u64 = 64 << 20;
-const ANSWERS: usize = 1024;
+/// The answer cache's memory limit and its initial number of entries.
+const CACHE_BYTES: u64 = 64 << 20;
+const CACHE_ENTRIES: usize = 1024;
 
-/// How often it is looked at which version serves a model.
-const LEARNING: Duration = Duration::from_secs(30);
+/// How often the engine version that serves a model is checked.
+const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Asks engines, and remembers what they said.
+/// Asks engines for token ids and caches their answers.
 #[derive(Debug)]
 pub(crate) struct Engines {
     settings: EngineSettings,
     peers: Peers,
     in_flight: Semaphore,
-    judge: Judge,
+    comparisons: Comparisons,
     next: AtomicUsize,
-    answers: Cache<u128, Arc<EngineTokens>, Bytes>,
+    answers: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
-    /// When to look again which version serves a model.
-    learning: Mutex<HashMap<String, Instant>>,
+    /// When each model's engine version is checked next.
+    version_checks: Mutex<HashMap<String, Instant>>,
 }
 
 #[derive(Debug, Clone)]
-struct Bytes;
+struct ByteWeighter;
 
-impl Weighter<u128, Arc<EngineTokens>> for Bytes {
+impl Weighter<u128, Arc<EngineTokens>> for ByteWeighter {
     fn weight(&self, _: &u128, tokens: &Arc<EngineTokens>) -> u64 {
         tokens.bytes()
     }
@@ -107,36 +107,37 @@ impl Engines {
         Self {
             peers: Peers::new(settings.key_file.clone()),
             in_flight: Semaphore::new(IN_FLIGHT),
-            judge: Judge::new(settings.compared),
+            comparisons: Comparisons::new(settings.compared),
             next: AtomicUsize::new(0),
-            answers: Cache::with_weighter(ANSWERS, ANSWERS_BYTES, Bytes),
+            answers: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
             seeds: [RandomState::new(), RandomState::new()],
-            learning: Mutex::default(),
+            version_checks: Mutex::default(),
             settings,
         }
     }
 
     /// Adds `kvatlas_scorer_engine_comparisons_total`.
     pub(crate) fn register(&self, registry: &mut Registry) {
-        self.judge.register(registry);
+        self.comparisons.register(registry);
     }
 
     /// The last difference between the model's token ids here and at an engine.
     pub(crate) fn difference(&self, model: &str) -> Option<String> {
-        self.judge.difference(model)
+        self.comparisons.difference(model)
     }
 
-    /// Whether engines are asked about prompts that cannot be computed here.
-    pub(crate) fn know_prompts(&self) -> bool {
+    /// Whether engines are asked about prompts that the scorer cannot tokenise.
+    pub(crate) fn asks_about_prompts(&self) -> bool {
         self.settings.prompts
     }
 
-    /// Why an engine could not answer last; `None` since one has.
+    /// Why the last request to an engine failed; `None` if an engine has answered since.
     pub(crate) fn failure(&self) -> Option<String> {
         self.peers.failure()
     }
 
-    /// Whether engines are asked for what this answer could not tell.
+    /// Whether an engine should be asked, because the scorer's own result is incomplete or an
+    /// error.
     pub(crate) fn may_know(&self, result: &Result<Outcome, ScoreError>) -> bool {
         match result {
             Ok(outcome) => {
@@ -147,47 +148,47 @@ impl Engines {
         }
     }
 
-    /// Whether the token ids of this prompt are to be compared with an engine's.
+    /// Whether this prompt is sampled for a comparison with an engine's token ids.
     pub(crate) fn draws(&self, input: &Input) -> bool {
         let is_body = !matches!(input, Input::Text(_) | Input::Tokens(_) | Input::Keys(_));
-        is_body && self.judge.draws()
+        is_body && self.comparisons.sample()
     }
 
-    /// The same query with the token ids that an engine gives for its prompt, if one
-    /// does within `patience`.
+    /// The same query with an engine's token ids as its input. `None` if no engine answers within
+    /// `patience`.
     pub(crate) async fn answer(
         scoring: &Arc<Scoring>,
         query: &Arc<ScoreQuery>,
         input: Input,
         patience: Duration,
     ) -> Option<(ScoreQuery, Input)> {
-        let (scoring, asked) = (Arc::clone(scoring), Arc::clone(query));
-        // On a task of its own: who gives up waiting does not end it.
+        let (scoring, original) = (Arc::clone(scoring), Arc::clone(query));
+        // A separate task, so that the answer is cached even if the caller times out.
         let answer = tokio::spawn(async move {
-            let asked = EngineQuery::read(&scoring, asked, input).await?;
-            Self::learn(&scoring, &asked.served.base);
+            let engine_query = EngineQuery::read(&scoring, original, input).await?;
+            Self::learn(&scoring, &engine_query.served.base);
             let engines = scoring.engines();
             let ask = async {
                 engines
-                    .ask(&asked)
+                    .ask(&engine_query)
                     .await
                     .map(|(_, tokens)| tokens)
                     .ok_or(())
             };
-            let tokens = engines.answers.get_or_insert_async(&asked.hash, ask);
-            Some((tokens.await.ok()?, asked))
+            let tokens = engines.answers.get_or_insert_async(&engine_query.hash, ask);
+            Some((tokens.await.ok()?, engine_query))
         });
-        let (tokens, asked) = timeout(patience, answer).await.ok()?.ok()??;
+        let (tokens, engine_query) = timeout(patience, answer).await.ok()?.ok()??;
         let query = ScoreQuery {
-            model: asked.model,
-            salt: asked.salt,
+            model: engine_query.model,
+            salt: engine_query.salt,
             items: tokens.items.clone(),
             ..(**query).clone()
         };
         Some((query, Input::Tokens(tokens.ids.clone())))
     }
 
-    /// Compares the ids of an answered request with an engine's, while nobody waits.
+    /// Compares the token ids of an answered request with an engine's, in the background.
     pub(crate) fn compare(
         scoring: &Arc<Scoring>,
         query: &Arc<ScoreQuery>,
@@ -201,52 +202,54 @@ impl Engines {
         let (made_for, extent) = (loaded.model.engine(), outcome.answer.prompt_extent);
         let (scoring, query) = (Arc::clone(scoring), Arc::clone(query));
         tokio::spawn(async move {
-            let judge = &scoring.engines().judge;
-            let Some(_one) = judge.begin() else {
+            let comparisons = &scoring.engines().comparisons;
+            let Some(_permit) = comparisons.try_begin() else {
                 return;
             };
-            let Some(mut asked) = EngineQuery::read(&scoring, query, input).await else {
+            let Some(mut engine_query) = EngineQuery::read(&scoring, query, input).await else {
                 return;
             };
-            asked.question.require_exact();
-            let Some((peer, mut theirs)) = scoring.engines().ask(&asked).await else {
-                return judge.count("unanswered");
+            engine_query.request.require_exact();
+            let Some((peer, mut theirs)) = scoring.engines().ask(&engine_query).await else {
+                return comparisons.count("unanswered");
             };
             if peer.engine.has_version() && !made_for.has_version() {
-                // Prompts are about to be made as this version makes them.
+                // The scorer is about to switch to this version's rendering rules.
                 return;
             }
             if extent == PromptExtent::UntilMedia {
-                // What follows is known to the engine only.
+                // Only the engine knows the tokens from the first media item on.
                 Arc::make_mut(&mut theirs).ids.truncate(ours.len());
             }
-            let configured = scoring.catalog().find(&asked.served.base);
+            let model = &engine_query.served.base;
+            let configured = scoring.catalog().find(model);
             let source = configured.and_then(|(model, _)| model.source.as_ref());
             let template = match source.and_then(|source| source.options.chat_template.as_ref()) {
                 Some(_) => "models[].chat_template".to_owned(),
                 None => loaded.directory.display().to_string(),
             };
             match Difference::first(&ours, &theirs.ids, peer, template) {
-                None => judge.count("same"),
-                Some(difference) => judge.different(&asked.served.base, difference),
+                None => comparisons.count("same"),
+                Some(difference) => comparisons.record_difference(model, difference),
             }
         });
     }
 
-    /// Has a model's prompts made as the version that serves it makes them, which its
-    /// engines are asked for while nobody waits.
+    /// Finds out in the background which engine version serves the model, so that the library
+    /// renders the model's prompts as that version does.
     pub(crate) fn learn(scoring: &Arc<Scoring>, model: &str) {
         let engines = scoring.engines();
-        if !engines.settings.is_any_asked() || !engines.is_to_learn(model) {
+        if !engines.settings.is_enabled() || !engines.is_version_check_due(model) {
             return;
         }
         let (scoring, model) = (Arc::clone(scoring), model.to_owned());
         tokio::spawn(async move {
             let engines = scoring.engines();
-            let everybody = ScoreQuery::new(&*model, Input::Tokens(Vec::new()));
-            let served = ModelEngines::by(&scoring, &model, &everybody, engines.settings.port)?;
+            let all_endpoints = ScoreQuery::new(&*model, Input::Tokens(Vec::new()));
+            let served =
+                ModelEngines::find(&scoring, &model, &all_endpoints, engines.settings.port)?;
             for engine in served.engines.into_iter().take(ATTEMPTS) {
-                if let Some(peer) = engines.peers.meet(engine).await {
+                if let Some(peer) = engines.peers.identify(engine).await {
                     let library = Arc::clone(scoring.library());
                     let learn = move || library.learn(&model, peer.engine);
                     return tokio::task::spawn_blocking(learn).await.ok()?.ok();
@@ -256,32 +259,32 @@ impl Engines {
         });
     }
 
-    fn is_to_learn(&self, model: &str) -> bool {
+    fn is_version_check_due(&self, model: &str) -> bool {
         let now = Instant::now();
-        let mut learning = self.learning.lock();
-        if learning.get(model).is_some_and(|next| now < *next) {
+        let mut version_checks = self.version_checks.lock();
+        if version_checks.get(model).is_some_and(|next| now < *next) {
             return false;
         }
-        // As many as there are models.
-        learning.insert(model.to_owned(), now + LEARNING);
+        // Bounded by the number of models.
+        version_checks.insert(model.to_owned(), now + VERSION_CHECK_INTERVAL);
         true
     }
 
-    /// What one of the engines says that the request becomes.
-    async fn ask(&self, asked: &EngineQuery) -> Option<(Peer, Arc<EngineTokens>)> {
+    /// Tries the model's engines round-robin until one returns the request's tokens.
+    async fn ask(&self, engine_query: &EngineQuery) -> Option<(Peer, Arc<EngineTokens>)> {
         let EngineQuery {
-            served, question, ..
-        } = asked;
+            served, request, ..
+        } = engine_query;
         let _permit = self.in_flight.try_acquire().ok()?;
         let (engines, count) = (&served.engines, served.engines.len());
         let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let turns = (0..count).map(|turn| engines[first.wrapping_add(turn) % count]);
-        let able = turns.filter(|engine| self.peers.may_answer(*engine, question));
-        for engine in able.take(ATTEMPTS) {
-            match self.peers.ask(engine, question).await {
+        let rotated = (0..count).map(|step| engines[first.wrapping_add(step) % count]);
+        let usable = rotated.filter(|engine| self.peers.may_answer(*engine, request));
+        for engine in usable.take(ATTEMPTS) {
+            match self.peers.ask(engine, request).await {
                 Ok(Some((peer, tokens))) => return Some((peer, Arc::new(tokens))),
                 Ok(None) => {}
-                // Others would say the same.
+                // Other engines would refuse the request too.
                 Err(peers::Refused) => break,
             }
         }
@@ -292,13 +295,14 @@ impl Engines {
 struct EngineQuery {
     model: String,
     served: ModelEngines,
-    question: RenderRequest,
+    request: RenderRequest,
     salt: Option<CacheSalt>,
     hash: u128,
 }
 
 impl EngineQuery {
-    /// `None` if nobody can be asked. Reads the whole prompt, so on a thread of its own.
+    /// `None` if no engine can be asked. Runs on a blocking thread, because it parses the whole
+    /// prompt.
     async fn read(scoring: &Arc<Scoring>, query: Arc<ScoreQuery>, input: Input) -> Option<Self> {
         let scoring = Arc::clone(scoring);
         let read = tokio::task::spawn_blocking(move || {
@@ -310,20 +314,20 @@ impl EngineQuery {
                 "" => parsed.model().unwrap_or_default(),
                 model => model,
             };
-            let served = ModelEngines::by(&scoring, named, &query, settings.port)?;
+            let served = ModelEngines::find(&scoring, named, &query, settings.port)?;
             let model = match named {
                 "" => served.base.clone(),
                 named => named.to_owned(),
             };
             let salt = query.salt.as_ref().or_else(|| parsed.salt()).cloned();
             let adapter = served.adapter.as_deref();
-            let question = RenderRequest::of(scoring.prompts(), input, parsed, &model, adapter)?;
-            let is_allowed = settings.media || !question.has_media;
+            let request = RenderRequest::of(scoring.prompts(), input, parsed, &model, adapter)?;
+            let is_allowed = settings.media || !request.has_media;
             (is_allowed && !served.engines.is_empty()).then(|| Self {
-                hash: question.hash(&served, salt.as_ref(), seeds),
+                hash: request.hash(&served, salt.as_ref(), seeds),
                 model,
                 served,
-                question,
+                request,
                 salt,
             })
         });
@@ -335,21 +339,21 @@ impl EngineQuery {
 struct ModelEngines {
     base: String,
     adapter: Option<String>,
-    /// In the order of their addresses.
+    /// Sorted by address.
     engines: Vec<SocketAddr>,
 }
 
 impl ModelEngines {
-    /// The engines that serve the model by their events, and that are among the
-    /// query's candidates. Those without a port in their name have this one.
-    fn by(scoring: &Scoring, model: &str, query: &ScoreQuery, port: u16) -> Option<Self> {
+    /// The query's candidates whose events name this model. `port` is used for addresses without
+    /// one.
+    fn find(scoring: &Scoring, model: &str, query: &ScoreQuery, port: u16) -> Option<Self> {
         let view = View::of(scoring.replicas());
         let directories = view.directories();
         let lora = query.lora.as_deref();
         let target = Target::resolve(scoring.catalog(), &directories, model, lora).ok()?;
         let candidates = CandidateSet::new(&query.candidates);
         let known = directories.iter().flat_map(|each| candidates.known(each));
-        // Endpoints that only routes tell of have no model.
+        // Endpoints that are known only from routes have no model.
         let serving = known.filter(|known| known.model() == target.model);
         let peers = &scoring.engines().peers;
         let addresses = serving.filter_map(|known| {
@@ -362,7 +366,7 @@ impl ModelEngines {
             }
             socket.ok()
         });
-        // Each once, whatever ranks it has.
+        // An engine with several ranks is listed once.
         let engines: BTreeSet<_> = addresses.collect();
         Some(Self {
             base: target.model,

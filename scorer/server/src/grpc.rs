@@ -1,27 +1,86 @@
-//! The gRPC side: translates, and nothing else.
+//! The gRPC front end: all services on one listener. The services only convert messages.
 
 mod headers;
 mod index;
 mod pods;
 mod routes;
 mod scorer;
-mod server;
 
-pub use server::{GrpcError, GrpcSettings, serve};
-
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use indexer_store::IndexWatch;
-use proto_api::Failure;
+use proto_api::llmd::indexer_service_server::IndexerServiceServer;
+use proto_api::v1::index_server::IndexServer;
+use proto_api::v1::routes_server::RoutesServer;
+use proto_api::v1::scorer_server::ScorerServer;
+use proto_api::{DESCRIPTORS, Failure, FailureKind, limits};
+use services_edge::guard::{RequestTimeout, catch_panics};
+use services_edge::listener::{BoundPort, ListenerSettings};
+use services_edge::telemetry::TraceRequests;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Response;
+use tonic::service::LayerExt;
+use tonic::transport::Server;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+use tower::ServiceBuilder;
+use tower::limit::GlobalConcurrencyLimitLayer;
 
+use crate::panics::panicked;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 
-/// Implements all services, each in a file of its own.
+/// The largest HTTP/2 frame: enough for a prompt of some ten thousand tokens. Each frame costs a
+/// poll of the connection, and most prompts need several frames of the default 16 KiB. A connection
+/// buffers at most one incomplete frame.
+const FRAME_BYTES: u32 = 256 << 10;
+
+/// Size limit of health and reflection requests, which hold little more than names.
+const SMALL_MESSAGE_BYTES: usize = 4 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GrpcSettings {
+    /// Concurrent streams and calls on one connection.
+    pub per_connection: u32,
+    /// Idle time after which a connection is pinged.
+    pub keepalive: Duration,
+    /// How long a new connection may take to send the HTTP/2 preface.
+    pub preface: Duration,
+    /// How long a message may take to get a permit and to arrive. Queries get the scorer's deadline
+    /// on top.
+    pub arrival: Duration,
+    /// Grace period at shutdown, on top of the scorer's deadline. A connection that is still open
+    /// after both is only waiting for its client, and is closed.
+    pub last_answers: Duration,
+}
+
+impl Default for GrpcSettings {
+    fn default() -> Self {
+        Self {
+            per_connection: 1024,
+            keepalive: Duration::from_secs(30),
+            preface: Duration::from_secs(10),
+            arrival: Duration::from_secs(10),
+            last_answers: Duration::from_secs(2),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum GrpcError {
+    #[error("gRPC server failed")]
+    Transport(#[from] tonic::transport::Error),
+    #[error("reflection descriptors cannot be read")]
+    Reflection(#[from] tonic_reflection::server::Error),
+    #[error("{stores} stores given for {replicas} replicas; give one for each, in the same order")]
+    Stores { stores: usize, replicas: usize },
+}
+
+/// Implements all services, one per file.
 struct GrpcService {
     scorer: Arc<Scorer>,
     routes: Arc<Routes>,
@@ -30,6 +89,139 @@ struct GrpcService {
     stop: CancellationToken,
 }
 
+/// Serves scorer, index, routes, llm-d, health and reflection until `stop`, then returns once the
+/// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
+/// plus [`GrpcSettings::last_answers`]. `stores` are the stores that the scorer's replicas follow,
+/// in the same order.
+pub async fn serve(
+    port: impl Into<BoundPort>,
+    scorer: Arc<Scorer>,
+    stores: Vec<Arc<dyn IndexWatch>>,
+    routes: Arc<Routes>,
+    settings: GrpcSettings,
+    stop: CancellationToken,
+) -> Result<(), GrpcError> {
+    let replicas = scorer.scoring().replicas().iter().len();
+    if stores.len() != replicas {
+        let stores = stores.len();
+        return Err(GrpcError::Stores { stores, replicas });
+    }
+    let (reporter, health_service) = tonic_health::server::health_reporter();
+    let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
+    let (max, route_max) = (limits::MESSAGE_BYTES, limits::ROUTE_MESSAGE_BYTES);
+    let in_flight = scorer.limits().in_flight;
+    let deadline = scorer.limits().deadline;
+    let metrics = scorer.metrics().clone();
+    let catch = catch_panics(move || failed(panicked(&metrics)));
+    let service = Arc::new(GrpcService {
+        scorer,
+        routes,
+        stores,
+        stop: stop.clone(),
+    });
+    let scores = ScorerServer::from_arc(Arc::clone(&service));
+    let index = IndexServer::from_arc(Arc::clone(&service));
+    let routes = RoutesServer::from_arc(Arc::clone(&service));
+    let pods = IndexerServiceServer::from_arc(service);
+    let connections = ListenerSettings {
+        connections_max: usize::MAX,
+        opening_timeout: settings.preface,
+    };
+    let port = port.into();
+    let access = port.access().grpc();
+    let incoming = port
+        .listen(connections, stop.clone())
+        .grpc(deadline.saturating_add(settings.last_answers));
+    // A message is read before it can be refused, so concurrent messages are limited, as for HTTP.
+    // Health checks are small and must not wait behind them, so they bypass the limit.
+    let timeout = RequestTimeout {
+        limit: deadline.saturating_add(settings.arrival),
+        refusal: |limit| failed(timed_out(limit)),
+    };
+    let messages = ServiceBuilder::new()
+        .layer(timeout)
+        .layer(GlobalConcurrencyLimitLayer::new(
+            in_flight.saturating_mul(2),
+        ));
+    let health_service = health_service.max_decoding_message_size(SMALL_MESSAGE_BYTES);
+    let (reflection_v1, reflection_v1alpha) =
+        (reflection()?.build_v1()?, reflection()?.build_v1alpha()?);
+    let served = Server::builder()
+        .layer(TraceRequests)
+        .layer(access)
+        .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
+        .layer(catch)
+        .concurrency_limit_per_connection(settings.per_connection as usize)
+        .max_concurrent_streams(settings.per_connection)
+        .http2_keepalive_interval(Some(settings.keepalive))
+        .max_frame_size(FRAME_BYTES)
+        .add_service(messages.named_layer(scores.max_decoding_message_size(max)))
+        .add_service(messages.named_layer(index.max_decoding_message_size(max)))
+        .add_service(messages.named_layer(routes.max_decoding_message_size(route_max)))
+        .add_service(messages.named_layer(pods.max_decoding_message_size(max)))
+        .add_service(timeout.named_layer(health_service))
+        .add_service(reflection_v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+        .add_service(reflection_v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+        .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+    let reported = async {
+        reporting.await;
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        served = served => Ok(served?),
+        never = reported => match never {},
+    }
+}
+
 pub(crate) fn failed(failure: Failure) -> Response<Body> {
     Status::from(failure).into_http()
+}
+
+/// Without this timeout, a client that sends only part of a message would hold its permit for as
+/// long as its connection lives.
+fn timed_out(limit: Duration) -> Failure {
+    let text = format!(
+        "the request was not there as a whole, and answered, within {} ms, waiting for others \
+         included; send it in one go, or ask another scorer",
+        limit.as_millis()
+    );
+    Failure::new(FailureKind::DeadlineExceeded, text)
+}
+
+/// The service names of gRPC health checks. The empty name is the whole server.
+const HEALTH_SERVICES: [&str; 5] = [
+    "",
+    "kvatlas.v1.Scorer",
+    "kvatlas.v1.Index",
+    "kvatlas.v1.Routes",
+    "indexer.v1.IndexerService",
+];
+
+/// Reports the scorer as serving from when its stores are loaded until `stop` or until it turns
+/// callers away. A scorer that loses a store later still serves, because its answers report their
+/// age.
+async fn report_health(reporter: HealthReporter, scorer: Arc<Scorer>, stop: CancellationToken) {
+    set_health(&reporter, ServingStatus::NotServing).await;
+    let ready = scorer.scoring().replicas().ready();
+    let leaving = stop.run_until_cancelled(scorer.leaving());
+    tokio::pin!(leaving);
+    tokio::select! {
+        _ = &mut leaving => return,
+        () = ready => {}
+    }
+    set_health(&reporter, ServingStatus::Serving).await;
+    leaving.await;
+    set_health(&reporter, ServingStatus::NotServing).await;
+}
+
+async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
+    for name in HEALTH_SERVICES {
+        reporter.set_service_status(name, status).await;
+    }
+}
+
+fn reflection() -> Result<tonic_reflection::server::Builder<'static>, GrpcError> {
+    Ok(tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET))
 }

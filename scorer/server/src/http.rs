@@ -1,5 +1,4 @@
-//! The HTTP side: JSON for those who do not speak gRPC, and the query routes of
-//! Dynamo's and Mooncake's indexers.
+//! The HTTP front end: the API in JSON, and the query routes of Dynamo's and Mooncake's indexers.
 
 mod decimals;
 mod dialects;
@@ -33,15 +32,14 @@ struct Http {
     instances: Arc<InstanceNames>,
 }
 
-/// All routes but those of operations (`/metrics`, `/healthz`, `/readyz`), which
-/// the process merges in.
+/// All routes except `/metrics`, `/healthz` and `/readyz`, which the process merges in.
 pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
-    // A body is read before its query can be refused, so bodies are bounded in
-    // number as well as in size; beyond it they wait unread.
+    // A body is read before its query can be refused, so bodies are limited in number as well as in
+    // size. Further bodies wait unread.
     let bodies = GlobalConcurrencyLimitLayer::new(scorer.limits().in_flight.saturating_mul(2));
     let metrics = scorer.metrics().clone();
-    // The outermost first. A layer of the router's own for each would box every request again.
-    let around_each = ServiceBuilder::new()
+    // Outermost first. A separate `Router::layer` for each would box every request again.
+    let layers = ServiceBuilder::new()
         .layer(TraceRequests)
         .layer(bodies)
         .layer(DefaultBodyLimit::max(limits::MESSAGE_BYTES))
@@ -65,7 +63,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
         .route("/health", get(|| async {}))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .layer(around_each)
+        .layer(layers)
         .with_state(state)
 }
 
@@ -82,7 +80,7 @@ async fn no_route(uri: Uri) -> Response {
     failed(Failure::new(FailureKind::NotFound, text))
 }
 
-/// Only paths with a `GET` have a `HEAD`.
+/// `HEAD` gets 404, because it exists only on paths with a `GET`.
 async fn no_method(method: Method, uri: Uri) -> Response {
     if method == Method::HEAD {
         return no_route(uri).await;

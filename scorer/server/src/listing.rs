@@ -1,7 +1,7 @@
-//! What operators ask for: endpoints page by page, sizes per store and in all, models.
+//! Listings for operators: endpoints page by page, sizes per store and in total, and models.
 //!
-//! Endpoints' names need not be unique: two stores may list the same one. So a position in
-//! the list is a name, a store, and the cluster in the publisher's own name.
+//! Two stores may list the same endpoint name. A position in the list therefore consists of the
+//! name, the store, and the cluster in the publisher's own name.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,17 @@ use serde::Deserialize;
 use crate::replica::{Content, KnownPublisher, StoreFreshness};
 use crate::scoring::{Directories, Scoring, View, serves};
 
-/// Stands between the parts of a page token; no name contains it.
+/// Separates the parts of a page token. No name contains it.
 const SEPARATOR: char = '|';
 
 /// Also the parameters of `GET /v1/endpoints`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct EndpointFilter {
-    /// Only those that serve this base model; empty: all.
+    /// Only endpoints that serve this base model; empty: all.
     pub(crate) model: String,
     pub(crate) cluster: String,
-    /// At most this many; 0: the limit.
+    /// Endpoints per page; 0: the maximum.
     pub(crate) page_size: usize,
     /// Where the last page ended; empty: the first page.
     pub(crate) page_token: String,
@@ -38,7 +38,7 @@ pub(crate) struct EndpointPage {
     pub(crate) freshness: StoreFreshness,
 }
 
-/// Right behind this entry of the list.
+/// The position just after this entry of the list.
 #[derive(Debug)]
 struct ListCursor {
     name: Publisher,
@@ -72,7 +72,7 @@ pub(crate) fn endpoints(
             from.map(move |known| (store, known))
         });
     let mut listed: Vec<_> = listed.filter(wanted).collect();
-    // Of one name, the first store's comes first.
+    // The sort is stable, so equal names stay in the order of their stores.
     listed.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
     let has_more = listed.len() > size;
     listed.truncate(size);
@@ -131,7 +131,7 @@ impl ListCursor {
         let name = parts.next()?.parse::<Candidate>().ok()?.exact()?;
         let store = match parts.next() {
             Some(number) => number.parse().ok()?,
-            // Behind everything that has this name.
+            // After every entry with this name.
             None => usize::MAX,
         };
         let own_cluster = parts.next().filter(|own| !own.is_empty());
@@ -168,7 +168,7 @@ fn info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
     }
 }
 
-/// What to say of a publisher whose status the store has not sent yet.
+/// A placeholder for a publisher whose status the store has not sent yet.
 fn unreported(name: &Publisher) -> PublisherStatus {
     PublisherStatus {
         publisher: name.clone(),
@@ -248,7 +248,7 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
             Ok(loaded) => Some(with_causes(&loaded.model.without_chats()?)),
             Err(error) => Some(with_causes(error)),
         });
-        let is_left_to_engines = problem.is_some() && engines.know_prompts();
+        let is_left_to_engines = problem.is_some() && engines.asks_about_prompts();
         ModelInfo {
             name: name.to_owned(),
             publishers: publishers.get(name).copied().unwrap_or(0),

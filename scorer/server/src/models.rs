@@ -1,5 +1,5 @@
-//! What the operator says about models; everything is optional. The settings are found by any name
-//! that a request may use.
+//! The operator's settings for models, all optional. A model's settings are found by any name that
+//! a request may use.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ pub struct ModelSettings {
     /// The name by which engines announce it (`--served-model-name`).
     pub name: String,
     pub aliases: Vec<String>,
-    /// Where its tokenizer and template are. Without it, requests bring token
-    /// ids or keys, or the library finds the model by its name.
+    /// Where its tokenizer and template are. Without a source, the library finds the model by name,
+    /// or requests must bring token ids or keys.
     pub source: Option<ModelSource>,
     pub profile: Profile,
     /// Hashes as the engine does: needed in profile `engine`, and for salts and
@@ -28,7 +28,7 @@ pub struct ModelSettings {
     pub block_size: Option<u32>,
     /// Whether the engines draft with EAGLE, EAGLE-3 or MTP.
     pub eagle: bool,
-    /// LoRA adapters. Events name adapters, too; these add numbers and paths.
+    /// LoRA adapters. Events name adapters too; these entries add ids and paths.
     pub adapters: Vec<Lora>,
 }
 
@@ -54,12 +54,12 @@ impl ModelsSettings {
 pub struct ModelCatalog {
     models: Vec<ModelSettings>,
     names: BTreeMap<String, usize>,
-    /// Adapters' names, and the models that have one of that name.
+    /// For each adapter name, the models that have such an adapter.
     adapters: BTreeMap<String, Vec<usize>>,
 }
 
 impl ModelCatalog {
-    /// No two models may have a name in common. Their adapters may.
+    /// Names and aliases must be unique among models. Adapter names may repeat.
     pub fn new(settings: ModelsSettings) -> Self {
         let mut catalog = Self::default();
         for (index, model) in settings.models.iter().enumerate() {
@@ -75,8 +75,8 @@ impl ModelCatalog {
         catalog
     }
 
-    /// What a request's model name stands for: the model, and the adapter if the name is an
-    /// adapter's. An adapter's name that several models have says too little.
+    /// Resolves a request's model name to the model, and to the adapter if the name is an
+    /// adapter's. An adapter name that several models have is ambiguous and gives `None`.
     pub fn find(&self, name: &str) -> Option<(&ModelSettings, Option<&Lora>)> {
         if let Some(model) = self.names.get(name) {
             return Some((self.models.get(*model)?, None));

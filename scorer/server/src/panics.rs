@@ -1,4 +1,4 @@
-//! A panic while a question is answered is the failure of that question, and of no other.
+//! A panic while a request is answered fails only that request.
 
 use std::future::Future;
 
@@ -7,7 +7,7 @@ use services_edge::guard::{Panicked, catch_panic};
 
 use crate::metrics::ScorerMetrics;
 
-pub(crate) async fn caught<T>(
+pub(crate) async fn isolate_panic<T>(
     metrics: &ScorerMetrics,
     work: impl Future<Output = T>,
 ) -> Result<T, Failure> {
@@ -15,8 +15,7 @@ pub(crate) async fn caught<T>(
     ended.map_err(|Panicked| panicked(metrics))
 }
 
-/// Counts a panic. The failure says nothing of its message, which may have been made of the
-/// question.
+/// Counts a panic. The failure omits the panic's message, which may contain parts of the request.
 pub(crate) fn panicked(metrics: &ScorerMetrics) -> Failure {
     metrics.panicked();
     Failure::new(

@@ -1,12 +1,12 @@
-//! Where requests were sent, told by those who sent them.
+//! Records the routes that pickers report.
 //!
 //! ```text
-//!  Record ─▶ names ─▶ queue of the store ─▶ batches, two under way ─▶ append
+//!  Record ─▶ names ─▶ queue of the store ─▶ batches, two in flight ─▶ append
 //!                                  Expire ──────────────────────────────▲
 //! ```
-//! What is recorded goes through the store that the endpoint belongs to, and comes
-//! back by its watch, here and at every other scorer. Nothing is kept here. Times are
-//! the store's: scorers' clocks differ.
+//! A route is appended to its endpoint's store, and reaches this and every other scorer through the
+//! store's watch. This module keeps no routes. The store sets all timestamps, because scorers'
+//! clocks differ.
 
 mod names;
 mod queue;
@@ -32,36 +32,36 @@ use crate::replica::{Replica, Replicas};
 use crate::scorer::Scorer;
 use queue::{Queue, QueueWorker};
 
-/// Records routes. Shared by everything that takes them.
+/// Records routes. Shared by all front ends.
 #[derive(Debug)]
 pub struct Routes {
     replicas: Replicas,
-    /// The cluster that is meant where none is named.
+    /// The cluster of requests that name none.
     cluster: String,
-    /// In the order of the replicas; empty where routes are refused.
+    /// In the order of the replicas; empty if routes are refused.
     queues: Vec<Queue>,
     deadline: Duration,
-    /// How long an estimate counts after its last use.
+    /// How long an estimated route stays valid after its last use.
     estimated_lifetime: Duration,
     metrics: RouteMetrics,
 }
 
-/// The work behind [`Routes`]: nothing is appended unless it runs.
+/// The background work of [`Routes`]. Nothing is appended unless it runs.
 pub struct RouteWriting {
     replicas: Replicas,
     stores: Vec<(Arc<dyn IndexWriter>, QueueWorker)>,
     metrics: RouteMetrics,
 }
 
-/// Keys that an endpoint's estimates may always have: all recorders share them, and
-/// one that asks for fewer must not take them from the others.
+/// The lowest capacity, in keys, of an endpoint's estimated routes. All recorders share the
+/// capacity, so one that asks for fewer keys must not evict the others' keys.
 const CAPACITY_MIN: u32 = 1024;
 
 const REMOVAL: &str = "removal";
 
 impl Routes {
-    /// Takes routes for the stores that the scorer's replicas follow: `writers`
-    /// in the same order. `cluster` is meant where a request names none.
+    /// `writers` belong to the stores that the scorer's replicas follow, in the same order.
+    /// `cluster` is used for requests that name none.
     pub fn new(
         scorer: &Scorer,
         cluster: String,
@@ -93,8 +93,8 @@ impl Routes {
         Self::new(scorer, String::new(), Vec::new()).0
     }
 
-    /// Records where a request was sent; answers once the store has it. Within
-    /// `timeout` or the scorer's own deadline.
+    /// Records where a request was sent. Returns once the store has the route, at the latest after
+    /// `timeout` or the scorer's deadline.
     pub async fn record(
         &self,
         route: Result<RecordRoute, InvalidRoute>,
@@ -107,11 +107,10 @@ impl Routes {
             Ok(route) => self.try_record(route, timeout).await,
             Err(error) => Err(error.into()),
         };
-        self.answer(kind, recorded)
+        self.count_result(kind, recorded)
     }
 
-    /// Removes an endpoint that is gone for good; answers once the store has
-    /// forgotten it.
+    /// Removes an endpoint permanently. Returns once the store has applied the removal.
     pub async fn remove(
         &self,
         removed: Result<RemoveEndpoint, InvalidRoute>,
@@ -121,10 +120,10 @@ impl Routes {
             Ok(removed) => self.try_remove(removed, timeout).await,
             Err(error) => Err(error.into()),
         };
-        self.answer(REMOVAL, removed)
+        self.count_result(REMOVAL, removed)
     }
 
-    fn answer(
+    fn count_result(
         &self,
         kind: &'static str,
         result: Result<Revision, RouteError>,
@@ -168,7 +167,7 @@ impl Routes {
             capacity,
             keys: route.keys,
         });
-        queue.append(command, self.until(timeout)).await
+        queue.append(command, self.deadline_for(timeout)).await
     }
 
     async fn try_remove(
@@ -184,7 +183,7 @@ impl Routes {
                 names::NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?;
             given.endpoints(removed.rank)
         };
-        let until = self.until(timeout);
+        let until = self.deadline_for(timeout);
         let rank = removed.rank;
         let appends = endpoints
             .into_iter()
@@ -207,14 +206,14 @@ impl Routes {
         stores.ok_or(RouteError::Refusing)
     }
 
-    fn until(&self, timeout: Option<Duration>) -> Instant {
+    fn deadline_for(&self, timeout: Option<Duration>) -> Instant {
         Instant::now() + timeout.unwrap_or(self.deadline).min(self.deadline)
     }
 }
 
 impl RouteWriting {
-    /// Appends what is recorded, and says when routes expire, until `stop`. What
-    /// was taken until then is appended before it returns.
+    /// Appends queued routes and expires old ones until `stop`. Routes that were queued before
+    /// `stop` are appended before this returns.
     pub async fn run(self, stop: CancellationToken) {
         let stores = self.stores.into_iter().zip(self.replicas.iter());
         let each = stores.map(|((writer, work), replica)| {
@@ -233,22 +232,22 @@ impl RouteWriting {
     }
 }
 
-/// How often expired speculative routes are dropped, about: they count for so much
-/// longer.
+/// The average interval at which expired speculative routes are dropped. A route outlives its
+/// expiry by up to about this long.
 const EXPIRE_EVERY_MS: u64 = 1000;
 
-/// Scorers do it at different moments, so that one of them mostly suffices.
+/// Jitter spreads the scorers' commands, so that usually one of them suffices.
 const EXPIRE_JITTER_MS: u64 = 500;
 
-/// Looks after which estimates are worth a command, since they last for long, and
-/// so are empty lists, which the store keeps for a while.
-const EXPIRE_EMPTY_EVERY: u32 = 60;
+/// Without speculative routes, only every n-th check appends a command. Estimated routes last long,
+/// and the store keeps empty route lists for a while.
+const EXPIRE_IDLE_EVERY: u32 = 60;
 
-/// The longest that one append may take before the next look.
+/// How long one append may delay the next check.
 const EXPIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Until it is dropped, has the store drop what has expired. Several scorers that
-/// do so do no harm.
+/// Makes the store drop expired routes, until the future is dropped. Several scorers can safely do
+/// this at once.
 async fn expire(replica: Arc<Replica>, writer: Arc<dyn IndexWriter>, metrics: RouteMetrics) {
     let mut idle = 0;
     loop {
@@ -261,7 +260,7 @@ async fn expire(replica: Arc<Replica>, writer: Arc<dyn IndexWriter>, metrics: Ro
         idle = if routed.speculative > 0 { 0 } else { idle + 1 };
         let due = match idle {
             0 => true,
-            looks => routed.holders > 0 && looks % EXPIRE_EMPTY_EVERY == 0,
+            checks => routed.holders > 0 && checks % EXPIRE_IDLE_EVERY == 0,
         };
         if due {
             append_expiry(writer.as_ref(), &metrics).await;
@@ -269,9 +268,9 @@ async fn expire(replica: Arc<Replica>, writer: Arc<dyn IndexWriter>, metrics: Ro
     }
 }
 
-/// What is not dropped now is dropped next time.
+/// A failure is not retried, because the next command drops the same routes.
 async fn append_expiry(writer: &dyn IndexWriter, metrics: &RouteMetrics) {
-    // This process's clock may be wrong, and would speak for all.
+    // The store's clock decides. A wrong clock here would expire the routes of all scorers.
     let until = RouteRecorded::BY_STORE;
     let commands = vec![Command::Expire { until }];
     let batch = Batch { commands };
@@ -286,8 +285,7 @@ async fn append_expiry(writer: &dyn IndexWriter, metrics: &RouteMetrics) {
     metrics.expired(result);
 }
 
-/// When a caller should try again where there is no room: the queue holds what a
-/// store takes in a fraction of a second.
+/// The retry hint when the queue is full. A store drains a full queue in a fraction of a second.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Why a route was not recorded, or an endpoint not removed.
@@ -304,11 +302,11 @@ enum RouteError {
     #[error("{what} of routes wait to be appended, which is the limit; try again a little later")]
     Full { what: &'static str },
     #[error("the store has not taken it: {0}; try again, or ask another scorer")]
-    StoreAway(String),
+    StoreFailed(String),
     #[error("{0}")]
     Refused(&'static str),
     #[error("the store has not answered in time; recording the same again does no harm")]
-    Late,
+    Timeout,
     #[error("this scorer is stopping; ask another one")]
     Stopping,
 }
@@ -345,8 +343,8 @@ impl From<RouteError> for Failure {
                 Self::of_field(Kind::InvalidArgument, "cluster", text)
             }
             RouteError::Full { .. } => Self::new(Kind::Busy, text).with_retry_after(RETRY_AFTER),
-            RouteError::StoreAway(_) | RouteError::Stopping => Self::new(Kind::Unavailable, text),
-            RouteError::Late => Self::new(Kind::DeadlineExceeded, text),
+            RouteError::StoreFailed(_) | RouteError::Stopping => Self::new(Kind::Unavailable, text),
+            RouteError::Timeout => Self::new(Kind::DeadlineExceeded, text),
         }
     }
 }

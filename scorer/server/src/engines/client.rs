@@ -1,4 +1,4 @@
-//! Questions to one engine over HTTP/1.1, within bounds.
+//! HTTP/1.1 requests to engines, with limits on time and size.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,17 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use scorer_prompt::Engine;
 use tokio::io::AsyncReadExt as _;
 
-/// The longest answer: the most tokens that a prompt may have, and the request that
-/// vLLM sends back beside them.
+/// Limit of a response body: enough for the longest prompt's token ids and for the request, which
+/// vLLM echoes.
 const ANSWER_BYTES: usize = 64 << 20;
 const KEY_BYTES: u64 = 16 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The caller may give up earlier. The answer is remembered all the same.
+/// The caller may time out earlier. The answer is still cached.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Engines close unused connections after 5 s.
-const IDLE: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Why an engine gave no answer that can be used. Never carries a prompt's text.
+/// Why an engine gave no usable answer. Never contains a prompt's text.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RenderCallError {
     #[error("it cannot be reached")]
@@ -32,7 +32,7 @@ pub(super) enum RenderCallError {
     #[error("it broke off its answer, or it has more than {ANSWER_BYTES} bytes")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("it has not answered in {} s", ANSWER_TIMEOUT.as_secs())]
-    Late,
+    Timeout,
     #[error("it answered {}", .0.as_u16())]
     Status(StatusCode),
     #[error("it answered 401; name a file with its key (--api-key) in scorer.engines.key_file")]
@@ -68,23 +68,23 @@ impl EngineClient {
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let http = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build(connector);
         Self { http, key_file }
     }
 
-    /// The engine's answer to a `POST` with this JSON, or to a `GET` without.
-    pub(super) async fn ask(
+    /// Sends a `POST` with `json`, or a `GET` without, and returns the response body.
+    pub(super) async fn send(
         &self,
         engine: SocketAddr,
         path: &str,
         json: Option<Bytes>,
     ) -> Result<Bytes, RenderCallError> {
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.answer(engine, path, json));
-        answer.await.unwrap_or(Err(RenderCallError::Late))
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(engine, path, json));
+        answer.await.unwrap_or(Err(RenderCallError::Timeout))
     }
 
-    async fn answer(
+    async fn exchange(
         &self,
         engine: SocketAddr,
         path: &str,
@@ -98,7 +98,7 @@ impl EngineClient {
             request.headers_mut().insert(CONTENT_TYPE, json);
         }
         let uri = Uri::builder().scheme("http").authority(engine.to_string());
-        // An address and a path of ours make a URI.
+        // A socket address and a constant path always form a valid URI.
         *request.uri_mut() = uri.path_and_query(path).build().unwrap_or_default();
         if let Some(path) = &self.key_file {
             let key = |source| RenderCallError::Key {
@@ -121,7 +121,7 @@ impl EngineClient {
     }
 }
 
-/// Read for each question, so that a new key counts at once.
+/// The file is read for each request, so that a rotated key takes effect at once.
 async fn read_key(path: &Path) -> std::io::Result<HeaderValue> {
     let mut key = String::new();
     let file = tokio::fs::File::open(path).await?;

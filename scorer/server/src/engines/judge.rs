@@ -1,4 +1,4 @@
-//! What engines say of token ids that were computed here.
+//! Compares a sample of the scorer's token ids with an engine's.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,20 +12,21 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::peers::Peer;
 use crate::metrics::Counters;
 
-/// Where the ids of a live request part from the engine's. Says nothing of its text
-/// but the two tokens there.
+/// The first position where a request's token ids differ from the engine's. Reveals nothing of the
+/// prompt except the two tokens at that position.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Difference {
     peer: Peer,
     template: String,
+    /// The length of the common prefix.
     same: usize,
-    /// The next token; none: the ids end there.
+    /// The token after the common prefix; `None` if the ids end there.
     ours: Option<TokenId>,
     theirs: Option<TokenId>,
 }
 
 impl Difference {
-    /// The first token that differs.
+    /// `None` if the ids are equal.
     pub(super) fn first(
         ours: &[TokenId],
         theirs: &[TokenId],
@@ -62,23 +63,23 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Draws requests to be compared, and keeps what came of it.
+/// Samples requests for comparison and records the results.
 #[derive(Debug)]
-pub(super) struct Judge {
+pub(super) struct Comparisons {
     share: f64,
-    drawn: AtomicU64,
+    requests: AtomicU64,
     /// One comparison at a time.
     comparing: Semaphore,
-    /// The last difference of each model. As many as models are configured or served.
+    /// The last difference of each model. Bounded by the number of models.
     differences: Mutex<BTreeMap<String, Difference>>,
     compared: Counters<1>,
 }
 
-impl Judge {
+impl Comparisons {
     pub(super) fn new(share: f64) -> Self {
         Self {
             share,
-            drawn: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
             comparing: Semaphore::new(1),
             differences: Mutex::default(),
             compared: Counters::default(),
@@ -93,29 +94,29 @@ impl Judge {
         );
     }
 
-    /// Whether the next request is compared: evenly, one in `1 / share`.
-    pub(super) fn draws(&self) -> bool {
+    /// Whether the next request is compared: one in `1 / share`, evenly spaced.
+    pub(super) fn sample(&self) -> bool {
         if self.share <= 0.0 {
             return false;
         }
-        let number = self.drawn.fetch_add(1, Ordering::Relaxed);
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
         // Exact up to 2^53 requests.
         let due = |number: u64| (number as f64 * self.share).floor();
         due(number + 1) > due(number)
     }
 
     /// `None` while another comparison is under way.
-    pub(super) fn begin(&self) -> Option<SemaphorePermit<'_>> {
+    pub(super) fn try_begin(&self) -> Option<SemaphorePermit<'_>> {
         self.comparing.try_acquire().ok()
     }
 
-    pub(super) fn different(&self, model: &str, difference: Difference) {
+    pub(super) fn record_difference(&self, model: &str, difference: Difference) {
         self.count("different");
         let mut differences = self.differences.lock();
-        let told = |before: &Difference| {
+        let is_logged = |before: &Difference| {
             (before.peer.engine, &before.template) == (difference.peer.engine, &difference.template)
         };
-        if !differences.get(model).is_some_and(told) {
+        if !differences.get(model).is_some_and(is_logged) {
             tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
         }
         differences.insert(model.to_owned(), difference);
@@ -140,9 +141,9 @@ mod tests {
     #[test]
     fn requests_are_drawn_evenly() {
         for (share, drawn) in [(0.0, 0), (0.01, 10), (0.5, 500), (1.0, 1000)] {
-            let judge = Judge::new(share);
+            let comparisons = Comparisons::new(share);
             assert_eq!(
-                (0..1000).filter(|_| judge.draws()).count(),
+                (0..1000).filter(|_| comparisons.sample()).count(),
                 drawn,
                 "{share}"
             );

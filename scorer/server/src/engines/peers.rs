@@ -1,4 +1,4 @@
-//! What is known of each engine, and the questions that it understands.
+//! Each engine's version, and the endpoint at which it tokenises a request.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -12,13 +12,12 @@ use scorer_prompt::{Engine, with_causes};
 use serde::Deserialize;
 
 use super::client::{EngineClient, RenderCallError};
-use super::question::{EngineTokens, RenderRequest, TOKENIZE};
+use super::render::{EngineTokens, RenderRequest, TOKENIZE};
 
-/// How long an engine is taken for what it last said. It may be started anew with
-/// another version.
-const KNOWN: Duration = Duration::from_secs(600);
+/// How long an engine's version is cached. The engine may be restarted with another version.
+const VERSION_TTL: Duration = Duration::from_secs(600);
 
-/// An engine that cannot answer is not asked again for so long.
+/// How long an engine is skipped after it failed.
 const PAUSE: Duration = Duration::from_secs(30);
 
 /// Statuses that one request can cause, for example by a picture that cannot be fetched.
@@ -34,22 +33,23 @@ const REFUSALS: [StatusCode; 5] = [
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
     pub(super) engine: Engine,
-    /// Whether it has render endpoints: vLLM, since 0.30 with `--enable-scale-out` only.
+    /// Whether the engine has render endpoints. Only vLLM does, since 0.30 only with
+    /// `--enable-scale-out`.
     renders: bool,
 }
 
-/// The request itself is refused.
+/// The engine refused this particular request.
 #[derive(Debug)]
 pub(super) struct Refused;
 
 #[derive(Debug)]
 pub(super) struct Peers {
     client: EngineClient,
-    /// What each engine is, and until when that counts. `None`: it cannot answer.
+    /// Each engine's description and when that expires. `None`: the engine is paused.
     known: Mutex<HashMap<SocketAddr, (Option<Peer>, Instant)>>,
-    /// Why one could not answer, unless one has answered since.
+    /// The last failure, unless an engine has answered since.
     failure: Mutex<Option<String>>,
-    /// When a failure was logged last.
+    /// When a failure was last logged.
     logged: Mutex<Option<Instant>>,
 }
 
@@ -72,7 +72,7 @@ impl Peers {
         self.failure.lock().clone()
     }
 
-    /// Keeps the reason for `kvatlas doctor`, and logs at most one in [`PAUSE`].
+    /// Keeps the error for `kvatlas doctor`. Logs at most one error per [`PAUSE`].
     pub(super) fn report(&self, engine: impl Display, error: &RenderCallError) {
         let error = with_causes(error);
         *self.failure.lock() = Some(format!("engine {engine}: {error}"));
@@ -83,28 +83,29 @@ impl Peers {
         }
     }
 
-    /// Whether the engine may have an answer, as far as is known.
-    pub(super) fn may_answer(&self, address: SocketAddr, question: &RenderRequest) -> bool {
+    /// False if the engine is paused or known to lack an endpoint for the request.
+    pub(super) fn may_answer(&self, address: SocketAddr, request: &RenderRequest) -> bool {
         match self.known(address) {
-            Some(Some(peer)) => self.path(peer, question).is_some(),
+            Some(Some(peer)) => self.path(peer, request).is_some(),
             Some(None) => false,
             None => true,
         }
     }
 
-    /// The engine at an address, asked if it is not known. `None`: it cannot answer.
-    pub(super) async fn meet(&self, address: SocketAddr) -> Option<Peer> {
+    /// The engine at an address, from the cache or by asking for its version. `None` if the engine
+    /// cannot be used.
+    pub(super) async fn identify(&self, address: SocketAddr) -> Option<Peer> {
         if let Some(known) = self.known(address) {
             return known;
         }
-        match self.engine(address).await {
+        match self.fetch_version(address).await {
             Ok(engine) => {
                 let peer = Peer::new(address, engine);
                 if matches!(engine, Engine::Vllm(_)) && !engine.since(0, 18, 0) {
                     self.pause(address, &RenderCallError::TooOld(engine));
                     return None;
                 }
-                self.note(address, Some(peer), KNOWN);
+                self.remember(address, Some(peer), VERSION_TTL);
                 Some(peer)
             }
             Err(error) => {
@@ -114,18 +115,18 @@ impl Peers {
         }
     }
 
-    /// What the engine says that the request becomes; `None` if it cannot say.
+    /// The engine's tokens for the request; `None` if this engine cannot provide them.
     pub(super) async fn ask(
         &self,
         address: SocketAddr,
-        question: &RenderRequest,
+        request: &RenderRequest,
     ) -> Result<Option<(Peer, EngineTokens)>, Refused> {
-        let Some(mut peer) = self.meet(address).await else {
+        let Some(mut peer) = self.identify(address).await else {
             return Ok(None);
         };
-        while let Some(path) = self.path(peer, question) {
-            let body = question.body_for(path, peer.engine);
-            let answer = self.client.ask(address, path, Some(body)).await;
+        while let Some(path) = self.path(peer, request) {
+            let body = request.body_for(path, peer.engine);
+            let answer = self.client.send(address, path, Some(body)).await;
             let tokens = answer
                 .and_then(|answer| EngineTokens::read(&answer).map_err(RenderCallError::NoTokens));
             match tokens {
@@ -135,16 +136,16 @@ impl Peers {
                 }
                 Err(RenderCallError::Status(
                     status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
-                )) if path == question.render => {
+                )) if path == request.render => {
                     peer.renders = false;
-                    // What is not found may also be the model.
-                    if status == StatusCode::FORBIDDEN || !question.names_model {
-                        self.note(address, Some(peer), KNOWN);
+                    // A 404 may also mean that the engine does not know the model.
+                    if status == StatusCode::FORBIDDEN || !request.names_model {
+                        self.remember(address, Some(peer), VERSION_TTL);
                         tracing::info!(engine = %address, version = %peer.engine,
                             "engine has no render endpoints; start it with --enable-scale-out. Without them vLLM 0.33 and later tell the tokens of chats without pictures");
                     }
                 }
-                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) if question.names_model => {
+                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) if request.names_model => {
                     break;
                 }
                 Err(RenderCallError::Status(status)) if REFUSALS.contains(&status) => {
@@ -161,29 +162,30 @@ impl Peers {
     }
 
     /// As [`Peer::path`]; a missing path is reported.
-    fn path(&self, peer: Peer, question: &RenderRequest) -> Option<&'static str> {
-        let path = peer.path(question);
+    fn path(&self, peer: Peer, request: &RenderRequest) -> Option<&'static str> {
+        let path = peer.path(request);
         if path.is_none() {
             self.report(peer.address, &RenderCallError::NoEndpoint(peer.engine));
         }
         path
     }
 
-    /// Which engine it is. One that does not say is taken for the newest vLLM.
-    async fn engine(&self, address: SocketAddr) -> Result<Engine, RenderCallError> {
+    /// Asks for the engine's kind and version. An engine that reports neither is treated as the
+    /// newest vLLM.
+    async fn fetch_version(&self, address: SocketAddr) -> Result<Engine, RenderCallError> {
         // Only vLLM has the first path; older SGLang has the last one only.
         for (name, path) in [
             ("vllm", "/version"),
             ("sglang", "/server_info"),
             ("sglang", "/get_server_info"),
         ] {
-            match self.client.ask(address, path, None).await {
+            match self.client.send(address, path, None).await {
                 Ok(answer) => {
                     let version = serde_json::from_slice(&answer);
                     let version =
                         version.map_or_else(|_| String::new(), |Version { version }| version);
                     let engine = format!("{name} {version}").parse();
-                    // Builds without a tag call themselves 0.1 or 0.0.
+                    // Untagged builds report version 0.1 or 0.0.
                     let tagged = engine.ok().filter(|engine: &Engine| engine.since(0, 4, 0));
                     return Ok(tagged.or_else(|| name.parse().ok()).unwrap_or_default());
                 }
@@ -200,16 +202,16 @@ impl Peers {
         (Instant::now() < *until).then_some(*peer)
     }
 
-    fn note(&self, address: SocketAddr, peer: Option<Peer>, valid: Duration) {
+    fn remember(&self, address: SocketAddr, peer: Option<Peer>, ttl: Duration) {
         let now = Instant::now();
         let mut known = self.known.lock();
-        // The rest is as many as there are engines.
+        // The remaining entries are bounded by the number of engines.
         known.retain(|_, (_, until)| now < *until);
-        known.insert(address, (peer, now + valid));
+        known.insert(address, (peer, now + ttl));
     }
 
     fn pause(&self, address: SocketAddr, error: &RenderCallError) {
-        self.note(address, None, PAUSE);
+        self.remember(address, None, PAUSE);
         self.report(address, error);
     }
 }
@@ -223,11 +225,11 @@ impl Peer {
         }
     }
 
-    /// The best path at which the engine tells what the request becomes.
-    fn path(self, question: &RenderRequest) -> Option<&'static str> {
-        if self.renders && question.suits_render(self.engine) {
-            return Some(question.render);
+    /// The best path at which this engine tokenises the request.
+    fn path(self, request: &RenderRequest) -> Option<&'static str> {
+        if self.renders && request.suits_render(self.engine) {
+            return Some(request.render);
         }
-        question.suits_tokenize(self.engine).then_some(TOKENIZE)
+        request.suits_tokenize(self.engine).then_some(TOKENIZE)
     }
 }

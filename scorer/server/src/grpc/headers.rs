@@ -1,8 +1,8 @@
-//! gRPC headers: the caller's deadline, and the transport's statuses in this API's terms.
+//! gRPC headers: reads the caller's deadline, and maps tonic's statuses to this API's.
 //!
-//! tonic calls a message that exceeds the limit "out of range"; gRPC's other implementations, and
-//! this API, call it "resource exhausted". It calls a message that is no protobuf "internal", which
-//! here means a fault of ours.
+//! tonic reports an oversized message as "out of range". Other gRPC implementations and this API
+//! use "resource exhausted". tonic reports malformed protobuf as "internal", which this API
+//! reserves for its own faults.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-/// How long the caller will wait; `None` if it does not say, or not in the
-/// form that the gRPC specification gives it (1 to 8 digits and a unit).
+/// The caller's `grpc-timeout`. `None` if the header is missing or not in the form of the gRPC
+/// specification (1 to 8 digits and a unit).
 pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -30,13 +30,13 @@ pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
     })
 }
 
-/// How the message of a status begins that the protobuf decoder made.
+/// The prefix of the protobuf decoder's error messages.
 const MALFORMED: &str = "failed to decode Protobuf message";
-/// The same in a header, where blanks are escaped.
+/// The same prefix in a header, where spaces are escaped.
 const MALFORMED_ESCAPED: &str = "failed%20to%20decode%20Protobuf%20message";
 
-/// A message of a stream that could not be read.
-pub(super) fn unreadable(status: Status) -> Status {
+/// Maps the status of a stream's message that could not be decoded.
+pub(super) fn map_stream_status(status: Status) -> Status {
     let code = match status.code() {
         Code::OutOfRange => Code::ResourceExhausted,
         Code::Internal if status.message().starts_with(MALFORMED) => Code::InvalidArgument,
@@ -45,9 +45,9 @@ pub(super) fn unreadable(status: Status) -> Status {
     Status::new(code, status.message())
 }
 
-/// The same for a unary call, which ends before any service sees it. No service
-/// here answers "out of range" itself.
-pub(super) fn own_statuses<B>(mut response: Response<B>) -> Response<B> {
+/// Maps the same statuses for a unary call, which fails before any service sees it. No service here
+/// returns "out of range" itself.
+pub(super) fn map_unary_status<B>(mut response: Response<B>) -> Response<B> {
     let malformed = is_malformed(response.headers());
     if let Some(code) = response.headers_mut().get_mut("grpc-status") {
         if code == "11" {

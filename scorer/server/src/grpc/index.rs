@@ -18,15 +18,15 @@ use super::GrpcService;
 use crate::listing::{self, EndpointFilter};
 
 impl GrpcService {
-    /// The store that a watch is about: the named one, or the only one. Histories
-    /// of several stores have no common order that they could be told in.
+    /// The store to watch: the named one, or the only one. The histories of several stores have no
+    /// common order, so they cannot be merged into one stream.
     fn store(&self, cluster: Option<&str>) -> Result<&dyn IndexWatch, Failure> {
         let replicas = self.scorer.scoring().replicas();
-        let mut meant = replicas
+        let mut matching = replicas
             .iter()
             .zip(&self.stores)
             .filter(|(replica, _)| cluster.is_none_or(|cluster| cluster == replica.name()));
-        let (kind, seen) = match (meant.next(), meant.next()) {
+        let (kind, seen) = match (matching.next(), matching.next()) {
             (Some((_, store)), None) => return Ok(&**store),
             (Some(_), Some(_)) => {
                 let seen = "several stores are followed".to_owned();
@@ -81,14 +81,14 @@ impl Index for GrpcService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
         let store = self.store(request.cluster.as_deref())?;
-        let place = self.scorer.open_stream().map_err(Failure::from)?;
+        let permit = self.scorer.open_stream().map_err(Failure::from)?;
         let items = store.watch(request.after.map(Revision));
         let responses = items.map(move |item| {
-            // Held here, the place is free again when the stream is.
-            let _ = &place;
+            // The closure owns the permit, so dropping the stream releases it.
+            let _ = &permit;
             item.map(response).map_err(|error| failure(&error).into())
         });
-        // A watch has no end of its own that a shutdown could wait for.
+        // A watch never ends by itself, so a shutdown must end it.
         let stopped = self.stop.clone().cancelled_owned();
         Ok(Response::new(Box::pin(responses.take_until(stopped))))
     }
@@ -122,7 +122,7 @@ fn response(item: WatchItem) -> WatchResponse {
     WatchResponse { item: Some(item) }
 }
 
-/// A watch that ended; the caller watches again from where it stands.
+/// `Unavailable` makes the caller watch again from its last revision.
 fn failure(error: &WatchError) -> Failure {
     Failure::new(FailureKind::Unavailable, error.to_string())
 }

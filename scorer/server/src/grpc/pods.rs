@@ -43,10 +43,10 @@ impl IndexerService for GrpcService {
     }
 }
 
-/// llm-d's score: the sum, over the blocks there from the first on, of the best
-/// medium's weight. Pods without the first block are left out. A pod is named as
-/// the request names it, or by address (with its cluster, where several clusters
-/// have that address); of several ranks the best counts.
+/// llm-d's score: the sum of the best medium's weight over the matched prefix blocks. Pods without
+/// the first block are left out. A pod has the name that the request uses, or else its address,
+/// with the cluster if several clusters have that address. A pod with several ranks gets the best
+/// rank's score.
 fn pod_scores(
     outcome: &Outcome,
     candidates: &[Candidate],

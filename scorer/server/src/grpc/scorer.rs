@@ -12,7 +12,7 @@ use tracing::{Instrument, Span};
 
 use super::{GrpcService, headers};
 use crate::metrics::Rpc;
-use crate::panics::caught;
+use crate::panics::isolate_panic;
 use crate::scorer::Scorer;
 
 #[tonic::async_trait]
@@ -41,46 +41,46 @@ impl ScorerRpc for GrpcService {
         &self,
         requests: Request<Streaming<ScoreRequest>>,
     ) -> Result<Response<Self::ScoreStreamStream>, Status> {
-        let place = self.scorer.open_stream().map_err(Failure::from)?;
+        let permit = self.scorer.open_stream().map_err(Failure::from)?;
         let (scorer, span) = (Arc::clone(&self.scorer), Span::current());
         let answers = requests
             .into_inner()
-            // On shutdown no more requests are read; those read are answered.
+            // On shutdown no more requests are read, but those already read are answered.
             .take_until(self.stop.clone().cancelled_owned())
             .map(move |request| answer(Arc::clone(&scorer), request).instrument(span.clone()))
             .buffer_unordered(self.scorer.limits().per_stream)
             .map(move |answer| {
-                // Held here, the place is free again when the stream is.
-                let _ = &place;
+                // The closure owns the permit, so dropping the stream releases it.
+                let _ = &permit;
                 answer
             });
         Ok(Response::new(Box::pin(answers)))
     }
 }
 
-/// One request of a stream. Only a broken stream is an error of the stream.
+/// Answers one request of a stream. A failed request becomes a response. Only a message that cannot
+/// be read ends the stream.
 async fn answer(
     scorer: Arc<Scorer>,
     request: Result<ScoreRequest, Status>,
 ) -> Result<ScoreResponse, Status> {
-    let request = request.map_err(headers::unreadable)?;
-    let request_id = bounded(&request.request_id);
+    let request = request.map_err(headers::map_stream_status)?;
+    let request_id = truncated_id(&request.request_id);
     let query = match request.request_id.is_empty() {
         true => Err(InvalidQuery::RequestIdMissing.into()),
         false => ScoreQuery::try_from(request).map_err(Into::into),
     };
     let work = scorer.score(Rpc::ScoreStream, query, None);
-    // A panic must not end the stream with all its other questions.
-    let outcome = caught(scorer.metrics(), work).await.flatten();
+    // A panic must not end the stream and its other requests.
+    let outcome = isolate_panic(scorer.metrics(), work).await.flatten();
     Ok(match outcome {
         Ok(outcome) => outcome.into_answer().into_response(request_id),
         Err(failure) => failure.on_stream(request_id),
     })
 }
 
-/// The id as it is given back; one that is refused for its length is cut, so
-/// that the refusal is not as long.
-fn bounded(id: &str) -> String {
+/// The request id to echo. An overlong id is truncated, so that its refusal stays short.
+fn truncated_id(id: &str) -> String {
     let mut end = id.len().min(proto_api::limits::REQUEST_ID_BYTES);
     while !id.is_char_boundary(end) {
         end -= 1;

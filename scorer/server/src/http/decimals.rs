@@ -1,20 +1,19 @@
-//! Numbers read 64 bytes at a time.
+//! Parses decimal numbers 64 bytes at a time.
 //!
-//! A digit at a time, or a number at a time, the place of each number is known only
-//! once the one before is read. Here the places where numbers of a block end are
-//! found at once, as the bits of a word; the numbers are then read without waiting
-//! for one another. The checks are gathered and looked at once for each block.
+//! A sequential parser learns where a number starts only after it has parsed the previous one. This
+//! parser finds all number ends in a block at once, as a bit mask, and then parses the numbers
+//! independently. Errors are accumulated and checked once per block.
 
-/// Bytes that are looked at together.
+/// Bytes per block.
 const BLOCK: usize = 64;
 
-/// The longest number that is read here.
+/// The most digits of a number that this parser handles.
 const DIGITS: usize = 8;
 
 /// `'0'` in every byte.
 const ZEROS: u64 = 0x3030_3030_3030_3030;
 
-/// By number of digits, the bytes of the number in a word that ends with it.
+/// By digit count, the mask of a number's bytes in the word that ends with the number.
 const DIGIT_BYTES: [u64; 16] = {
     let mut bytes = [0; 16];
     let mut digits = 1;
@@ -25,22 +24,22 @@ const DIGIT_BYTES: [u64; 16] = {
     bytes
 };
 
-/// By number of digits, the least number that has as many. Longer ones are refused.
-const LEAST: [u32; 16] = {
-    let mut least = [0; 16];
+/// By digit count, the smallest number without a leading zero.
+const SMALLEST: [u32; 16] = {
+    let mut smallest = [0; 16];
     let mut digits = 2;
     while digits <= DIGITS {
-        least[digits] = 10_u32.pow(digits as u32 - 1);
+        smallest[digits] = 10_u32.pow(digits as u32 - 1);
         digits += 1;
     }
-    least
+    smallest
 };
 
-/// Reads numbers of up to eight digits from `from` on, each of which is followed by
-/// a comma, or each by a comma and a blank. Returns where the first number begins
-/// that is not read: what is unusual, or too near the end, is left to the caller.
+/// Parses numbers of up to eight digits, starting at `from`. Either all are followed by `,` or all
+/// by `, `. Returns the offset of the first unparsed number. Unusual input and the end of the body
+/// are left to the caller.
 pub(super) fn read(body: &[u8], from: usize, ids: &mut Vec<u32>) -> usize {
-    // A word that ends with the first number must lie in the body.
+    // The word that ends with the first number must lie within the body.
     if from < DIGITS {
         return from;
     }
@@ -52,31 +51,31 @@ pub(super) fn read(body: &[u8], from: usize, ids: &mut Vec<u32>) -> usize {
     }
 }
 
-/// The bits of the block's bytes that are digits.
+/// A mask with one bit for each byte of the block that is a digit.
 fn digits(block: &[u8; BLOCK]) -> u64 {
     const HIGH: u64 = 0x8080_8080_8080_8080;
     let (words, _) = block.as_chunks::<8>();
-    let bits = words.iter().enumerate().map(|(place, word)| {
+    let bits = words.iter().enumerate().map(|(index, word)| {
         let values = u64::from_le_bytes(*word) ^ ZEROS;
-        // Ten and more carry into the high bit, and no further.
+        // Values of ten and more carry into the high bit, and no further.
         let others = ((values & !HIGH) + 0x7676_7676_7676_7676) | values;
-        // The eight high bits, moved together.
+        // Pack the eight high bits into one byte.
         let digits = (!others & HIGH) >> 7;
-        (digits.wrapping_mul(0x0102_0408_1020_4080) >> 56) << (8 * place)
+        (digits.wrapping_mul(0x0102_0408_1020_4080) >> 56) << (8 * index)
     });
     bits.fold(0, |all, bits| all | bits)
 }
 
-/// `GAP` is the length of what follows each number: `,` or `, `.
+/// `GAP` is the length of the separator: `,` or `, `.
 #[inline]
 fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> usize {
     let (mut block_at, mut start) = (from, from);
-    // Of the byte before the block.
+    // Whether the byte before the block is a digit, and whether it ends a number.
     let (mut digit_before, mut end_before) = (0, 0);
     let mut read = [0; BLOCK];
-    while let Some(block) = block_at_or_end(body, block_at) {
+    while let Some(block) = block_from(body, block_at) {
         let digits = digits(block);
-        // Of a gap of one byte, every byte is an end, or there is an empty number.
+        // With a one-byte separator, every non-digit ends a number, possibly an empty one.
         let (mut ends, stray) = match GAP {
             1 => (!digits, 0),
             _ => {
@@ -92,7 +91,7 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
         while ends != 0 {
             let end = block_at + ends.trailing_zeros() as usize;
             ends &= ends - 1;
-            // The number's last eight bytes, and what may be its gap.
+            // The number's last eight bytes, and the two bytes after them.
             let around = body.get(end - DIGITS..);
             let Some(around) = around.and_then(|bytes| bytes.first_chunk::<{ DIGITS + 2 }>())
             else {
@@ -106,14 +105,15 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
                 1 => u16::from(gap[0] ^ b','),
                 _ => u16::from_le_bytes(gap) ^ u16::from_le_bytes(*b", "),
             };
-            // Of length 0, all bits are set.
+            // Length 0 sets all bits.
             lengths |= length.wrapping_sub(1);
-            padded |= id.wrapping_sub(LEAST[length % 16]);
+            padded |= id.wrapping_sub(SMALLEST[length % 16]);
             read[count % BLOCK] = id;
             count += 1;
             start = end + GAP;
         }
-        // Numbers are below 10^8: the high bit tells that one was less than another.
+        // Numbers are below 10^8, so the high bit of `padded` means that a subtraction wrapped: a
+        // number has a leading zero.
         if stray != 0 || wrong_gaps != 0 || lengths >= DIGITS || padded >> 31 != 0 {
             return block_start;
         }
@@ -124,14 +124,14 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
 }
 
 #[inline]
-fn block_at_or_end(body: &[u8], at: usize) -> Option<&[u8; BLOCK]> {
+fn block_from(body: &[u8], at: usize) -> Option<&[u8; BLOCK]> {
     body.get(at..)?.first_chunk()
 }
 
-/// The number of eight digits, the first in the lowest byte.
+/// The value of eight digits, the first digit in the lowest byte.
 #[inline]
 fn number(digits: u64) -> u32 {
-    // They are added up in pairs, fours, all. Other bytes than digits may overflow.
+    // Combines digits in pairs, then fours, then all. Non-digit bytes may overflow.
     let add_up =
         |values: u64, base: u64, bits: u32| values.wrapping_mul(base).wrapping_add(values >> bits);
     let pairs = add_up(digits, 10, 8) & 0x00ff_00ff_00ff_00ff;
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// The list's numbers one by one, as far as `read` said that it came.
+    /// The list's numbers, parsed one by one.
     fn one_by_one(text: &str) -> Vec<u32> {
         let numbers = text
             .split(',')
@@ -169,10 +169,10 @@ mod tests {
             let lead = " ".repeat(lead);
             let mut body = format!("{lead}{}]", numbers.join(gap)).into_bytes();
             let list = lead.len()..body.len() - 1;
-            if let Some((place, byte)) = damage
+            if let Some((position, byte)) = damage
                 && !list.is_empty()
             {
-                body[list.start + place.index(list.len())] = byte;
+                body[list.start + position.index(list.len())] = byte;
             }
             let mut ids = vec![7];
             let end = read(&body, lead.len(), &mut ids);

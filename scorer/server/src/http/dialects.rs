@@ -1,4 +1,4 @@
-//! `/query`, `/query_by_hash` and `/workers`, in Dynamo's and Mooncake's words.
+//! `/query`, `/query_by_hash` and `/workers`, in the dialects of Dynamo and Mooncake.
 //!
 //! Both services have routes of these names with different bodies, hashes and
 //! replies. The field that names the model tells them apart: `model_name` is
@@ -49,20 +49,20 @@ async fn answer(
 ) -> Result<Response, HttpFailure> {
     let outcome = http.scorer.score(rpc, Ok(query), None).await;
     match outcome.and_then(|outcome| selection.check(outcome)) {
-        Ok(outcome) => in_dialect(http, &selection, &outcome.rows),
-        Err(failure) if selection.means_nobody(&failure) => in_dialect(http, &selection, &[]),
+        Ok(outcome) => reply(http, &selection, &outcome.rows),
+        Err(failure) if selection.is_empty_result(&failure) => reply(http, &selection, &[]),
         Err(failure) => Err(failure.into()),
     }
 }
 
-fn in_dialect(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Response, HttpFailure> {
+fn reply(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Response, HttpFailure> {
     let wanted = rows
         .iter()
         .filter(|row| selection.wants(row, &http.instances));
     let mut rows: Vec<_> = wanted.collect();
     if selection.dialect == Dialect::Dynamo {
         if rows.is_empty()
-            && let Some(failure) = selection.no_group()
+            && let Some(failure) = selection.unknown_group()
         {
             return Err(failure.into());
         }
@@ -73,8 +73,8 @@ fn in_dialect(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Respon
     let shared = SharedAddresses::among(&view.directories(), listed);
     let counts = InstanceMatches::of(&rows, |endpoint| http.instances.id(endpoint, &shared));
     match selection.dialect {
-        Dialect::Dynamo => json::written(&replies::dynamo(&rows, &counts)),
-        Dialect::Mooncake => json::written(&replies::mooncake(&selection.group, &counts)),
+        Dialect::Dynamo => json::ok_response(&replies::dynamo(&rows, &counts)),
+        Dialect::Mooncake => json::ok_response(&replies::mooncake(&selection.group, &counts)),
     }
 }
 
@@ -90,10 +90,10 @@ pub(super) async fn workers(
     parameters: Result<Query<WorkerParameters>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let parameters = json::parameters(parameters)?;
-    json::written(&list_workers(&http, &parameters))
+    json::ok_response(&list_workers(&http, &parameters))
 }
 
-/// A routing group is a cluster here; every rank that the index knows is active.
+/// A routing group is a cluster here. Every rank that the index knows is listed as active.
 fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
     let view = View::of(http.scorer.scoring().replicas());
     let directories = view.directories();
@@ -147,8 +147,8 @@ impl WorkerJson {
     }
 }
 
-/// Dynamo's clients register a worker before they ask. The ingestor finds the engine; the
-/// registration gives its endpoints the id that the client knows them by.
+/// Dynamo's clients register a worker before they query. The ingestor finds engines by itself, so a
+/// registration only gives the host's endpoints the client's id.
 pub(super) async fn register(
     State(http): State<Http>,
     body: ReceivedBody,

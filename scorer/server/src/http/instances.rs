@@ -1,4 +1,4 @@
-//! What Dynamo's and Mooncake's clients call an endpoint.
+//! The instance ids by which Dynamo's and Mooncake's clients know endpoints.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -9,21 +9,20 @@ use proto_model::Endpoint;
 
 use crate::scoring::SharedAddresses;
 
-/// Instance ids of endpoints. Without an entry an endpoint's id is its address,
-/// which is what a router can send a request to; or, where endpoints of several
-/// clusters have that address, `cluster/address`.
+/// Instance ids of endpoints. An endpoint without an entry has its address as id, so that a router
+/// can send requests to it. If several clusters have that address, the id is `cluster/address`.
 #[derive(Debug, Default)]
 pub struct InstanceNames {
     ids: HashMap<Endpoint, String>,
-    /// Ids that clients have registered, by host. The configured ones come first.
+    /// Ids that clients have registered, by host. Configured ids take precedence.
     registered: Mutex<HashMap<String, String>>,
 }
 
-/// Hosts that clients may register.
+/// The most hosts that clients can register.
 const REGISTERED_MAX: usize = 16_384;
 
 impl InstanceNames {
-    /// Ids for some endpoints: Dynamo's are numbers, Mooncake's any text.
+    /// Dynamo's ids are numbers, Mooncake's any text.
     pub fn new(ids: BTreeMap<Endpoint, String>) -> Self {
         Self {
             ids: ids.into_iter().collect(),
@@ -31,8 +30,8 @@ impl InstanceNames {
         }
     }
 
-    /// From now on the endpoints of the host in `address` have this id. Returns the other id that
-    /// the host has, if it has one.
+    /// Gives this id to all endpoints on the host of `address`. Fails with the host's id if it has
+    /// a different one.
     pub(super) fn register(&self, id: &str, address: &str) -> Result<(), String> {
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
         let mut registered = self.registered.lock();
@@ -46,7 +45,7 @@ impl InstanceNames {
         Ok(())
     }
 
-    /// Whether there was such an id.
+    /// Returns whether the id was registered.
     pub(super) fn unregister(&self, id: &str) -> bool {
         let mut registered = self.registered.lock();
         let before = registered.len();
@@ -54,7 +53,7 @@ impl InstanceNames {
         registered.len() < before
     }
 
-    fn own(&self, endpoint: &Endpoint) -> Option<Cow<'_, str>> {
+    fn assigned(&self, endpoint: &Endpoint) -> Option<Cow<'_, str>> {
         let configured = self.ids.get(endpoint).map(|id| Cow::Borrowed(id.as_str()));
         configured.or_else(|| {
             let registered = self.registered.lock();
@@ -70,13 +69,14 @@ impl InstanceNames {
         endpoint: &'a Endpoint,
         shared: &SharedAddresses,
     ) -> Cow<'a, str> {
-        self.own(endpoint).unwrap_or_else(|| shared.name(endpoint))
+        self.assigned(endpoint)
+            .unwrap_or_else(|| shared.name(endpoint))
     }
 
-    /// Whether a request means the endpoint by this id.
-    pub(super) fn means(&self, id: &str, endpoint: &Endpoint) -> bool {
-        match self.own(endpoint) {
-            Some(own) => own == id,
+    /// Whether `id` in a request refers to this endpoint.
+    pub(super) fn refers_to(&self, id: &str, endpoint: &Endpoint) -> bool {
+        match self.assigned(endpoint) {
+            Some(assigned) => assigned == id,
             None => match id.split_once('/') {
                 Some((cluster, address)) => {
                     cluster == endpoint.cluster() && address == endpoint.address()

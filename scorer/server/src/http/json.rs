@@ -15,27 +15,27 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::token_list::{self, TokenList};
 
-/// Longest part of the parser's own message that is passed on.
-const DETAIL: usize = 200;
+/// The most characters of the parser's message that are passed on.
+const DETAIL_CHARS: usize = 200;
 
-/// A request's body, if it has come as a whole.
+/// A request's body, or why it was not received completely.
 pub(super) type ReceivedBody = Result<Bytes, BytesRejection>;
 
-/// Reads a body whose member `token_ids` or `tokens` may be long. `parse` is given all of
-/// the body, or its token ids and the body with null in their place.
+/// Parses a body whose member `field` may be a long list of token ids. `parse` gets either the ids
+/// and the body with `null` in their place, or the whole body.
 pub(super) fn read<T>(
     body: ReceivedBody,
     field: &str,
     parse: impl Fn(&Bytes, Option<Vec<u32>>) -> serde_json::Result<T>,
 ) -> Result<T, Failure> {
     let bytes = proto_api::json_in_utf8(body.map_err(|rejection| not_received(&rejection))?);
-    if let Some(TokenList { ids, place }) = token_list::find(&bytes, field) {
-        let rest = [&bytes[..place.start], b"null", &bytes[place.end..]].concat();
+    if let Some(TokenList { ids, range }) = token_list::find(&bytes, field) {
+        let rest = [&bytes[..range.start], b"null", &bytes[range.end..]].concat();
         if let Ok(read) = parse(&rest.into(), Some(ids)) {
             return Ok(read);
         }
     }
-    // What is wrong is said of the whole body, by line and column.
+    // Errors come from the whole body, so that line and column are right.
     parse(&bytes, None).map_err(|error| not_json(&error))
 }
 
@@ -51,13 +51,12 @@ fn not_received(rejection: &BytesRejection) -> Failure {
 
 fn not_json(error: &serde_json::Error) -> Failure {
     let detail = without_values(&error.to_string());
-    let detail: String = detail.chars().take(DETAIL).collect();
+    let detail: String = detail.chars().take(DETAIL_CHARS).collect();
     let text = format!("the body is not the JSON that this route takes: {detail}");
     Failure::of_field(FailureKind::InvalidArgument, "body", text)
 }
 
-/// The parser's message without the value that it quotes: that may be a prompt or
-/// a salt.
+/// The parser's message without the value that it quotes, which may be a prompt or a salt.
 fn without_values(message: &str) -> String {
     let quoting = ["invalid type: ", "invalid value: ", "unknown variant "];
     let parts = quoting.iter().find_map(|begin| {
@@ -73,7 +72,7 @@ fn without_values(message: &str) -> String {
     }
 }
 
-/// Reads the parameters of a path.
+/// Extracts the parameters of the query string.
 pub(super) fn parameters<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Failure> {
     let refused = |rejection: QueryRejection| {
         Failure::of_field(FailureKind::InvalidArgument, "query", rejection.body_text())
@@ -83,10 +82,10 @@ pub(super) fn parameters<T>(query: Result<Query<T>, QueryRejection>) -> Result<T
 
 const APPLICATION_JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Room that an answer begins with: a few dozen endpoints.
-const FIRST_BYTES: usize = 4096;
+/// Initial capacity of a response body: enough for a few dozen endpoints.
+const INITIAL_CAPACITY: usize = 4096;
 
-/// `error` is what Dynamo's and Mooncake's clients read; the rest is ours.
+/// Dynamo's and Mooncake's clients read `error`. The other fields are our own.
 #[derive(Serialize)]
 struct ErrorBody<'a> {
     error: &'a str,
@@ -95,7 +94,7 @@ struct ErrorBody<'a> {
     field: Option<&'a str>,
 }
 
-/// A failure, as all routes answer it.
+/// A failure as a JSON response.
 #[derive(Debug)]
 pub(crate) struct HttpFailure(Failure);
 
@@ -119,7 +118,7 @@ impl IntoResponse for HttpFailure {
     }
 }
 
-/// The one refusal that gRPC has no code for.
+/// The only refusal without a `FailureKind`, because gRPC has no code for it.
 pub(super) fn method_not_allowed(text: String) -> Response {
     let body = ErrorBody {
         error: &text,
@@ -129,10 +128,10 @@ pub(super) fn method_not_allowed(text: String) -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, Json(body)).into_response()
 }
 
-/// A success. Written into a vector: axum's own JSON writes a list of numbers
-/// through a buffer that costs a call for every one of them.
-pub(super) fn written(value: &impl Serialize) -> Result<Response, HttpFailure> {
-    let mut body = Vec::with_capacity(FIRST_BYTES);
+/// A 200 response. Serialises into a `Vec`, because the buffer of axum's `Json` costs a call for
+/// every number of a list.
+pub(super) fn ok_response(value: &impl Serialize) -> Result<Response, HttpFailure> {
+    let mut body = Vec::with_capacity(INITIAL_CAPACITY);
     let failed = |error: serde_json::Error| Failure::new(FailureKind::Internal, error.to_string());
     serde_json::to_writer(&mut body, value).map_err(failed)?;
     Ok(([(CONTENT_TYPE, APPLICATION_JSON)], body).into_response())
@@ -228,7 +227,7 @@ mod tests {
         (read(Ok(body), "token_ids", parse), whole)
     }
 
-    /// Some are damaged at one place.
+    /// Some bodies have one corrupted byte.
     fn bodies() -> impl Strategy<Value = Vec<u8>> {
         let part = prop_oneof![
             3 => prop::collection::vec(any::<u32>(), 0..20)

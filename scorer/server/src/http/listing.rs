@@ -1,5 +1,4 @@
-//! What operators ask for: endpoints, sizes, what endpoints have in common, and where requests
-//! went.
+//! Listings for operators: endpoints, sizes, blocks that endpoints share, and routing decisions.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -19,12 +18,12 @@ use crate::listing::{self, EndpointFilter};
 use crate::replica::Directory;
 use crate::scoring::{Scoring, View};
 
-/// Endpoints that are named of a group that has the same blocks.
-const NAMED: usize = 8;
+/// The most endpoints that are named for a group that shares blocks.
+const GROUP_NAMES_MAX: usize = 8;
 
-/// Decisions in one answer: without a limit, and at most.
-const LISTED: usize = 100;
-const LISTED_MAX: usize = 1000;
+/// The default and the maximum number of decisions in one response.
+const DECISIONS_DEFAULT: usize = 100;
+const DECISIONS_MAX: usize = 1000;
 
 pub(super) async fn endpoints(
     State(http): State<Http>,
@@ -43,7 +42,7 @@ pub(super) async fn endpoints(
     if !stores.is_empty() {
         answer["stores"] = json!(stores);
     }
-    json::written(&answer)
+    json::ok_response(&answer)
 }
 
 fn endpoint(info: &EndpointInfo) -> Value {
@@ -84,7 +83,7 @@ fn spaces(spaces: &[KeySpace]) -> Value {
 }
 
 pub(super) async fn stats(State(http): State<Http>) -> Result<Response, HttpFailure> {
-    json::written(&stats_json(listing::stats(http.scorer.scoring())))
+    json::ok_response(&stats_json(listing::stats(http.scorer.scoring())))
 }
 
 fn stats_json(info: StatsInfo) -> Value {
@@ -135,13 +134,13 @@ fn model(info: ModelInfo) -> Value {
 }
 
 pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFailure> {
-    // Questions do not wait while a large index is counted.
-    let count = tokio::task::spawn_blocking(move || counted(http.scorer.scoring()));
-    let lost = |_| Failure::new(FailureKind::Internal, "the count failed; the log says why");
-    json::written(&count.await.map_err(lost)?)
+    // On a blocking thread, so that requests do not wait while a large index is counted.
+    let count = tokio::task::spawn_blocking(move || sharing_json(http.scorer.scoring()));
+    let failed = |_| Failure::new(FailureKind::Internal, "the count failed; the log says why");
+    json::ok_response(&count.await.map_err(failed)?)
 }
 
-fn counted(scoring: &Scoring) -> Value {
+fn sharing_json(scoring: &Scoring) -> Value {
     let view = View::of(scoring.replicas());
     let (mut endpoints, mut groups) = (Vec::new(), Vec::new());
     for content in view.contents() {
@@ -159,16 +158,17 @@ fn counted(scoring: &Scoring) -> Value {
                 "only_here": (!sharing.is_partial).then(|| copies.saturating_sub(shared)),
             }));
         }
-        groups.extend(sharing.groups.iter().map(|group| named(group, &directory)));
+        let shared = sharing.groups.iter();
+        groups.extend(shared.map(|group| group_json(group, &directory)));
     }
     json!({ "endpoints": endpoints, "groups": groups })
 }
 
-fn named(group: &SharedBlocks, directory: &Directory) -> Value {
+fn group_json(group: &SharedBlocks, directory: &Directory) -> Value {
     let known = group.holders.iter();
     let known = known.filter_map(|holder| Some(directory.holder(*holder)?.0));
     let named: Vec<_> = known
-        .take(NAMED)
+        .take(GROUP_NAMES_MAX)
         .map(|known| known.name.to_string())
         .collect();
     json!({ "blocks": group.blocks, "endpoints": group.holders.len(), "named": named })
@@ -186,12 +186,12 @@ pub(super) async fn decisions(
     parameters: Result<Query<DecisionParameters>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let wanted = json::parameters(parameters)?;
-    let limit = wanted.limit.unwrap_or(LISTED).min(LISTED_MAX);
+    let limit = wanted.limit.unwrap_or(DECISIONS_DEFAULT).min(DECISIONS_MAX);
     let decisions = http.scorer.decisions();
     let latest = decisions.latest(wanted.request_id.as_deref(), limit);
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |now| now.as_millis() as u64);
-    json::written(&json!({
+    json::ok_response(&json!({
         "decisions": latest.iter().map(Arc::as_ref).collect::<Vec<_>>(),
         "requests_per_second": decisions.requests_per_second(now),
     }))

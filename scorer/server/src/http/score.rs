@@ -24,10 +24,10 @@ pub(super) async fn score(
     let query = ScoreQuery::try_from(request).map_err(Into::into);
     let outcome = http.scorer.score(Rpc::HttpScore, query, None).await?;
     let answer = outcome.into_answer();
-    json::written(&AnswerJson::new(&request_id, estimated, &answer))
+    json::ok_response(&AnswerJson::new(&request_id, estimated, &answer))
 }
 
-/// Fields as in `kvatlas.v1.ScoreRequest`; bodies are JSON objects as they are.
+/// Fields as in `kvatlas.v1.ScoreRequest`. Request bodies are embedded as JSON objects.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ScoreJson<'a> {
@@ -77,8 +77,8 @@ enum FormJson {
 }
 
 impl ScoreJson<'_> {
-    /// The message, which is then checked like one that came by gRPC. `tokens` are those
-    /// that were taken out of the body.
+    /// Builds the protobuf message, which is then validated like one received by gRPC. `tokens` are
+    /// the ids that were taken out of the body.
     fn read(
         body: &Bytes,
         tokens: Option<Vec<u32>>,
@@ -154,7 +154,6 @@ struct AnswerJson<'a> {
     model: &'a str,
     lora: Option<&'a str>,
     prompt_tokens: Option<u32>,
-    /// Only if it is.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     prompt_tokens_estimated: bool,
     endpoints: Vec<EndpointJson<'a>>,

@@ -1,36 +1,35 @@
-//! A long list of token ids in a JSON body.
+//! A fast path for a long list of token ids in a JSON body.
 //!
 //! A prompt of some thousand ids is nearly all of its body. serde_json reads 7,200 ids in 113 us,
-//! about as long as the whole question takes with this file.
-//! The list is read here, and the rest of the body, which is short, by
-//! serde_json. Whatever looks unusual is left to serde_json as a whole, so that no body means
-//! anything else here.
+//! about as long as the whole request takes with this fast path. Only the list is parsed here, and
+//! serde_json parses the short remainder. An unusual body is left entirely to serde_json, so the
+//! fast path never changes what a body means.
 
 use std::ops::Range;
 
 use super::decimals;
 
-/// A list, and where in the body it stands, brackets included.
+/// The ids, and the list's byte range in the body, brackets included.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TokenList {
     pub(super) ids: Vec<u32>,
-    pub(super) place: Range<usize>,
+    pub(super) range: Range<usize>,
 }
 
-/// Finds the member `field` of the body's object, if it is a list of 32-bit numbers
-/// written the plain way. What comes after the list is not looked at.
+/// Finds the top-level member `field`, if it is a plainly written list of 32-bit numbers. The bytes
+/// after the list are not examined.
 pub(super) fn find(body: &[u8], field: &str) -> Option<TokenList> {
     let mut reader = Reader { body, at: 0 };
     reader.expect(b'{')?;
     loop {
         let name = reader.plain_string()?;
         reader.expect(b':')?;
-        reader.skip_blanks();
+        reader.skip_whitespace();
         if name == field.as_bytes() {
             let start = reader.at;
             let ids = reader.list()?;
-            let place = start..reader.at;
-            return Some(TokenList { ids, place });
+            let range = start..reader.at;
+            return Some(TokenList { ids, range });
         }
         reader.skip_value()?;
         reader.expect(b',')?;
@@ -47,15 +46,15 @@ impl<'a> Reader<'a> {
         self.body.get(self.at).copied()
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let Some(b' ' | b'\n' | b'\r' | b'\t') = self.peek() {
             self.at += 1;
         }
     }
 
-    /// Goes past blanks and this byte.
+    /// Skips whitespace and the byte `wanted`.
     fn expect(&mut self, wanted: u8) -> Option<()> {
-        self.skip_blanks();
+        self.skip_whitespace();
         (self.peek()? == wanted).then(|| self.at += 1)
     }
 
@@ -70,7 +69,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Goes past a string, number, truth value or null, but nothing nested.
+    /// Skips a string, number, boolean or null, but no array or object.
     fn skip_value(&mut self) -> Option<()> {
         if self.peek()? == b'"' {
             return self.plain_string().map(|_| ());
@@ -83,8 +82,8 @@ impl<'a> Reader<'a> {
 
     fn list(&mut self) -> Option<Vec<u32>> {
         self.expect(b'[')?;
-        self.skip_blanks();
-        // Ids of five digits and their commas; a list of shorter ones grows.
+        self.skip_whitespace();
+        // Sized for five-digit ids and their commas. With shorter ids the vector grows.
         let mut ids = Vec::with_capacity((self.body.len() - self.at) / 6 + 1);
         let mut rest = self
             .body
@@ -107,7 +106,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The number that a text begins with, and how many digits it has. Token ids have at most seven.
+/// The number at the start of `text`, and its digit count. Token ids have at most seven digits.
 fn number(text: &[u8]) -> Option<(u32, usize)> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if !(1..8).contains(&digits) || digits > 1 && text[0] == b'0' {
@@ -144,7 +143,7 @@ mod tests {
     fn the_place_is_that_of_the_list() {
         let body = "{\"a\":-1.5e3, \"b\":null,\n\"token_ids\": [1, 2 ] , \"c\":[3]}";
         let found = find(body.as_bytes(), "token_ids").unwrap();
-        assert_eq!(&body[found.place], "[1, 2 ]");
+        assert_eq!(&body[found.range], "[1, 2 ]");
     }
 
     #[test]

@@ -25,8 +25,8 @@ use crate::{FollowSettings, Replica, ScoringRuntime};
 
 const SECRET: &str = "what the user wrote";
 
-/// How many panics the metrics tell of.
-fn told(metrics: &ScorerMetrics) -> String {
+/// The value of the panic counter.
+fn panic_count(metrics: &ScorerMetrics) -> String {
     let mut registry = Registry::default();
     let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
     metrics.register(&mut registry, replica);
@@ -38,7 +38,7 @@ fn told(metrics: &ScorerMetrics) -> String {
     line.unwrap().to_owned()
 }
 
-/// Panics where the model is so called; waits where it is called otherwise.
+/// Panics for the model "panic", and waits for the model "wait".
 struct Faulty {
     asked: Arc<Notify>,
     go_on: Arc<Notify>,
@@ -100,24 +100,24 @@ async fn over_grpc_one_caller_hears_internal_and_the_others_their_answers() {
     let runtime = ScoringRuntime::new().unwrap();
     let server = tokio::spawn(async move { runtime.run(served).await });
     let channel = Endpoint::from_shared(uri).unwrap().connect().await.unwrap();
-    // A question of the same connection is under way meanwhile.
+    // Meanwhile another request is in flight on the same connection.
     let waiting = tokio::spawn({
         let channel = channel.clone();
         async move { ask(&channel, "wait").await }
     });
     asked.notified().await;
-    // More panics than there are threads that answer.
+    // More panics than the runtime has threads.
     for panics in 1..=64 {
         let status = ask(&channel, "panic").await.unwrap_err();
         assert_eq!(status.code(), Code::Internal, "{status}");
         assert!(status.message().contains("fault of the scorer"), "{status}");
         assert!(!status.message().contains(SECRET), "{status}");
-        assert_eq!(told(&metrics), panics.to_string());
+        assert_eq!(panic_count(&metrics), panics.to_string());
     }
     assert!(ask(&channel, "any").await.is_ok());
     go_on.notify_one();
     assert!(waiting.await.unwrap().is_ok());
-    assert_eq!(told(&metrics), "64");
+    assert_eq!(panic_count(&metrics), "64");
     assert!(!server.is_finished());
 }
 
@@ -145,7 +145,7 @@ async fn over_http_it_is_a_failure_like_others() {
             assert!(body.contains("\"code\":\"internal\""), "{body}");
         }
     }
-    assert_eq!(told(&metrics), "1");
+    assert_eq!(panic_count(&metrics), "1");
 }
 
 #[tokio::test]
@@ -161,10 +161,12 @@ async fn of_a_stream_one_question_fails() {
                     number
                 }
             };
-            caught(&metrics, work).await.map_err(|failure| failure.kind)
+            isolate_panic(&metrics, work)
+                .await
+                .map_err(|failure| failure.kind)
         }
     };
     let answers = futures::future::join_all((0..3).map(question)).await;
     assert_eq!(answers, [Ok(0), Err(FailureKind::Internal), Ok(2)]);
-    assert_eq!(told(&metrics), "1");
+    assert_eq!(panic_count(&metrics), "1");
 }

@@ -1,5 +1,5 @@
-//! Which endpoint of which store a request means: the mapping of answers,
-//! backwards.
+//! Resolves the endpoint name in a request to a store and to that store's name for the endpoint.
+//! This is the inverse of the naming in answers.
 //!
 //! Answers list endpoints under their store's label, engines often announce
 //! themselves by pod IP alone, and gateways route to `ip:port`. A route must end up
@@ -14,7 +14,7 @@ use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 use super::RouteError;
 use crate::replica::{Directory, KnownPublisher, Replica, Replicas};
 
-/// The store that the endpoint belongs to, by its place among the replicas.
+/// The index, among the replicas, of the store that the endpoint belongs to.
 pub(super) fn store_of(
     replicas: &Replicas,
     own: &str,
@@ -22,7 +22,7 @@ pub(super) fn store_of(
 ) -> Result<usize, RouteError> {
     let only = (!replicas.are_several()).then(|| replicas.first());
     let cluster = match (endpoint.cluster(), only) {
-        // There is nowhere else.
+        // There is only one store.
         (None, Some(_)) => return Ok(0),
         (Some(_), Some(only)) if only.label().is_none() => return Ok(0),
         (given, _) => given.unwrap_or(own),
@@ -33,18 +33,18 @@ pub(super) fn store_of(
     if let Some(labelled) = labelled {
         return Ok(labelled);
     }
-    // Without a label, endpoints are listed as they are called.
-    let bare = replicas.iter().enumerate();
-    let bare: Vec<_> = bare
+    // A store without a label lists endpoints under their own cluster names.
+    let unlabelled = replicas.iter().enumerate();
+    let unlabelled: Vec<_> = unlabelled
         .filter(|(_, replica)| replica.label().is_none())
         .collect();
     let lists = |replica: &Replica| {
         let content = replica.content();
         let directory = content.directory();
         let name = Endpoint::new(cluster, endpoint.address());
-        name.is_ok_and(|name| at(&directory, name, None).next().is_some())
+        name.is_ok_and(|name| publishers_at(&directory, name, None).next().is_some())
     };
-    match &bare[..] {
+    match &unlabelled[..] {
         [(only, _)] => Ok(*only),
         several => several
             .iter()
@@ -65,9 +65,9 @@ fn unknown(replicas: &Replicas, cluster: &str) -> RouteError {
 /// An endpoint as a request names it, and the directory of its store.
 pub(super) struct NamedEndpoint<'a> {
     directory: &'a Directory,
-    /// As it is listed, if it is listed by this name.
+    /// The name as answers would list it.
     listed: Endpoint,
-    /// As the store knows it, if it knows it by this name.
+    /// The name as the store would know it.
     own: Endpoint,
 }
 
@@ -81,7 +81,7 @@ impl<'a> NamedEndpoint<'a> {
         let (address, named) = (endpoint.address(), endpoint.cluster().unwrap_or(own));
         let (listed, own) = match replica.label() {
             None => (named, named.to_owned()),
-            // Until any is known, and where there are several, the label stands for it.
+            // The label stands in while the store's own cluster is unknown or not unique.
             Some(label) => (label, directory.own_cluster().unwrap_or(label).to_owned()),
         };
         Ok(Self {
@@ -91,10 +91,11 @@ impl<'a> NamedEndpoint<'a> {
         })
     }
 
-    /// The publisher that a route is recorded for: as its events call it, if it
-    /// can be told; else as routes were recorded before; else as it is given.
+    /// The publisher to record a route for. Prefers the name in the engine's events if that is
+    /// unambiguous, then the name of earlier routes, then the name as given.
     pub(super) fn publisher(&self, rank: Rank) -> Publisher {
-        let exact: Vec<_> = at(self.directory, self.listed.clone(), Some(rank)).collect();
+        let exact: Vec<_> =
+            publishers_at(self.directory, self.listed.clone(), Some(rank)).collect();
         let mut by_events = exact
             .iter()
             .copied()
@@ -109,34 +110,34 @@ impl<'a> NamedEndpoint<'a> {
         }
     }
 
-    /// The endpoints that are gone when this one is: all that are listed by its
-    /// name, and the one of its events. As it is given if there is none.
+    /// The endpoints to remove: all that are listed under this name, and the one that the engine's
+    /// events name. The name as given if there is none.
     pub(super) fn endpoints(&self, rank: Option<Rank>) -> BTreeSet<Endpoint> {
-        let exact = at(self.directory, self.listed.clone(), rank);
-        let mut gone: BTreeSet<_> = exact.map(|known| self.own_name(known)).collect();
+        let exact = publishers_at(self.directory, self.listed.clone(), rank);
+        let mut removed: BTreeSet<_> = exact.map(|known| self.own_name(known)).collect();
         let at_host = self.at_host(rank);
         let others: BTreeSet<_> = at_host.iter().map(|known| self.own_name(known)).collect();
-        if others.len() == 1 && !gone.iter().any(|name| self.has_events(name)) {
-            gone.extend(others);
+        if others.len() == 1 && !removed.iter().any(|name| self.has_events(name)) {
+            removed.extend(others);
         }
-        if gone.is_empty() {
-            gone.insert(self.own.clone());
+        if removed.is_empty() {
+            removed.insert(self.own.clone());
         }
-        gone
+        removed
     }
 
     fn has_events(&self, own: &Endpoint) -> bool {
-        let exact = at(self.directory, self.listed.clone(), None);
+        let exact = publishers_at(self.directory, self.listed.clone(), None);
         exact
             .filter(|known| !known.is_routed_only())
             .any(|known| self.own_name(known) == *own)
     }
 
-    /// A publisher known by events under another form of the same address: a port is
-    /// compared only if both sides have one.
+    /// The publishers whose events use another form of the same address. Ports are compared only if
+    /// both sides have one.
     fn at_host(&self, rank: Option<Rank>) -> Vec<&'a KnownPublisher> {
         let listed = &self.listed;
-        let is_meant = |known: &&KnownPublisher| {
+        let matches = |known: &&KnownPublisher| {
             let name = &known.name.endpoint;
             name.cluster() == listed.cluster()
                 && name.address() != listed.address()
@@ -144,7 +145,7 @@ impl<'a> NamedEndpoint<'a> {
                 && !known.is_routed_only()
         };
         let near = self.directory.at_address(listed.address());
-        near.filter(is_meant).collect()
+        near.filter(matches).collect()
     }
 
     fn own_name(&self, known: &KnownPublisher) -> Endpoint {
@@ -155,7 +156,7 @@ impl<'a> NamedEndpoint<'a> {
     }
 }
 
-fn at(
+fn publishers_at(
     directory: &Directory,
     endpoint: Endpoint,
     rank: Option<Rank>,

@@ -1,8 +1,7 @@
-//! What waits to be appended to one store.
+//! The queue of commands for one store.
 //!
-//! A command alone would cost a round of the store's log. So commands of
-//! concurrent calls are gathered into batches, and while one batch is under way
-//! the next may be: two are enough to keep a store busy.
+//! A single command would cost a whole round of the store's log, so the commands of concurrent
+//! calls are batched. Two batches may be in flight, which is enough to keep a store busy.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,18 +19,18 @@ use crate::metrics::{GaugeGuard, RouteMetrics};
 
 const QUEUED_MAX: usize = 4096;
 
-/// Bytes of commands that may wait or be under way.
+/// Limit on the bytes of queued and in-flight commands.
 const BYTES_MAX: usize = 8 << 20;
 
 const BATCH_MAX: usize = 256;
 
-/// Bytes from which on a batch is full.
+/// A batch is full once it has this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// How long a command may wait for others to be appended with it.
+/// How long a command waits for others to join its batch.
 const GATHER: Duration = Duration::from_millis(1);
 
-const UNDER_WAY: usize = 2;
+const BATCHES_IN_FLIGHT: usize = 2;
 
 const COMMAND_BYTES: usize = 256;
 
@@ -57,8 +56,8 @@ struct Job {
 struct WaitingCall {
     until: Instant,
     done: oneshot::Sender<Result<Revision, RouteError>>,
-    /// What the command takes of the bounds.
-    _room: (OwnedSemaphorePermit, GaugeGuard),
+    /// The command's share of the byte limit and of the queue gauge.
+    _reservation: (OwnedSemaphorePermit, GaugeGuard),
 }
 
 pub(super) fn queue(metrics: RouteMetrics) -> (Queue, QueueWorker) {
@@ -76,7 +75,7 @@ pub(super) fn queue(metrics: RouteMetrics) -> (Queue, QueueWorker) {
 }
 
 impl Queue {
-    /// Appends a command with others; answers once the store has it.
+    /// Appends a command as part of a batch. Returns once the store has it.
     pub(super) async fn append(
         &self,
         command: Command,
@@ -84,8 +83,8 @@ impl Queue {
     ) -> Result<Revision, RouteError> {
         let weight = weight(&command);
         let permits = u32::try_from(weight).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.bytes).try_acquire_many_owned(permits);
-        let room = room.map_err(|_| RouteError::Full { what: "8 MiB" })?;
+        let reserved = Arc::clone(&self.bytes).try_acquire_many_owned(permits);
+        let reserved = reserved.map_err(|_| RouteError::Full { what: "8 MiB" })?;
         let (done, answer) = oneshot::channel();
         let job = Job {
             command,
@@ -93,7 +92,7 @@ impl Queue {
             waiting: WaitingCall {
                 until,
                 done,
-                _room: (room, self.metrics.queued()),
+                _reservation: (reserved, self.metrics.queued()),
             },
         };
         self.jobs.try_send(job).map_err(|refused| match refused {
@@ -105,7 +104,7 @@ impl Queue {
         match timeout_at(until.into(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(RouteError::Stopping),
-            Err(_) => Err(RouteError::Late),
+            Err(_) => Err(RouteError::Timeout),
         }
     }
 }
@@ -118,12 +117,12 @@ fn weight(command: &Command) -> usize {
 }
 
 impl QueueWorker {
-    /// Appends what is queued until `stop`, then what was queued before it.
+    /// Appends queued commands until `stop`, then drains the queue.
     pub(super) async fn run(mut self, writer: Arc<dyn IndexWriter>, stop: CancellationToken) {
-        let places = Arc::new(Semaphore::new(UNDER_WAY));
-        let mut under_way = JoinSet::new();
-        // While both places are taken, commands gather in the queue.
-        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+        let batch_permits = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT));
+        let mut in_flight = JoinSet::new();
+        // While all permits are taken, commands accumulate in the queue.
+        while let Ok(permit) = Arc::clone(&batch_permits).acquire_owned().await {
             let first = tokio::select! {
                 biased;
                 first = self.jobs.recv() => first,
@@ -136,16 +135,16 @@ impl QueueWorker {
             let jobs = self.gather(first).await;
             let writer = Arc::clone(&writer);
             let metrics = self.metrics.clone();
-            under_way.spawn(async move {
-                let _place = place;
+            in_flight.spawn(async move {
+                let _permit = permit;
                 append(writer.as_ref(), jobs, &metrics).await;
             });
-            while under_way.try_join_next().is_some() {}
+            while in_flight.try_join_next().is_some() {}
         }
-        under_way.join_all().await;
+        in_flight.join_all().await;
     }
 
-    /// The first command and those that follow it at once.
+    /// Collects a batch: `first` and the commands that arrive within [`GATHER`].
     async fn gather(&mut self, first: Job) -> Vec<Job> {
         let until = tokio::time::Instant::now() + GATHER;
         let mut bytes = first.weight;
@@ -166,9 +165,8 @@ const BACKOFF: Backoff = Backoff {
     max: Duration::from_millis(250),
 };
 
-/// Appends the batch, again and again while the store may still take it and
-/// somebody's deadline is ahead. The same batch each time: its commands change
-/// nothing when they are applied twice.
+/// Appends the batch, and retries while the error is retryable and some caller's deadline has not
+/// passed. Retrying the same batch is safe, because its commands are idempotent.
 async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics) {
     let jobs = jobs.into_iter();
     let jobs = jobs.map(|job| (job.command, Some(job.waiting)));
@@ -179,7 +177,7 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
         let error = match writer.append(&batch).await {
             Ok(appended) => {
                 metrics.appended("ok");
-                return tell(waiting, &appended);
+                return reply(waiting, &appended);
             }
             Err(error) => error,
         };
@@ -187,13 +185,13 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
         failures += 1;
         let pause = BACKOFF.delay(failures);
         let next = Instant::now() + pause;
-        let last = !error.retryable();
-        for place in &mut waiting {
-            // Told before the caller gives up, so that it learns why.
-            if let Some(late) = place.take_if(|waiting| last || waiting.until <= next) {
+        let is_final = !error.retryable();
+        for call in &mut waiting {
+            // Reply before the caller's deadline, so that the caller learns the cause.
+            if let Some(late) = call.take_if(|waiting| is_final || waiting.until <= next) {
                 let _ = late
                     .done
-                    .send(Err(RouteError::StoreAway(error.to_string())));
+                    .send(Err(RouteError::StoreFailed(error.to_string())));
             }
         }
         if waiting.iter().all(Option::is_none) {
@@ -204,10 +202,10 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
     }
 }
 
-/// Callers that have left get no answer.
-fn tell(waiting: Vec<Option<WaitingCall>>, appended: &Appended) {
-    for (place, outcome) in waiting.into_iter().zip(&appended.outcomes) {
-        if let Some(waiting) = place {
+/// Sends each caller that still waits the outcome of its command.
+fn reply(waiting: Vec<Option<WaitingCall>>, appended: &Appended) {
+    for (call, outcome) in waiting.into_iter().zip(&appended.outcomes) {
+        if let Some(waiting) = call {
             let _ = waiting.done.send(match outcome.refused {
                 None => Ok(appended.revision),
                 Some(refusal) => Err(refusal.into()),

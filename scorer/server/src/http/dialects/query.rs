@@ -9,11 +9,11 @@ use crate::http::InstanceNames;
 use crate::http::json::HashNumber;
 use crate::scoring::{Outcome, Row};
 
-/// Tenant of Mooncake, routing group of Dynamo: stands for all clusters.
+/// The default tenant of Mooncake and routing group of Dynamo. It stands for all clusters.
 pub(super) const DEFAULT_GROUP: &str = "default";
 
-/// Any body of either dialect. Fields that neither service reads are left
-/// unread here, too, as clients send what their service ignores.
+/// The body of either dialect. Unknown fields are ignored, because both services ignore them and
+/// clients send them.
 #[derive(Deserialize)]
 pub(super) struct DialectJson {
     model_name: Option<String>,
@@ -33,26 +33,25 @@ pub(super) struct DialectJson {
     routing_group: Option<String>,
 }
 
-/// Whose words a request uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dialect {
     Dynamo,
     Mooncake,
 }
 
-/// Which endpoints of the answer a request is about, and in whose words.
+/// Which endpoints of the answer a request asks about, and in which dialect.
 #[derive(Debug)]
 pub(super) struct Selection {
     pub(super) dialect: Dialect,
     pub(super) group: String,
     instance: Option<String>,
     block_size: Option<u32>,
-    /// Whether the hashes have no place for an adapter.
+    /// Whether the request's hashes are valid for the base model only, not for an adapter.
     base_model_only: bool,
 }
 
 impl DialectJson {
-    /// A body, and the list of token ids if that was taken out of it.
+    /// `list` is the token ids, if they were taken out of the body.
     pub(super) fn read(body: &Bytes, list: Option<Vec<u32>>) -> serde_json::Result<Self> {
         let mut read: Self = serde_json::from_slice(body)?;
         read.token_ids = list.or(read.token_ids);
@@ -115,7 +114,7 @@ impl DialectJson {
         let mut query = ScoreQuery::new(model.unwrap_or_default(), input);
         query.lora = lora;
         let group = group.filter(|group| !group.is_empty());
-        // Dynamo's reply leaves them out; but whether a group exists, they tell.
+        // Dynamo's reply omits unmatched endpoints, but they show whether a group exists.
         query.include_unmatched = dialect == Dialect::Mooncake || group.is_some();
         let selection = Selection {
             dialect,
@@ -187,7 +186,7 @@ impl DialectJson {
 }
 
 impl Selection {
-    /// Refuses an outcome that the hashes cannot have meant.
+    /// Refuses an outcome for an adapter if the hashes are valid for the base model only.
     pub(super) fn check(&self, outcome: Outcome) -> Result<Outcome, Failure> {
         if self.base_model_only && outcome.answer.lora.is_some() {
             return Err(invalid(
@@ -198,15 +197,15 @@ impl Selection {
         Ok(outcome)
     }
 
-    /// The failure that Mooncake answers with an empty list: nobody serves the
-    /// model, or not with blocks of this size.
-    pub(super) fn means_nobody(&self, failure: &Failure) -> bool {
+    /// Whether Mooncake answers this failure with an empty list: no endpoint serves the model, or
+    /// none with this block size.
+    pub(super) fn is_empty_result(&self, failure: &Failure) -> bool {
         let block_size = failure.field.as_deref() == Some("keys.block_size");
         self.dialect == Dialect::Mooncake && (failure.kind == FailureKind::NotFound || block_size)
     }
 
-    /// Dynamo has an indexer per group, and says so if there is none.
-    pub(super) fn no_group(&self) -> Option<Failure> {
+    /// Dynamo has an indexer per group, and reports an unknown group as an error.
+    pub(super) fn unknown_group(&self) -> Option<Failure> {
         let is_named = self.dialect == Dialect::Dynamo && self.group != DEFAULT_GROUP;
         is_named.then(|| {
             let group: String = self.group.chars().take(64).collect();
@@ -223,7 +222,7 @@ impl Selection {
             && self
                 .instance
                 .as_ref()
-                .is_none_or(|id| instances.means(id, endpoint))
+                .is_none_or(|id| instances.refers_to(id, endpoint))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The replies of both dialects, written as they go: they may list a whole fleet.
+//! The replies of both dialects. They are serialised without an intermediate document, because they
+//! may list a whole fleet.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,8 +10,8 @@ use serde::{Serialize, Serializer};
 
 use crate::scoring::Row;
 
-/// Tokens of one rank of an instance, or of a whole instance, by medium: those of the prefix that
-/// lies on the medium and faster ones. So the counts never fall, and the last is the longest.
+/// For each medium, the tokens of the prefix that lies on that medium or on faster ones. The counts
+/// never decrease, so the last is the longest match.
 type Tokens = [u64; Medium::ALL.len()];
 
 #[derive(Debug, PartialEq, Eq)]
@@ -20,7 +21,7 @@ struct RankTokens<'a> {
     tokens: Tokens,
 }
 
-/// What each rank of each instance has, by id and rank.
+/// The matched tokens of every rank, sorted by instance id and rank.
 #[derive(Debug)]
 pub(super) struct InstanceMatches<'a>(Vec<RankTokens<'a>>);
 
@@ -33,11 +34,11 @@ impl<'a> InstanceMatches<'a> {
         });
         let mut ranks: Vec<_> = counted.collect();
         ranks.sort_unstable_by(|a, b| a.id.cmp(&b.id).then(a.rank.cmp(&b.rank)));
-        // Several endpoints may be called alike.
+        // Several endpoints may have the same id.
         ranks.dedup_by(|other, kept| {
             let same = (&other.id, other.rank) == (&kept.id, kept.rank);
             if same {
-                kept.tokens = or_more(kept.tokens, other.tokens);
+                kept.tokens = max_per_medium(kept.tokens, other.tokens);
             }
             same
         });
@@ -56,7 +57,7 @@ fn tokens(row: &Row) -> Tokens {
     row.held.within.map(|blocks| u64::from(blocks) * size)
 }
 
-fn or_more(one: Tokens, other: Tokens) -> Tokens {
+fn max_per_medium(one: Tokens, other: Tokens) -> Tokens {
     std::array::from_fn(|medium| one[medium].max(other[medium]))
 }
 
@@ -82,7 +83,7 @@ pub(super) fn dynamo<'a>(
     }
 }
 
-/// Instances by tenant: always the one that was asked for.
+/// Instances by tenant. The only tenant is the requested one.
 pub(super) fn mooncake<'a>(
     tenant: &'a str,
     counts: &'a InstanceMatches<'_>,
@@ -128,9 +129,9 @@ impl Serialize for Instances<'_> {
 impl Serialize for Instance<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(ranks, [longest, gpu, dp, cpu, disk]) = self;
-        // Of several ranks the best counts.
+        // An instance with several ranks reports the best rank's counts.
         let ranked = ranks.iter().map(|rank| rank.tokens);
-        let [on_gpu, on_cpu, on_disk, all] = ranked.fold(Tokens::default(), or_more);
+        let [on_gpu, on_cpu, on_disk, all] = ranked.fold(Tokens::default(), max_per_medium);
         let mut map = serializer.serialize_map(Some(5))?;
         map.serialize_entry(longest, &all)?;
         map.serialize_entry(gpu, &on_gpu)?;
@@ -151,10 +152,10 @@ fn frequencies(rows: &[&Row]) -> Vec<u64> {
     for depth in depths().filter(|depth| *depth > 0) {
         ends[depth - 1] += 1;
     }
-    let mut there = 0;
+    let mut ranks = 0;
     for count in ends.iter_mut().rev() {
-        there += *count;
-        *count = there;
+        ranks += *count;
+        *count = ranks;
     }
     ends
 }

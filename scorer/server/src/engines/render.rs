@@ -1,4 +1,4 @@
-//! A request as engines are asked about it, and what they answer.
+//! The request that makes an engine tokenise a prompt, and the engine's response.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,28 +17,28 @@ pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";
 const MESSAGES: &str = "/v1/messages/render";
 
-/// A request for engines: the client's fields, but for the model's name and the salt.
+/// The client's request as it is sent to engines: the same fields, except for model name and salt.
 #[derive(Debug)]
 pub(super) struct RenderRequest {
-    /// Where vLLM says what the request becomes.
+    /// The path of vLLM's render endpoint for this kind of request.
     pub(super) render: &'static str,
     body: Bytes,
-    /// The same as a chat or a completion: `/tokenize` knows no other interface.
+    /// The request as a chat or a completion, the only forms that `/tokenize` accepts.
     plain: Bytes,
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
     pub(super) has_media: bool,
-    /// Whether `/tokenize` leaves out something that the prompt depends on.
-    is_cut: bool,
-    /// The same, up to vLLM 0.34.
-    is_elaborate: bool,
+    /// Whether `/tokenize` ignores a field that the prompt depends on.
+    needs_render: bool,
+    /// Whether `/tokenize` ignores such a field up to vLLM 0.34.
+    needs_new_tokenize: bool,
     /// Whether `/tokenize` gives other ids with some models or engine flags.
     is_approximate: bool,
 }
 
 impl RenderRequest {
-    /// `None` for what engines are not asked about. `parsed` is the input, and `model` the
-    /// client's name for the model, which is sent only where the interface wants one.
+    /// `None` for inputs that engines are not asked about. `parsed` is the parsed `input`. `model`
+    /// is the client's name for the model, and is sent only where the API requires one.
     pub(super) fn of(
         prompts: &Prompts,
         input: Input,
@@ -62,11 +62,11 @@ impl RenderRequest {
             Parsed::Tokens(_) | Parsed::Keys(_) => return None,
         };
         let has = |name: &str| fields.get(name).is_some_and(|value| !value.is_null());
-        // Engines decide these two by trying their renderer, and `/tokenize` does not.
+        // Engines handle these two cases by probing their renderer. `/tokenize` does not.
         let is_probed = render == MESSAGES && (has("thinking_off") || has_late_system(&fields));
-        let is_cut = has("truncate_prompt_tokens") || has("suffix") || is_probed;
+        let needs_render = has("truncate_prompt_tokens") || has("suffix") || is_probed;
         let forbids_tools = fields.get("tool_choice").and_then(Value::as_str) == Some("none");
-        let is_elaborate = ["reasoning_effort", "documents", "response_format"]
+        let needs_new_tokenize = ["reasoning_effort", "documents", "response_format"]
             .into_iter()
             .any(has);
         fields.shift_remove("model");
@@ -85,16 +85,16 @@ impl RenderRequest {
             },
             plain,
             has_media,
-            is_cut,
-            is_elaborate,
+            needs_render,
+            needs_new_tokenize,
             is_approximate: forbids_tools || matches!(render, RESPONSES | MESSAGES),
         })
     }
 
-    /// Rules out answers that may differ from the request's own ids. In a comparison such an
-    /// answer would be a false finding.
+    /// Rules out `/tokenize` where its ids may differ from the request's real ones. In a comparison
+    /// such an answer would cause a false finding.
     pub(super) fn require_exact(&mut self) {
-        self.is_cut |= self.is_approximate;
+        self.needs_render |= self.is_approximate;
     }
 
     /// What is sent to the render endpoint or to [`TOKENIZE`].
@@ -111,7 +111,8 @@ impl RenderRequest {
         fields.to_string().into()
     }
 
-    /// A chat's parts are objects of type `text`; engines refuse those of other interfaces.
+    /// Converts content parts to a chat's objects of type `text`. Engines refuse the parts of other
+    /// APIs.
     fn normalize_content(&self, message: &mut Value, engine: Engine) {
         if self.render == MESSAGES && message["role"] == "system" {
             let texts = message["content"].as_array().into_iter().flatten();
@@ -129,7 +130,7 @@ impl RenderRequest {
         }
     }
 
-    /// `/tokenize` reads earlier thinking under one name only.
+    /// `/tokenize` reads the reasoning of earlier turns under one field name only.
     fn normalize_reasoning(&self, message: &mut Value, engine: Engine) {
         let (from, to) = match (engine, self.render) {
             (Engine::Vllm(_), _) => ("reasoning_content", "reasoning"),
@@ -144,16 +145,16 @@ impl RenderRequest {
         }
     }
 
-    /// Whether the engine's `/tokenize` gives the ids of the request itself. vLLM's does
-    /// not know gpt-oss' own format before 0.33.
+    /// Whether the engine's `/tokenize` returns the request's real ids. Before 0.33, vLLM's does
+    /// not know the format of gpt-oss.
     pub(super) fn suits_tokenize(&self, engine: Engine) -> bool {
         let newer = matches!(engine, Engine::Sglang(_)) || engine.since(0, 35, 0);
-        let known = newer || (!self.is_elaborate && engine.since(0, 33, 0));
-        known && !self.is_cut && !self.has_media
+        let known = newer || (!self.needs_new_tokenize && engine.since(0, 33, 0));
+        known && !self.needs_render && !self.has_media
     }
 
-    /// Whether the engine's render endpoints give what is asked. Before vLLM 0.32 they
-    /// sent pictures back as tensors.
+    /// Whether the engine's render endpoints can serve the request. Before vLLM 0.32 they returned
+    /// images as tensors.
     pub(super) fn suits_render(&self, engine: Engine) -> bool {
         let Engine::Vllm(_) = engine else {
             return false;
@@ -161,8 +162,8 @@ impl RenderRequest {
         engine.since(0, if self.has_media { 32 } else { 18 }, 0)
     }
 
-    /// Tells requests apart, and those of different models and salts. 128 bits of secret
-    /// seeds: nobody can find two with one hash.
+    /// The cache key, which covers request, model and salt. Its 128 bits come from secret seeds, so
+    /// clients cannot construct a collision.
     pub(super) fn hash(
         &self,
         served: &ModelEngines,
@@ -176,7 +177,7 @@ impl RenderRequest {
     }
 }
 
-/// A chat has the arguments of a call as a text of JSON.
+/// The chat API has a tool call's arguments as a JSON string.
 fn normalize_calls(message: &mut Value) {
     for call in elements(message, "tool_calls") {
         if let Some(arguments) = call.pointer_mut("/function/arguments")
@@ -187,7 +188,7 @@ fn normalize_calls(message: &mut Value) {
     }
 }
 
-/// Empty if the field is no array.
+/// Empty if the field is not an array.
 fn elements<'a>(object: &'a mut Value, field: &str) -> &'a mut [Value] {
     let array = object.get_mut(field).and_then(Value::as_array_mut);
     array.map(Vec::as_mut_slice).unwrap_or_default()
@@ -199,7 +200,7 @@ fn has_late_system(fields: &Map<String, Value>) -> bool {
     later.any(|message| message["role"] == "system")
 }
 
-/// The body of a completion with one text. Engines are not asked about several.
+/// The body of a completion with a single text prompt. Engines are not asked about several prompts.
 fn one_prompt(mut fields: Map<String, Value>) -> Option<Map<String, Value>> {
     let prompt = fields.get_mut("prompt")?;
     if let Value::Array(prompts) = prompt {
@@ -212,7 +213,7 @@ fn body(mut fields: Map<String, Value>, model: Option<&str>) -> Option<Bytes> {
     if let Some(model) = model {
         fields.insert("model".to_owned(), model.into());
     }
-    // Where pictures are and what they are called, not their pixels.
+    // Ask only for the positions and hashes of images, not for their pixels.
     fields.insert("mm_payload".to_owned(), "none".into());
     Some(serde_json::to_vec(&fields).ok()?.into())
 }
@@ -220,7 +221,7 @@ fn body(mut fields: Map<String, Value>, model: Option<&str>) -> Option<Bytes> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineTokens {
     pub(crate) ids: Vec<TokenId>,
-    /// Pictures and the like, in the order of their places.
+    /// Media items, ordered by offset.
     pub(crate) items: Vec<MediaItem>,
 }
 
@@ -259,12 +260,12 @@ impl EngineTokens {
         let mut items = Vec::new();
         if let Some(mut features) = rendered.features {
             for (kind, names) in features.mm_hashes {
-                let places = features.mm_placeholders.remove(&kind).unwrap_or_default();
-                let named = places.into_iter().zip(names);
-                items.extend(named.map(|(place, identifier)| MediaItem {
+                let placeholders = features.mm_placeholders.remove(&kind).unwrap_or_default();
+                let named = placeholders.into_iter().zip(names);
+                items.extend(named.map(|(placeholder, identifier)| MediaItem {
                     identifier,
-                    offset: place.offset,
-                    length: place.length,
+                    offset: placeholder.offset,
+                    length: placeholder.length,
                 }));
             }
             items.sort_by_key(|item| item.offset);
