@@ -53,7 +53,7 @@ impl TcpAddress {
         self.port
     }
 
-    /// The address of a data-parallel rank, on this port + rank. Port 0 stays 0, as in vLLM.
+    /// The address of a data-parallel rank: this port + rank. Port 0 stays 0, as in vLLM.
     pub fn for_rank(&self, rank: u32) -> Result<Self, AddressError> {
         if self.port == 0 {
             return Ok(self.clone());
@@ -71,7 +71,6 @@ impl TcpAddress {
         })
     }
 
-    /// All addresses that the host has.
     pub(crate) async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         let found = lookup_host((self.host.as_str(), self.port)).await?;
         Ok(found.collect())

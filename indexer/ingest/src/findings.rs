@@ -1,8 +1,8 @@
-//! What an operator should know about publishers, kept until asked for.
+//! Problems with publishers, kept for the operator.
 //!
-//! Log, metric and list agree. Each finding is logged once, counted once, and listed. Strangers
-//! choose subjects, so every kind has room of its own, which one connection cannot fill, and a
-//! kind's further findings are counted together. Log lines beyond [`LOG_LINES`] a minute are only
+//! Each finding is logged once, counted once in the metric, and listed. Untrusted peers choose the
+//! subjects, so every kind has its own capacity, which one connection cannot fill. A kind's
+//! findings beyond that capacity share one entry. Log lines beyond [`LOG_LINES`] a minute are only
 //! counted.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::metrics::ByKind;
 const LOG_LINES: u32 = 128;
 const LOG_PERIOD: Duration = Duration::from_secs(60);
 
-/// The subject under which a kind's findings beyond its room are listed together.
+/// The subject of the entry for a kind's findings beyond its capacity.
 const OTHERS: &str = "others";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,9 +30,9 @@ pub enum FindingKind {
     BlockSize,
     /// Messages or events could not be read.
     Unreadable,
-    /// Nobody knows who publishes on a connection.
+    /// The publisher of a connection's messages cannot be identified.
     UnknownSource,
-    /// Messages were lost for good.
+    /// Messages were lost permanently.
     Lost,
     /// The store, or the ingestor itself, refuses the publisher.
     Refused,
@@ -40,9 +40,9 @@ pub enum FindingKind {
     ClockWentBack,
     /// The engine's events do not say which prefix a block belongs to.
     EngineTooOld,
-    /// An engine's replay socket gives no replay.
+    /// An engine's replay socket does not deliver replays.
     NoReplay,
-    /// An address to connect to where no engine publishes.
+    /// No engine publishes at an address that the ingestor connects to.
     NotConnected,
 }
 
@@ -69,10 +69,9 @@ impl FindingKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub kind: FindingKind,
-    /// The publisher (`cluster/address#rank`), or the peer's address where nobody knows the
-    /// publisher.
+    /// The publisher (`cluster/address#rank`), or the peer's address if the publisher is unknown.
     pub subject: String,
-    /// What was seen first.
+    /// The first observation.
     pub seen: String,
     pub expected: String,
     pub advice: String,
@@ -99,7 +98,7 @@ pub struct Findings {
 #[derive(Debug, Default)]
 struct KindFindings {
     by_subject: BTreeMap<String, Finding>,
-    /// What was seen beyond the room, together.
+    /// One entry for all findings beyond the capacity.
     others: Option<Finding>,
     log: LogRate,
 }
@@ -114,7 +113,7 @@ impl Findings {
         }
     }
 
-    /// What has been found, ordered by kind and subject.
+    /// All findings, ordered by kind and subject.
     #[must_use]
     pub fn list(&self) -> Vec<Finding> {
         let by_kind = self.by_kind.lock();
@@ -124,7 +123,7 @@ impl Findings {
         findings.cloned().collect()
     }
 
-    /// Counts a finding, and logs it if it is new. The text is made only then.
+    /// Counts a finding, and logs it if it is new. `describe` is called only for a new finding.
     pub fn add(&self, kind: FindingKind, subject: &str, describe: impl FnOnce() -> Description) {
         let mut by_kind = self.by_kind.lock();
         let known = by_kind.entry(kind).or_default();
@@ -169,14 +168,14 @@ impl Findings {
         }
     }
 
-    /// Forgets a subject's finding, because it no longer holds.
+    /// Removes a finding that no longer applies.
     pub(crate) fn clear(&self, kind: FindingKind, subject: &str) {
         if let Some(known) = self.by_kind.lock().get_mut(&kind) {
             known.clear(subject);
         }
     }
 
-    /// Forgets everything about a subject that is gone.
+    /// Removes all findings of a subject.
     pub(crate) fn forget(&self, subject: &str) {
         for known in self.by_kind.lock().values_mut() {
             known.clear(subject);
@@ -187,13 +186,14 @@ impl Findings {
 impl KindFindings {
     fn clear(&mut self, subject: &str) {
         if self.by_subject.remove(subject).is_some() {
-            // There is room again. What still holds is found again, and then listed by itself.
+            // There is capacity again. Findings that still apply will recur and get their own
+            // entry.
             self.others = None;
         }
     }
 }
 
-/// How much one kind of findings may write to the log.
+/// The rate limit on log lines of one kind.
 #[derive(Debug, Default)]
 struct LogRate {
     since: Option<Instant>,
@@ -202,7 +202,8 @@ struct LogRate {
 }
 
 impl LogRate {
-    /// If another line may be written: how many were not since the last one.
+    /// `None` if the line must be suppressed. Otherwise the number of lines that were suppressed
+    /// since the last one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let ended = |since| now.saturating_duration_since(since) >= LOG_PERIOD;
         if self.since.is_none_or(ended) {

@@ -29,7 +29,7 @@ use crate::validate::ConfigError;
 use crate::zmtp::{Budget, MessageLimits};
 use crate::{AddressError, TcpAddress, decode};
 
-/// Requests of monitors that may wait for the driver.
+/// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;
 
 /// Why an ingestor did not start.
@@ -45,7 +45,7 @@ pub enum StartError {
     },
 }
 
-/// What an ingestor can be asked while it runs. Clones ask the same one.
+/// A cloneable handle for querying a running ingestor.
 #[derive(Debug, Clone)]
 pub struct Monitor {
     findings: Findings,
@@ -53,13 +53,12 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// What is wrong with publishers.
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.findings
     }
 
-    /// All publishers heard of, in order; none once the ingestor has ended.
+    /// All known publishers, sorted. Empty once the ingestor has ended.
     pub async fn publishers(&self) -> Vec<PublisherView> {
         let (answer, views) = oneshot::channel();
         let request = MonitorRequest::Publishers(answer);
@@ -69,11 +68,11 @@ impl Monitor {
         views.await.unwrap_or_default()
     }
 
-    /// Forgets a publisher that no connection delivers any more, with its findings. The store's
-    /// entries are not touched.
+    /// Forgets a publisher that has no connection any more, and its findings. The store's entries
+    /// are not touched.
     pub async fn forget(&self, publisher: Publisher) {
         let request = MonitorRequest::Forget(publisher);
-        // An ingestor that has ended knows nobody.
+        // An ingestor that has ended has nothing to forget.
         self.requests.send(request).await.ok();
     }
 }
@@ -91,8 +90,8 @@ pub struct Ingestor {
 }
 
 impl Ingestor {
-    /// Binds all sockets, then starts taking messages in. Engines that cannot be
-    /// reached yet are tried again and again; that is no error.
+    /// Binds all sockets, then starts receiving. An unreachable engine is not an error: the
+    /// ingestor keeps reconnecting.
     pub async fn start(
         config: IngestSettings,
         writer: Arc<dyn IndexWriter>,
@@ -152,14 +151,14 @@ impl Ingestor {
         })
     }
 
-    /// The addresses of the bound sockets, in the order of the configuration
-    /// and its ranks; with real ports where 0 was asked for.
+    /// The addresses of the bound sockets, in the order of the configuration and its ranks. Port 0
+    /// is replaced by the port that the system chose.
     #[must_use]
     pub fn bound_addresses(&self) -> &[SocketAddr] {
         &self.bound
     }
 
-    /// Whether messages are taken in and the store takes batches.
+    /// Whether the ingestor receives messages and the store accepts batches.
     #[must_use]
     pub fn ready(&self) -> bool {
         !self.driver.is_finished()
@@ -173,26 +172,26 @@ impl Ingestor {
         self.monitor.clone()
     }
 
-    /// What is wrong with publishers.
     #[must_use]
     pub fn findings(&self) -> &Findings {
         self.monitor.findings()
     }
 
-    /// All publishers heard of, in order.
+    /// As [`Monitor::publishers`].
     pub async fn publishers(&self) -> Vec<PublisherView> {
         self.monitor.publishers().await
     }
 
-    /// Whether it has ended by itself, which is a bug: nothing is taken in any more.
+    /// Whether the driver ended without being stopped. That is a bug, and nothing is ingested any
+    /// more.
     #[must_use]
     pub fn broken(&self) -> bool {
         self.driver.is_finished() && !self.stop.is_cancelled()
     }
 
-    /// Stops reading, appends what has been read, and ends. What is not
-    /// appended within `limit` is dropped: the engines' replay still has it.
-    /// Returns whether everything was appended.
+    /// Stops reading and appends the messages already read. Messages that are not appended within
+    /// `limit` are dropped; the engines can still replay them. Returns whether everything was
+    /// appended.
     pub async fn shutdown(mut self, limit: Duration) -> bool {
         self.stop.cancel();
         self.tasks.close();

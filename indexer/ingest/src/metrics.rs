@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
-/// A label with few possible values, all from our own source.
+/// A label with few values, all of them constants in this crate.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabel {
     kind: &'static str,
@@ -129,7 +129,7 @@ impl IngestMetrics {
                 messages
             },
         };
-        // An alert notices the first one only if it has seen 0.
+        // An alert on an increase notices the first one only if the series existed at 0.
         for (family, kind) in [(&metrics.gaps, "lost"), (&metrics.events, "stored")] {
             family.0.get_or_create(&KindLabel { kind }).inc_by(0);
         }

@@ -42,24 +42,18 @@ impl ModelRules {
         }
     }
 
-    /// The adapter of an event: as configured, else as far as the event says.
+    /// An event's adapter: the configured one, or else one built from the event's name and id.
     pub(crate) fn adapter(&self, name: Option<&str>, id: Option<i64>) -> Option<Lora> {
-        let known = name.and_then(|name| self.adapters.get(name));
-        if let Some(lora) = known {
-            return Some(lora.clone());
-        }
-        let by_id = |lora: &&Lora| id.is_some() && lora.id == id;
-        if let (None, Some(lora)) = (name, self.adapters.values().find(by_id)) {
-            return Some(lora.clone());
-        }
-        match (name, id) {
-            (None, None) => None,
-            (name, id) => Some(Lora {
-                name: name.map_or_else(|| format!("#{}", id.unwrap_or(0)), str::to_owned),
-                id,
-                path: None,
-            }),
-        }
+        let configured = match (name, id) {
+            (None, None) => return None,
+            (Some(name), _) => self.adapters.get(name),
+            (None, Some(_)) => self.adapters.values().find(|lora| lora.id == id),
+        };
+        Some(configured.cloned().unwrap_or_else(|| Lora {
+            name: name.map_or_else(|| format!("#{}", id.unwrap_or(0)), str::to_owned),
+            id,
+            path: None,
+        }))
     }
 }
 

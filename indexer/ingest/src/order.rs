@@ -1,8 +1,9 @@
-//! One publisher's order: what to append, what to fetch again, what to give up.
+//! Orders one publisher's messages: decides what to append, what to replay and what to give up.
 //!
-//! Pure: messages come in, work goes out, nothing is awaited. Only the state judges what is new,
-//! late or of a new incarnation, and the sequencer reacts to its answers. At most one command per
-//! publisher is under way, so an answer is always about the newest position.
+//! The sequencer is pure: messages come in, work goes out, nothing is awaited. Only the state
+//! decides whether a message is new, late or of a new incarnation, and the sequencer reacts to its
+//! outcomes. At most one command per publisher is in flight, so an outcome always describes the
+//! newest position.
 //!
 //! ```text
 //!             live()                      take()            done()
@@ -13,10 +14,10 @@
 //!     └────────── AskCursor / Replay ◀────────────────────────────────────┘
 //! ```
 //!
-//! What is seen, and the reaction:
+//! Cases and reactions. An empty `Gap` skips no message and only makes the publisher `suspect`.
 //!
-//! - The next message: append it. The same message again: drop it here if it is recent; otherwise
-//!   the state does.
+//! - The next message: append it. A duplicate: drop it here if it is recent; otherwise the state
+//!   drops it.
 //! - A gap: replay from one message before it. The overlap's timestamp reveals a restart behind the
 //!   gap.
 //! - A gap that the replay cannot fill, or no replay: `Gap`. The publisher is `suspect`, or
@@ -27,22 +28,22 @@
 //! - A new connection: replay from one message before the state's cursor. Live messages wait.
 //! - That replay is empty though the state has messages: the engine has restarted and is idle;
 //!   `Reset`.
-//! - That replay begins exactly at the state's cursor, without the overlap: nothing connects the
-//!   two; `Reset`, then `partial`.
-//! - Before every replay: a pause, then another look at the state's cursor. If it has moved, another
-//!   ingestor is bringing the same messages, and the engine is not asked for them twice. The same
-//!   if the replay brings nothing new while the cursor moves.
-//! - The topic names another model, or an adapter's number has another name: another engine has
-//!   the address; `Reset`.
-//! - The state calls stale what the engine has just said (replayed, or live on its only
-//!   connection): its clock was set back; `Reset`, and live messages are sent again. Until the
-//!   publisher is past that message, further stale ones cause no second `Reset` but a `Gap` of
-//!   nothing (`suspect`), and replays wait with backoff.
-//! - The same on one of several connections: a `Gap` of nothing, `suspect`.
+//! - That replay begins exactly at the state's cursor, without the overlap, so nothing proves that
+//!   it continues the same incarnation: `Reset`, then `partial`.
+//! - Before every replay: pause, then read the state's cursor again. If it has moved, another
+//!   ingestor is delivering the same messages, and the engine is not asked twice. The same applies
+//!   if the cursor moves while the replay delivers nothing new.
+//! - The topic names another model, or an adapter id has another name: another engine has taken
+//!   over the address; `Reset`.
+//! - The state rejects as stale what the engine has just sent (replayed, or live on its only
+//!   connection): the engine's clock was set back; `Reset`, and append the live messages again.
+//!   Until the publisher is past that message, further stale messages cause an empty `Gap` instead
+//!   of a second `Reset`, and replays back off.
+//! - The same on one of several connections: an empty `Gap`.
 //! - Stale, and the connection's messages belonged to an incarnation that has ended since: drop.
-//! - No replay, a new connection, and its first message (not 0) is exactly the expected one:
-//!   append it, then a `Gap` of nothing, `suspect`.
-//! - The replay socket does not answer at all: go on as without one until it does.
+//! - No replay, a new connection, and its first message (not 0) is exactly the expected one: append
+//!   it, then an empty `Gap`.
+//! - The replay socket does not answer at all: continue as without one until it answers.
 //! - Sequence 2^64-1: drop, count as rejected.
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
@@ -70,26 +71,26 @@ const END_MARK: u64 = u64::MAX;
 pub(crate) struct SequencerSettings {
     /// Whether the publisher has a replay socket.
     pub(crate) replayable: bool,
-    /// Tries of one replay.
+    /// Attempts per replay.
     pub(crate) attempts: u32,
-    /// Messages held back while a replay runs.
+    /// The most live messages that are held back during a replay.
     pub(crate) held_messages: usize,
 }
 
-/// A replay to start. Answers carry `run`; those of an earlier run are ignored.
+/// A replay to start. Its results carry `run`, so that those of an earlier run can be ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplayRequest {
     pub(crate) run: u64,
     /// The first sequence to ask for.
     pub(crate) from: u64,
-    /// Tries before this one.
+    /// Failed attempts before this one.
     pub(crate) failures: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplayEnd {
     Complete,
-    /// The engine refused the connection, ended it or answered nonsense.
+    /// The engine refused or closed the connection, or sent an invalid answer.
     Failed,
     Unanswered,
 }
@@ -111,13 +112,13 @@ type StoredPosition = (u64, u64);
 enum SequencerPhase {
     /// Live messages are appended as they come.
     Live,
-    /// A replay is due. `before`: the state's position when the pause began.
+    /// A replay is due after a pause. `before` is the state's position when the pause began.
     Pausing {
         run: u64,
         before: StoredPosition,
     },
-    /// The state is asked for its cursor, so that a replay can begin. `before`: its position when
-    /// the last pause began.
+    /// The state's cursor is being read, so that a replay can begin. `before` is the state's
+    /// position when the last pause began.
     Asking {
         before: Option<StoredPosition>,
     },
@@ -133,22 +134,22 @@ pub(crate) struct Sequencer {
     order: LiveOrder,
     ready: ReadyQueue,
     held: HeldMessages,
-    /// Whether a command is under way.
-    busy: bool,
-    /// The newest answer of the state; the outer `None` before the first.
+    /// Whether a command is in flight.
+    in_flight: bool,
+    /// The cursor in the state's latest outcome. The outer `None`: no outcome yet.
     cursor: Option<Option<Cursor>>,
-    /// The expected sequence that a replay has failed to bring, and the newest
-    /// live sequence when it ended.
-    tried: Option<(u64, u64)>,
+    /// The expected sequence that a replay failed to deliver, and the newest live sequence when
+    /// that replay ended.
+    failed_replay: Option<(u64, u64)>,
     stale: StaleSequenceDetector,
-    /// Whether the replay socket did not answer when it was last asked.
+    /// Whether the replay socket did not answer the last request.
     unanswered: bool,
-    /// Whether a new connection, which no replay verifies, has not brought anything yet.
-    joining: bool,
-    /// Whether the newest live message came by the only open connection.
+    /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
+    awaits_first_message: bool,
+    /// Whether the newest live message arrived on the publisher's only open connection.
     alone: bool,
     /// The incarnation that live messages of this connection were applied to.
-    following: Option<Incarnation>,
+    live_incarnation: Option<Incarnation>,
     runs: u64,
     replay: Option<ReplayRequest>,
     pause: Option<u64>,
@@ -163,14 +164,14 @@ impl Sequencer {
             order: LiveOrder::default(),
             ready: ReadyQueue::default(),
             held: HeldMessages::default(),
-            busy: false,
+            in_flight: false,
             cursor: None,
-            tried: None,
+            failed_replay: None,
             stale: StaleSequenceDetector::default(),
             unanswered: false,
-            joining: false,
+            awaits_first_message: false,
             alone: true,
-            following: None,
+            live_incarnation: None,
             runs: 0,
             replay: None,
             pause: None,
@@ -178,17 +179,17 @@ impl Sequencer {
         }
     }
 
-    /// A connection to the publisher came up. A replay fetches what was missed and reveals a restart
-    /// that nobody saw, even if the engine is idle. Live messages wait meanwhile.
+    /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an
+    /// unobserved restart, even if the engine is idle. Live messages wait meanwhile.
     pub(crate) fn connected(&mut self) {
-        self.following = None;
+        self.live_incarnation = None;
         if !self.is_replayable() {
-            self.joining = true;
+            self.awaits_first_message = true;
             return;
         }
-        // A replay under way, and what was held back for it, may belong to an incarnation that has
-        // ended since: all of it is fetched again.
-        self.tried = None;
+        // A running replay and the messages held back for it may belong to an incarnation that has
+        // ended since, so all of them are fetched again.
+        self.failed_replay = None;
         self.held.take();
         if matches!(self.phase, SequencerPhase::Resetting) {
             return;
@@ -197,8 +198,8 @@ impl Sequencer {
         self.phase = SequencerPhase::Asking { before: None };
     }
 
-    /// A message came on the live stream. `alone`: by the publisher's only open connection. `room`:
-    /// whether there is memory for messages that are held back.
+    /// Handles a live message. `alone`: it arrived on the publisher's only open connection. `room`:
+    /// there is memory to hold it back.
     pub(crate) fn live(&mut self, mut pending: PendingMessage, alone: bool, room: bool) {
         let message = &pending.message;
         let seen = (message.sequence, message.timestamp, message.stream);
@@ -208,22 +209,22 @@ impl Sequencer {
         self.alone = alone;
         if pending.other_engine {
             self.order = LiveOrder::default();
-            self.joining = false;
+            self.awaits_first_message = false;
             self.reset();
         }
-        match self.order.judge(seen, alone) {
+        match self.order.classify(seen, alone) {
             LiveVerdict::Duplicate => return self.notes.push(Note::LiveDuplicate),
             LiveVerdict::ClockWentBack => {
-                self.joining = false;
+                self.awaits_first_message = false;
                 self.stale.reset_for(message.sequence);
                 self.reset();
             }
             LiveVerdict::NewIncarnation => {
-                self.joining = false;
+                self.awaits_first_message = false;
                 drop(self.held.take());
             }
             LiveVerdict::Pass => {
-                let first = std::mem::take(&mut self.joining);
+                let first = std::mem::take(&mut self.awaits_first_message);
                 pending.unverified = first && message.sequence > 0;
             }
         }
@@ -235,7 +236,7 @@ impl Sequencer {
         }
     }
 
-    /// Holds live messages back, in addition to those that are.
+    /// Adds live messages to those that are held back.
     fn hold(&mut self, messages: impl IntoIterator<Item = PendingMessage>, limit: usize) {
         for message in messages {
             if !self.held.push(message, limit, true) {
@@ -252,14 +253,14 @@ impl Sequencer {
         }
     }
 
-    /// The command was appended, with this outcome.
+    /// Handles the outcome of an appended command.
     pub(crate) fn done(&mut self, work: Work, outcome: &Outcome) {
-        self.busy = false;
+        self.in_flight = false;
         if outcome.restarted && matches!(work, Work::Messages(_)) {
             self.notes.push(Note::Restarted);
         }
-        let before = self.known();
-        self.learn(outcome.cursor);
+        let before = self.cursor();
+        self.update_cursor(outcome.cursor);
         if outcome.refused.is_some() {
             self.notes.push(Note::Refused);
             return self.give_up_messages();
@@ -273,20 +274,21 @@ impl Sequencer {
                 }
             }
             Work::Gap { next, .. } => {
-                // A gap of nothing names what a replay may still have to bring.
-                self.tried.take_if(|(expected, _)| *expected < next);
+                // An empty gap leaves the expected sequence missing, so its failed replay still
+                // counts.
+                self.failed_replay.take_if(|(expected, _)| *expected < next);
             }
             Work::Reset { .. } => self.after_reset(),
             Work::Messages(messages) => self.messages_done(messages, outcome, before),
         }
     }
 
-    /// Takes the state's cursor. What was tried for another incarnation is void.
-    fn learn(&mut self, cursor: Option<Cursor>) {
-        if let (Some(old), Some(new)) = (self.known(), cursor)
+    /// Stores the state's cursor. A failed replay of another incarnation is forgotten.
+    fn update_cursor(&mut self, cursor: Option<Cursor>) {
+        if let (Some(old), Some(new)) = (self.cursor(), cursor)
             && old.incarnation != new.incarnation
         {
-            self.tried = None;
+            self.failed_replay = None;
         }
         self.cursor = Some(cursor);
     }
@@ -298,48 +300,44 @@ impl Sequencer {
         self.replay = None;
     }
 
-    fn known(&self) -> Option<Cursor> {
-        self.cursor.flatten()
-    }
-
     fn position(&self) -> StoredPosition {
-        position(self.known())
+        position(self.cursor())
     }
 
     fn expected(&self) -> u64 {
         self.position().1
     }
 
-    /// A replay that should be started now, once.
+    /// The replay to start now. Each is returned once.
     pub(crate) fn take_replay(&mut self) -> Option<ReplayRequest> {
         self.replay.take()
     }
 
-    /// A pause that should begin now, once. [`Self::paused`] ends it.
+    /// The pause to start now. Each is returned once, and [`Self::paused`] ends it.
     pub(crate) fn take_pause(&mut self) -> Option<u64> {
         self.pause.take()
     }
 
-    /// What happened since this was last asked.
+    /// The notes since the last call.
     pub(crate) fn take_notes(&mut self) -> Vec<Note> {
         std::mem::take(&mut self.notes)
     }
 
-    /// The publisher's position as the state last said it.
+    /// The publisher's cursor in the state's latest outcome.
     pub(crate) fn cursor(&self) -> Option<Cursor> {
-        self.known()
+        self.cursor.flatten()
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.busy
+        !self.in_flight
             && (!self.ready.is_empty() || matches!(self.phase, SequencerPhase::Asking { .. }))
     }
 
     pub(crate) fn idle(&self) -> bool {
-        !self.busy && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
+        !self.in_flight && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
     }
 
-    /// Whether a replay is wanted or runs.
+    /// Whether a replay is pending or running.
     pub(crate) fn recovering(&self) -> bool {
         !matches!(self.phase, SequencerPhase::Live)
     }

@@ -1,12 +1,12 @@
-//! Asking an engine for messages that it published before.
+//! Requests past messages from an engine's replay socket.
 //!
-//! A hole within the answer (a ROUTER drops what its queue cannot take) ends the try, and the next
-//! one begins at the last message that came. A try that brought something does not count against
-//! the next.
+//! A ROUTER drops what its queue cannot take. Such a hole in the answer ends the attempt, and the
+//! next attempt starts at the last message received. An attempt that made progress restarts the
+//! count of failures.
 //!
-//! One host cannot keep others waiting. It has few connections and is asked for one replay at a
-//! time, and a slot is taken only after the handshake. Only waiting for the engine counts against a
-//! try, never waiting for the store.
+//! One host cannot block the others: it gets few connections and one replay at a time, and a slot
+//! is taken only after the handshake. Only the time spent waiting for the engine counts towards a
+//! timeout, never the time spent waiting for the store.
 
 mod fairness;
 
@@ -32,18 +32,19 @@ use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{Budget, MessageLimits, Room, SocketType, ZmtpConnection, ZmtpError};
 use fairness::{PerHostLimit, ReplayPace};
 
-/// Messages between replays and the driver.
+/// Capacity of the channel from replays to the driver.
 const REPLAY_QUEUE: usize = 1024;
 
-/// Replay connections open or being opened for each that may run. So hosts that do not answer only
-/// keep one another waiting.
+/// Replay connections, open or connecting, per replay slot. With this surplus, unresponsive hosts
+/// only delay one another.
 const OPEN_PER_SLOT: usize = 16;
 
-/// The same for one host. So the engines of a host whose replay ports are filtered time out together.
+/// Replay connections, open or connecting, per host. With several, the engines of a host whose
+/// replay ports are filtered time out together.
 const OPEN_PER_HOST: usize = 8;
 
-/// How long a replay socket that did not answer is left alone.
-const UNANSWERED_PAUSE: Duration = Duration::from_secs(30);
+/// The interval between probes of a replay socket that did not answer.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A request that every engine answers with nothing but the end mark.
 const PROBE: ReplayRequest = ReplayRequest {
@@ -52,13 +53,13 @@ const PROBE: ReplayRequest = ReplayRequest {
     failures: 0,
 };
 
-/// What a replay tells the driver.
+/// A replay's report to the driver.
 #[derive(Debug)]
 pub(crate) struct Replayed {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) run: u64,
     pub(crate) news: ReplayNews,
-    /// A message's room in the queue.
+    /// The message's share of the queue's byte budget.
     _room: Option<Room>,
 }
 
@@ -100,16 +101,15 @@ impl ReplayError {
     }
 }
 
-/// Starts replays, and bounds what they take together.
+/// Starts replays and limits the resources that they share.
 #[derive(Debug, Clone)]
 pub(crate) struct Replayer {
-    /// Replays of one host.
-    hosts: PerHostLimit,
-    /// Connections of one host, open or being opened.
+    running_per_host: PerHostLimit,
+    /// Connections of one host, open or connecting.
     open_per_host: PerHostLimit,
-    /// Connections open or being opened.
+    /// All connections, open or connecting.
     open: Arc<Semaphore>,
-    /// Replays under way, after the handshake.
+    /// Running replays, counted after the handshake.
     slots: Arc<Semaphore>,
     limits: MessageLimits,
     /// For large messages that are being received.
@@ -138,7 +138,7 @@ impl Replayer {
         let open = slots.saturating_mul(OPEN_PER_SLOT);
         let queue_bytes = settings.bounds.queue_bytes.get();
         let replayer = Self {
-            hosts: PerHostLimit::new(1),
+            running_per_host: PerHostLimit::new(1),
             open_per_host: PerHostLimit::new(OPEN_PER_HOST),
             open: Arc::new(Semaphore::new(open.min(Semaphore::MAX_PERMITS))),
             slots: Arc::new(Semaphore::new(slots)),
@@ -159,7 +159,8 @@ impl Replayer {
         (replayer, replayed)
     }
 
-    /// Reports back after half to all of [`ReplaySettings::pause`](crate::ReplaySettings::pause).
+    /// Sends [`ReplayNews::Paused`] after 50 to 100% of
+    /// [`ReplaySettings::pause`](crate::ReplaySettings::pause).
     pub(crate) fn pause(&self, publisher: &Arc<Publisher>, run: u64) -> AbortHandle {
         let (replayer, publisher) = (self.clone(), Arc::clone(publisher));
         let pause = async move {
@@ -170,29 +171,29 @@ impl Replayer {
         self.tasks.spawn(pause).abort_handle()
     }
 
-    /// Starts one try. `None` if the ingestor stops.
+    /// Starts one attempt. `None` if the ingestor is stopping.
     pub(crate) fn start(
         &self,
         publisher: &Arc<Publisher>,
         address: &TcpAddress,
-        order: ReplayRequest,
+        request: ReplayRequest,
     ) -> Option<AbortHandle> {
         if self.stop.is_cancelled() {
             return None;
         }
         let (publisher, address) = (Arc::clone(publisher), address.clone());
-        let replay = self.clone().run(publisher, address, order);
+        let replay = self.clone().run(publisher, address, request);
         Some(self.tasks.spawn(replay).abort_handle())
     }
 
-    /// Asks a replay socket that did not answer again and again, and reports when it does.
+    /// Probes an unresponsive replay socket periodically, and reports when it answers.
     pub(crate) fn watch(&self, publisher: &Arc<Publisher>, address: &TcpAddress) -> AbortHandle {
         let (replayer, publisher, address) = (self.clone(), Arc::clone(publisher), address.clone());
         let watch = async move {
             let stop = replayer.stop.clone();
             let answers = async {
                 loop {
-                    tokio::time::sleep(UNANSWERED_PAUSE).await;
+                    tokio::time::sleep(PROBE_INTERVAL).await;
                     if replayer.fetch(&publisher, &address, PROBE).await.is_ok() {
                         return;
                     }
@@ -206,44 +207,47 @@ impl Replayer {
         self.tasks.spawn(watch).abort_handle()
     }
 
-    async fn run(self, publisher: Arc<Publisher>, address: TcpAddress, order: ReplayRequest) {
-        if order.failures > 0 {
-            tokio::time::sleep(self.backoff.delay(order.failures)).await;
+    async fn run(self, publisher: Arc<Publisher>, address: TcpAddress, request: ReplayRequest) {
+        if request.failures > 0 {
+            tokio::time::sleep(self.backoff.delay(request.failures)).await;
         }
-        let end = match self.fetch(&publisher, &address, order).await {
+        let end = match self.fetch(&publisher, &address, request).await {
             Ok(()) => ReplayEnd::Complete,
             Err(ReplayError::Stopped) => return,
             Err(problem) => {
                 let error = &problem as &dyn std::error::Error;
-                tracing::info!(%publisher, %address, from = order.from, error, "replay failed");
+                tracing::info!(%publisher, %address, from = request.from, error, "replay failed");
                 problem.end()
             }
         };
         let ended = ReplayNews::Ended(end);
-        self.send(&publisher, order.run, ended, None).await.ok();
+        self.send(&publisher, request.run, ended, None).await.ok();
     }
 
     async fn fetch(
         &self,
         publisher: &Arc<Publisher>,
         address: &TcpAddress,
-        order: ReplayRequest,
+        request: ReplayRequest,
     ) -> Result<(), ReplayError> {
-        let addresses = self.in_time(async { Ok(address.resolve().await?) }).await?;
+        let addresses = self
+            .with_timeout(async { Ok(address.resolve().await?) })
+            .await?;
         let host = addresses.first().map(SocketAddr::ip);
         let host = host.ok_or_else(|| ZmtpError::Io(std::io::ErrorKind::NotFound.into()))?;
-        let of_host = self.open_per_host.acquire(host).await;
-        let _of_host = of_host.ok_or(ReplayError::Stopped)?;
+        let host_permit = self.open_per_host.acquire(host).await;
+        let _host_permit = host_permit.ok_or(ReplayError::Stopped)?;
         let open = Arc::clone(&self.open).acquire_owned().await;
         let _open = open.map_err(|_| ReplayError::Stopped)?;
-        let mut connection = self.in_time(self.open(&addresses)).await?;
-        let _host = self.hosts.acquire(host).await.ok_or(ReplayError::Stopped)?;
+        let mut connection = self.with_timeout(self.connect(&addresses)).await?;
+        let running = self.running_per_host.acquire(host).await;
+        let _running = running.ok_or(ReplayError::Stopped)?;
         let slot = Arc::clone(&self.slots).acquire_owned().await;
         let _slot = slot.map_err(|_| ReplayError::Stopped)?;
-        self.ask(&mut connection, publisher, order).await
+        self.read_replay(&mut connection, publisher, request).await
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         opening: impl Future<Output = Result<T, ZmtpError>>,
     ) -> Result<T, ReplayError> {
@@ -251,7 +255,7 @@ impl Replayer {
         Ok(opened.map_err(|_| ReplayError::Connect(self.timeout))??)
     }
 
-    async fn open(&self, addresses: &[SocketAddr]) -> Result<ZmtpConnection, ZmtpError> {
+    async fn connect(&self, addresses: &[SocketAddr]) -> Result<ZmtpConnection, ZmtpError> {
         let stream = TcpStream::connect(addresses).await?;
         stream.set_nodelay(true)?;
         let budget = self.receiving.clone();
@@ -259,24 +263,24 @@ impl Replayer {
         ZmtpConnection::open(stream, kind, self.limits, budget, self.timeout).await
     }
 
-    async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn read_replay<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connection: &mut ZmtpConnection<S>,
         publisher: &Arc<Publisher>,
-        order: ReplayRequest,
+        request: ReplayRequest,
     ) -> Result<(), ReplayError> {
-        let request = replay_request(order.from);
-        connection.send(&[&request[0], &request[1]]).await?;
+        let frames = replay_request(request.from);
+        connection.send(&[&frames[0], &frames[1]]).await?;
         let mut pace = ReplayPace::new(self.timeout);
         let mut last: Option<u64> = None;
         let mut payloads = PayloadReader::new(self.payloads.clone());
         loop {
             let since = Instant::now();
-            let received = tokio::time::timeout(pace.left(), connection.receive()).await;
+            let received = tokio::time::timeout(pace.next_timeout(), connection.receive()).await;
             let received = received.map_err(|_| ReplayError::Silence(self.timeout))??;
             let frames = received.frames;
             let size = frames.iter().map(|frame| frame.len()).sum();
-            pace.came(since.elapsed(), size);
+            pace.record(since.elapsed(), size);
             let (sequence, stream, payload) = match parse_replay(&frames)? {
                 ReplayFrame::End => return Ok(()),
                 ReplayFrame::Message {
@@ -297,7 +301,7 @@ impl Replayer {
             drop(received.room);
             let message = Box::new(payloads.read(sequence, stream, &payload));
             let news = ReplayNews::Message(message);
-            self.send(publisher, order.run, news, room).await?;
+            self.send(publisher, request.run, news, room).await?;
         }
     }
 

@@ -15,8 +15,7 @@ pub struct IngestSettings {
     pub connect: Vec<ConnectSettings>,
     /// The cluster of endpoints whose configuration names none.
     pub cluster: String,
-    /// What is known about models; a model that is not listed gets
-    /// [`ModelSettings::default`].
+    /// A model that is not listed gets the defaults of [`ModelSettings::new`].
     pub models: Vec<ModelSettings>,
     pub lifetimes: MediumLifetimes,
     /// Leave out key spaces that the first release cannot read.
@@ -35,13 +34,13 @@ pub struct BindSettings {
     pub address: TcpAddress,
     /// How many ports to bind, one per data-parallel rank from `address` up.
     pub ranks: NonZeroU32,
-    /// Who publishes under an empty topic. Without it such messages are
-    /// refused and counted.
+    /// The publisher of messages with an empty topic. Without it such messages are refused and
+    /// counted.
     pub identity: Option<Identity>,
-    /// Only topics that begin with this are asked for; empty means all.
+    /// The topic prefix to subscribe to; empty means all topics.
     pub topic_prefix: String,
-    /// The replay socket's port of rank 0 on the engine's own address (the
-    /// topic's); rank r is asked on this port + r.
+    /// The port of rank 0's replay socket, on the host that the topic names. Rank r uses this port
+    /// + r.
     pub replay_port: Option<u16>,
     /// Refuse messages whose topic names another IP address than the one they
     /// come from. Off by default, since address translation breaks it.
@@ -55,16 +54,16 @@ pub struct ConnectSettings {
     pub address: TcpAddress,
     /// The engine's replay ROUTER of rank 0.
     pub replay: Option<TcpAddress>,
-    /// Who this is, whatever the topic says. Without it the topic must name the
-    /// endpoint, and history can be asked for only after a first message.
+    /// The engine's identity, which overrides the topic. Without it the topic must name the
+    /// endpoint, and a replay can be requested only after the first message.
     pub identity: Option<Identity>,
     /// How many ranks publish, on ports counted up from both addresses.
     pub ranks: NonZeroU32,
-    /// Only topics that begin with this are asked for; empty means all.
+    /// The topic prefix to subscribe to; empty means all topics.
     pub topic_prefix: String,
 }
 
-/// Who publishes on a socket.
+/// The endpoint and model of the engine that publishes on a socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster; `None` for [`IngestSettings::cluster`].
@@ -74,13 +73,13 @@ pub struct Identity {
     pub model: String,
 }
 
-/// What is known about one base model.
+/// The settings of one base model.
 #[derive(Debug, Clone)]
 pub struct ModelSettings {
     pub name: String,
     /// Other names under which engines announce it.
     pub aliases: Vec<String>,
-    /// How its block keys come about.
+    /// How its block keys are derived.
     pub profile: Profile,
     /// Tokens per block, if the engines' setting is known: another size is
     /// reported as a finding.
@@ -93,11 +92,11 @@ pub struct ModelSettings {
     pub adapters: Vec<Lora>,
     /// What `AllBlocksCleared` without a medium clears.
     pub engine: EngineKind,
-    /// Whether engines announce a block again when a request reuses it. Then a
-    /// block is one copy, however often it is announced.
+    /// Whether engines announce a block again when a request reuses it. If so, a block counts as
+    /// one copy, however often it is announced.
     pub reports_reuse: bool,
-    /// Whether only blocks on the GPU count: where nobody says what leaves the
-    /// other media, copies there would only ever grow in number.
+    /// Index only blocks on the GPU. For engines that do not report evictions from other media,
+    /// where copies would otherwise accumulate.
     pub gpu_only: bool,
 }
 
@@ -110,8 +109,8 @@ pub enum EngineKind {
     Sglang,
 }
 
-/// How long blocks off the GPU count that the engine never takes back, from when it last announced
-/// them, on whatever medium. Zero: until it restarts.
+/// The TTL of offloaded blocks whose eviction the engine never reports. It counts from the block's
+/// last announcement on any medium. Zero: until the engine restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MediumLifetimes {
     pub cpu: Duration,
@@ -134,7 +133,7 @@ impl MediumLifetimes {
 pub struct BatchingSettings {
     /// Most messages in one batch.
     pub messages: NonZeroUsize,
-    /// Longest wait for more messages, while another append may begin.
+    /// The longest wait for more messages when an append could already begin.
     pub delay: Duration,
 }
 
@@ -144,17 +143,17 @@ pub struct Bounds {
     /// Messages between the sockets and the sequencers. When full, sockets are
     /// not read.
     pub queue_messages: NonZeroUsize,
-    /// Payload bytes of these messages. Messages above 128 KiB that are still
-    /// being received, and those that replays bring, may take as much each.
+    /// Payload bytes of these messages. Messages above 128 KiB that are still being received have a
+    /// separate budget of the same size, and so do replayed messages.
     pub queue_bytes: NonZeroUsize,
     /// Bytes of one message on the wire; a peer that announces more is cut off.
     pub message_bytes: NonZeroUsize,
     /// Connections of one bound socket.
     pub connections: NonZeroUsize,
-    /// Publishers known at a time; messages of others are refused.
+    /// The most publishers at a time. Messages of further publishers are refused.
     pub publishers: NonZeroUsize,
-    /// Memory for the hashes of blocks whose lifetime is counted: 32 bytes each. Blocks beyond it
-    /// stay until their engine restarts.
+    /// Memory for the hashes of blocks with a TTL, 32 bytes each. Blocks beyond the limit stay
+    /// until their engine restarts.
     pub offloaded_bytes: NonZeroUsize,
 }
 
@@ -173,17 +172,17 @@ impl Bounds {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplaySettings {
-    /// Replays that run at the same time, one per host; 16 times as many
-    /// connections may be open or being opened for them.
+    /// Concurrent replays, at most one per host. 16 times as many replay connections may be open or
+    /// connecting.
     pub parallel: NonZeroUsize,
-    /// Longest pause before a replay; the shortest is half of it. Where several ingestors write to
-    /// one store, make it longer than a replay takes to begin: then one of them asks, and the
-    /// others see in the store what it brings.
+    /// The longest pause before a replay; the shortest is half of it. If several ingestors write to
+    /// one store, make it longer than a replay takes to begin. Then only one ingestor requests the
+    /// replay, and the others see its messages in the store.
     pub pause: Duration,
-    /// Longest time to connect, and longest silence of the replay socket, before
-    /// a try counts as failed. A try whose messages come more slowly than 100 or
-    /// 1 MiB a second is waited for no longer than this in all; any, ten times.
-    /// After a first try without any answer, live messages no longer wait for replays.
+    /// The longest time to connect, and the longest silence of the replay socket, before an attempt
+    /// fails. An attempt that delivers less than 100 messages or 1 MiB a second gets this much time
+    /// in total, and no attempt gets more than ten times as much. If the first attempt gets no
+    /// answer at all, live messages stop waiting for replays.
     pub timeout: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Who publishes, by a socket's configuration and a message's topic.
+//! Identifies a message's publisher from the socket's configuration and the message's topic.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 use crate::decode::{Topic, TopicError, with_brackets};
 use crate::{BindSettings, ConnectSettings, Identity, TcpAddress};
 
-/// Largest data-parallel rank that is believed.
+/// The largest data-parallel rank that is accepted.
 const RANK_MAX: u32 = 65_535;
 
 /// One publisher's stream of messages.
@@ -19,35 +19,35 @@ pub(crate) struct Stream {
     pub(crate) model: String,
     /// The engine's replay socket.
     pub(crate) replay: Option<TcpAddress>,
-    /// Who names the endpoint: the connection's other end, or the configuration.
+    /// The peer whose topic named the endpoint; `None` if the configuration named it.
     pub(crate) named_by: Option<IpAddr>,
 }
 
-/// What a socket's configuration says about those who publish on it.
+/// What a socket's configuration says about its publishers.
 #[derive(Debug)]
 pub(crate) struct Source {
     cluster: String,
     identity: Option<(Endpoint, String)>,
-    /// Whether the identity holds even where a topic says otherwise.
+    /// Whether the identity takes precedence over the topic.
     identity_overrides: bool,
     rank: u32,
-    replay: ReplayAt,
+    replay: ReplaySocket,
     require_source_address: bool,
     /// The topics to subscribe to.
     pub(crate) topic_prefix: String,
 }
 
 #[derive(Debug)]
-enum ReplayAt {
-    Nowhere,
+enum ReplaySocket {
+    Absent,
     Address(TcpAddress),
     /// On the topic's host, this port + rank.
     TopicPort(u16),
-    /// On the connection's other end: the name that was connected to may have many addresses.
+    /// On the connection's peer, because the configured host name may have many addresses.
     PeerPort(u16),
 }
 
-/// Why nobody is known to have sent a message.
+/// Why a message cannot be attributed to a publisher.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SourceError {
     #[error("topic is empty and the socket has no configured identity")]
@@ -87,26 +87,26 @@ impl Source {
             rank,
             replay: config
                 .replay_port
-                .map_or(ReplayAt::Nowhere, ReplayAt::TopicPort),
+                .map_or(ReplaySocket::Absent, ReplaySocket::TopicPort),
             require_source_address: config.require_source_address,
             topic_prefix: config.topic_prefix.clone(),
         })
     }
 
-    /// `replay` is that of the rank.
+    /// `replay` is the replay address of this rank.
     pub(crate) fn connected(
         config: &ConnectSettings,
         cluster: &str,
         rank: u32,
         replay: Option<TcpAddress>,
     ) -> Result<Self, EndpointError> {
-        let many = config.identity.is_none();
+        let may_be_many = config.identity.is_none();
         let replay = match replay {
-            None => ReplayAt::Nowhere,
-            Some(replay) if many && replay.host() == config.address.host() => {
-                ReplayAt::PeerPort(replay.port())
+            None => ReplaySocket::Absent,
+            Some(replay) if may_be_many && replay.host() == config.address.host() => {
+                ReplaySocket::PeerPort(replay.port())
             }
-            Some(replay) => ReplayAt::Address(replay),
+            Some(replay) => ReplaySocket::Address(replay),
         };
         Ok(Self {
             cluster: cluster.to_owned(),
@@ -119,19 +119,19 @@ impl Source {
         })
     }
 
-    /// The stream that the configuration names, before any message has come.
+    /// The stream that the configuration names, known before the first message.
     pub(crate) fn configured(&self, peer: IpAddr) -> Option<Stream> {
         let (endpoint, model) = self.identity.clone().filter(|_| self.identity_overrides)?;
         Some(self.stream(endpoint, model, self.rank, peer))
     }
 
-    /// Whether the configuration says who publishes, whatever the topic says.
+    /// Whether the configuration identifies the publisher, regardless of the topic.
     pub(crate) fn names_one_engine(&self) -> bool {
         self.identity_overrides && self.identity.is_some()
     }
 
-    /// The stream of a message. A message can never be attributed to another
-    /// endpoint than its topic (or the socket's identity) names.
+    /// The stream of a message. A message is only ever attributed to the endpoint that its topic or
+    /// the socket's identity names.
     pub(crate) fn resolve(
         &self,
         topic: &str,
@@ -173,12 +173,12 @@ impl Source {
 
     fn stream(&self, endpoint: Endpoint, model: String, rank: u32, peer: IpAddr) -> Stream {
         let replay = match &self.replay {
-            ReplayAt::Nowhere => None,
-            ReplayAt::Address(address) => Some(address.clone()),
-            ReplayAt::TopicPort(port) => TcpAddress::new(host_of(endpoint.address()), *port)
+            ReplaySocket::Absent => None,
+            ReplaySocket::Address(address) => Some(address.clone()),
+            ReplaySocket::TopicPort(port) => TcpAddress::new(host_of(endpoint.address()), *port)
                 .and_then(|address| address.for_rank(rank))
                 .ok(),
-            ReplayAt::PeerPort(port) => {
+            ReplaySocket::PeerPort(port) => {
                 TcpAddress::new(&peer.to_canonical().to_string(), *port).ok()
             }
         };
@@ -222,15 +222,15 @@ fn host_of(address: &str) -> &str {
     }
 }
 
-/// The last stream of a connection: nearly every message has the same topic.
+/// Caches a connection's last stream, because nearly every message has the same topic.
 #[derive(Debug, Default)]
 pub(crate) struct StreamCache {
     last: Option<(String, Option<u32>, Arc<Stream>)>,
 }
 
 impl StreamCache {
-    /// As [`Source::resolve`]. An unreadable payload names no `rank`: it counts for the topic's
-    /// last one.
+    /// As [`Source::resolve`]. `rank` is `None` for an unreadable payload, which is attributed to
+    /// the topic's last rank.
     pub(crate) fn resolve(
         &mut self,
         source: &Source,

@@ -8,7 +8,7 @@ use proto_model::engine::EngineHasher;
 
 use crate::{AddressError, Identity, IngestSettings, TcpAddress};
 
-/// Most ranks of one engine.
+/// The most ranks of one engine.
 const RANKS: u32 = 1024;
 
 /// One mistake: the field, what was seen, and the fix.
@@ -162,7 +162,7 @@ fn check_ranks(field: &str, seen: u32, errors: &mut Vec<String>) {
     }
 }
 
-/// Each rank needs a port that no entry before has.
+/// Each rank needs a port that no earlier entry uses.
 fn check_ports(
     field: &str,
     first: &TcpAddress,

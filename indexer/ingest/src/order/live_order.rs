@@ -1,18 +1,19 @@
-//! What it means if sequences go back on the live stream.
+//! Tells duplicates from restarts when sequences go back on the live stream.
 
 use std::collections::VecDeque;
 
 use proto_model::{StreamId, Timestamp};
 
-/// Messages remembered to tell a repeated one from a new incarnation's.
-const REMEMBERED: usize = 512;
+/// Recent messages that are kept to tell a duplicate from a new incarnation's message.
+const RECENT_MAX: usize = 512;
 
 /// What a live message is, judged by the live stream alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LiveVerdict {
-    /// Goes forward.
+    /// The sequence goes forward.
     Pass,
-    /// Goes back, and is newer: the engine restarted. The state sees it too.
+    /// The sequence goes back and the timestamp is newer: the engine restarted. The state detects
+    /// this too.
     NewIncarnation,
     Duplicate,
     /// The engine restarted with a clock behind the old one. The state cannot tell the message from
@@ -20,9 +21,9 @@ pub(super) enum LiveVerdict {
     ClockWentBack,
 }
 
-/// The recent past of a live stream. A PUB socket never repeats itself and
-/// never reorders, so going back has only two causes: a second connection that
-/// delivers the same stream, and a restart.
+/// The recent history of a live stream. A PUB socket never repeats or reorders messages, so a
+/// sequence goes back for only two reasons: a second connection that delivers the same stream, or a
+/// restart.
 #[derive(Debug, Default)]
 pub(super) struct LiveOrder {
     recent: VecDeque<(u64, Timestamp)>,
@@ -34,14 +35,14 @@ pub(super) struct LiveOrder {
 impl LiveOrder {
     /// Judges the next live message. `alone`: no other open connection has delivered messages of
     /// this publisher.
-    pub(super) fn judge(
+    pub(super) fn classify(
         &mut self,
         (sequence, timestamp, stream): (u64, Timestamp, Option<StreamId>),
         alone: bool,
     ) -> LiveVerdict {
         let forward = self.highest.is_none_or(|highest| sequence > highest);
-        // Beyond a gap and yet older: the state would take it for a late message of an incarnation
-        // that is over.
+        // The state would take an older message beyond a gap for a late message of an ended
+        // incarnation.
         let jumped = self
             .highest
             .is_some_and(|highest| sequence > highest.saturating_add(1));
@@ -81,7 +82,7 @@ impl LiveOrder {
     }
 
     fn remember(&mut self, sequence: u64, timestamp: Timestamp, stream: Option<StreamId>) {
-        if self.recent.len() >= REMEMBERED {
+        if self.recent.len() >= RECENT_MAX {
             self.recent.pop_front();
         }
         self.recent.push_back((sequence, timestamp));
@@ -95,8 +96,8 @@ impl LiveOrder {
 mod tests {
     use super::*;
 
-    fn judge(order: &mut LiveOrder, sequence: u64, time: u64, alone: bool) -> LiveVerdict {
-        order.judge((sequence, Timestamp(time), None), alone)
+    fn classify(order: &mut LiveOrder, sequence: u64, time: u64, alone: bool) -> LiveVerdict {
+        order.classify((sequence, Timestamp(time), None), alone)
     }
 
     #[test]
@@ -104,57 +105,69 @@ mod tests {
         let mut order = LiveOrder::default();
         for sequence in 0..5 {
             assert_eq!(
-                judge(&mut order, sequence, 100 + sequence, true),
+                classify(&mut order, sequence, 100 + sequence, true),
                 LiveVerdict::Pass
             );
         }
-        assert_eq!(judge(&mut order, 2, 102, false), LiveVerdict::Duplicate);
-        assert_eq!(judge(&mut order, 5, 105, false), LiveVerdict::Pass);
+        assert_eq!(classify(&mut order, 2, 102, false), LiveVerdict::Duplicate);
+        assert_eq!(classify(&mut order, 5, 105, false), LiveVerdict::Pass);
     }
 
     #[test]
     fn a_newer_time_is_left_to_the_state() {
         let mut order = LiveOrder::default();
-        judge(&mut order, 9, 100, true);
-        assert_eq!(judge(&mut order, 0, 200, true), LiveVerdict::NewIncarnation);
-        assert_eq!(judge(&mut order, 1, 201, true), LiveVerdict::Pass);
+        classify(&mut order, 9, 100, true);
+        assert_eq!(
+            classify(&mut order, 0, 200, true),
+            LiveVerdict::NewIncarnation
+        );
+        assert_eq!(classify(&mut order, 1, 201, true), LiveVerdict::Pass);
     }
 
     #[test]
     fn an_older_time_under_a_known_number_is_a_restart() {
         let mut order = LiveOrder::default();
-        judge(&mut order, 0, 100, true);
-        judge(&mut order, 1, 101, true);
-        assert_eq!(judge(&mut order, 0, 50, false), LiveVerdict::ClockWentBack);
-        assert_eq!(judge(&mut order, 1, 51, true), LiveVerdict::Pass);
+        classify(&mut order, 0, 100, true);
+        classify(&mut order, 1, 101, true);
+        assert_eq!(
+            classify(&mut order, 0, 50, false),
+            LiveVerdict::ClockWentBack
+        );
+        assert_eq!(classify(&mut order, 1, 51, true), LiveVerdict::Pass);
     }
 
     #[test]
     fn an_unknown_number_is_a_restart_only_on_the_only_connection() {
         let mut order = LiveOrder::default();
-        judge(&mut order, 1000, 100, true);
-        assert_eq!(judge(&mut order, 3, 50, false), LiveVerdict::Duplicate);
-        assert_eq!(judge(&mut order, 3, 50, true), LiveVerdict::ClockWentBack);
+        classify(&mut order, 1000, 100, true);
+        assert_eq!(classify(&mut order, 3, 50, false), LiveVerdict::Duplicate);
+        assert_eq!(
+            classify(&mut order, 3, 50, true),
+            LiveVerdict::ClockWentBack
+        );
     }
 
     #[test]
     fn a_jump_to_an_older_time_is_a_restart() {
         let mut order = LiveOrder::default();
-        judge(&mut order, 0, 100, true);
+        classify(&mut order, 0, 100, true);
         assert_eq!(
-            judge(&mut order, 1, 99, true),
+            classify(&mut order, 1, 99, true),
             LiveVerdict::Pass,
             "a small step of the clock"
         );
-        assert_eq!(judge(&mut order, 3, 50, false), LiveVerdict::Pass);
-        assert_eq!(judge(&mut order, 5, 50, true), LiveVerdict::ClockWentBack);
+        assert_eq!(classify(&mut order, 3, 50, false), LiveVerdict::Pass);
+        assert_eq!(
+            classify(&mut order, 5, 50, true),
+            LiveVerdict::ClockWentBack
+        );
     }
 
     #[test]
     fn another_stream_id_is_never_a_duplicate() {
         let mut order = LiveOrder::default();
-        order.judge((0, Timestamp(100), Some(StreamId([1; 16]))), true);
-        let verdict = order.judge((0, Timestamp(100), Some(StreamId([2; 16]))), false);
+        order.classify((0, Timestamp(100), Some(StreamId([1; 16]))), true);
+        let verdict = order.classify((0, Timestamp(100), Some(StreamId([2; 16]))), false);
         assert_eq!(verdict, LiveVerdict::ClockWentBack);
     }
 }

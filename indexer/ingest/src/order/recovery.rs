@@ -1,4 +1,4 @@
-//! Replays, gaps that cannot be filled, and incarnations whose end only the ingestor sees.
+//! Replays, gaps that cannot be filled, and restarts that only the ingestor can detect.
 
 use proto_model::{Cursor, Message, SequenceGap, Timestamp};
 
@@ -6,27 +6,28 @@ use super::work::AppendStep;
 use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
 use crate::pending::PendingMessage;
 
-/// The time of a payload whose time could not be read.
-const UNKNOWN: Timestamp = Timestamp(0);
+/// The timestamp of a payload whose time could not be read.
+const UNKNOWN_TIME: Timestamp = Timestamp(0);
 
-/// A replay under way.
+/// A running replay.
 #[derive(Debug)]
 pub(super) struct ReplayRun {
     number: u64,
-    /// What the state needed when the replay began.
+    /// The sequence that the state expected when the replay began.
     expected: u64,
-    /// What was asked for first.
+    /// The first sequence that was requested.
     from: u64,
     failures: u32,
-    /// The newest message when the last try began.
+    /// The newest replayed sequence when the last attempt began.
     before: Option<u64>,
-    /// The newest message that came, if any.
+    /// The newest replayed message, if any.
     last: Option<(u64, Timestamp)>,
 }
 
 impl Sequencer {
-    /// Pauses before a replay. A new subscription takes a moment to reach the engine, and of several
-    /// ingestors that miss the same messages the one with the shortest pause asks.
+    /// Pauses before a replay, for two reasons. A new subscription takes a moment to reach the
+    /// engine. And if several ingestors miss the same messages, only the one with the shortest
+    /// pause requests them.
     fn pause(&mut self) {
         self.runs += 1;
         let (run, before) = (self.runs, self.position());
@@ -52,9 +53,9 @@ impl Sequencer {
         }
     }
 
-    /// Begins the replay if the state has not moved since `before`. Otherwise another ingestor is
-    /// bringing the missing messages: nothing is asked for once the oldest live message follows on
-    /// them.
+    /// Starts the replay if the state has not moved since `before`. Otherwise another ingestor is
+    /// delivering the missing messages, and no replay is needed once they reach the oldest held
+    /// message.
     pub(super) fn replay_or_pause(&mut self, before: Option<StoredPosition>) {
         let expected = self.expected();
         let is_filled = self.held.oldest().is_some_and(|oldest| oldest <= expected);
@@ -65,8 +66,8 @@ impl Sequencer {
         }
     }
 
-    /// Asks for everything from one before `expected`: the overlap shows by its
-    /// timestamp if the engine restarted behind the gap.
+    /// Requests everything from one message before `expected`. The timestamp of that overlap shows
+    /// whether the engine restarted behind the gap.
     fn start_replay(&mut self, expected: u64) {
         let from = expected.saturating_sub(1);
         self.runs += 1;
@@ -93,7 +94,7 @@ impl Sequencer {
         let found = |pending: &PendingMessage| pending.message.sequence == gap.found;
         let first = messages.iter().position(found);
         let mut left_out = messages.split_off(first.unwrap_or(0));
-        let (hopeless, in_replay) = match &self.phase {
+        let (is_unfillable, in_replay) = match &self.phase {
             // These messages belong to the incarnation that is being ended.
             SequencerPhase::Resetting => return,
             // These messages predate the newest connection. The replay that is about to be
@@ -102,12 +103,12 @@ impl Sequencer {
                 return self.ready.clear();
             }
             SequencerPhase::Replaying(run) => (run.from <= gap.expected, true),
-            SequencerPhase::Live => (self.was_tried(&gap), false),
+            SequencerPhase::Live => (self.replay_has_failed(&gap), false),
         };
         let missing = gap.found.saturating_sub(gap.expected);
-        if hopeless || !self.is_replayable() {
+        if is_unfillable || !self.is_replayable() {
             self.notes.push(Note::GapGivenUp(missing));
-            // The gap says already that this message may not follow on what there is.
+            // The gap already records that this message may not continue the stored ones.
             if let Some(found) = left_out.first_mut() {
                 found.unverified = false;
             }
@@ -117,7 +118,7 @@ impl Sequencer {
         self.put_messages_back(left_out);
         self.notes.push(Note::GapFound(missing));
         if in_replay {
-            // What the abandoned replay brought comes again with the next one.
+            // The next replay delivers the abandoned replay's messages again.
             self.ready.clear();
         } else {
             // Live messages that were about to be appended wait for the replay.
@@ -127,16 +128,17 @@ impl Sequencer {
         self.pause();
     }
 
-    /// Whether a replay that ended after the message beyond the gap came has
-    /// not brought what is missing.
-    fn was_tried(&self, gap: &SequenceGap) -> bool {
+    /// Whether a replay has failed to fill this gap, and ended after the message beyond the gap had
+    /// arrived.
+    fn replay_has_failed(&self, gap: &SequenceGap) -> bool {
         let same = |(expected, newest)| expected == gap.expected && gap.found <= newest;
-        self.tried.is_some_and(same)
+        self.failed_replay.is_some_and(same)
     }
 
-    /// Ends the incarnation that the state knows; messages wait until it has.
+    /// Ends the incarnation that the state knows. New messages are held back until the reset is
+    /// appended.
     pub(super) fn reset(&mut self) {
-        // What waits belongs to the incarnation that ends.
+        // The messages held so far belong to the incarnation that ends.
         self.held.take();
         if matches!(self.phase, SequencerPhase::Resetting) {
             return;
@@ -150,7 +152,7 @@ impl Sequencer {
 
     /// Fetches the new incarnation from its beginning.
     pub(super) fn after_reset(&mut self) {
-        self.tried = None;
+        self.failed_replay = None;
         if self.is_replayable() {
             self.pause();
         } else {
@@ -158,9 +160,9 @@ impl Sequencer {
         }
     }
 
-    /// A message of replay `run` came.
+    /// Handles a message of replay `run`.
     pub(crate) fn replayed(&mut self, run: u64, mut pending: PendingMessage) {
-        let known = self.known();
+        let known = self.cursor();
         let SequencerPhase::Replaying(current) = &mut self.phase else {
             return;
         };
@@ -181,7 +183,7 @@ impl Sequencer {
 
     /// Replay `run` is over.
     pub(crate) fn replay_ended(&mut self, run: u64, end: ReplayEnd) {
-        let known = self.known();
+        let known = self.cursor();
         let SequencerPhase::Replaying(current) = &mut self.phase else {
             return;
         };
@@ -189,11 +191,11 @@ impl Sequencer {
             return;
         }
         if end == ReplayEnd::Unanswered && current.last.is_none() {
-            return self.go_on_without_replay();
+            return self.continue_without_replay();
         }
         if end != ReplayEnd::Complete {
             let reached = current.last.map(|(sequence, _)| sequence);
-            // A try that brought something does not count against the next.
+            // An attempt that made progress restarts the count of failures.
             let progress = reached > current.before;
             current.before = reached;
             current.failures = if progress { 1 } else { current.failures + 1 };
@@ -213,11 +215,11 @@ impl Sequencer {
         let newest = self.held.newest();
         let nothing = end == ReplayEnd::Complete && last.is_none() && newest < Some(from);
         if nothing && known.is_some_and(|cursor| cursor.next > 0) {
-            // The engine has not yet come to a number that the state has seen: it restarted.
+            // The engine has not reached a sequence that the state has seen, so it has restarted.
             self.stale.reset_for(0);
             return self.reset();
         }
-        self.tried = newest.map(|newest| (expected, newest));
+        self.failed_replay = newest.map(|newest| (expected, newest));
         self.release_held(last);
     }
 
@@ -225,19 +227,20 @@ impl Sequencer {
         self.settings.replayable && !self.unanswered
     }
 
-    /// Whether the replay socket is to be watched until it answers.
+    /// Whether the replay socket must be probed until it answers.
     pub(crate) fn replay_unanswered(&self) -> bool {
         self.unanswered
     }
 
-    /// Live messages go on as after a new connection to an engine without a replay socket.
-    fn go_on_without_replay(&mut self) {
+    /// Continues with live messages, as after a new connection to an engine without a replay
+    /// socket.
+    fn continue_without_replay(&mut self) {
         self.unanswered = true;
         self.notes.push(Note::ReplayUnanswered);
         let mut held = self.held.take();
         match held.front_mut() {
             Some(first) => first.unverified = first.message.sequence > 0,
-            None => self.joining = true,
+            None => self.awaits_first_message = true,
         }
         self.phase = SequencerPhase::Live;
         for pending in held {
@@ -245,16 +248,15 @@ impl Sequencer {
         }
     }
 
-    /// The replay socket answers again. What was missed since the last message is fetched, as after
-    /// a new connection.
+    /// The replay socket answers again. Missed messages are fetched as after a new connection.
     pub(crate) fn replay_answers(&mut self) {
         self.unanswered = false;
-        self.joining = false;
+        self.awaits_first_message = false;
         self.connected();
     }
 
-    /// Live messages go on. Those not newer than what the replay brought are dropped: the replay
-    /// brought them too, or they belong to an earlier incarnation.
+    /// Resumes the live stream. Held messages that are not newer than the replay's `last` message
+    /// are dropped: they were replayed too, or belong to an earlier incarnation.
     fn release_held(&mut self, last: Option<(u64, Timestamp)>) {
         self.phase = SequencerPhase::Live;
         let seen = |pending: &PendingMessage| {
@@ -264,7 +266,7 @@ impl Sequencer {
                 ..
             } = pending.message;
             last.is_some_and(|(newest, time)| {
-                if UNKNOWN == timestamp || UNKNOWN == time {
+                if UNKNOWN_TIME == timestamp || UNKNOWN_TIME == time {
                     sequence <= newest
                 } else {
                     timestamp <= time
@@ -278,16 +280,16 @@ impl Sequencer {
     }
 }
 
-/// Whether the first message of a replay, which was requested from one before the state's position
-/// on, belongs to an incarnation that the state does not know.
+/// Whether the first message of a replay belongs to an incarnation that the state does not know.
+/// The replay was requested from one message before the cursor.
 fn reveals_restart(message: &Message, cursor: &Cursor) -> bool {
-    // What the state has under this number, or before it, was made later: the engine restarted and
-    // its clock went back. (If this message is newer, the state sees the restart itself.)
-    let older = message.timestamp < cursor.timestamp && message.timestamp != UNKNOWN;
+    // The state has a later timestamp for this or an earlier sequence: the engine restarted and its
+    // clock went back. (If this message is newer, the state detects the restart itself.)
+    let older = message.timestamp < cursor.timestamp && message.timestamp != UNKNOWN_TIME;
     if message.sequence.saturating_add(1) >= cursor.next && older {
         return true;
     }
-    // The overlap is gone from the engine's buffer: nothing shows that this
-    // message follows on what the state has.
+    // The overlap has left the engine's buffer, so nothing proves that this message continues the
+    // stored ones.
     message.sequence == cursor.next && cursor.next > 0
 }

@@ -1,4 +1,4 @@
-//! Outcomes that contradict what the engine has just said.
+//! Handles outcomes in which the state rejects as stale what the engine has just sent.
 
 use proto_model::{Cursor, Outcome};
 
@@ -6,28 +6,27 @@ use super::work::AppendStep;
 use super::{Note, Sequencer, SequencerPhase, position};
 use crate::pending::PendingMessage;
 
-/// Incarnations that were ended for messages which the state called stale, until the publisher is
-/// past them.
+/// Tracks the resets that stale messages caused, until the publisher is past those messages.
 #[derive(Debug, Default)]
 pub(super) struct StaleSequenceDetector {
-    /// The highest sequence that the state called stale.
+    /// The highest sequence that the state rejected as stale.
     newest: Option<u64>,
     resets: u32,
 }
 
 impl StaleSequenceDetector {
-    /// The incarnation is ended because of this message.
+    /// Records a reset that the message with this sequence caused.
     pub(super) fn reset_for(&mut self, sequence: u64) {
         self.newest = self.newest.max(Some(sequence));
         self.resets = self.resets.saturating_add(1);
     }
 
-    /// Resets beyond the first. The next replay waits as for so many failures.
+    /// Resets beyond the first. The next replay backs off as after this many failures.
     pub(super) fn repeated(&self) -> u32 {
         self.resets.saturating_sub(1)
     }
 
-    /// The state expects `next`.
+    /// Forgets the resets once the state's `next` sequence is past the stale messages.
     pub(super) fn advance(&mut self, next: u64) {
         if self.newest.is_some_and(|newest| next > newest) {
             *self = Self::default();
@@ -36,7 +35,7 @@ impl StaleSequenceDetector {
 }
 
 impl Sequencer {
-    /// Messages were appended; `before` is the cursor before them.
+    /// Handles the outcome of appended messages. `before` is the cursor before the append.
     pub(super) fn messages_done(
         &mut self,
         mut messages: Vec<PendingMessage>,
@@ -44,11 +43,12 @@ impl Sequencer {
         before: Option<Cursor>,
     ) {
         let joined_at = messages.iter().rposition(|message| message.unverified);
-        let uncertain = joined_at.is_some_and(|at| joins_by_number_alone(at, outcome, &messages));
+        let uncertain =
+            joined_at.is_some_and(|at| is_applied_by_sequence_alone(at, outcome, &messages));
         if outcome.stale > 0 && self.is_unexpectedly_stale(&messages, before) {
             if self.may_reset_for(&messages) {
-                // Messages before the newest connection belong to an incarnation that is over.
-                return self.overrule(messages.split_off(joined_at.unwrap_or(0)));
+                // Messages from before the newest connection belong to an ended incarnation.
+                return self.reset_and_retry(messages.split_off(joined_at.unwrap_or(0)));
             }
             self.notes.push(Note::ClockWentBack);
             self.finish_messages(messages, outcome);
@@ -67,7 +67,7 @@ impl Sequencer {
         if outcome.applied > 0 {
             self.stale.advance(self.expected());
             if messages.iter().any(|message| !message.replayed) {
-                self.following = self.known().map(|cursor| cursor.incarnation);
+                self.live_incarnation = self.cursor().map(|cursor| cursor.incarnation);
             }
         }
         if let Some(gap) = outcome.gap {
@@ -75,8 +75,8 @@ impl Sequencer {
         }
     }
 
-    /// Whether the state should not have called these stale. The last messages of an incarnation
-    /// that it has seen end are rightly stale. They come by the connection whose messages were
+    /// Whether these messages should not have been stale. The last messages of an incarnation that
+    /// the state has ended are rightly stale. They arrive on the connection whose messages were
     /// applied to that incarnation.
     fn is_unexpectedly_stale(&self, messages: &[PendingMessage], before: Option<Cursor>) -> bool {
         if messages.iter().any(|message| message.replayed) {
@@ -85,25 +85,25 @@ impl Sequencer {
                 SequencerPhase::Replaying(_) | SequencerPhase::Live
             );
         }
-        let follows = |now: Cursor| match (self.following, before) {
+        let follows = |now: Cursor| match (self.live_incarnation, before) {
             (Some(followed), _) => followed == now.incarnation,
             (None, Some(before)) => before.incarnation == now.incarnation,
             (None, None) => true,
         };
-        matches!(self.phase, SequencerPhase::Live) && self.known().is_some_and(follows)
+        matches!(self.phase, SequencerPhase::Live) && self.cursor().is_some_and(follows)
     }
 
-    /// Whether to end the incarnation for these messages: not if that was done for them before, and
-    /// not if they may be an old connection's.
+    /// Whether to end the incarnation for these messages. Not if they have already caused a reset,
+    /// or if they may come from an old connection.
     fn may_reset_for(&self, messages: &[PendingMessage]) -> bool {
         let replayed = messages.iter().any(|message| message.replayed);
         self.stale.newest.is_none() && (replayed || self.alone)
     }
 
-    /// Ends the incarnation: the engine has just sent these messages, and the state takes them for
-    /// an earlier incarnation's because the engine's clock went back. Live messages are appended
-    /// again after the reset, replayed ones are replayed again.
-    fn overrule(&mut self, messages: Vec<PendingMessage>) {
+    /// Ends the incarnation because the engine's clock went back, which makes the state take fresh
+    /// messages for an earlier incarnation's. After the reset, live messages are appended again and
+    /// replayed ones are requested again.
+    fn reset_and_retry(&mut self, messages: Vec<PendingMessage>) {
         let sequences = messages.iter().map(|message| message.message.sequence);
         self.stale.reset_for(sequences.max().unwrap_or(0));
         self.notes.push(Note::ClockWentBack);
@@ -120,14 +120,14 @@ impl Sequencer {
     }
 }
 
-/// Whether the first message of a connection, at index `at`, was applied only because its number
-/// fits. A new incarnation may have come to the same number unheard.
-fn joins_by_number_alone(at: usize, outcome: &Outcome, messages: &[PendingMessage]) -> bool {
+/// Whether the first message of a connection, at index `at`, was applied only because its sequence
+/// fits. A new incarnation may have reached the same sequence unobserved.
+fn is_applied_by_sequence_alone(at: usize, outcome: &Outcome, messages: &[PendingMessage]) -> bool {
     let first = messages.get(at).map(|first| first.message.sequence);
     let left_out = outcome.gap.is_some_and(|gap| Some(gap.found) <= first);
     let handled = (outcome.applied + outcome.duplicates + outcome.stale) as usize;
-    // If it is not the first in the command, the counts may be about those before it. (A restart
-    // that it reveals is a gap too, because it is not number 0.)
+    // If the message is not the command's first, the counts may refer to earlier messages. (A
+    // restart that it reveals is also a gap, because its sequence is not 0.)
     let applied = at > 0 || (outcome.duplicates == 0 && outcome.stale == 0);
     applied && !left_out && handled > at
 }

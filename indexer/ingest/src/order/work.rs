@@ -1,4 +1,4 @@
-//! What waits to be appended, what waits for a replay, and what a sequencer tells its driver.
+//! The sequencer's queues, and the work and notes that it hands to the driver.
 
 use std::collections::VecDeque;
 
@@ -36,14 +36,14 @@ impl Work {
 }
 
 impl Sequencer {
-    /// The next command to append, of at most so many messages and bytes (but
-    /// always at least one message); `None` while one is under way.
+    /// The next command to append, within the limits `messages` and `bytes` but with at least one
+    /// message. `None` while a command is in flight.
     pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<Work> {
-        if self.busy {
+        if self.in_flight {
             return None;
         }
         let work = self.next_work(messages, bytes)?;
-        self.busy = true;
+        self.in_flight = true;
         Some(work)
     }
 
@@ -54,7 +54,7 @@ impl Sequencer {
             }
             Some(AppendStep::Gap { next }) => {
                 let work = Work::Gap {
-                    incarnation: self.known().map(|c| c.incarnation),
+                    incarnation: self.cursor().map(|c| c.incarnation),
                     next: *next,
                 };
                 self.ready.pop_front();
@@ -90,9 +90,9 @@ impl Sequencer {
         }
     }
 
-    /// The command was not appended: it is next again.
+    /// Requeues, at the front, a command that was not appended.
     pub(crate) fn put_back(&mut self, work: Work) {
-        self.busy = false;
+        self.in_flight = false;
         match work {
             Work::Messages(messages) => self.put_messages_back(messages),
             Work::Gap { next, .. } => self.ready.push_front(AppendStep::Gap { next }),
@@ -101,8 +101,8 @@ impl Sequencer {
         }
     }
 
-    /// These messages did not fit into the command after all. The command with those before them
-    /// stays under way.
+    /// Requeues, at the front, messages that did not fit into the command. The command stays in
+    /// flight.
     pub(crate) fn put_messages_back(&mut self, messages: Vec<PendingMessage>) {
         for message in messages.into_iter().rev() {
             self.ready.push_front(AppendStep::Message(message));
@@ -151,21 +151,21 @@ pub(crate) enum Note {
     LiveDuplicate,
     /// A live message was dropped because too many are held back; a replay will fetch it.
     HeldDropped,
-    /// The state found a gap of so many messages.
+    /// The state found a gap of this many messages.
     GapFound(u64),
-    /// So many messages are given up as lost.
+    /// This many messages are given up as lost.
     GapGivenUp(u64),
     /// The engine restarted, and the state noticed.
     Restarted,
     /// The engine restarted in a way that only the ingestor can see.
     ResetNeeded,
-    /// The state called stale what the engine has just said: its clock was set back.
+    /// The state rejected as stale what the engine has just sent: the engine's clock was set back.
     ClockWentBack,
     /// The publisher was made `suspect` without a known loss.
     MarkedSuspect,
-    /// A live message has the number that marks the end of replays.
+    /// A live message has the sequence that marks the end of a replay.
     EndMark,
-    /// A replay was given up after its last try.
+    /// A replay was given up after its last attempt.
     ReplayGivenUp,
     /// The replay socket did not answer.
     ReplayUnanswered,
@@ -173,7 +173,6 @@ pub(crate) enum Note {
     Refused,
 }
 
-/// One thing to append, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AppendStep {
     Message(PendingMessage),
@@ -181,7 +180,7 @@ pub(super) enum AppendStep {
         next: u64,
     },
     Reset,
-    /// The messages before may not follow on what the state has.
+    /// The preceding messages may not continue the stored ones.
     MarkSuspect,
 }
 
@@ -194,7 +193,7 @@ impl AppendStep {
     }
 }
 
-/// What waits to be appended.
+/// The steps that wait to be appended, in order.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
     steps: VecDeque<AppendStep>,
@@ -226,7 +225,7 @@ impl ReadyQueue {
         *self = Self::default();
     }
 
-    /// Empties the queue and gives its messages.
+    /// Empties the queue and returns its messages.
     pub(super) fn take_messages(&mut self) -> impl Iterator<Item = PendingMessage> + use<> {
         let steps = std::mem::take(self).steps.into_iter();
         steps.filter_map(|step| match step {
@@ -267,8 +266,8 @@ pub(super) struct HeldMessages {
 }
 
 impl HeldMessages {
-    /// Keeps the message if there is room. The newest are dropped, because the next message then
-    /// shows the gap again, and another replay fills it.
+    /// Returns false if the message is dropped for lack of room. The newest messages are dropped,
+    /// because the next live message then reveals the gap and another replay fills it.
     pub(super) fn push(&mut self, message: PendingMessage, limit: usize, room: bool) -> bool {
         if !room || self.messages.len() >= limit {
             return false;

@@ -1,4 +1,4 @@
-//! What one remote side may take of what all replays share.
+//! Limits on one host's share of the resources for replays.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Permits of each host, whatever names the host has.
+/// A semaphore per host. Keyed by IP address, so that all names of a host share it.
 #[derive(Debug, Clone)]
 pub(super) struct PerHostLimit {
     permits: usize,
@@ -46,10 +46,12 @@ impl PerHostLimit {
 /// Bytes per second below which a replay is too slow to hold a slot.
 const BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// What each message counts besides its bytes: 100 small ones a second do.
+/// Bytes credited per message on top of its size, so that 100 small messages a second are fast
+/// enough.
 const MESSAGE_BYTES: u64 = BYTES_PER_SECOND / 100;
 
-/// How long to wait for the engine. Time that a replay waits for the ingestor itself does not count.
+/// A replay's time budget for waiting on the engine. Time spent waiting for the ingestor does not
+/// count.
 #[derive(Debug)]
 pub(super) struct ReplayPace {
     silence: Duration,
@@ -58,7 +60,7 @@ pub(super) struct ReplayPace {
 }
 
 impl ReplayPace {
-    /// Never waits longer than `silence` for one message, nor ten times that altogether.
+    /// Allows at most `silence` for one message, and ten times that in total.
     pub(super) fn new(silence: Duration) -> Self {
         Self {
             silence,
@@ -68,15 +70,15 @@ impl ReplayPace {
     }
 
     /// The longest wait for the next message. Earlier messages earn more time.
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn next_timeout(&self) -> Duration {
         let earned = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
         let slow = self.silence.saturating_add(earned);
         let all = self.silence.saturating_mul(10);
         slow.min(all).saturating_sub(self.waited).min(self.silence)
     }
 
-    /// A message of so many bytes came after this wait.
-    pub(super) fn came(&mut self, after: Duration, bytes: usize) {
+    /// Records a message of `bytes` that arrived after a wait of `after`.
+    pub(super) fn record(&mut self, after: Duration, bytes: usize) {
         self.waited = self.waited.saturating_add(after);
         let bytes = (bytes as u64).saturating_add(MESSAGE_BYTES);
         self.bytes = self.bytes.saturating_add(bytes);
@@ -89,14 +91,14 @@ mod tests {
 
     const SILENCE: Duration = Duration::from_secs(5);
 
-    /// Messages until the pace is lost, at most `most`.
+    /// How many messages arrive before the replay times out, at most `most`.
     fn messages(every: Duration, bytes: usize, most: usize) -> usize {
         let mut pace = ReplayPace::new(SILENCE);
         for count in 0..most {
-            if pace.left() < every {
+            if pace.next_timeout() < every {
                 return count;
             }
-            pace.came(every, bytes);
+            pace.record(every, bytes);
         }
         most
     }

@@ -31,7 +31,7 @@ fn publisher() -> Arc<Publisher> {
     })
 }
 
-const ORDER: ReplayRequest = ReplayRequest {
+const REQUEST: ReplayRequest = ReplayRequest {
     run: 1,
     from: 0,
     failures: 0,
@@ -64,7 +64,7 @@ async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
         let host = format!("127.0.0.{number}");
         let listener = TcpListener::bind((host.as_str(), port)).await.unwrap();
         let address = TcpAddress::new(&host, port).unwrap();
-        let run = replayer.clone().run(publisher(), address, ORDER);
+        let run = replayer.clone().run(publisher(), address, REQUEST);
         let task = tokio::spawn(run);
         silent.push((listener.accept().await.unwrap(), task));
     }
@@ -77,7 +77,7 @@ async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
         stream.write_all(&END).await.unwrap();
         stream
     };
-    let run = replayer.clone().run(publisher(), address, ORDER);
+    let run = replayer.clone().run(publisher(), address, REQUEST);
     let ((), _stream) = tokio::join!(run, serve);
     let first = replayed.recv().await.unwrap();
     assert!(matches!(first.news, ReplayNews::Message(_)));
@@ -99,25 +99,27 @@ async fn slow(every: Duration) -> tokio::io::DuplexStream {
             tokio::time::sleep(every).await;
         }
         theirs.write_all(&END).await?;
-        // Our own half is read by nobody.
+        // Keep the stream open without reading it.
         std::future::pending::<std::io::Result<()>>().await
     });
     ours
 }
 
-async fn ask(replayer: &Replayer, stream: tokio::io::DuplexStream) -> Result<(), ReplayError> {
+async fn read(replayer: &Replayer, stream: tokio::io::DuplexStream) -> Result<(), ReplayError> {
     let (limits, budget) = (replayer.limits, replayer.receiving.clone());
     let kind = SocketType::Dealer;
     let opening = ZmtpConnection::open(stream, kind, limits, budget, replayer.timeout);
     let mut connection = opening.await.unwrap();
-    replayer.ask(&mut connection, &publisher(), ORDER).await
+    replayer
+        .read_replay(&mut connection, &publisher(), REQUEST)
+        .await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_drip_does_not_keep_its_slot() {
     let (replayer, mut replayed) = replayer(1 << 20, Duration::from_secs(5));
     let stream = slow(Duration::from_secs(1)).await;
-    let error = ask(&replayer, stream).await.unwrap_err();
+    let error = read(&replayer, stream).await.unwrap_err();
     assert!(matches!(error, ReplayError::Silence(_)));
     let mut brought = 0;
     while replayed.try_recv().is_ok() {
@@ -131,8 +133,8 @@ async fn what_replays_bring_is_bounded_in_bytes() {
     // Four messages of a KiB at most each.
     let (replayer, mut replayed) = replayer(4096, Duration::from_secs(5));
     let stream = slow(Duration::ZERO).await;
-    let mut asking = Box::pin(ask(&replayer, stream));
-    // Far longer than the engine may be silent: waiting here is not its fault.
+    let mut asking = Box::pin(read(&replayer, stream));
+    // Far longer than the engine may be silent: back-pressure must not count against the engine.
     let wait = tokio::time::timeout(Duration::from_secs(600), asking.as_mut());
     assert!(wait.await.is_err());
     assert_eq!(replayed.len(), 4);

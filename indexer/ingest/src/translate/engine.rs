@@ -1,4 +1,4 @@
-//! What a publisher's messages have shown of its engine, and the key spaces that it stores in.
+//! What a publisher's messages reveal about its engine, and the key spaces that it uses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,18 +8,17 @@ use proto_model::KeySpace;
 use super::hashed::{HashedMessage, StoreKind};
 use crate::models::ModelRules;
 
-/// Adapters remembered per publisher; when full, the table starts anew.
+/// The most adapters that are kept per publisher. A full table is cleared.
 const ADAPTERS: usize = 1024;
 
-/// Key spaces remembered per publisher; when full, the list starts anew.
+/// The most key spaces that are kept per publisher. A full list is cleared.
 const SPACES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct EngineTraits {
-    /// Whether it is SGLang; false also while nothing has shown it.
+    /// False until a message shows that the engine is SGLang.
     pub(super) is_sglang: bool,
-    /// Whether its blocks are named by their own tokens alone, so that nobody can tell to which
-    /// prefix they belong.
+    /// Whether a block's hash covers only its own tokens, so that the block's prefix is unknown.
     pub(super) unchained: bool,
     newest: Option<u64>,
     adapters: HashMap<i64, Box<str>>,
@@ -27,7 +26,7 @@ pub(super) struct EngineTraits {
 }
 
 impl EngineTraits {
-    /// An engine that was started where another one ran.
+    /// For an engine that has taken over another engine's address.
     pub(super) fn replacement() -> Self {
         Self {
             replaced: true,
@@ -38,15 +37,14 @@ impl EngineTraits {
     pub(super) fn follow(&mut self, sequence: u64, message: &HashedMessage) {
         self.is_sglang |= message.by_sglang;
         self.unchained = message.unchained.unwrap_or(self.unchained);
-        // An engine that counts anew may number its adapters anew.
+        // An engine whose sequences start over may also renumber its adapters.
         if self.newest.is_some_and(|newest| newest >= sequence) {
             self.adapters.clear();
         }
         self.newest = Some(sequence);
     }
 
-    /// An engine never gives an adapter's number to another adapter, so a second name is another
-    /// engine's.
+    /// An engine never reuses an adapter id, so a second name for an id reveals another engine.
     pub(super) fn note_adapter(&mut self, number: i64, name: &str) {
         let known = self.adapters.get(&number);
         if known.is_some_and(|known| **known == *name) {
@@ -59,20 +57,20 @@ impl EngineTraits {
         self.adapters.insert(number, name.into());
     }
 
-    /// Whether another engine has shown itself since the last call.
+    /// Whether another engine was detected since the last call.
     pub(super) fn take_replaced(&mut self) -> bool {
         std::mem::take(&mut self.replaced)
     }
 }
 
-/// The key spaces of one publisher, so that its messages share them.
+/// Interns the key spaces of one publisher, so that its messages share them.
 #[derive(Debug, Default)]
 pub(super) struct KeySpaces {
     known: Vec<(StoreKind, Arc<KeySpace>)>,
 }
 
 impl KeySpaces {
-    /// The space of a store. Every call must name the same model.
+    /// The key space of a store event. Every call must pass the same model.
     pub(super) fn of(&mut self, model: &ModelRules, kind: &StoreKind) -> Arc<KeySpace> {
         let same = |other: &StoreKind| {
             other.block_size == kind.block_size

@@ -1,19 +1,19 @@
-//! Which KV-cache groups say how much of a prompt is cached, and what the engine needs of the
-//! others to reuse a prefix.
+//! Classifies KV-cache groups. Some hold every block of a prefix, and so show how much of a prompt
+//! is cached. For the others, the question is what the engine needs of them to reuse a prefix.
 
 use proto_model::GroupNeeds;
 
 use super::hashed::EventGroup;
 use crate::decode::SpecKind;
 
-/// Groups remembered per publisher; no model has more.
+/// The most groups that are kept per publisher. No model has more.
 const GROUPS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Coverage {
     /// Holds every block of a prefix, as its kind says.
     Complete,
-    /// Keeps only a window, or something else than attention.
+    /// Keeps only a window, or state other than attention.
     Incomplete(GroupNeeds),
     /// Of unknown kind; its hashes and tokens have agreed in number so far.
     AssumedComplete,
@@ -24,9 +24,9 @@ enum Coverage {
 pub(super) enum GroupUse {
     /// Index its blocks.
     Index,
-    /// It need not hold every block: only say which it has.
+    /// The group need not hold every block: record its blocks as markers only.
     Mark(GroupNeeds),
-    /// The same, and forget what was taken from the group before.
+    /// As `Mark`, and also remove the blocks that were indexed for the group.
     Exclude(GroupNeeds),
 }
 
@@ -34,14 +34,14 @@ pub(super) enum GroupUse {
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     known: Vec<(u16, Coverage)>,
-    /// Whether an engine's first message was seen. Otherwise another ingestor may have indexed
-    /// blocks of groups that are not complete.
+    /// Whether the engine's first message was seen. If not, another ingestor may have indexed
+    /// blocks of incomplete groups.
     pub(super) since_start: bool,
 }
 
 impl Groups {
-    /// Notes a store. The group's kind decides, or else whether hashes and tokens agree in number
-    /// (`complete`), which only prefix-complete groups do every time.
+    /// Classifies the group of a store event by its kind. Without a kind, `complete` decides:
+    /// whether hashes and tokens agree in number. Only prefix-complete groups agree every time.
     pub(super) fn stored(&mut self, group: &EventGroup, complete: bool) -> GroupUse {
         let index = self.index(group.number);
         let before = index.map(|index| self.known[index].1);
@@ -67,7 +67,7 @@ impl Groups {
         }
     }
 
-    /// Whether the index has anything of the group that a removal could take away.
+    /// Whether the index may have blocks or markers of the group, so that its removals matter.
     pub(super) fn has_kept(&self, group: u16) -> bool {
         let known = self.index(group).map(|index| self.known[index].1);
         known != Some(Coverage::Incomplete(GroupNeeds::Unknown))

@@ -10,7 +10,7 @@ use proto_model::{EngineHash, ExtraKey, Lora, event_extras};
 
 use crate::decode::BlockStored;
 
-/// Mismatches without any match that hidden extra keys may explain.
+/// How many mismatches without a single match can still be blamed on hidden extra keys.
 const HIDDEN_MISMATCHES: u64 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub(super) struct HashCheck {
     hasher: Arc<EngineHasher>,
     digests: DigestCache,
     all: CheckCounts,
-    /// Of first blocks alone: where chains go on from published hashes, later blocks match whatever
-    /// the seed is.
+    /// Counts of first blocks only. If chains continue from published hashes, later blocks match
+    /// whatever the seed is.
     first: CheckCounts,
 }
 
@@ -62,13 +62,13 @@ impl HashCheck {
         }
     }
 
-    /// Whether mismatches without published extra keys mean wrong settings, because salts cannot be
-    /// everywhere.
+    /// Whether nothing has ever matched. Mismatches without published extra keys then mean wrong
+    /// settings, because it is unlikely that every request has a salt.
     pub(super) fn never_matched(&self) -> bool {
         self.all.never_matched() || self.first.never_matched()
     }
 
-    /// Whether a first block has had the hash that the rules give, which proves the seed.
+    /// Whether a first block's hash has matched, which proves the seed.
     pub(super) fn seed_is_proven(&self) -> bool {
         self.first.matched > 0
     }
@@ -96,7 +96,7 @@ impl HashCheck {
                 chain = None;
                 continue;
             };
-            // The hasher adds the adapter itself, which events put first.
+            // Events put the adapter first among the extra keys, but the hasher adds it itself.
             let own = event_extras(chunk.extras, lora.map(|lora| lora.name.as_str()));
             keys.clear();
             keys.extend(own.iter().map(ExtraKey::borrowed));
@@ -131,8 +131,8 @@ impl HashCheck {
     }
 }
 
-/// Whole digests of recent blocks, because events carry only their last eight bytes. Of two
-/// generations the older one is dropped at once, so digests in use survive without any search.
+/// Full digests of recent blocks, because events carry only the last eight bytes. The cache has two
+/// generations and drops the older one as a whole, so digests in use survive without an LRU list.
 #[derive(Debug)]
 struct DigestCache {
     generation: usize,

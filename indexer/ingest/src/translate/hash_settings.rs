@@ -1,4 +1,4 @@
-//! What first blocks' hashes reveal of the engines' hash settings.
+//! Infers engines' hash settings from the hashes of first blocks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -6,19 +6,19 @@ use std::sync::{Arc, OnceLock};
 use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{EngineHash, LocalHash, Publisher, TokenId};
 
-/// First blocks remembered; when full, the table starts anew.
-const REMEMBERED: usize = 4096;
+/// The most first blocks that are kept. A full table is cleared.
+const FIRST_BLOCKS_MAX: usize = 4096;
 
-/// The hash of each first block without extra keys, and who published it. The same settings give
-/// the same hash everywhere.
+/// The hash and the publisher of each first block without extra keys. Engines with the same
+/// settings give such a block the same hash.
 #[derive(Debug, Default)]
 pub(super) struct FirstBlocks {
     seen: HashMap<(u64, LocalHash), (EngineHash, Arc<Publisher>)>,
 }
 
-/// How another publisher has named the same block.
+/// Another publisher's hash of the same block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum OtherName {
+pub(super) enum OtherHash {
     Same,
     Different {
         publisher: Arc<Publisher>,
@@ -27,15 +27,16 @@ pub(super) enum OtherName {
 }
 
 impl FirstBlocks {
-    /// Notes a first block in a key space; returns what another publisher called it just before.
+    /// Records a first block of a key space. Returns a comparison if the block's previous
+    /// announcement came from another publisher.
     pub(super) fn note(
         &mut self,
         scope: u64,
         local: LocalHash,
         hash: EngineHash,
         publisher: &Arc<Publisher>,
-    ) -> Option<OtherName> {
-        if self.seen.len() >= REMEMBERED {
+    ) -> Option<OtherHash> {
+        if self.seen.len() >= FIRST_BLOCKS_MAX {
             self.seen.clear();
         }
         let before = self
@@ -43,8 +44,8 @@ impl FirstBlocks {
             .insert((scope, local), (hash, Arc::clone(publisher)));
         let (other, owner) = before.filter(|(_, owner)| owner != publisher)?;
         Some(match other == hash {
-            true => OtherName::Same,
-            false => OtherName::Different {
+            true => OtherHash::Same,
+            false => OtherHash::Different {
                 publisher: owner,
                 hash: other,
             },
@@ -52,7 +53,7 @@ impl FirstBlocks {
     }
 }
 
-/// Seeds that people set, after those of the configuration.
+/// Common seeds, tried in addition to the configured ones.
 const SEEDS: [Option<&str>; 3] = [None, Some("0"), Some("42")];
 
 /// With the configured algorithm and version, all seeds below this number are tried.
@@ -66,7 +67,7 @@ pub(crate) struct SettingsProbe {
 }
 
 impl SettingsProbe {
-    /// Tries the seeds of these rules too, with every algorithm.
+    /// The seeds of `configured` are also tried with every algorithm.
     pub(crate) fn new(configured: Vec<HashRules>) -> Self {
         Self {
             hashers: OnceLock::new(),
@@ -74,9 +75,8 @@ impl SettingsProbe {
         }
     }
 
-    /// The settings under which a first block without extra keys has this hash,
-    /// in the words of the engine's own settings. `lookahead` are the tokens after
-    /// the block that the engine hashes with it.
+    /// The engine flags under which a first block without extra keys has this hash. `lookahead` is
+    /// the tokens after the block that the engine hashes with it.
     pub(super) fn explain(
         &self,
         tokens: &[TokenId],
@@ -144,10 +144,10 @@ mod tests {
         let mut blocks = FirstBlocks::default();
         let mut note = |hash, publisher| blocks.note(1, LocalHash(7), EngineHash(hash), publisher);
         assert_eq!(note(10, &a), None);
-        assert_eq!(note(10, &b), Some(OtherName::Same));
+        assert_eq!(note(10, &b), Some(OtherHash::Same));
         assert_eq!(note(11, &b), None, "a restart may change the seed");
         let (publisher, hash) = (Arc::clone(&b), EngineHash(11));
-        let different = OtherName::Different { publisher, hash };
+        let different = OtherHash::Different { publisher, hash };
         assert_eq!(note(10, &a), Some(different));
     }
 }

@@ -1,9 +1,9 @@
-//! Blocks off the GPU that engines never take back.
+//! Expires offloaded blocks whose eviction the engine never reports.
 //!
-//! Some engines say what they put into host memory, onto disks or into shared stores, but not what
-//! they drop there. Such a block ends once nothing has announced it, on whatever medium, for the
-//! lifetime of its medium, and at the latest after twice that. Time is that of the engine's
-//! messages, and a message carries the removals: so several ingestors remove the same blocks.
+//! Some engines report what they put into host memory, onto disks or into shared stores, but not
+//! what they evict there. Such a block expires once it has not been announced on any medium for its
+//! medium's lifetime, and at the latest after twice that. Time comes from the engine's messages,
+//! and the removals are added to a message, so several ingestors remove the same blocks.
 
 use std::collections::HashMap;
 use std::iter::repeat_n;
@@ -13,20 +13,20 @@ use proto_model::{Change, EngineHash, Medium, MediumSet, Timestamp};
 use crate::settings::MediumLifetimes;
 use crate::zmtp::{Budget, Room};
 
-/// Most blocks that one message removes.
+/// The most blocks that one message removes.
 const REMOVED_AT_ONCE: usize = 16_384;
 
-/// Blocks that are remembered in each MiB of the budget.
+/// Blocks that are tracked per MiB of the budget.
 const PER_MIB: usize = 32_768;
 
-/// Most copies of a block that are removed; the state counts no more.
+/// The most copies of a block that are removed. The state counts no higher.
 const COPIES: u32 = 2_047;
 
-/// What all publishers share.
+/// The limits that all publishers share.
 #[derive(Debug, Clone)]
 pub(crate) struct OffloadedLimits {
     pub(crate) lifetimes: MediumLifetimes,
-    /// For the hashes of blocks. Blocks beyond it stay until the engine restarts.
+    /// Budget for the hashes of blocks. Blocks beyond it stay until the engine restarts.
     pub(crate) memory: Budget,
 }
 
@@ -34,11 +34,11 @@ pub(crate) struct OffloadedLimits {
 #[derive(Debug, Default)]
 pub(super) struct OffloadedBlocks {
     tiers: Vec<Tier>,
-    /// Where the engine says what it drops: nothing ends by age there.
-    taken_back: MediumSet,
+    /// Media for which the engine reports evictions. Nothing expires there.
+    reports_evictions: MediumSet,
 }
 
-/// Copies by the blocks' hashes.
+/// The number of copies of each block.
 type Copies = HashMap<EngineHash, u32>;
 
 #[derive(Debug)]
@@ -51,24 +51,24 @@ struct Tier {
     /// Announced within the lifetime before `since`.
     older: Copies,
     /// To be removed.
-    ended: Copies,
-    rooms: Vec<Room>,
+    expired: Copies,
+    reservations: Vec<Room>,
 }
 
 impl OffloadedBlocks {
-    /// Removals of blocks whose time is over. They come before what the message itself changes.
+    /// The removals of expired blocks. They must precede the message's own changes.
     pub(super) fn expire(&mut self, now: Timestamp, limits: &OffloadedLimits) -> Vec<Change> {
-        let ended = self.tiers.iter_mut().map(|tier| {
+        let expired = self.tiers.iter_mut().map(|tier| {
             let lifetime = limits.lifetimes.of(tier.medium).as_micros();
             if u128::from(now.0.saturating_sub(tier.since.0)) >= lifetime {
                 let recent = std::mem::take(&mut tier.recent);
-                tier.ended
+                tier.expired
                     .extend(std::mem::replace(&mut tier.older, recent));
                 tier.since = now;
             }
-            let ended = tier.ended.extract_if(|_, _| true).take(REMOVED_AT_ONCE);
+            let expired = tier.expired.extract_if(|_, _| true).take(REMOVED_AT_ONCE);
             let copies =
-                ended.flat_map(|(hash, copies)| repeat_n(hash, copies.min(COPIES) as usize));
+                expired.flat_map(|(hash, copies)| repeat_n(hash, copies.min(COPIES) as usize));
             Change::Removed {
                 medium: tier.medium,
                 group: tier.group,
@@ -77,10 +77,10 @@ impl OffloadedBlocks {
         });
         let is_empty =
             |change: &Change| matches!(change, Change::Removed { hashes, .. } if hashes.is_empty());
-        ended.filter(|change| !is_empty(change)).collect()
+        expired.filter(|change| !is_empty(change)).collect()
     }
 
-    /// Notes what a message stores and clears.
+    /// Tracks the blocks that a message stores and clears.
     pub(super) fn follow(&mut self, changes: &[Change], now: Timestamp, limits: &OffloadedLimits) {
         for change in changes {
             match change {
@@ -100,18 +100,18 @@ impl OffloadedBlocks {
                     ..
                 } => self.stored(*medium, *group, hashes.iter().copied(), now, limits),
                 Change::Cleared { medium } => {
-                    let is_left = |tier: &Tier| medium.is_some_and(|medium| medium != tier.medium);
-                    self.tiers.retain(is_left);
+                    let is_kept = |tier: &Tier| medium.is_some_and(|medium| medium != tier.medium);
+                    self.tiers.retain(is_kept);
                 }
                 _ => {}
             }
         }
     }
 
-    /// The engine has dropped a block there, and said so.
+    /// Stops expiry on a medium for which the engine has reported an eviction.
     pub(super) fn taken_back(&mut self, medium: Medium) {
-        if medium != Medium::Gpu && !self.taken_back.contains(medium) {
-            self.taken_back = self.taken_back.with(medium);
+        if medium != Medium::Gpu && !self.reports_evictions.contains(medium) {
+            self.reports_evictions = self.reports_evictions.with(medium);
             self.tiers.retain(|tier| tier.medium != medium);
         }
     }
@@ -127,7 +127,8 @@ impl OffloadedBlocks {
         for tier in &mut self.tiers {
             hashes.clone().for_each(|hash| tier.renew(hash));
         }
-        let is_kept = limits.lifetimes.of(medium).is_zero() || self.taken_back.contains(medium);
+        let is_kept =
+            limits.lifetimes.of(medium).is_zero() || self.reports_evictions.contains(medium);
         if medium == Medium::Gpu || is_kept {
             return;
         }
@@ -150,26 +151,26 @@ impl Tier {
             since,
             recent: Copies::new(),
             older: Copies::new(),
-            ended: Copies::new(),
-            rooms: Vec::new(),
+            expired: Copies::new(),
+            reservations: Vec::new(),
         }
     }
 
-    /// The block is in use: its lifetime begins anew.
+    /// Restarts the lifetime of a block that is in use.
     fn renew(&mut self, hash: EngineHash) {
         let copies = self.older.remove(&hash);
-        if let Some(copies) = copies.or_else(|| self.ended.remove(&hash)) {
+        if let Some(copies) = copies.or_else(|| self.expired.remove(&hash)) {
             self.recent.insert(hash, copies);
         }
     }
 
     fn add(&mut self, hash: EngineHash, memory: &Budget) {
-        let blocks = self.recent.len() + self.older.len() + self.ended.len();
-        if blocks >= self.rooms.len() * PER_MIB {
-            let Some(room) = memory.try_take(1 << 20) else {
+        let blocks = self.recent.len() + self.older.len() + self.expired.len();
+        if blocks >= self.reservations.len() * PER_MIB {
+            let Some(reservation) = memory.try_take(1 << 20) else {
                 return;
             };
-            self.rooms.push(room);
+            self.reservations.push(reservation);
         }
         *self.recent.entry(hash).or_default() += 1;
     }
@@ -246,12 +247,12 @@ mod tests {
         let many: Vec<u64> = (0..2 * PER_MIB as u64).collect();
         blocks.follow(&stored(Medium::Cpu, &many), Timestamp(0), &limits);
         removed(&mut blocks, 1, &limits);
-        let mut ended = 0;
+        let mut expired = 0;
         while let count @ 1.. = removed(&mut blocks, 2, &limits).len() {
             assert!(count <= REMOVED_AT_ONCE);
-            ended += count;
+            expired += count;
         }
-        assert_eq!(ended, PER_MIB);
+        assert_eq!(expired, PER_MIB);
         drop(blocks);
         assert!(limits.memory.try_take(1 << 20).is_some());
     }

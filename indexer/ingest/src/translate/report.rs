@@ -3,7 +3,7 @@
 use proto_model::{EngineHash, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash};
 
 use super::hash_check::{HashCheck, HashVerdict};
-use super::hash_settings::OtherName;
+use super::hash_settings::OtherHash;
 use super::{TranslateContext, Translator};
 use crate::decode::{BlockStored, Chunk, ExtraKeys};
 use crate::findings::{Description, FindingKind};
@@ -83,8 +83,8 @@ impl Translator {
                 HashVerdict::Match => metrics.add("match", 1),
                 HashVerdict::Unknown => metrics.add("unknown", 1),
                 HashVerdict::Mismatch(expected) if hidden => {
-                    // The engine also hashed what its events do not say. Only its hash tells this
-                    // block from a plain one.
+                    // The engine hashed extra keys that its events do not show. Only the engine's
+                    // hash tells this block from one without them.
                     metrics.add("hidden", 1);
                     block.local = opaque_local_hash(chunk.hash);
                     if self.check.as_ref().is_some_and(HashCheck::never_matched)
@@ -101,8 +101,8 @@ impl Translator {
         }
     }
 
-    /// Whether a first block's hash comes from other settings, and not from a salt that the event
-    /// does not show. Asked only until a first block has matched.
+    /// Whether other settings explain a first block's hash, rather than a salt that the event does
+    /// not show. Checked only until a first block has matched.
     fn has_other_settings(
         &self,
         event: &BlockStored,
@@ -111,7 +111,7 @@ impl Translator {
     ) -> bool {
         let is_first =
             event.parent_block_hash.is_none() && event.block_hashes.first() == Some(&chunk.hash);
-        let is_open = self
+        let is_seed_unproven = self
             .check
             .as_ref()
             .is_some_and(|check| !check.seed_is_proven());
@@ -119,7 +119,7 @@ impl Translator {
             let probe = &context.probe;
             probe.explain(chunk.tokens, chunk.lookahead, chunk.hash)
         };
-        is_first && is_open && explain().is_some()
+        is_first && is_seed_unproven && explain().is_some()
     }
 
     fn report_mismatch(
@@ -173,7 +173,7 @@ impl Translator {
         });
     }
 
-    /// Two publishers that name the same first block differently have different settings.
+    /// Two publishers that hash the same first block differently have different settings.
     pub(super) fn compare_first_block(
         &mut self,
         space: &KeySpace,
@@ -187,14 +187,14 @@ impl Translator {
         drop(first_blocks);
         let (publisher, other) = match other {
             None => return,
-            Some(OtherName::Same) => {
+            Some(OtherHash::Same) => {
                 if std::mem::take(&mut self.hashes_differ) {
                     let kind = FindingKind::HashesDiffer;
                     context.findings.clear(kind, &self.subject);
                 }
                 return;
             }
-            Some(OtherName::Different { publisher, hash }) => (publisher, hash),
+            Some(OtherHash::Different { publisher, hash }) => (publisher, hash),
         };
         self.hashes_differ = true;
         context.metrics.hash_checks.add("differs", 1);
