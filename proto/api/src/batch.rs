@@ -13,20 +13,20 @@ use crate::v1;
 /// The field of `AppendRequest`.
 const COMMANDS: u32 = 1;
 
-/// A `kvatlas.v1.AppendRequest` as its bytes: written once however often it is
-/// sent, and read only where its limits are known. Clones share the bytes.
+/// A `kvatlas.v1.AppendRequest` in encoded form. It is encoded once, however often it is sent, and
+/// decoded only where the limits are known. Clones share the bytes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AppendRequest {
     bytes: Bytes,
 }
 
-/// Why the bytes of an append are no batch that can be taken.
+/// Why the bytes of an append are not an acceptable batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidBatch {
     #[error("{field}: {problem}")]
     Field {
-        /// Which, as a path: `commands[0].events.messages[2].sequence`; `batch` if the bytes are
-        /// no protobuf.
+        /// The field's path, such as `commands[0].events.messages[2].sequence`; `batch` if the
+        /// bytes are not protobuf.
         field: String,
         problem: String,
     },
@@ -35,7 +35,7 @@ pub enum InvalidBatch {
 }
 
 impl AppendRequest {
-    /// The batch as it is sent.
+    /// Encodes the batch.
     #[must_use]
     pub fn of(batch: &Batch) -> Self {
         let mut bytes = Vec::new();
@@ -45,30 +45,30 @@ impl AppendRequest {
         Self::from_bytes(bytes.into())
     }
 
-    /// A request of bytes from anywhere; nothing is looked at yet.
+    /// Wraps encoded bytes without validating them.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Self {
         Self { bytes }
     }
 
-    /// How many bytes are sent.
+    /// The encoded size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether there is nothing in it, that is, a batch without commands.
+    /// Whether the batch has no commands.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Reads the batch. It may take `memory_max` bytes of memory, not counting
-    /// what the allocator adds.
+    /// Decodes the batch, using at most `memory_max` bytes of memory, not counting allocator
+    /// overhead.
     ///
     /// # Errors
-    /// `TooLarge` beyond `memory_max`; otherwise names the first field that is
-    /// not as `store.proto` has it.
+    /// `TooLarge` beyond `memory_max`; otherwise names the first field that violates
+    /// `store.proto`.
     pub fn batch(&self, memory_max: usize) -> Result<Batch, InvalidBatch> {
         if self.len() + size_of_messages(&self.bytes, &REPEATED) > memory_max {
             return Err(InvalidBatch::TooLarge { limit: memory_max });
@@ -93,11 +93,11 @@ fn decode_commands(mut bytes: &[u8]) -> Result<Vec<v1::Command>, DecodeError> {
     Ok(commands)
 }
 
-/// The messages that a batch may have any number of: for each level the fields that lead to them,
-/// with the size in memory.
+/// The repeated messages of a batch. For each nesting level: the tags of the fields that lead to
+/// them, and the size of one element in memory.
 const REPEATED: [&[(u32, usize)]; 4] = [
     &[(COMMANDS, size_of::<v1::Command>())],
-    // `Command.events` is there once.
+    // `Command.events` is not repeated.
     &[(1, 0)],
     // `Events.spaces` and `Events.messages`.
     &[
@@ -108,8 +108,8 @@ const REPEATED: [&[(u32, usize)]; 4] = [
     &[(4, size_of::<v1::Change>())],
 ];
 
-/// The memory of a message's repeated messages. Two bytes on the wire can stand for an empty one,
-/// so they are counted before any is made. Stops where the message cannot be read.
+/// The memory that a message's repeated messages take when decoded. An empty element takes only two
+/// bytes on the wire, so elements are counted before any is allocated. Stops at malformed input.
 fn size_of_messages(mut message: &[u8], levels: &[&[(u32, usize)]]) -> usize {
     let Some((fields, below)) = levels.split_first() else {
         return 0;
@@ -131,7 +131,7 @@ fn size_of_messages(mut message: &[u8], levels: &[&[(u32, usize)]]) -> usize {
     total
 }
 
-/// Sizes, never content: names of adapters may be telling.
+/// Prints only the size, because adapter names may be sensitive.
 impl std::fmt::Debug for AppendRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "AppendRequest({} bytes)", self.bytes.len())
@@ -144,7 +144,7 @@ impl Message for AppendRequest {
         buf.put_slice(&self.bytes);
     }
 
-    /// Never called, as `decode` takes everything.
+    /// Never called, because `decode` consumes the whole buffer.
     fn merge_field(
         &mut self,
         tag: u32,

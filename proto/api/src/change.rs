@@ -137,7 +137,7 @@ fn publisher(name: Option<&v1::PublisherName>) -> Result<Publisher, InvalidRespo
 }
 
 fn parts(blocks: v1::BlocksChanged) -> Result<(Holder, Medium, Vec<BlockKey>), InvalidResponse> {
-    // In place: a key is its number.
+    // Reuses the allocation, because a key has the layout of its number.
     let keys = blocks.keys.into_iter().map(BlockKey).collect();
     Ok((Holder(blocks.holder), names::medium(blocks.medium)?, keys))
 }

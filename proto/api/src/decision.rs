@@ -6,7 +6,7 @@ use prost::Message;
 use crate::{Failure, FailureKind, limits, v1};
 
 impl v1::Decision {
-    /// As [`v1::ReportDecisionsRequest`] has it.
+    /// The encoding that [`v1::ReportDecisionsRequest`] carries.
     #[must_use]
     pub fn encoded(&self) -> Bytes {
         self.encode_to_vec().into()
@@ -14,7 +14,7 @@ impl v1::Decision {
 }
 
 impl v1::ReportDecisionsRequest {
-    /// Fails if one of them is larger than allowed, or no decision.
+    /// Fails if any decision is too large or malformed.
     pub fn decoded(self) -> Result<Vec<v1::Decision>, Failure> {
         self.decisions.into_iter().map(decode).collect()
     }

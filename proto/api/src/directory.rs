@@ -1,4 +1,4 @@
-//! What operators ask for: endpoints and sizes.
+//! Listings for operators: endpoints, models and sizes.
 
 use proto_model::{KeySpace, Medium, PublisherStatus, Revision};
 
@@ -7,7 +7,7 @@ use crate::{ReplicaState, StoreStanding, v1};
 /// One endpoint and rank, with what it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointInfo {
-    /// Its standing; carries the name.
+    /// Includes the publisher's name.
     pub status: PublisherStatus,
     /// Blocks held, in the order of [`Medium::ALL`].
     pub blocks: [u64; Medium::ALL.len()],
@@ -23,29 +23,29 @@ pub struct ModelInfo {
     pub publishers: u64,
     /// The key spaces seen or configured.
     pub spaces: Vec<KeySpace>,
-    /// Whether text can be tokenised for it here.
+    /// Whether the scorer can tokenise text for the model.
     pub tokenizer: bool,
-    /// Why not, if its tokenizer or chat template could not be loaded.
+    /// Why the tokenizer or chat template could not be loaded.
     pub tokenizer_error: Option<String>,
-    /// The commit on the hub that they are of, if they come from there.
+    /// The hub commit of tokenizer and template, if they come from the hub.
     pub commit: Option<String>,
     /// How the token ids of a request differed from an engine's.
     pub token_difference: Option<String>,
 }
 
-/// Sizes and standing of a replica.
+/// Sizes and freshness of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatsInfo {
     /// The last revision applied; 0 where several stores are followed.
     pub revision: Revision,
-    /// Milliseconds since the store was last heard; of several, the longest.
+    /// Milliseconds since the last message from the store; with several stores, the maximum.
     pub age_ms: u64,
-    /// Where the replica stands; of several, stale unless all are live.
+    /// With several stores, stale unless all are live.
     pub state: ReplicaState,
     pub publishers: u64,
     pub memberships: u64,
     pub blocks: u64,
-    /// Memory of the index, about.
+    /// Approximate memory of the index.
     pub bytes: u64,
     pub models: Vec<ModelInfo>,
     pub resets: u64,
@@ -54,22 +54,22 @@ pub struct StatsInfo {
     pub stores: Vec<StoreStats>,
     /// Memberships left out because the index's memory is full.
     pub left_out: u64,
-    /// Why the only store was lost, while it is.
+    /// Why the only store is unreachable; `None` while it is reachable.
     pub trouble: Option<String>,
 }
 
 /// The part of the index that comes from one store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Which store, and how far it is known.
+    /// The store's name and freshness.
     pub standing: StoreStanding,
     pub publishers: u64,
     pub memberships: u64,
     pub blocks: u64,
-    /// Memory of the index, about.
+    /// Approximate memory of the index.
     pub bytes: u64,
     pub resets: u64,
-    /// Why the store was lost, while it is.
+    /// Why the store is unreachable; `None` while it is reachable.
     pub trouble: Option<String>,
 }
 

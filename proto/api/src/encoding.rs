@@ -1,9 +1,9 @@
-//! Request bodies as JSON in UTF-8, however clients sent them.
+//! Converts request bodies to UTF-8.
 
 use bytes::Bytes;
 
-/// JSON as Python reads it: a byte order mark says how it is written, or else
-/// where the zeros of its first character are. UTF-8 is not copied.
+/// Detects the encoding as Python's JSON parser does: by a byte order mark, or else by the position
+/// of the zero byte in the first character. UTF-8 is not copied.
 #[must_use]
 pub fn json_in_utf8(text: Bytes) -> Bytes {
     match text[..] {

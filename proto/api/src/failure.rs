@@ -11,11 +11,10 @@ use crate::v1;
 /// The metadata key that names the request field at fault.
 pub(crate) const FIELD_KEY: &str = "kvatlas-field";
 
-/// The metadata key by which gRPC's own retries are told when to try again, in
-/// milliseconds.
+/// The metadata key that tells gRPC's built-in retries how many milliseconds to wait.
 const RETRY_KEY: &str = "grpc-retry-pushback-ms";
 
-/// What kind of failure; decides the status, and whether to try again.
+/// Determines a failure's status, and whether a retry can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FailureKind {
     /// A field is missing or wrong; the same request will always fail.
@@ -30,7 +29,7 @@ pub enum FailureKind {
     Busy,
     /// Not ready yet, or shutting down.
     Unavailable,
-    /// The answer was not there in time.
+    /// The answer was not ready in time.
     DeadlineExceeded,
     /// The caller went away.
     Cancelled,
@@ -68,7 +67,7 @@ impl FailureKind {
         }
     }
 
-    /// The name in JSON answers and metrics: gRPC's, in lower case.
+    /// The name in JSON answers and metrics: gRPC's in lower case, except for `too_large`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -94,21 +93,20 @@ impl FailureKind {
     }
 }
 
-/// A request that failed, as any wire will tell it.
+/// A failed request, independent of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
     pub kind: FailureKind,
-    /// What was seen, and how to mend it. Never a prompt's text.
+    /// What was seen and how to fix it. Never contains a prompt's text.
     pub message: String,
-    /// The request field at fault, if one is.
+    /// The request field at fault, if any.
     pub field: Option<Cow<'static, str>>,
     /// When to try again, where that is known.
     pub retry_after: Option<Duration>,
 }
 
 impl Failure {
-    /// A failure that no single field is to blame for.
     #[must_use]
     pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         Self {
@@ -119,7 +117,6 @@ impl Failure {
         }
     }
 
-    /// A failure because of one field.
     #[must_use]
     pub fn of_field(kind: FailureKind, field: &'static str, message: impl Into<String>) -> Self {
         Self {
@@ -130,7 +127,6 @@ impl Failure {
         }
     }
 
-    /// Says when to try again.
     #[must_use]
     pub fn with_retry_after(self, after: Duration) -> Self {
         Self {
@@ -145,7 +141,7 @@ impl Failure {
         self.kind.retryable()
     }
 
-    /// The answer to one request of a stream that goes on.
+    /// The response to one failed request of a stream. The stream stays open.
     #[must_use]
     pub fn on_stream(&self, request_id: String) -> v1::ScoreResponse {
         let error = v1::ScoreError {
@@ -164,8 +160,7 @@ impl Failure {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let mut status = Self::new(failure.kind.code(), failure.message);
-        // A field name is ASCII of our own, so this fails only for what a
-        // foreign server once sent us.
+        // Our own field names are ASCII, so only a name received from a foreign server can fail.
         if let Some(Ok(field)) = failure
             .field
             .map(|field| MetadataValue::try_from(field.as_ref()))
@@ -188,7 +183,7 @@ impl From<&Status> for Failure {
             Code::InvalidArgument | Code::OutOfRange => FailureKind::InvalidArgument,
             Code::NotFound => FailureKind::NotFound,
             Code::FailedPrecondition | Code::Unimplemented => FailureKind::FailedPrecondition,
-            // Ours names the field that is too large, and none when it is busy.
+            // Our servers name a field if the request is too large, and none if they are busy.
             Code::ResourceExhausted if field.is_some() => FailureKind::TooLarge,
             Code::ResourceExhausted => FailureKind::Busy,
             Code::Unavailable | Code::Aborted => FailureKind::Unavailable,

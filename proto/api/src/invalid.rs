@@ -59,7 +59,7 @@ pub enum InvalidQuery {
     TooManyItems(usize),
     #[error("items[{index}].{part} is {seen}; expected {expected}")]
     Item {
-        /// Which item, from 0.
+        /// The item's index, from 0.
         index: usize,
         part: &'static str,
         seen: u64,
@@ -69,7 +69,7 @@ pub enum InvalidQuery {
     TooManyCandidates(usize),
     #[error("candidates[{index}]: {error}")]
     Candidate {
-        /// Which, from 0.
+        /// The candidate's index, from 0.
         index: usize,
         error: CandidateError,
     },

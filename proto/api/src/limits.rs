@@ -1,5 +1,5 @@
-//! The most that one request may hold. Part of the contract: a larger request
-//! is refused with the limit in the message, never cut.
+//! Size limits, which are part of the API contract. A larger request is refused with the limit in
+//! the message, never truncated.
 
 /// One gRPC message or HTTP body, in bytes.
 pub const MESSAGE_BYTES: usize = 8 << 20;
@@ -56,8 +56,7 @@ pub const ROUTE_KEYS: usize = 1 << 16;
 /// The host of a leader's address, in bytes: the longest DNS name.
 pub const HOST_BYTES: usize = 255;
 
-/// The latest that a speculative route expires, in milliseconds from when it was
-/// recorded.
+/// The longest lifetime of a speculative route, in milliseconds.
 pub const ROUTE_LIFETIME_MS: u32 = 60_000;
 
 /// Keys of estimated routes that are remembered for one endpoint.

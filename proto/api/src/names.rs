@@ -1,4 +1,4 @@
-//! The small vocabulary: enums and names, to the wire and back.
+//! Enums and names, to the wire and back.
 
 use proto_model::{
     CacheGroup, Endpoint, EndpointError, Extras, GroupNeeds, KeySpace, Medium, Profile, Publisher,
@@ -130,7 +130,7 @@ impl From<UnknownValue> for InvalidResponse {
     }
 }
 
-/// The one of `values` that has this number on the wire.
+/// The element of `values` that has this number on the wire.
 pub(crate) fn known<T, W>(field: &'static str, value: i32, values: &[T]) -> Result<T, UnknownValue>
 where
     T: Copy,
@@ -171,8 +171,8 @@ pub(crate) fn publisher(
     })
 }
 
-/// What the last fields of a space say together. What a group needs may be
-/// something that only newer versions know.
+/// Combines the last fields of a `Space`. A group's `needs` may have a value that only newer
+/// versions know, which reads as `Unknown`.
 pub(crate) fn extras(
     hidden: bool,
     lookahead: u32,

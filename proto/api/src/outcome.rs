@@ -1,4 +1,4 @@
-//! What became of a batch, to the wire and back.
+//! The outcomes of a batch, to the wire and back.
 
 use proto_model::{Cursor, Incarnation, Outcome, Refusal, Revision, SequenceGap, Timestamp};
 
@@ -35,7 +35,7 @@ impl From<Cursor> for v1::Cursor {
 }
 
 impl v1::AppendResponse {
-    /// What became of a batch: its position, and an outcome per command.
+    /// A batch's revision, and one outcome per command.
     #[must_use]
     pub fn of(revision: Revision, outcomes: &[Outcome]) -> Self {
         Self {
@@ -44,10 +44,10 @@ impl v1::AppendResponse {
         }
     }
 
-    /// The position and the outcomes of a batch of `commands`.
+    /// The revision and the outcomes of a batch that had `commands` commands.
     ///
     /// # Errors
-    /// If there are not as many outcomes, or one has a value that is not known.
+    /// If the number of outcomes differs, or an outcome has an unknown value.
     pub fn read(self, commands: usize) -> Result<(Revision, Vec<Outcome>), InvalidResponse> {
         if self.outcomes.len() != commands {
             return Err(InvalidResponse::Outcomes {

@@ -6,11 +6,11 @@ use proto_model::{BlockKey, Endpoint, EndpointError, Rank, RouteKind};
 
 use crate::{Failure, FailureKind, limits, names, v1};
 
-/// Keys of estimated routes that are remembered for an endpoint where nobody
-/// says otherwise: the limit of the estimating router that this one replaces.
+/// The default number of keys of estimated routes that are kept per endpoint. It is the limit of
+/// the estimating router that this one replaces.
 pub const DEFAULT_ROUTE_CAPACITY: u32 = 31_250;
 
-/// An endpoint as whoever records routes names it.
+/// An endpoint as a route request names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteEndpoint {
     cluster: Option<String>,
@@ -27,15 +27,15 @@ pub struct RecordRoute {
     pub keys: Vec<BlockKey>,
 }
 
-/// What a route says of the endpoint's cache, and for how long.
+/// What a route claims about the endpoint's cache, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteClaim {
     /// The engine will soon announce these blocks itself.
     Speculative {
-        /// How long it counts: 1 to [`limits::ROUTE_LIFETIME_MS`] milliseconds.
+        /// How long the route is valid: 1 to [`limits::ROUTE_LIFETIME_MS`] milliseconds.
         lifetime: Duration,
     },
-    /// Nothing more will ever be heard.
+    /// The engine will never confirm these blocks.
     Estimated {
         /// At most this many keys are remembered for the endpoint: 1 to
         /// [`limits::ROUTE_CAPACITY`].
@@ -43,7 +43,7 @@ pub enum RouteClaim {
     },
 }
 
-/// An endpoint that is gone for good.
+/// A request to remove an endpoint permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoveEndpoint {
     pub endpoint: RouteEndpoint,
@@ -52,7 +52,7 @@ pub struct RemoveEndpoint {
 }
 
 impl RouteEndpoint {
-    /// Checks both parts as those of an [`Endpoint`]; an empty cluster is none.
+    /// Validates both parts as for an [`Endpoint`]. An empty cluster becomes `None`.
     pub fn new(cluster: &str, address: &str) -> Result<Self, EndpointError> {
         let stand_in = if cluster.is_empty() { "own" } else { cluster };
         let endpoint = Endpoint::new(stand_in, address)?.canonical();
@@ -100,7 +100,7 @@ impl TryFrom<v1::RecordRouteRequest> for RecordRoute {
             endpoint,
             rank: Rank(request.rank),
             claim: claim(&request)?,
-            // In place: a key is its number.
+            // Reuses the allocation, because a key has the layout of its number.
             keys: request.keys.into_iter().map(BlockKey).collect(),
         })
     }
@@ -140,7 +140,7 @@ impl TryFrom<v1::RemoveEndpointRequest> for RemoveEndpoint {
     }
 }
 
-/// Why a request records or removes nothing.
+/// Why a request to record a route or to remove an endpoint is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRoute {
     #[error(transparent)]

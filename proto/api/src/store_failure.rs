@@ -23,7 +23,7 @@ const BYTES: &str = "kvatlas-bytes";
 const LIMIT: &str = "kvatlas-limit";
 const REVISION: &str = "kvatlas-revision";
 
-/// Why an append or a watch failed, as the wire tells it.
+/// Why an append or a watch failed, as reported over gRPC.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreFailure {
     #[error("invalid request: {message}")]
@@ -129,7 +129,7 @@ impl From<StoreFailure> for Status {
     }
 }
 
-/// What no header can hold is left out: the text of the status has it all.
+/// Skips a value that is not valid in a header. The status message has the same information.
 fn put(metadata: &mut MetadataMap, key: &'static str, value: &str) {
     if let Ok(value) = MetadataValue::<Ascii>::try_from(value) {
         metadata.insert(key, value);
@@ -152,7 +152,7 @@ impl From<&Status> for StoreFailure {
                 limit: number(LIMIT).unwrap_or_default(),
             },
             (Code::ResourceExhausted, _) => Self::Busy { message: message() },
-            // What gRPC itself says of a message beyond the server's limit.
+            // gRPC's own status for a message above the server's size limit.
             (Code::OutOfRange, _) => Self::TooLarge { bytes: 0, limit: 0 },
             (Code::Aborted, Some("lagged")) => Self::Lagged {
                 at: Revision(number(REVISION).unwrap_or_default()),
@@ -169,8 +169,8 @@ impl From<&Status> for StoreFailure {
     }
 }
 
-/// Whether a text can be `host:port`. It comes from another process and becomes
-/// a place to connect to.
+/// Whether `text` is a plausible `host:port`. The text comes from another process, and the client
+/// will connect to it.
 fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;

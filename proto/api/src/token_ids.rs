@@ -1,7 +1,7 @@
 //! A prompt's token ids as a packed protobuf field.
 //!
-//! Read by the generated code, 7,200 ids cost a scorer some 100 us more than `token_ids_le`,
-//! which is as much as all the rest of the question. Read here they cost 40 us more.
+//! With the generated decoder, 7,200 ids cost a scorer about 100 us more than `token_ids_le`, as
+//! much as the rest of the request. With this decoder they cost 40 us more.
 
 use bytes::{Buf, BufMut};
 use prost::DecodeError;
@@ -18,7 +18,7 @@ pub struct TokenIds {
     pub ids: Vec<u32>,
 }
 
-/// As the generated code has it, but for the reading of packed runs.
+/// The same as the generated code, except for the decoding of packed runs.
 impl prost::Message for TokenIds {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         uint32::encode_packed(IDS, &self.ids, buf);
@@ -35,12 +35,12 @@ impl prost::Message for TokenIds {
             return encoding::skip_field(wire_type, tag, buf, ctx);
         }
         if wire_type == WireType::LengthDelimited
-            && let Some(taken) = packed_run(buf.chunk(), &mut self.ids)
+            && let Some(consumed) = packed_run(buf.chunk(), &mut self.ids)
         {
-            buf.advance(taken);
+            buf.advance(consumed);
             return Ok(());
         }
-        // In pieces, one by one, or wrong: nothing of it was taken yet.
+        // The run is split across chunks, unpacked or malformed. Nothing was consumed yet.
         uint32::merge_repeated(wire_type, &mut self.ids, buf, ctx)
     }
 
@@ -53,9 +53,8 @@ impl prost::Message for TokenIds {
     }
 }
 
-/// Appends the ids of a run that the bytes begin with, its length first. Returns
-/// the bytes of both, or `None`, with no id appended, if the run does not end
-/// within them or is not well formed.
+/// Appends the ids of the length-prefixed run at the start of `bytes`, and returns the bytes
+/// consumed. Returns `None` and appends nothing if the run is incomplete or malformed.
 fn packed_run(bytes: &[u8], ids: &mut Vec<u32>) -> Option<usize> {
     let mut rest = bytes;
     let length = usize::try_from(encoding::decode_varint(&mut rest).ok()?).ok()?;

@@ -1,32 +1,29 @@
-//! Varints read 64 bytes at a time.
+//! Decodes varints 64 bytes at a time.
 //!
-//! Read one by one, each number waits for the length of the one before, which no
-//! processor can guess where ids have two or three bytes. Here the last bytes of all
-//! numbers of a block are found at once, as the bits of a word; the numbers are then
-//! read without waiting for one another.
+//! In a sequential decoder each number waits for the length of the previous one, which the
+//! processor cannot predict when ids have two or three bytes. This decoder finds the last bytes of
+//! all numbers in a block at once, as a bit mask, and then decodes the numbers independently.
 
 use prost::encoding::decode_varint;
 
-/// Bytes that are looked at together.
+/// Bytes per block.
 const BLOCK: usize = 64;
 
-/// The longest number that is read with the others: 28 bits, more than any
-/// vocabulary needs.
+/// The longest varint of the fast path, in bytes: 28 bits, more than any vocabulary needs.
 const SHORT: usize = 4;
 
-/// By length, the bytes of a number in the word that it begins.
+/// By length, the mask of a number's bytes in the word that starts with the number.
 const NUMBER_BYTES: [u32; 8] = [0, 0xff, 0xffff, 0xff_ffff, u32::MAX, 0, 0, 0];
 
-/// Appends the numbers of a run, or returns `None` if it is not well formed; some
-/// may have been appended then. Of a number beyond 32 bits the lower ones are
-/// taken, as protobuf says.
+/// Appends the numbers of a run. Returns `None` if the run is malformed, possibly after appending
+/// some. A number beyond 32 bits is truncated, as protobuf specifies.
 pub(crate) fn append(run: &[u8], ids: &mut Vec<u32>) -> Option<()> {
     ids.reserve(count(run));
     let mut at = 0;
     let mut numbers = [0; BLOCK];
-    // Every number of the block has a word behind its first byte.
+    // The chunk is longer than a block, so that a whole word can be read at every number.
     while let Some(bytes) = run.get(at..).and_then(|rest| rest.first_chunk()) {
-        match short_ones(bytes, &mut numbers) {
+        match decode_block(bytes, &mut numbers) {
             Some((found, length)) => {
                 ids.extend_from_slice(found);
                 at += length;
@@ -34,36 +31,36 @@ pub(crate) fn append(run: &[u8], ids: &mut Vec<u32>) -> Option<()> {
             None => {
                 let end = at + BLOCK;
                 while at < end {
-                    at += one(&run[at..], ids)?;
+                    at += append_one(&run[at..], ids)?;
                 }
             }
         }
     }
     while at < run.len() {
-        at += one(&run[at..], ids)?;
+        at += append_one(&run[at..], ids)?;
     }
     Some(())
 }
 
 /// How many numbers end in a run: each has one byte without the high bit, its last.
 fn count(run: &[u8]) -> usize {
-    // Few enough for a byte to count, so that many are counted by one instruction.
+    // A part's sum fits into a byte, so one instruction can count many bytes.
     let parts = run.chunks(255);
     let others = |part: &[u8]| part.iter().map(|byte| byte >> 7).sum::<u8>();
     run.len() - parts.map(|part| usize::from(others(part))).sum::<usize>()
 }
 
-/// Appends the first number, of any length; how many bytes it has.
-fn one(bytes: &[u8], ids: &mut Vec<u32>) -> Option<usize> {
+/// Appends the first number, of any length, and returns its length in bytes.
+fn append_one(bytes: &[u8], ids: &mut Vec<u32>) -> Option<usize> {
     let mut rest = bytes;
     ids.push(decode_varint(&mut rest).ok()? as u32);
     Some(bytes.len() - rest.len())
 }
 
-/// The numbers that end in a block, the first of which begins it, and how many bytes
-/// they have. `None` if there are none, or a longer one is among them.
+/// The numbers that end in a block, and their total length in bytes. The block must start with a
+/// number. `None` if no number ends there, or one is longer than [`SHORT`].
 #[inline]
-fn short_ones<'n>(
+fn decode_block<'n>(
     block: &[u8; BLOCK + SHORT],
     numbers: &'n mut [u32; BLOCK],
 ) -> Option<(&'n [u32], usize)> {
@@ -76,7 +73,7 @@ fn short_ones<'n>(
         excess |= length - 1;
         let bytes = block[start % BLOCK..].first_chunk()?;
         let number = u32::from_le_bytes(*bytes) & NUMBER_BYTES[length % 8];
-        // Seven bits of every byte, moved together by twos and then by fours.
+        // Pack the seven payload bits of each byte, first in pairs, then all four.
         let twos = number & 0x007f_007f | (number & 0x7f00_7f00) >> 1;
         numbers[count % BLOCK] = twos & 0x3fff | twos >> 16 << 14;
         (start, count) = (end, count + 1);
@@ -85,15 +82,15 @@ fn short_ones<'n>(
     (count > 0 && excess < SHORT).then_some((found, start))
 }
 
-/// The bits of the block's bytes that are the last of a number.
+/// A mask with one bit for each byte of the block that ends a number.
 #[inline]
 fn last_bytes(block: &[u8]) -> u64 {
     const HIGH: u64 = 0x8080_8080_8080_8080;
     let (words, _) = block[..BLOCK].as_chunks::<8>();
-    let bits = words.iter().enumerate().map(|(place, word)| {
+    let bits = words.iter().enumerate().map(|(index, word)| {
         let last = (!u64::from_le_bytes(*word) & HIGH) >> 7;
-        // The eight bits, moved together.
-        (last.wrapping_mul(0x0102_0408_1020_4080) >> 56) << (8 * place)
+        // Pack the eight bits into one byte.
+        (last.wrapping_mul(0x0102_0408_1020_4080) >> 56) << (8 * index)
     });
     bits.fold(0, |all, bits| all | bits)
 }
@@ -121,7 +118,7 @@ mod tests {
         Some(ids)
     }
 
-    /// Mostly ids, now and then a number that nobody would send.
+    /// Mostly token ids, occasionally an unrealistically large number.
     fn number() -> impl Strategy<Value = u64> {
         prop_oneof![
             9 => (any::<u32>(), 8..32_u32).prop_map(|(id, shift)| u64::from(id >> shift)),

@@ -1,4 +1,4 @@
-//! Protobuf messages as commands, checked. An error names the path of its field.
+//! Validates protobuf messages and converts them to commands. An error names the path of its field.
 
 use std::fmt::Display;
 
@@ -22,7 +22,7 @@ impl InvalidBatch {
         }
     }
 
-    /// The same, seen from the message around it.
+    /// Prefixes the field's path with that of the enclosing message.
     fn within(self, outer: impl Display) -> Self {
         match self {
             Self::Field { field, problem } => Self::Field {
@@ -46,7 +46,7 @@ pub(super) fn list<W, T>(
     read: impl Fn(W) -> Result<T, InvalidBatch>,
 ) -> Result<Vec<T>, InvalidBatch> {
     let elements = wire.into_iter().enumerate().map(|(index, element)| {
-        read(element).map_err(|wrong| wrong.within(format_args!("{field}[{index}]")))
+        read(element).map_err(|error| error.within(format_args!("{field}[{index}]")))
     });
     elements.collect()
 }
@@ -69,7 +69,7 @@ pub(super) fn command(wire: v1::Command) -> Result<Command, InvalidBatch> {
             return Ok(Command::Expire { until });
         }
     };
-    read.map_err(|wrong| wrong.within(field))
+    read.map_err(|error| error.within(field))
 }
 
 fn events(wire: v1::Events) -> Result<Command, InvalidBatch> {
@@ -167,7 +167,7 @@ fn change(wire: v1::Change) -> Result<Change, InvalidBatch> {
         }
         WireChange::Unreadable(_) => return Ok(Change::Unreadable),
     };
-    read.map_err(|wrong| wrong.within(field))
+    read.map_err(|error| error.within(field))
 }
 
 fn stored(wire: v1::Stored) -> Result<Change, InvalidBatch> {

@@ -42,7 +42,7 @@ impl From<&Command> for v1::Command {
                 publisher: Some((&route.publisher).into()),
                 kind: v1::RouteKind::from(route.kind).into(),
                 recorded_at_us: route.recorded_at.0,
-                // 0 would say that it never expires.
+                // 0 would mean that the route never expires.
                 expires_at_us: route.expires_at.map_or(0, |at| at.0.max(1)),
                 capacity: route.capacity,
                 keys: route.keys.iter().map(|key| key.0).collect(),
