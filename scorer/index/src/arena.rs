@@ -1,9 +1,8 @@
-//! Which block slots are free: the writer's own book about the pages.
+//! The allocator of block slots. Private to the writer.
 //!
-//! A block goes right behind its predecessor wherever that slot is free, so that
-//! chains stay in sequence. A slot that is given back *rests* first: it is used
-//! again only after the epoch has moved ([`Arena::wake`]), because a lookup may
-//! still be looking at it.
+//! A block gets the slot after its predecessor's if that is free, so that chains stay contiguous. A
+//! freed slot is first *retired*, because a lookup may still be reading it. It is reused only after
+//! the epoch has advanced ([`Arena::reclaim`]).
 
 use crate::page::{GROUP, PAGE};
 
@@ -12,7 +11,7 @@ const WORDS: usize = PAGE / 64;
 /// Bits of a group that begins at bit 0.
 const GROUP_BITS: u64 = (1 << GROUP) - 1;
 
-/// Pages looked at per search for one with room.
+/// The most pages that one search for free space examines.
 const SCAN: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,40 +36,40 @@ struct PageMeta {
 /// Which pages a new run of blocks may begin in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seek {
-    /// Empty ones, and well-filled ones only if much is free altogether.
+    /// Empty pages, and partly filled ones only if a quarter of all slots is free.
     Roomy,
-    /// The same, and from the begin of a group on: for many blocks.
+    /// Like `Roomy`, but preferably at the start of a group. For long runs.
     Aligned,
-    /// Empty ones, and not those of new runs: for blocks that are moved together.
+    /// Empty pages, separate from those of new runs. For compaction.
     Packed,
-    /// Any with a free slot.
+    /// Any page with a free slot.
     Any,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
-    books: Vec<PageMeta>,
-    /// Pages that may have no block.
+    pages: Vec<PageMeta>,
+    /// Pages that became empty. Some may have been used again since.
     empty: Vec<u32>,
-    /// Numbers of pages that do not exist, below `books.len()`.
+    /// Numbers of pages that do not exist, below `pages.len()`.
     absent: Vec<u32>,
-    /// Where the next run begins if it can, and where the next blocks are moved to.
+    /// Where to search next: for new runs, and for compaction.
     frontiers: [Option<u32>; 2],
     /// Free slots in open pages.
     free: usize,
     present: usize,
-    resting: Vec<u32>,
-    /// First slots of groups that rest as a whole.
-    resting_groups: Vec<u32>,
+    retired: Vec<u32>,
+    /// First slots of groups that were retired as a whole.
+    retired_groups: Vec<u32>,
     scan: usize,
 }
 
 impl Arena {
-    /// Bytes of the books, not of the pages.
+    /// Bytes of the allocator's metadata, without the pages.
     pub(crate) fn bytes(&self) -> usize {
-        self.books.capacity() * size_of::<PageMeta>()
+        self.pages.capacity() * size_of::<PageMeta>()
             + (self.empty.capacity() + self.absent.capacity()) * 4
-            + (self.resting.capacity() + self.resting_groups.capacity()) * 4
+            + (self.retired.capacity() + self.retired_groups.capacity()) * 4
     }
 
     pub(crate) fn present(&self) -> usize {
@@ -78,22 +77,21 @@ impl Arena {
     }
 
     /// One more than the highest page number ever used.
-    pub(crate) fn span(&self) -> usize {
-        self.books.len()
+    pub(crate) fn high_water_mark(&self) -> usize {
+        self.pages.len()
     }
 
     pub(crate) fn is_present(&self, page: usize) -> bool {
-        self.books[page].state != PageState::Absent
+        self.pages[page].state != PageState::Absent
     }
 
-    /// Free slots, those at rest not counted.
+    /// Free slots, not counting retired ones.
     pub(crate) fn usable(&self) -> usize {
         self.free
     }
 
-    /// Slots given back and not usable yet.
-    pub(crate) fn resting(&self) -> usize {
-        self.resting.len() + self.resting_groups.len() * GROUP
+    pub(crate) fn retired(&self) -> usize {
+        self.retired.len() + self.retired_groups.len() * GROUP
     }
 
     /// Takes a slot, if possible the one after `after`.
@@ -118,8 +116,8 @@ impl Arena {
         }
     }
 
-    /// The first slot of the group that a run would go on with, if all of that is
-    /// free: right after `after`, or where a new run would begin.
+    /// The first slot of a wholly free group with which a run can continue: right after `after`, or
+    /// where a new run would begin.
     #[inline]
     pub(crate) fn next_group(&self, after: Option<u32>, seek: Seek) -> Option<u32> {
         let next = after.and_then(|slot| slot.checked_add(1));
@@ -131,60 +129,60 @@ impl Arena {
         }
         let (page, word, bit) = split(next);
         let group = bit * GROUP_BITS;
-        (self.books[page].free[word] & group == group).then_some(next)
+        (self.pages[page].free[word] & group == group).then_some(next)
     }
 
-    /// Takes a group that [`Arena::next_group`] has just named.
+    /// Takes the group that [`Arena::next_group`] has just returned.
     #[inline]
     pub(crate) fn take_group(&mut self, first: u32) {
         let (page, word, bit) = split(first);
-        let book = &mut self.books[page];
-        book.free[word] &= !(bit * GROUP_BITS);
-        book.free_count -= GROUP as u16;
+        let meta = &mut self.pages[page];
+        meta.free[word] &= !(bit * GROUP_BITS);
+        meta.free_count -= GROUP as u16;
         self.free -= GROUP;
     }
 
-    /// Gives one slot back, or all of a group, to rest.
+    /// Retires one slot, or a whole group.
     #[inline]
-    pub(crate) fn rest(&mut self, first: u32, slots: u32) {
+    pub(crate) fn retire(&mut self, first: u32, slots: u32) {
         match slots {
-            1 => self.resting.push(first),
-            _ => self.resting_groups.push(first),
+            1 => self.retired.push(first),
+            _ => self.retired_groups.push(first),
         }
     }
 
-    /// Makes the slots at rest usable. The epoch has moved since they were given.
-    pub(crate) fn wake(&mut self) {
-        let mut resting = std::mem::take(&mut self.resting);
-        resting.drain(..).for_each(|slot| self.free(slot, 1));
-        self.resting = resting;
-        let mut resting = std::mem::take(&mut self.resting_groups);
-        resting.drain(..).for_each(|first| self.free(first, GROUP));
-        self.resting_groups = resting;
+    /// Frees the retired slots. The epoch must have advanced since they were retired.
+    pub(crate) fn reclaim(&mut self) {
+        let mut retired = std::mem::take(&mut self.retired);
+        retired.drain(..).for_each(|slot| self.free(slot, 1));
+        self.retired = retired;
+        let mut retired = std::mem::take(&mut self.retired_groups);
+        retired.drain(..).for_each(|first| self.free(first, GROUP));
+        self.retired_groups = retired;
     }
 
-    /// Makes one slot usable, or all of a group.
+    /// Frees one slot, or a whole group.
     #[inline]
     fn free(&mut self, first: u32, slots: usize) {
         let (page, word, bit) = split(first);
-        let book = &mut self.books[page];
-        book.free[word] |= if slots == GROUP {
+        let meta = &mut self.pages[page];
+        meta.free[word] |= if slots == GROUP {
             bit * GROUP_BITS
         } else {
             bit
         };
-        book.free_count += slots as u16;
-        let emptied = usize::from(book.free_count) == PAGE;
-        match book.state {
+        meta.free_count += slots as u16;
+        let emptied = usize::from(meta.free_count) == PAGE;
+        match meta.state {
             PageState::Victim if emptied => {
-                book.state = PageState::Open;
+                meta.state = PageState::Open;
                 self.free += PAGE;
             }
             PageState::Open => self.free += slots,
             PageState::Victim | PageState::Absent => {}
         }
-        if emptied && !book.listed {
-            book.listed = true;
+        if emptied && !meta.listed {
+            meta.listed = true;
             self.empty.push(page as u32);
         }
     }
@@ -194,12 +192,12 @@ impl Arena {
         self.absent
             .last()
             .copied()
-            .unwrap_or(self.books.len() as u32)
+            .unwrap_or(self.pages.len() as u32)
     }
 
-    /// Enters the page [`Arena::next_page`], which now exists.
+    /// Registers the page [`Arena::next_page`], which the caller has allocated.
     pub(crate) fn add_page(&mut self) {
-        let book = PageMeta {
+        let meta = PageMeta {
             free: [!0; WORDS],
             free_count: PAGE as u16,
             state: PageState::Open,
@@ -207,27 +205,28 @@ impl Arena {
         };
         let page = self.next_page();
         if self.absent.pop().is_some() {
-            self.books[page as usize] = book;
+            self.pages[page as usize] = meta;
         } else {
-            self.books.push(book);
+            self.pages.push(meta);
         }
         self.empty.push(page);
         self.present += 1;
         self.free += PAGE;
     }
 
-    /// If so many pages are empty that it is worth it, strikes them out.
+    /// Marks the empty pages absent, if there are enough to be worth a new directory. Returns
+    /// whether it did.
     pub(crate) fn drop_empty_pages(&mut self, idle: bool) -> bool {
         if self.empty.len() <= 2 + if idle { 0 } else { self.present / 8 } {
             return false;
         }
         for page in std::mem::take(&mut self.empty) {
-            let book = &mut self.books[page as usize];
-            book.listed = false;
-            if book.state == PageState::Open && usize::from(book.free_count) == PAGE {
-                book.state = PageState::Absent;
-                book.free_count = 0;
-                book.free = [0; WORDS];
+            let meta = &mut self.pages[page as usize];
+            meta.listed = false;
+            if meta.state == PageState::Open && usize::from(meta.free_count) == PAGE {
+                meta.state = PageState::Absent;
+                meta.free_count = 0;
+                meta.free = [0; WORDS];
                 self.free -= PAGE;
                 self.present -= 1;
                 self.absent.push(page);
@@ -236,66 +235,70 @@ impl Arena {
         true
     }
 
-    /// If much of all slots is free (half, or a tenth when there is time), a page
-    /// with as much free, which from now on takes no more blocks.
+    /// Chooses a page to compact and closes it to new blocks. At least half of that page and of the
+    /// whole arena must be free; a tenth is enough when `idle`.
     pub(crate) fn choose_victim(&mut self, idle: bool) -> Option<u32> {
         let (part, scan) = if idle {
-            (10, self.books.len())
+            (10, self.pages.len())
         } else {
             (2, SCAN)
         };
         if self.present < 8 || self.free < self.present * PAGE / part {
             return None;
         }
-        let pages = self.frontiers.map(|slot| Some(slot? as usize / PAGE));
-        let worth = |book: &PageMeta| (PAGE / part..PAGE).contains(&usize::from(book.free_count));
-        let page = self.scan_for(scan, |page, book| {
-            !pages.contains(&Some(page)) && worth(book)
+        let in_use = self.frontiers.map(|slot| Some(slot? as usize / PAGE));
+        let worth = |meta: &PageMeta| (PAGE / part..PAGE).contains(&usize::from(meta.free_count));
+        let page = self.scan_for(scan, |page, meta| {
+            !in_use.contains(&Some(page)) && worth(meta)
         })?;
-        let book = &mut self.books[page];
-        book.state = PageState::Victim;
-        self.free -= usize::from(book.free_count);
+        let meta = &mut self.pages[page];
+        meta.state = PageState::Victim;
+        self.free -= usize::from(meta.free_count);
         Some(page as u32)
     }
 
-    /// Lets a victim take blocks again, because its own find no other place.
-    pub(crate) fn spare(&mut self, page: u32) {
-        let book = &mut self.books[page as usize];
-        if book.state == PageState::Victim {
-            book.state = PageState::Open;
-            self.free += usize::from(book.free_count);
+    /// Reopens a victim whose blocks could not be moved.
+    pub(crate) fn reopen(&mut self, page: u32) {
+        let meta = &mut self.pages[page as usize];
+        if meta.state == PageState::Victim {
+            meta.state = PageState::Open;
+            self.free += usize::from(meta.free_count);
         }
     }
 
     fn page_with_room(&mut self, seek: Seek) -> Option<u32> {
         while let Some(page) = self.empty.pop() {
-            let book = &mut self.books[page as usize];
-            book.listed = false;
-            if book.state == PageState::Open && usize::from(book.free_count) == PAGE {
+            let meta = &mut self.pages[page as usize];
+            meta.listed = false;
+            if meta.state == PageState::Open && usize::from(meta.free_count) == PAGE {
                 return Some(page);
             }
         }
         let page = match seek {
             Seek::Roomy | Seek::Aligned if self.free < self.present * PAGE / 4 => None,
             Seek::Roomy | Seek::Aligned => {
-                self.scan_for(SCAN, |_, book| usize::from(book.free_count) >= PAGE / 8)
+                self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8)
             }
             Seek::Packed => None,
             Seek::Any if self.free == 0 => None,
             Seek::Any => self
-                .books
+                .pages
                 .iter()
                 .position(|b| b.state == PageState::Open && b.free_count > 0),
         };
         page.map(|page| page as u32)
     }
 
-    /// An open page that suits, among the next few.
-    fn scan_for(&mut self, few: usize, suits: impl Fn(usize, &PageMeta) -> bool) -> Option<usize> {
-        for _ in 0..few.min(self.books.len()) {
-            self.scan = (self.scan + 1) % self.books.len();
-            let book = &self.books[self.scan];
-            if book.state == PageState::Open && suits(self.scan, book) {
+    /// An open page that `accepts` accepts, among the next `limit` pages.
+    fn scan_for(
+        &mut self,
+        limit: usize,
+        accepts: impl Fn(usize, &PageMeta) -> bool,
+    ) -> Option<usize> {
+        for _ in 0..limit.min(self.pages.len()) {
+            self.scan = (self.scan + 1) % self.pages.len();
+            let meta = &self.pages[self.scan];
+            if meta.state == PageState::Open && accepts(self.scan, meta) {
                 return Some(self.scan);
             }
         }
@@ -305,18 +308,18 @@ impl Arena {
     #[inline]
     fn is_free(&self, slot: u32) -> bool {
         let (page, word, bit) = split(slot);
-        self.books
+        self.pages
             .get(page)
-            .is_some_and(|book| book.state == PageState::Open && book.free[word] & bit != 0)
+            .is_some_and(|meta| meta.state == PageState::Open && meta.free[word] & bit != 0)
     }
 
-    /// The first free slot of the page of `from`, from there on.
+    /// The first free slot at or after `from`, within its page.
     #[inline]
     fn first_free(&self, from: u32) -> Option<u32> {
         self.first(from, |free| free)
     }
 
-    /// The first group with nothing but free slots, likewise.
+    /// The first wholly free group at or after `from`, within its page.
     #[inline]
     fn first_group(&self, from: u32) -> Option<u32> {
         self.first(from, whole_groups)
@@ -326,13 +329,13 @@ impl Arena {
     #[inline]
     fn first(&self, from: u32, wanted: impl Fn(u64) -> u64) -> Option<u32> {
         let (page, first, bit) = split(from);
-        let book = self
-            .books
+        let meta = self
+            .pages
             .get(page)
-            .filter(|book| book.state == PageState::Open)?;
+            .filter(|meta| meta.state == PageState::Open)?;
         for word in first..WORDS {
             let behind = if word == first { !(bit - 1) } else { !0 };
-            let found = wanted(book.free[word] & behind);
+            let found = wanted(meta.free[word] & behind);
             if found != 0 {
                 return Some((page * PAGE + word * 64) as u32 + found.trailing_zeros());
             }
@@ -343,15 +346,15 @@ impl Arena {
     #[inline]
     fn mark_taken(&mut self, slot: u32) -> u32 {
         let (page, word, bit) = split(slot);
-        let book = &mut self.books[page];
-        book.free[word] &= !bit;
-        book.free_count -= 1;
+        let meta = &mut self.pages[page];
+        meta.free[word] &= !bit;
+        meta.free_count -= 1;
         self.free -= 1;
         slot
     }
 }
 
-/// Which frontier is meant: moved blocks have one of their own.
+/// The index into `frontiers`. Compaction has a frontier of its own.
 #[inline]
 fn frontier(seek: Seek) -> usize {
     usize::from(seek == Seek::Packed)
@@ -366,7 +369,7 @@ fn whole_groups(mut free: u64) -> u64 {
     free & (u64::MAX / GROUP_BITS)
 }
 
-/// Page, word in its map, bit in that.
+/// A slot's page, its word in the page's free bitmap, and its bit in that word.
 #[inline]
 fn split(slot: u32) -> (usize, usize, u64) {
     let (page, offset) = (slot as usize / PAGE, slot as usize % PAGE);

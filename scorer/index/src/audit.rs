@@ -1,4 +1,4 @@
-//! Checks, in tests, that the writer's books and the shared parts agree.
+//! Checks, in tests, that the writer's counters agree with the shared structures.
 
 use hashbrown::HashMap;
 
@@ -8,13 +8,13 @@ use crate::lanes::{SetId, SetView};
 use crate::page::PAGE;
 use crate::shared::Core;
 
-/// Goes through all slots and the table. Returns blocks, and living memberships
-/// by holder slot.
+/// Checks all slots and the table. Returns the number of blocks, and the memberships of live
+/// holders by slot.
 pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
     let (mut blocks, mut references, mut memberships) = (0, HashMap::new(), HashMap::new());
     for (number, page) in core.pages.iter().enumerate() {
         let Some(page) = page.get() else { continue };
-        page.audit(&core.shares);
+        page.audit(&core.checksum);
         for offset in 0..PAGE {
             let set = page.set(offset);
             if set == SetId::EMPTY {

@@ -1,4 +1,4 @@
-//! The index as its users see it.
+//! The public interface of the index.
 
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
-use crate::shared::{Core, SharedIndex, Torn};
-use crate::sharing::{SETS, sharing};
+use crate::shared::{Core, SharedIndex, TornRead};
+use crate::sharing::{MAX_SETS, sharing};
 use crate::writer::Writer;
 use crate::{Matches, Scratch, Sharing};
 
-/// Times that a lookup begins again before it waits for the writer instead.
-const TRIES: usize = 16;
+/// Lock-free attempts of a lookup before it takes the writer's lock.
+const LOCK_FREE_ATTEMPTS: usize = 16;
 
 /// Which holder holds which blocks. Shared by reference: one writer at a time,
 /// any number of readers.
@@ -44,23 +44,22 @@ impl PrefixIndex {
         }
     }
 
-    /// For every living holder (of `candidates`, if given) that holds
-    /// `keys[0..n]` for some n of at least 1, the largest such n, with media.
-    /// The order of the answer means nothing.
+    /// The longest prefix of `keys` that each live holder (among `candidates`, if given) holds,
+    /// with its media. Holders without the first block are left out. The order is unspecified.
     pub fn lookup<'s>(
         &self,
         keys: &[BlockKey],
         scratch: &'s mut Scratch,
         candidates: Option<&HolderFilter>,
     ) -> Matches<'s> {
-        let whole = self.read(|core| lookup(core, keys, scratch, candidates));
-        if whole.is_err() {
+        let result = self.read(|core| lookup(core, keys, scratch, candidates));
+        if result.is_err() {
             scratch.report.clear();
         }
         scratch.report.matches()
     }
 
-    /// Who holds one block, and on which media.
+    /// The holders of one block, with their media.
     pub fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
         self.read(|core| core.holders(key.0)).unwrap_or_default()
     }
@@ -70,11 +69,10 @@ impl PrefixIndex {
         self.writer.lock().held_by(holder)
     }
 
-    /// Does up to `budget` steps (block slots visited) of the work that ended
-    /// holders left behind; applies do a little of it, too. Returns whether more
-    /// is left. Call it now and then while there is nothing to apply.
+    /// Cleans up after ended holders, visiting at most `budget` block slots. Returns whether work
+    /// remains. Applying deltas does a little of this too; call it periodically when idle.
     pub fn sweep(&self, budget: usize) -> bool {
-        self.writer.lock().tidy(budget)
+        self.writer.lock().run_deferred(budget)
     }
 
     pub fn stats(&self) -> IndexStats {
@@ -83,26 +81,25 @@ impl PrefixIndex {
 
     /// What holders have in common. The writer waits only while sets are listed.
     pub fn sharing(&self) -> Sharing {
-        let records = self.writer.lock().set_records(SETS);
+        let records = self.writer.lock().set_records(MAX_SETS);
         Sharing {
-            is_partial: records.len() == SETS,
+            is_partial: records.len() == MAX_SETS,
             ..sharing(&self.shared.core.load(), &records)
         }
     }
 
-    /// Bytes of all structures, as [`IndexStats::bytes`] has them.
+    /// The same as [`IndexStats::bytes`].
     pub fn bytes(&self) -> usize {
         self.writer.lock().bytes()
     }
 
-    /// Bounds what is applied from now on. What is held beyond a lower bound
-    /// stays.
+    /// Limits future stores. Lowering the limit evicts nothing.
     pub fn set_limits(&self, limits: IndexLimits) {
         self.writer.lock().set_limits(limits);
     }
 
-    /// Memberships refused or forgotten because of the memory limit. While this
-    /// is not 0 answers may be too short, and must say so.
+    /// Memberships refused or dropped because of the memory limit. If this is not 0, matches may be
+    /// too short, and answers must say so.
     pub fn overflowed(&self) -> u64 {
         self.shared.overflowed.load(Ordering::Relaxed)
     }
@@ -112,31 +109,32 @@ impl PrefixIndex {
         look(self.writer.lock().core());
     }
 
-    /// Looks until no name has changed its meaning meanwhile; at last while no
-    /// writer changes anything.
-    fn read<T>(&self, mut look: impl FnMut(&Core) -> Result<T, Torn>) -> Result<T, Torn> {
-        for _ in 0..TRIES {
+    /// Runs `attempt` until the epoch stays the same during a run, as with a seqlock. The last
+    /// resort is a run under the writer's lock.
+    fn read<T>(
+        &self,
+        mut attempt: impl FnMut(&Core) -> Result<T, TornRead>,
+    ) -> Result<T, TornRead> {
+        for _ in 0..LOCK_FREE_ATTEMPTS {
             let epoch = self.shared.epoch.load(Ordering::Acquire);
-            let seen = look(&self.shared.core.load());
+            let result = attempt(&self.shared.core.load());
             fence(Ordering::Acquire);
-            if seen.is_ok() && self.shared.epoch.load(Ordering::Relaxed) == epoch {
-                return seen;
+            if result.is_ok() && self.shared.epoch.load(Ordering::Relaxed) == epoch {
+                return result;
             }
         }
-        let seen = look(self.writer.lock().core());
-        debug_assert!(seen.is_ok(), "the writer's own core is complete");
-        seen
+        let result = attempt(self.writer.lock().core());
+        debug_assert!(result.is_ok(), "the writer's own core is complete");
+        result
     }
 }
 
 /// The holders that a lookup may report; all others count as holding nothing.
 pub type HolderFilter = HashSet<Holder>;
 
-/// Bounds on the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexLimits {
-    /// Most bytes that the index's structures may take. Beyond it, further
-    /// memberships are refused and counted; nothing else changes.
+    /// Memory limit of the index's structures. Memberships beyond it are refused and counted.
     pub max_bytes: usize,
 }
 

@@ -1,9 +1,8 @@
-//! Every distinct holder set once, and the way from one to the next.
+//! Interns holder sets: each distinct set is stored once, and edits map one set to another.
 //!
-//! Sets of one holder live in their id. All others have a record in the set
-//! pages, found again by content, counted by the blocks that refer to it. A
-//! record that nothing refers to rests until the epoch has moved, and is then
-//! used again.
+//! A set with one holder is encoded in its id. Any other set has a record in the set pages, which
+//! is looked up by content and counts the blocks that refer to it. A record without references is
+//! retired, and reused after the epoch has advanced.
 
 mod edits;
 mod space;
@@ -35,21 +34,21 @@ pub(crate) struct Interner {
     by_content: HashTable<u32>,
     space: Space,
     /// Records that may have no reference.
-    resting: Vec<u32>,
+    retired: Vec<u32>,
     edits: EditCache,
-    /// Lanes of the set in the making.
-    making: Vec<u64>,
-    /// Bytes that new pages may take. Set by the owner, used up here.
-    pub(crate) room: usize,
+    /// Lanes of the set being built.
+    building: Vec<u64>,
+    /// The remaining memory budget in bytes. The writer sets it; allocations subtract from it.
+    pub(crate) budget: usize,
 }
 
 impl Interner {
-    /// Bytes of the books and the pages.
+    /// Bytes of the metadata and the pages.
     pub(crate) fn bytes(&self) -> usize {
         self.by_content.allocation_size()
             + self.space.bytes()
-            + (self.resting.capacity() * 4)
-            + self.making.capacity() * 8
+            + (self.retired.capacity() * 4)
+            + self.building.capacity() * 8
             + self.edits.bytes()
     }
 
@@ -57,19 +56,19 @@ impl Interner {
         self.by_content.len()
     }
 
-    /// The records of at most so many sets.
-    pub(crate) fn records(&self, most: usize) -> Vec<u32> {
-        self.by_content.iter().take(most).copied().collect()
+    /// The records of at most `limit` sets.
+    pub(crate) fn records(&self, limit: usize) -> Vec<u32> {
+        self.by_content.iter().take(limit).copied().collect()
     }
 
-    /// Records that may have to be given back.
-    pub(crate) fn resting(&self) -> usize {
-        self.resting.len()
+    /// The number of records that may be reclaimable.
+    pub(crate) fn retired(&self) -> usize {
+        self.retired.len()
     }
 
-    /// Set pages ever used.
-    pub(crate) fn span(&self) -> usize {
-        self.space.span()
+    /// The number of set pages ever used.
+    pub(crate) fn high_water_mark(&self) -> usize {
+        self.space.high_water_mark()
     }
 
     /// The set after an edit. A record that is new has no reference yet.
@@ -93,7 +92,7 @@ impl Interner {
                     slot: theirs,
                     media,
                 },
-                Edit::Take { slot, medium },
+                Edit::Remove { slot, medium },
             ) => {
                 return Ok(if theirs == slot {
                     SetId::one(slot, media.without(medium))
@@ -107,9 +106,9 @@ impl Interner {
             return Ok(known);
         }
         self.load(core, set);
-        // A set that is being moved would come back under another name, and the
-        // edit would seem to have changed something.
-        let after = if edit.apply(&mut self.making) {
+        // Interning an unchanged set from a condemned page would give it a new id, and the edit
+        // would seem to have changed something.
+        let after = if edit.apply(&mut self.building) {
             self.intern(core)?
         } else {
             set
@@ -118,21 +117,21 @@ impl Interner {
         Ok(after)
     }
 
-    /// The set without the slots in `gone` (a word for each span), and out of every
-    /// page that is being emptied.
+    /// The set without the slots in `ended` (one word per span). A record in a condemned page is
+    /// copied to another page.
     pub(crate) fn clean(
         &mut self,
         core: &Core,
         set: SetId,
-        gone: &[u64],
+        ended: &[u64],
     ) -> Result<SetId, SetsFull> {
-        let gone_at = |span: u32| gone.get(span as usize).copied().unwrap_or(0);
+        let ended_at = |span: u32| ended.get(span as usize).copied().unwrap_or(0);
         match set.view() {
             SetView::Empty => return Ok(set),
             SetView::One { slot, .. } => {
-                let (span, bit) = lanes::place(slot);
-                let is_gone = gone_at(span) & bit != 0;
-                return Ok(if is_gone { SetId::EMPTY } else { set });
+                let (span, bit) = lanes::locate(slot);
+                let has_ended = ended_at(span) & bit != 0;
+                return Ok(if has_ended { SetId::EMPTY } else { set });
             }
             SetView::Record(_) => {}
         }
@@ -140,10 +139,10 @@ impl Interner {
             return Ok(known);
         }
         self.load(core, set);
-        for lane in &mut self.making {
-            *lane &= !gone_at(lanes::span(*lane));
+        for lane in &mut self.building {
+            *lane &= !ended_at(lanes::span(*lane));
         }
-        self.making.retain(|lane| lane & lanes::SLOTS != 0);
+        self.building.retain(|lane| lane & lanes::SLOTS != 0);
         let after = self.intern(core)?;
         self.edits.put(set, Edit::Clean, after);
         Ok(after)
@@ -165,17 +164,17 @@ impl Interner {
             let now = header.load(Ordering::Relaxed) - REFERENCE * u64::from(count);
             header.store(now, Ordering::Relaxed);
             if now < REFERENCE {
-                self.resting.push(record);
+                self.retired.push(record);
             }
         }
     }
 
-    /// Gives back the records at rest that nothing refers to. The epoch has moved
-    /// since they came to rest.
-    pub(crate) fn wake(&mut self, core: &Core) {
-        let mut resting = std::mem::take(&mut self.resting);
-        let mut given = false;
-        for record in resting.drain(..) {
+    /// Frees the retired records that have no references. The epoch must have advanced since they
+    /// were retired.
+    pub(crate) fn reclaim(&mut self, core: &Core) {
+        let mut retired = std::mem::take(&mut self.retired);
+        let mut freed = false;
+        for record in retired.drain(..) {
             let header = word(core, record);
             let lanes = header.load(Ordering::Relaxed);
             // A record may be listed twice; the second time its header is 0.
@@ -187,11 +186,11 @@ impl Interner {
                 known.remove();
             }
             header.store(0, Ordering::Relaxed);
-            self.space.give(record, lanes as usize + 1);
-            given = true;
+            self.space.give_back(record, lanes as usize + 1);
+            freed = true;
         }
-        self.resting = resting;
-        if given {
+        self.retired = retired;
+        if freed {
             self.edits.clear();
             self.shrink(core);
         }
@@ -202,9 +201,8 @@ impl Interner {
         self.space.is_sparse()
     }
 
-    /// If much of the set pages is unused, begins to empty them: once edits are
-    /// forgotten no set in the pages of now is found again, so that
-    /// [`Interner::clean`] moves them all.
+    /// Condemns all set pages if they are sparse. Their records leave the lookup by content, so
+    /// [`Interner::clean`] moves them all once the edit cache is cleared.
     pub(crate) fn condemn_if_sparse(&mut self) -> bool {
         let sparse = self.space.condemn_if_sparse();
         if sparse {
@@ -214,13 +212,12 @@ impl Interner {
         sparse
     }
 
-    /// Forgets what edits gave, because [`Edit::Clean`] is about to do something else.
+    /// Clears the edit cache, because the meaning of [`Edit::Clean`] is about to change.
     pub(crate) fn forget_edits(&mut self) {
         self.edits.clear();
     }
 
-    /// The pages that have been emptied, to be dropped by the owner. Call only
-    /// when nothing rests.
+    /// The emptied pages, for the writer to drop. Call only when no record is retired.
     pub(crate) fn take_emptied(&mut self) -> Vec<u32> {
         self.space.take_condemned()
     }
@@ -234,51 +231,51 @@ impl Interner {
         }
     }
 
-    /// Puts the set's lanes into `making`.
+    /// Puts the set's lanes into `building`.
     fn load(&mut self, core: &Core, set: SetId) {
-        // The writer's core has all of them.
-        let _whole = core.read_set(set, &mut self.making);
+        // Cannot fail: the writer's core has all sets.
+        let _infallible = core.read_set(set, &mut self.building);
     }
 
-    /// The id of the set in `making`.
+    /// The id of the set in `building`.
     fn intern(&mut self, core: &Core) -> Result<SetId, SetsFull> {
-        if self.making.is_empty() {
+        if self.building.is_empty() {
             return Ok(SetId::EMPTY);
         }
-        if let Some((slot, media)) = lanes::only(&self.making) {
+        if let Some((slot, media)) = lanes::as_singleton(&self.building) {
             return Ok(SetId::one(slot, media));
         }
-        let (making, space) = (&self.making, &mut self.space);
+        let (building, space) = (&self.building, &mut self.space);
         let is_same = |record: &u32| {
             let lanes = core.lanes(*record).unwrap_or_default();
-            lanes.len() == making.len()
+            lanes.len() == building.len()
                 && lanes
                     .iter()
-                    .zip(making)
+                    .zip(building)
                     .all(|(a, b)| a.load(Ordering::Relaxed) == *b)
         };
         if self.by_content.len() == self.by_content.capacity() {
             let growth = self.by_content.allocation_size() * 2;
-            self.room = self.room.checked_sub(growth).ok_or(SetsFull)?;
+            self.budget = self.budget.checked_sub(growth).ok_or(SetsFull)?;
         }
-        let hash = fold(making.iter().copied(), core.seed);
+        let hash = fold(building.iter().copied(), core.seed);
         match self
             .by_content
             .entry(hash, is_same, |record| content_hash(core, *record))
         {
             Entry::Occupied(known) => Ok(SetId(*known.get())),
-            Entry::Vacant(place) => {
-                let record = space.take(making.len() + 1, &mut self.room, |page| {
-                    let Some(place) = core.set_pages.get(page as usize) else {
+            Entry::Vacant(entry) => {
+                let record = space.take(building.len() + 1, &mut self.budget, |page| {
+                    let Some(entry) = core.set_pages.get(page as usize) else {
                         return false;
                     };
-                    place.set(Arc::new(SetPage::new())).is_ok()
+                    entry.set(Arc::new(SetPage::new())).is_ok()
                 });
                 let record = record.ok_or(SetsFull)?;
-                write(core, record, making);
-                place.insert(record);
+                write(core, record, building);
+                entry.insert(record);
                 // Nothing refers to it yet, and perhaps nothing ever will.
-                self.resting.push(record);
+                self.retired.push(record);
                 Ok(SetId(record))
             }
         }
@@ -291,7 +288,7 @@ fn find_word(core: &Core, at: u32) -> Option<&AtomicU64> {
     Some(&page.0[at as usize % SET_PAGE])
 }
 
-/// The same for the writer, whose core has all of them.
+/// Like [`find_word`] for the writer, whose core has all pages.
 fn word(core: &Core, at: u32) -> &AtomicU64 {
     static NOWHERE: AtomicU64 = AtomicU64::new(0);
     let word = find_word(core, at);
@@ -299,7 +296,7 @@ fn word(core: &Core, at: u32) -> &AtomicU64 {
     word.unwrap_or(&NOWHERE)
 }
 
-/// Blocks that refer to a record; 0 where its page is gone.
+/// The number of blocks that refer to a record; 0 if its page has been dropped.
 pub(crate) fn references(core: &Core, record: u32) -> u64 {
     let header = find_word(core, record);
     header.map_or(0, |header| header.load(Ordering::Relaxed) / REFERENCE)
@@ -309,7 +306,7 @@ fn write(core: &Core, record: u32, lanes: &[u64]) {
     for (at, lane) in (record + 1..).zip(lanes) {
         word(core, at).store(*lane, Ordering::Relaxed);
     }
-    // The block that will name this record is stored later, with release.
+    // The block that refers to this record is stored later, with release ordering.
     word(core, record).store(lanes.len() as u64, Ordering::Release);
 }
 

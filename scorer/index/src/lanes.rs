@@ -1,4 +1,4 @@
-//! The copies of 48 holders on one medium in one word.
+//! Holder sets as bitmaps. A *lane* is one word: which of 48 holders have a block on one medium.
 //!
 //! ```text
 //!  63       50 49    48 47                        0
@@ -7,17 +7,15 @@
 //! └───────────┴────────┴───────────── ─ ─ ─────────┘
 //! ```
 //!
-//! A holder set is a list of lanes in ascending order: of every span, which is 48
-//! neighbouring slots, first the lane of the GPU, then those of slower media.
-//! Lanes without a bit are left out. Nearly every set is on the GPU alone, so
-//! comparing two sets takes one operation per 48 holders; with all four media a
-//! span takes no more words than with four bits of media per slot.
+//! A *span* is 48 consecutive holder slots. A holder set is a list of its non-empty lanes, sorted
+//! by span and then by medium, GPU first. Nearly every set is on the GPU alone, so comparing two
+//! sets takes one operation per 48 holders. Even with all four media, a span takes only four words.
 
 use proto_model::{Medium, MediumSet};
 
 pub(crate) const SPAN: u32 = 48;
 
-/// Lanes per span at most.
+/// The most lanes that a span can have.
 pub(crate) const MEDIA: usize = Medium::ALL.len();
 
 const _: () = assert!(
@@ -25,7 +23,7 @@ const _: () = assert!(
     "a medium has two bits here and in intern/edits.rs"
 );
 
-/// The slots of a lane.
+/// Mask of a lane's slot bits.
 pub(crate) const SLOTS: u64 = (1 << SPAN) - 1;
 
 #[inline]
@@ -50,13 +48,13 @@ pub(crate) fn medium(lane: u64) -> usize {
     (lane >> SPAN) as usize & 3
 }
 
-/// Where a slot is: its span, and its bit in it.
+/// A slot's span, and its bit within the span.
 #[inline]
-pub(crate) fn place(slot: u32) -> (u32, u64) {
+pub(crate) fn locate(slot: u32) -> (u32, u64) {
     (slot / SPAN, 1 << (slot % SPAN))
 }
 
-/// The bits' slots in a span, lowest first.
+/// The slots that `bits` selects in a span, lowest first.
 #[inline]
 pub(crate) fn slots(span: u32, mut bits: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
@@ -73,16 +71,16 @@ pub(crate) fn members(lane: u64) -> impl Iterator<Item = u32> {
     slots(span(lane), lane & SLOTS)
 }
 
-/// The lanes of a set of one.
-pub(crate) fn lone(slot: u32, media: MediumSet) -> impl Iterator<Item = u64> {
-    let (span, bit) = place(slot);
-    let of = Medium::ALL.into_iter();
-    of.filter(move |medium| media.contains(*medium))
+/// The lanes of a set with one holder.
+pub(crate) fn singleton(slot: u32, media: MediumSet) -> impl Iterator<Item = u64> {
+    let (span, bit) = locate(slot);
+    let all = Medium::ALL.into_iter();
+    all.filter(move |medium| media.contains(*medium))
         .map(move |medium| lane(span, medium, bit))
 }
 
-/// The only slot in a set's lanes and its media, if it is only one.
-pub(crate) fn only(set: &[u64]) -> Option<(u32, MediumSet)> {
+/// The slot and its media, if the set has exactly one holder.
+pub(crate) fn as_singleton(set: &[u64]) -> Option<(u32, MediumSet)> {
     let (first, rest) = set.split_first()?;
     let bit = first & SLOTS;
     let is_same = |lane: &u64| span(*lane) == span(*first) && lane & SLOTS == bit;
@@ -94,13 +92,13 @@ pub(crate) fn only(set: &[u64]) -> Option<(u32, MediumSet)> {
     Some((slot, MediumSet::from_bits(media)))
 }
 
-/// Names a set of (holder slot, media): 0 the empty set; with the top bit, one
-/// slot with its media, in the id itself; else the word in the set pages where
-/// the set's record begins.
+/// Identifies a set of (holder slot, media). 0 is the empty set. If the top bit is set, the id
+/// itself holds one slot and its media. Any other id is the offset of the set's record in the set
+/// pages, in words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct SetId(pub(crate) u32);
 
-/// A [`SetId`] taken apart.
+/// A decoded [`SetId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SetView {
     Empty,
@@ -150,7 +148,7 @@ mod tests {
     #[test]
     fn slots_and_places_are_inverse() {
         for wanted in [0, 1, 47, 48, 49, 98_255] {
-            let (span, bit) = place(wanted);
+            let (span, bit) = locate(wanted);
             assert_eq!(slots(span, bit).collect::<Vec<_>>(), [wanted]);
         }
         let lane = lane(2, Medium::Disk, 1 << 47 | 5);
@@ -161,9 +159,9 @@ mod tests {
     #[test]
     fn a_set_of_one_is_known_as_such() {
         for slot in [0, 47, 48, 98_255] {
-            let lanes: Vec<u64> = lone(slot, gpu_and_disk()).collect();
+            let lanes: Vec<u64> = singleton(slot, gpu_and_disk()).collect();
             assert_eq!((lanes.len(), lanes.is_sorted()), (2, true));
-            assert_eq!(only(&lanes), Some((slot, gpu_and_disk())));
+            assert_eq!(as_singleton(&lanes), Some((slot, gpu_and_disk())));
         }
     }
 
@@ -177,7 +175,7 @@ mod tests {
             vec![lane(0, gpu, 1), lane(1, gpu, 1)],
             vec![],
         ] {
-            assert_eq!(only(&two), None, "{two:x?}");
+            assert_eq!(as_singleton(&two), None, "{two:x?}");
         }
     }
 }

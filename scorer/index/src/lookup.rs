@@ -1,27 +1,26 @@
 //! One walk along a prompt's keys.
 //!
-//! Blocks that were stored together lie side by side, so most steps compare
-//! eight of the next keys with eight blocks in memory that have the same set as
-//! those before: no hashing and no set work. Every single block is compared,
-//! because any holder may have lost any block.
+//! Blocks that were stored together are adjacent in memory. Most steps therefore compare eight keys
+//! with eight blocks that have the same set as the previous ones, without a table search or a set
+//! operation. No block is skipped, because any holder may have lost any block.
 
 use proto_model::BlockKey;
 
 use crate::page::{GROUP, PAGE};
-use crate::shared::{Core, Found, TOUCH, Torn};
+use crate::shared::{Core, Found, PREFETCH_BATCH, TornRead};
 use crate::survivors::Step;
 use crate::{HolderFilter, Scratch};
 
-/// After a run shorter than this, blocks are taken to lie here and there.
+/// After a run shorter than this, the next blocks are assumed to be scattered in memory.
 const SCATTERED: usize = 4;
 
-/// Fills `scratch.report`. What it holds after an error means nothing.
+/// Fills `scratch.report`, whose content is invalid after an error.
 pub(crate) fn lookup(
     core: &Core,
     keys: &[BlockKey],
     scratch: &mut Scratch,
     candidates: Option<&HolderFilter>,
-) -> Result<(), Torn> {
+) -> Result<(), TornRead> {
     scratch.report.clear();
     let Some(mut walk) = Walk::begin(core, keys)? else {
         return Ok(());
@@ -29,7 +28,7 @@ pub(crate) fn lookup(
     let Scratch { report, survivors } = scratch;
     survivors.begin(core, walk.at.set, candidates)?;
     while !survivors.is_empty() {
-        walk.same_set();
+        walk.skip_same_set();
         let (set, done) = (walk.at.set, walk.done);
         if !walk.advance()? {
             break;
@@ -42,7 +41,7 @@ pub(crate) fn lookup(
     Ok(())
 }
 
-/// Where a lookup stands.
+/// The position of a lookup.
 struct Walk<'a> {
     core: &'a Core,
     keys: &'a [BlockKey],
@@ -50,14 +49,14 @@ struct Walk<'a> {
     done: usize,
     /// The last block found.
     at: Found<'a>,
-    /// Where the present run began.
+    /// The index of the key that began the current run.
     run: usize,
-    /// Keys whose memory has been looked at beforehand.
-    touched: usize,
+    /// Keys before this index have been prefetched.
+    prefetched: usize,
 }
 
 impl<'a> Walk<'a> {
-    fn begin(core: &'a Core, keys: &'a [BlockKey]) -> Result<Option<Self>, Torn> {
+    fn begin(core: &'a Core, keys: &'a [BlockKey]) -> Result<Option<Self>, TornRead> {
         let Some(first) = keys.first() else {
             return Ok(None);
         };
@@ -67,13 +66,13 @@ impl<'a> Walk<'a> {
             done: 1,
             at,
             run: 0,
-            touched: 1,
+            prefetched: 1,
         }))
     }
 
-    /// Takes all blocks that follow in memory and have the same set.
+    /// Advances over all matching blocks that are next in memory and have the same set.
     #[inline]
-    fn same_set(&mut self) {
+    fn skip_same_set(&mut self) {
         loop {
             let (next, keys) = (self.at.offset + 1, &self.keys[self.done..]);
             if next >= PAGE || keys.is_empty() {
@@ -82,9 +81,9 @@ impl<'a> Walk<'a> {
             let page = self.at.page;
             let mut blocks = 0;
             if next.is_multiple_of(GROUP) {
-                blocks = page.groups_with(next, self.at.set, keys, &self.core.shares);
+                blocks = page.groups_with(next, self.at.set, keys, &self.core.checksum);
                 if blocks == 0 {
-                    self.prepare(next);
+                    self.prefetch_run_end(next);
                 }
             }
             if blocks == 0 {
@@ -98,24 +97,25 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Asks for all that is needed to see whether the run ends before an offset
-    /// and where it goes on: one wait instead of three.
+    /// Prefetches both the block at `offset` and the next key's table entry. If the run ends here,
+    /// three cache misses then overlap.
     #[inline]
-    fn prepare(&self, offset: usize) {
+    fn prefetch_run_end(&self, offset: usize) {
         self.at.page.prefetch(offset);
         self.core.prefetch_entry(self.keys[self.done].0);
     }
 
-    /// Goes on to the blocks that come next, wherever they are; false if nobody holds them.
+    /// Advances to the next block or group. Returns false if the keys end or the next block is not
+    /// in the index.
     #[inline]
-    fn advance(&mut self) -> Result<bool, Torn> {
+    fn advance(&mut self) -> Result<bool, TornRead> {
         if self.done == self.keys.len() {
             return Ok(false);
         }
-        let (last, blocks) = match self.beside() {
+        let (last, blocks) = match self.next_adjacent() {
             Some(next) => next,
             None => {
-                let Some(next) = self.elsewhere()? else {
+                let Some(next) = self.next_by_table()? else {
                     return Ok(false);
                 };
                 self.run = self.done;
@@ -127,9 +127,9 @@ impl<'a> Walk<'a> {
         Ok(true)
     }
 
-    /// The next blocks if they follow in memory, too: the last one, and how many.
+    /// The next block or group, if it is next in memory too: its last block and its length.
     #[inline]
-    fn beside(&self) -> Option<(Found<'a>, usize)> {
+    fn next_adjacent(&self) -> Option<(Found<'a>, usize)> {
         let (next, keys) = (self.at.offset + 1, &self.keys[self.done..]);
         if next >= PAGE {
             return None;
@@ -141,35 +141,36 @@ impl<'a> Walk<'a> {
         };
         if next.is_multiple_of(GROUP)
             && let Some(group) = keys.first_chunk()
-            && let Some(set) = page.group_set(next, || self.core.shares.sum(group))
+            && let Some(set) = page.group_set(next, || self.core.checksum.sum(group))
         {
             return Some(found(set, GROUP));
         }
         page.set_of(next, keys[0].0).map(|set| found(set, 1))
     }
 
-    /// The same if they lie anywhere else.
-    fn elsewhere(&mut self) -> Result<Option<(Found<'a>, usize)>, Torn> {
-        if self.done - self.run < SCATTERED && self.done >= self.touched {
-            self.touched = self.keys.len().min(self.done + TOUCH);
-            self.core.touch(&self.keys[self.done..self.touched]);
+    /// Like [`Walk::next_adjacent`], but searches the table.
+    fn next_by_table(&mut self) -> Result<Option<(Found<'a>, usize)>, TornRead> {
+        if self.done - self.run < SCATTERED && self.done >= self.prefetched {
+            self.prefetched = self.keys.len().min(self.done + PREFETCH_BATCH);
+            self.core
+                .prefetch_keys(&self.keys[self.done..self.prefetched]);
         }
         let keys = &self.keys[self.done..];
         let found = self.core.find(keys[0].0)?;
         Ok(found.map(|mut at| {
-            let blocks = self.arrive(&at, keys);
+            let blocks = self.matched_at(&at, keys);
             at.offset += blocks - 1;
             (at, blocks)
         }))
     }
 
-    /// How many blocks a place that was found has for the next keys: all of its
-    /// group, if that begins there and has one set.
+    /// How many of `keys` match at a block just found: eight if it begins a matching group with a
+    /// common set, otherwise one.
     #[inline]
-    fn arrive(&self, at: &Found<'_>, keys: &[BlockKey]) -> usize {
+    fn matched_at(&self, at: &Found<'_>, keys: &[BlockKey]) -> usize {
         match keys.first_chunk() {
             Some(keys) if at.offset.is_multiple_of(GROUP) => {
-                let sum = || self.core.shares.sum(keys);
+                let sum = || self.core.checksum.sum(keys);
                 let is_whole = at.page.group_set(at.offset, sum) == Some(at.set);
                 if is_whole { GROUP } else { 1 }
             }

@@ -1,11 +1,11 @@
-//! What a lookup answers, and the memory that it reuses.
+//! The result of a lookup, and the memory that lookups reuse.
 
 use std::sync::atomic::AtomicU64;
 
 use proto_model::{Holder, Medium};
 
 use crate::lanes::SPAN;
-use crate::shared::living;
+use crate::shared::live_holder;
 use crate::survivors::Survivors;
 
 /// How much of the prompt one holder holds, from the first block on, without a
@@ -43,16 +43,14 @@ impl Match {
             .unwrap_or(self.blocks)
     }
 
-    /// The numbers of a holder whose first blocks all have one medium as their
-    /// fastest.
-    fn alike(blocks: u32, medium: Medium) -> Self {
+    /// A match, without a holder yet, whose blocks all have `medium` as their fastest.
+    fn uniform(blocks: u32, medium: Medium) -> Self {
         let mut matched = Self::new(Holder(0));
         matched.extend(medium, blocks);
         matched
     }
 
-    /// The same numbers for another holder.
-    pub(crate) fn of(self, holder: Holder) -> Self {
+    pub(crate) fn with_holder(self, holder: Holder) -> Self {
         Self { holder, ..self }
     }
 
@@ -68,7 +66,7 @@ impl Match {
     }
 }
 
-/// Holders that drop out together have the same numbers: those are kept once.
+/// The counts of holders that drop out at the same block, stored once for all of them.
 #[derive(Debug, Clone, Copy)]
 struct MatchGroup {
     /// Where in the list of holders the next group begins.
@@ -78,12 +76,12 @@ struct MatchGroup {
     fastest: Medium,
 }
 
-/// The matches of one lookup, in no order that means anything.
+/// The matches of one lookup, in unspecified order.
 #[derive(Debug, Clone, Copy)]
 pub struct Matches<'s> {
     holders: &'s [Holder],
     groups: &'s [MatchGroup],
-    /// Those of holders that have changed medium.
+    /// Matches whose fastest medium changes along the prefix.
     mixed: &'s [Match],
 }
 
@@ -93,7 +91,6 @@ impl<'s> Matches<'s> {
         self.holders.len() + self.mixed.len()
     }
 
-    /// Whether nobody holds the first block.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -101,7 +98,7 @@ impl<'s> Matches<'s> {
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Match> + use<'s> {
         let Self { holders, mixed, .. } = *self;
         let mut groups = self.groups.iter();
-        let (mut end, mut numbers) = (0, Match::new(Holder(0)));
+        let (mut end, mut counts) = (0, Match::new(Holder(0)));
         (0..self.len()).map(move |at| {
             let Some(&holder) = holders.get(at) else {
                 return mixed[at - holders.len()];
@@ -110,17 +107,16 @@ impl<'s> Matches<'s> {
                 && let Some(group) = groups.next()
             {
                 end = group.end;
-                numbers = Match::alike(group.blocks, group.fastest);
+                counts = Match::uniform(group.blocks, group.fastest);
             }
-            numbers.of(holder)
+            counts.with_holder(holder)
         })
     }
 }
 
-/// Matches as they are found.
 #[derive(Debug, Default)]
 pub(crate) struct MatchCollector {
-    /// Only the first `found` mean something; the others are room.
+    /// Only the first `found` are valid; the rest is spare capacity.
     holders: Vec<Holder>,
     found: usize,
     groups: Vec<MatchGroup>,
@@ -137,11 +133,11 @@ impl MatchCollector {
         self.mixed.clear();
     }
 
-    /// Adds those of a span's slots that are taken, all of whose `blocks` have one
-    /// medium as their fastest. A vacant slot's entry is overwritten by the next match.
-    /// That avoids a branch for each of a popular prompt's thousands of matches.
+    /// Adds the live holders among a span's `slots`, each with `blocks` blocks on the same fastest
+    /// medium. A vacant slot's entry is overwritten by the next match. That avoids a branch for
+    /// each of a popular prompt's thousands of matches.
     #[inline]
-    pub(crate) fn alike(
+    pub(crate) fn push_uniform(
         &mut self,
         roster: &[AtomicU64],
         mut slots: u64,
@@ -150,7 +146,9 @@ impl MatchCollector {
         let mut added = 0;
         let room = self.room();
         while slots != 0 {
-            let holder = roster.get(slots.trailing_zeros() as usize).and_then(living);
+            let holder = roster
+                .get(slots.trailing_zeros() as usize)
+                .and_then(live_holder);
             room[added % ROOM] = holder.unwrap_or(Holder(0));
             added += usize::from(holder.is_some());
             slots &= slots - 1;
@@ -161,7 +159,7 @@ impl MatchCollector {
         }
     }
 
-    /// Says what the holders added last have in common.
+    /// Records the counts of the holders just added.
     #[inline]
     fn group(&mut self, blocks: u32, fastest: Medium) {
         let end = self.found;
@@ -175,8 +173,7 @@ impl MatchCollector {
         }
     }
 
-    /// Adds any other.
-    pub(crate) fn mixed(&mut self, matched: Match) {
+    pub(crate) fn push_mixed(&mut self, matched: Match) {
         self.mixed.push(matched);
     }
 
@@ -214,7 +211,6 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Empty; grows with the first lookups.
     pub fn new() -> Self {
         Self::default()
     }

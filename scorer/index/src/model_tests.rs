@@ -1,4 +1,4 @@
-//! Random histories against a model that could not be simpler.
+//! Random histories, compared with a naive model.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use proto_model::{BlockKey, Delta, Endpoint, Holder, Medium, MediumSet, Publishe
 use crate::audit::audit;
 use crate::{HolderFilter, IndexLimits, PrefixIndex, Scratch};
 
-/// What holders' books and lists may take beyond the limit, which guards blocks.
+/// Bytes that the roster and free lists may take beyond the limit, which applies to blocks.
 const SMALL_BOOKS: usize = 28 << 10;
 
 /// The model: every block's holders and their media.
@@ -132,7 +132,7 @@ pub(crate) fn answer(
     answer
 }
 
-/// What may happen; numbers are reduced to what exists.
+/// One step of a history. Indexes are reduced to the range that exists.
 #[derive(Debug, Clone)]
 enum Event {
     Begin,

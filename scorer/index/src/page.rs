@@ -1,16 +1,16 @@
-//! Blocks side by side, and what can be said about eight of them at once.
+//! Pages of blocks, with a summary of each *group* of eight.
 //!
 //! ```text
 //!           ┌──── group ────┐
 //!  keys     k0 k1 k2 ... k7 │ k8 ...      8 B each
 //!  sets     s0 s1 s2 ... s7 │ s8 ...      4 B each
-//!  shared   the set of all eight, or 0    4 B per group
-//!  sums     of the shares of k0 to k7     8 B per group
+//!  common   the set of all eight, or 0    4 B per group
+//!  sums     checksum of k0 to k7          8 B per group
 //! ```
 //!
-//! A lookup along a long run reads the last two only: an eighth of the memory.
-//! Eight keys of a prompt that have the group's sum are the group's keys: that
-//! others have it is as unlikely as that two blocks have the same key.
+//! A lookup along a long run reads only the last two arrays, an eighth of the memory. Eight keys
+//! with a group's checksum are taken to be the group's keys. A false match is as unlikely as two
+//! blocks with the same key.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -26,24 +26,24 @@ const GROUPS: usize = PAGE / GROUP;
 
 const LINE: usize = 64;
 
-/// Blocks that lie side by side, in prefix order as far as possible.
+/// Adjacent blocks, in prefix order as far as possible.
 #[derive(Debug)]
 pub(crate) struct Page {
     /// The set of all blocks of a group; empty if they have different ones.
-    shared: [AtomicU32; GROUPS],
-    /// The shares of all keys of a group, those of free slots included.
+    common: [AtomicU32; GROUPS],
+    /// The checksum of a group's keys, including the stale keys of free slots.
     sums: [AtomicU64; GROUPS],
-    /// Who holds the block; empty if the slot is free.
+    /// The block's holders; empty if the slot is free.
     sets: [AtomicU32; PAGE],
     /// The key; meaningful only if the set, read *before* it, is not empty.
     keys: [AtomicU64; PAGE],
 }
 
 impl Page {
-    pub(crate) fn new(shares: &Shares) -> Self {
-        let empty = shares.sum(&[BlockKey(0); GROUP]);
+    pub(crate) fn new(checksum: &GroupChecksum) -> Self {
+        let empty = checksum.sum(&[BlockKey(0); GROUP]);
         Self {
-            shared: std::array::from_fn(|_| AtomicU32::new(0)),
+            common: std::array::from_fn(|_| AtomicU32::new(0)),
             sums: std::array::from_fn(|_| AtomicU64::new(empty)),
             sets: std::array::from_fn(|_| AtomicU32::new(0)),
             keys: std::array::from_fn(|_| AtomicU64::new(0)),
@@ -60,66 +60,64 @@ impl Page {
         self.keys[offset].load(Ordering::Acquire)
     }
 
-    /// The set of a slot, if its block is the one with the key, and held.
+    /// The set of a slot, if the slot is occupied and has this key.
     #[inline]
     pub(crate) fn set_of(&self, offset: usize, key: u64) -> Option<SetId> {
-        // The set first: only then is the key surely the one that it belongs to.
+        // Read the set first, or the key could be that of the slot's previous block.
         let set = self.set(offset);
         (set != SetId::EMPTY && self.key(offset) == key).then_some(set)
     }
 
-    /// Asks for the memory that a look at a slot needs.
     #[inline]
     pub(crate) fn prefetch(&self, offset: usize) {
         prefetch(&self.sets[offset]);
         prefetch(&self.keys[offset]);
     }
 
-    /// Asks for the memory that going on from a slot needs, too.
+    /// Prefetches a slot and the summaries of the groups from there on.
     #[inline]
     pub(crate) fn prefetch_run(&self, offset: usize) {
         self.prefetch(offset);
         let groups = offset / GROUP..GROUPS;
         for group in groups.clone().step_by(LINE / 4).take(2) {
-            prefetch(&self.shared[group]);
+            prefetch(&self.common[group]);
         }
         for group in groups.step_by(LINE / 8).take(4) {
             prefetch(&self.sums[group]);
         }
     }
 
-    /// The set that all blocks of the group at `offset` have, if it is one.
+    /// The common set of the group at `offset`; empty if it has none.
     #[inline]
-    pub(crate) fn shared_set(&self, offset: usize) -> SetId {
-        SetId(self.shared[offset / GROUP].load(Ordering::Acquire))
+    pub(crate) fn common_set(&self, offset: usize) -> SetId {
+        SetId(self.common[offset / GROUP].load(Ordering::Acquire))
     }
 
-    /// The set of all blocks of the group at `offset`, if it is one and their keys
-    /// have the sum.
+    /// The common set of the group at `offset`, if it has one and its checksum is `sum`.
     #[inline]
     pub(crate) fn group_set(&self, offset: usize, sum: impl FnOnce() -> u64) -> Option<SetId> {
-        let set = self.shared_set(offset);
+        let set = self.common_set(offset);
         let is_same = || self.sums[offset / GROUP].load(Ordering::Relaxed) == sum();
         (set != SetId::EMPTY && is_same()).then_some(set)
     }
 
-    /// How many of the keys, in whole groups, are those of the groups from
-    /// `offset` on, which have the set in common.
+    /// How many of `keys` match from `offset` on, counting only whole groups with the common set
+    /// `set`.
     #[inline]
     pub(crate) fn groups_with(
         &self,
         offset: usize,
         set: SetId,
         keys: &[BlockKey],
-        shares: &Shares,
+        checksum: &GroupChecksum,
     ) -> usize {
         let begin = offset / GROUP;
-        let groups = self.shared[begin..].iter().zip(&self.sums[begin..]);
+        let groups = self.common[begin..].iter().zip(&self.sums[begin..]);
         let mut same = 0;
-        for ((shared, sum), keys) in groups.zip(keys.as_chunks::<GROUP>().0) {
-            // The set first: a sum from before would be that of a free slot's old key.
-            let is_shared = shared.load(Ordering::Acquire) == set.0;
-            if !is_shared || sum.load(Ordering::Relaxed) != shares.sum(keys) {
+        for ((common, sum), keys) in groups.zip(keys.as_chunks::<GROUP>().0) {
+            // Read the set first, or the sum could still include a free slot's stale key.
+            let is_common = common.load(Ordering::Acquire) == set.0;
+            if !is_common || sum.load(Ordering::Relaxed) != checksum.sum(keys) {
                 break;
             }
             same += GROUP;
@@ -127,35 +125,34 @@ impl Page {
         same
     }
 
-    /// Changes who holds the block in a slot. [`Page::settle`] its group when
-    /// that is done.
+    /// Replaces a slot's set. Call [`Page::update_common`] after the last change to its group.
     #[inline]
     pub(crate) fn put_set(&self, offset: usize, set: SetId) {
-        let shared = &self.shared[offset / GROUP];
-        if shared.load(Ordering::Relaxed) != 0 {
-            shared.store(0, Ordering::Release);
+        let common = &self.common[offset / GROUP];
+        if common.load(Ordering::Relaxed) != 0 {
+            common.store(0, Ordering::Release);
         }
         self.sets[offset].store(set.0, Ordering::Release);
     }
 
-    /// Changes who holds the blocks of the group at `offset`: all the same.
+    /// Gives all blocks of the group at `offset` the same set.
     #[inline]
     pub(crate) fn put_group(&self, offset: usize, set: SetId) {
-        let shared = &self.shared[offset / GROUP];
-        shared.store(0, Ordering::Release);
+        let common = &self.common[offset / GROUP];
+        common.store(0, Ordering::Release);
         for block in &self.sets[offset..][..GROUP] {
             block.store(set.0, Ordering::Release);
         }
-        shared.store(set.0, Ordering::Release);
+        common.store(set.0, Ordering::Release);
     }
 
     /// Puts a block into a free slot, the key before the set.
     #[inline]
-    pub(crate) fn put(&self, offset: usize, key: u64, set: SetId, shares: &Shares) {
+    pub(crate) fn put(&self, offset: usize, key: u64, set: SetId, checksum: &GroupChecksum) {
         let sum = &self.sums[offset / GROUP];
-        let before = shares.of(offset, self.keys[offset].load(Ordering::Relaxed));
+        let before = checksum.term_at(offset, self.keys[offset].load(Ordering::Relaxed));
         let others = sum.load(Ordering::Relaxed).wrapping_sub(before);
-        let now = others.wrapping_add(shares.of(offset, key));
+        let now = others.wrapping_add(checksum.term_at(offset, key));
         sum.store(now, Ordering::Relaxed);
         self.keys[offset].store(key, Ordering::Release);
         self.put_set(offset, set);
@@ -168,61 +165,60 @@ impl Page {
         offset: usize,
         keys: &[BlockKey; GROUP],
         set: SetId,
-        shares: &Shares,
+        checksum: &GroupChecksum,
     ) {
-        self.sums[offset / GROUP].store(shares.sum(keys), Ordering::Relaxed);
-        for (place, key) in self.keys[offset..][..GROUP].iter().zip(keys) {
-            place.store(key.0, Ordering::Relaxed);
+        self.sums[offset / GROUP].store(checksum.sum(keys), Ordering::Relaxed);
+        for (slot, key) in self.keys[offset..][..GROUP].iter().zip(keys) {
+            slot.store(key.0, Ordering::Relaxed);
         }
         self.put_group(offset, set);
     }
 
-    /// Says of the group of a slot whether all its blocks have one set.
+    /// Recomputes the common set of a slot's group.
     #[inline]
-    pub(crate) fn settle(&self, offset: usize) {
+    pub(crate) fn update_common(&self, offset: usize) {
         let group = offset / GROUP;
         let sets = &self.sets[group * GROUP..][..GROUP];
         let first = sets[0].load(Ordering::Relaxed);
         let differ = sets.iter().fold(0, |differ, set| {
             differ | (set.load(Ordering::Relaxed) ^ first)
         });
-        let shared = if differ == 0 { first } else { 0 };
-        if self.shared[group].load(Ordering::Relaxed) != shared {
-            self.shared[group].store(shared, Ordering::Release);
+        let common = if differ == 0 { first } else { 0 };
+        if self.common[group].load(Ordering::Relaxed) != common {
+            self.common[group].store(common, Ordering::Release);
         }
     }
 
-    /// Whether what the page says about its groups is true.
+    /// Asserts that the summaries of all groups are right.
     #[cfg(test)]
-    pub(crate) fn audit(&self, shares: &Shares) {
+    pub(crate) fn audit(&self, checksum: &GroupChecksum) {
         for group in 0..GROUPS {
             let slots = || group * GROUP..(group + 1) * GROUP;
             let keys = std::array::from_fn(|at| BlockKey(self.key(group * GROUP + at)));
-            let sum = shares.sum(&keys);
+            let sum = checksum.sum(&keys);
             assert_eq!(self.sums[group].load(Ordering::Relaxed), sum, "{group}");
-            let shared = SetId(self.shared[group].load(Ordering::Relaxed));
+            let common = SetId(self.common[group].load(Ordering::Relaxed));
             let agree = slots().all(|at| self.set(at) == self.set(slots().start));
             let expected = if agree {
                 self.set(slots().start)
             } else {
                 SetId::EMPTY
             };
-            assert_eq!(shared, expected, "settled: {group}");
+            assert_eq!(common, expected, "settled: {group}");
         }
     }
 }
 
-/// What the eight keys of a group add to its sum.
+/// The keyed checksum of a group: a sum with one term per block key.
 ///
-/// The sum is NH, of the message authentication code UMAC (Black et al.,
-/// CRYPTO 1999), with "exclusive or" in the place of the addition: both halves of
-/// every key are mixed with a secret of their place, and multiplied. For any two
-/// groups of keys, whoever chose them, at most a few of 2³² secrets give equal
-/// sums; for keys that are hashes equal sums are as rare as equal keys.
+/// This is NH from the message authentication code UMAC (Black et al., CRYPTO 1999), with XOR
+/// instead of addition. Each key is mixed with the secret for its position, and its two halves are
+/// multiplied. For any two groups, even ones that an attacker chose, at most a few in 2³² secrets
+/// give equal sums. For keys that are hashes, equal sums are as rare as equal keys.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shares([u64; GROUP]);
+pub(crate) struct GroupChecksum([u64; GROUP]);
 
-impl Shares {
+impl GroupChecksum {
     /// Secrets made from a seed, by the steps of SplitMix64.
     pub(crate) fn new(seed: u64) -> Self {
         let mut state = seed;
@@ -234,67 +230,63 @@ impl Shares {
         }))
     }
 
-    /// The share of a key that lies at an offset of its page.
+    /// The term of the key at an offset of its page.
     #[inline]
-    pub(crate) fn of(&self, offset: usize, key: u64) -> u64 {
-        share(self.0[offset % GROUP], key)
+    pub(crate) fn term_at(&self, offset: usize, key: u64) -> u64 {
+        term(self.0[offset % GROUP], key)
     }
 
-    /// The sum of a group.
     #[inline]
     pub(crate) fn sum(&self, keys: &[BlockKey; GROUP]) -> u64 {
-        let shares = self.0.iter().zip(keys);
-        shares.fold(0, |sum, (secret, key)| {
-            sum.wrapping_add(share(*secret, key.0))
+        let pairs = self.0.iter().zip(keys);
+        pairs.fold(0, |sum, (secret, key)| {
+            sum.wrapping_add(term(*secret, key.0))
         })
     }
 
-    /// The sum of a group whose last block has the first key.
+    /// The sum for keys that are given in reverse order.
     #[inline]
     pub(crate) fn sum_reversed(&self, keys: &[BlockKey; GROUP]) -> u64 {
-        let shares = self.0.iter().rev().zip(keys);
-        shares.fold(0, |sum, (secret, key)| {
-            sum.wrapping_add(share(*secret, key.0))
+        let pairs = self.0.iter().rev().zip(keys);
+        pairs.fold(0, |sum, (secret, key)| {
+            sum.wrapping_add(term(*secret, key.0))
         })
     }
 }
 
-/// A product of 32 by 32 bits: every x86-64 can do two at once.
+/// Multiplies 32 by 32 bits, of which every x86-64 processor can do two at once.
 #[inline]
-fn share(secret: u64, key: u64) -> u64 {
+fn term(secret: u64, key: u64) -> u64 {
     let mixed = key ^ secret;
     (mixed & 0xffff_ffff) * (mixed >> 32)
 }
 
-/// Asks for the first cache line of something that will be read soon, so that the wait for the
-/// next keys' lines and the work on the present key are one time and not two. A search in the
-/// table goes to a line that nothing else has just used.
+/// Prefetches the first cache line of `target`. A table search nearly always misses the cache;
+/// prefetching overlaps the misses of the next keys with the work on the current one.
 #[inline]
-pub(crate) fn prefetch<T>(soon: &T) {
+pub(crate) fn prefetch<T>(target: &T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    ask::<T, { std::arch::x86_64::_MM_HINT_T0 }>(soon);
+    prefetch_with_hint::<T, { std::arch::x86_64::_MM_HINT_T0 }>(target);
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _nothing = soon;
+    let _unused = target;
 }
 
-/// The same for something that will be written: the line then belongs to this
-/// processor alone, and no second wait comes with the write.
+/// Prefetches with exclusive ownership of the line, so that the write does not stall again.
 #[inline]
-pub(crate) fn prefetch_to_write<T>(soon: &T) {
+pub(crate) fn prefetch_to_write<T>(target: &T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    ask::<T, { std::arch::x86_64::_MM_HINT_ET0 }>(soon);
+    prefetch_with_hint::<T, { std::arch::x86_64::_MM_HINT_ET0 }>(target);
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _nothing = soon;
+    let _unused = target;
 }
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 #[inline]
-fn ask<T, const HINT: i32>(soon: &T) {
+fn prefetch_with_hint<T, const HINT: i32>(target: &T) {
     #[expect(unsafe_code, reason = "the only way to name the instruction")]
-    // SAFETY: both instructions are part of x86-64 as every processor has it that
-    // runs it (the second is skipped by those that do not know it). They change
-    // nothing that a program can see, and cannot fail, whatever the address.
+    // SAFETY: every x86-64 processor accepts both instructions (those without `PREFETCHW` treat it
+    // as a no-op). They have no visible effect and cannot fault, whatever the address.
     unsafe {
-        std::arch::x86_64::_mm_prefetch::<HINT>(std::ptr::from_ref(soon).cast());
+        std::arch::x86_64::_mm_prefetch::<HINT>(std::ptr::from_ref(target).cast());
     }
 }

@@ -1,4 +1,4 @@
-//! Which holder has which slot: the writer's own book.
+//! Assigns slots to holders. Private to the writer.
 
 use hashbrown::HashMap;
 use proto_model::{Holder, Medium};
@@ -6,27 +6,26 @@ use proto_model::{Holder, Medium};
 use crate::lanes::{MEDIA, SPAN};
 use crate::shared::SET_PAGE;
 
-/// Slots at most: a record with all of them on all media must fit a page.
+/// The number of slots is limited because a record with all of them on all media must fit a page.
 pub(crate) const MAX_SLOTS: u32 = (SET_PAGE - 2) as u32 / MEDIA as u32 * SPAN;
 
-/// See the module's words. A slot is used again only after the sweep has taken
-/// it out of every set, and the epoch has moved since.
+/// A slot is reused only after the sweep has removed it from every set and the epoch has advanced.
 #[derive(Debug, Default)]
 pub(crate) struct Roster {
     by_holder: HashMap<Holder, u32>,
     /// Memberships of each slot, by medium.
     counts: Vec<[u64; MEDIA]>,
     free: Vec<u32>,
-    /// Ended; the sweep has not begun with them.
+    /// Slots of ended holders that wait for the next round of the sweep.
     ended: Vec<u32>,
-    resting: Vec<u32>,
+    retired: Vec<u32>,
 }
 
 impl Roster {
     pub(crate) fn bytes(&self) -> usize {
         self.by_holder.allocation_size()
             + self.counts.capacity() * size_of::<[u64; MEDIA]>()
-            + (self.free.capacity() + self.ended.capacity() + self.resting.capacity()) * 4
+            + (self.free.capacity() + self.ended.capacity() + self.retired.capacity()) * 4
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -37,8 +36,8 @@ impl Roster {
         self.by_holder.get(&holder).copied()
     }
 
-    /// Slots ever used.
-    pub(crate) fn span(&self) -> usize {
+    /// The number of slots ever used.
+    pub(crate) fn high_water_mark(&self) -> usize {
         self.counts.len()
     }
 
@@ -57,7 +56,8 @@ impl Roster {
         Some(slot)
     }
 
-    /// Ends a holder; its slot waits for the sweep. Gives also its memberships.
+    /// Ends a holder and queues its slot for the sweep. Returns the slot and its number of
+    /// memberships.
     pub(crate) fn end(&mut self, holder: Holder) -> Option<(u32, u64)> {
         let slot = self.by_holder.remove(&holder)?;
         self.ended.push(slot);
@@ -71,7 +71,7 @@ impl Roster {
         slot.map_or([0; MEDIA], |slot| self.counts[slot as usize])
     }
 
-    /// Counts memberships in or out. Those of ended holders are not counted.
+    /// Adjusts a live holder's count of memberships.
     #[inline]
     pub(crate) fn count(&mut self, slot: u32, medium: Medium, change: i64) {
         let count = &mut self.counts[slot as usize][medium as usize];
@@ -87,17 +87,17 @@ impl Roster {
         !self.ended.is_empty()
     }
 
-    /// The sweep has taken these out of all sets.
-    pub(crate) fn rest(&mut self, slots: &[u32]) {
-        self.resting.extend_from_slice(slots);
+    /// Retires slots that the sweep has removed from all sets.
+    pub(crate) fn retire(&mut self, slots: &[u32]) {
+        self.retired.extend_from_slice(slots);
     }
 
-    pub(crate) fn resting(&self) -> usize {
-        self.resting.len()
+    pub(crate) fn retired(&self) -> usize {
+        self.retired.len()
     }
 
-    /// Makes slots at rest usable. The epoch has moved since they were given.
-    pub(crate) fn wake(&mut self) {
-        self.free.append(&mut self.resting);
+    /// Frees the retired slots. The epoch must have advanced since they were retired.
+    pub(crate) fn reclaim(&mut self) {
+        self.free.append(&mut self.retired);
     }
 }

@@ -1,5 +1,5 @@
-//! What readers see. Everything here is changed by one writer and read by any
-//! number of readers at the same time, through atomics only.
+//! The structures that readers see. One writer changes them while any number of readers read them,
+//! through atomics only.
 
 #[cfg(test)]
 mod interleave;
@@ -13,29 +13,27 @@ use proto_model::{BlockKey, Holder, Medium, MediumSet};
 
 use crate::lanes;
 use crate::lanes::{SetId, SetView};
-use crate::page::Shares;
+use crate::page::GroupChecksum;
 use crate::page::{PAGE, Page};
 use crate::table::{KeyHash, SUB_TABLES, SubTable};
 
 /// Words per set page; no record is longer.
 pub(crate) const SET_PAGE: usize = 8192;
 
-/// Keys searched for side by side, where blocks lie here and there.
-pub(crate) const TOUCH: usize = 16;
+/// Keys that are prefetched together when blocks are scattered.
+pub(crate) const PREFETCH_BATCH: usize = 16;
 
-/// Marks a living holder in the roster.
+/// Marks a live holder in the roster.
 const LIVE: u64 = 1 << 32;
 
-/// The one thing that a lookup and the writer share.
+/// All that readers and the writer share.
 #[derive(Debug)]
 pub(crate) struct SharedIndex {
-    /// Where everything is now.
     pub(crate) core: ArcSwap<Core>,
-    /// Grows before anything is used a second time (block slots, set records,
-    /// holder slots) and after every new `core`. A lookup during which it stood
-    /// still has seen every name with one meaning only.
+    /// Advances before a block slot, set record or holder slot is reused, and after each new
+    /// `core`. A lookup that saw no change of the epoch has seen no reused slot or record.
     pub(crate) epoch: AtomicU64,
-    /// Memberships refused for want of memory.
+    /// Memberships refused or dropped because of the memory limit.
     pub(crate) overflowed: AtomicU64,
 }
 
@@ -48,31 +46,29 @@ impl SharedIndex {
         }
     }
 
-    /// Lets readers see a new core.
     pub(crate) fn publish(&self, core: &Arc<Core>) {
         self.core.store(Arc::clone(core));
         self.bump();
     }
 
-    /// Makes every lookup now under way begin again. What the caller stores
-    /// afterwards is seen only together with the new epoch.
+    /// Restarts all running lookups. A reader that sees the caller's later stores also sees the new
+    /// epoch.
     pub(crate) fn bump(&self) {
         self.epoch.fetch_add(1, Ordering::AcqRel);
         fence(Ordering::Release);
     }
 }
 
-/// Pages by number; a place is filled once, and emptied only in a later core.
+/// Pages by number. An entry is set once; only a new directory in a later core removes it.
 pub(crate) type Directory<T> = Arc<[OnceLock<Arc<T>>]>;
 
-/// A directory with room for `len` pages that begins like `old`, without the
-/// pages for which `keep` is false.
+/// A directory of `len` entries, with those pages of `old` for which `keep` is true.
 pub(crate) fn directory<T>(
     old: &[OnceLock<Arc<T>>],
     len: usize,
     keep: impl Fn(usize) -> bool,
 ) -> Directory<T> {
-    let place = |number: usize| {
+    let entry = |number: usize| {
         let page = OnceLock::new();
         if let Some(old) = old
             .get(number)
@@ -83,11 +79,11 @@ pub(crate) fn directory<T>(
         }
         page
     };
-    (0..len).map(place).collect()
+    (0..len).map(entry).collect()
 }
 
-/// Records of holder sets: a header (count of lanes in the low 16 bits, above
-/// it the writer's count of references), then the lanes.
+/// Records of holder sets: a header, then the lanes. The header has the number of lanes in its low
+/// 16 bits and the writer's reference count above them.
 #[derive(Debug)]
 pub(crate) struct SetPage(pub(crate) Box<[AtomicU64]>);
 
@@ -97,16 +93,16 @@ impl SetPage {
     }
 }
 
-/// A lookup met something that a newer core would explain.
+/// A lookup followed a reference that is not valid in its core, and must restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Torn;
+pub(crate) struct TornRead;
 
-/// Where everything is. Replaced as a whole when a part must move; the parts
-/// that need not move are shared between the old and the new.
+/// The root of the shared structures. It is copied on write when a part is reallocated; the old and
+/// the new core share all other parts.
 #[derive(Debug, Clone)]
 pub(crate) struct Core {
     pub(crate) seed: u64,
-    pub(crate) shares: Shares,
+    pub(crate) checksum: GroupChecksum,
     pub(crate) table: Box<[SubTable]>,
     pub(crate) pages: Directory<Page>,
     pub(crate) set_pages: Directory<SetPage>,
@@ -114,7 +110,6 @@ pub(crate) struct Core {
     pub(crate) roster: Arc<[AtomicU64]>,
 }
 
-/// A block that was found.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found<'a> {
     pub(crate) page: &'a Page,
@@ -126,7 +121,7 @@ impl Core {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             seed,
-            shares: Shares::new(seed),
+            checksum: GroupChecksum::new(seed),
             table: (0..SUB_TABLES).map(|_| SubTable::new(0)).collect(),
             pages: directory(&[], 64, |_| false),
             set_pages: directory(&[], 1024, |_| false),
@@ -141,24 +136,23 @@ impl Core {
 
     /// The page of a slot and the offset in it.
     #[inline]
-    pub(crate) fn page(&self, slot: u32) -> Result<(&Page, usize), Torn> {
+    pub(crate) fn page(&self, slot: u32) -> Result<(&Page, usize), TornRead> {
         let page = self
             .pages
             .get(slot as usize / PAGE)
             .and_then(OnceLock::get)
-            .ok_or(Torn)?;
+            .ok_or(TornRead)?;
         Ok((page, slot as usize % PAGE))
     }
 
-    /// Finds a block that somebody holds.
     #[inline]
-    pub(crate) fn find(&self, key: u64) -> Result<Option<Found<'_>>, Torn> {
+    pub(crate) fn find(&self, key: u64) -> Result<Option<Found<'_>>, TornRead> {
         let hash = self.hash(key);
         let table = &self.table[hash.sub];
         let mut bucket = table.home(hash.tag);
-        for _ in 0..table.span() {
+        for _ in 0..table.bucket_count() {
             let scan = table.scan(bucket, hash.tag);
-            for at in scan.alike() {
+            for at in scan.candidates() {
                 if let Some(found) = self.follow(table, at, (hash.tag, key))? {
                     return Ok(Some(found));
                 }
@@ -171,20 +165,20 @@ impl Core {
         Ok(None)
     }
 
-    /// The block that an entry names, if it is the one with the tag and key.
+    /// The block that a table entry points to, if it has this tag and key.
     #[inline]
     fn follow(
         &self,
         table: &SubTable,
         at: usize,
         (tag, key): (u32, u64),
-    ) -> Result<Option<Found<'_>>, Torn> {
+    ) -> Result<Option<Found<'_>>, TornRead> {
         loop {
             let entry = table.get(at);
             if entry.tag != tag {
                 return Ok(None);
             }
-            let found = self.look(entry.slot, key)?;
+            let found = self.block_at(entry.slot, key)?;
             // If the entry has changed the block has just been moved.
             if found.is_some() || table.get(at) == entry {
                 return Ok(found);
@@ -192,9 +186,9 @@ impl Core {
         }
     }
 
-    /// The block in a slot, if it is the one with the key, and held.
+    /// The block in a slot, if the slot is occupied and has this key.
     #[inline]
-    fn look(&self, slot: u32, key: u64) -> Result<Option<Found<'_>>, Torn> {
+    fn block_at(&self, slot: u32, key: u64) -> Result<Option<Found<'_>>, TornRead> {
         #[cfg(test)]
         interleave::now(self);
         let (page, offset) = self.page(slot)?;
@@ -204,19 +198,19 @@ impl Core {
             .map(|set| Found { page, offset, set }))
     }
 
-    /// Asks for the memory that a search for each of the keys will need, all of
-    /// them side by side: the processor then waits once, not once per key.
-    pub(crate) fn touch(&self, keys: &[BlockKey]) {
-        let mut hashes = [KeyHash::default(); TOUCH];
+    /// Prefetches the table entries and then the blocks of the keys, so that their cache misses
+    /// overlap.
+    pub(crate) fn prefetch_keys(&self, keys: &[BlockKey]) {
+        let mut hashes = [KeyHash::default(); PREFETCH_BATCH];
         for (hash, key) in hashes.iter_mut().zip(keys) {
             *hash = self.prefetch_entry(key.0);
         }
-        for hash in &hashes[..keys.len().min(TOUCH)] {
+        for hash in &hashes[..keys.len().min(PREFETCH_BATCH)] {
             self.prefetch_block(*hash);
         }
     }
 
-    /// Asks for the part of the table where a key belongs; gives its hash.
+    /// Prefetches the key's home bucket and returns the key's hash.
     #[inline]
     pub(crate) fn prefetch_entry(&self, key: u64) -> KeyHash {
         let hash = self.hash(key);
@@ -224,15 +218,14 @@ impl Core {
         hash
     }
 
-    /// The same for the writer, who will change it.
     #[inline]
-    pub(crate) fn claim_entry(&self, key: u64) -> KeyHash {
+    pub(crate) fn prefetch_entry_to_write(&self, key: u64) -> KeyHash {
         let hash = self.hash(key);
         self.table[hash.sub].prefetch_to_write(hash.tag);
         hash
     }
 
-    /// Asks for the block that the table probably names.
+    /// Prefetches the block that probably has this hash.
     #[inline]
     pub(crate) fn prefetch_block(&self, hash: KeyHash) {
         if let Some(slot) = self.table[hash.sub].likely_slot(hash.tag)
@@ -244,26 +237,28 @@ impl Core {
 
     /// The lanes of a record.
     #[inline]
-    pub(crate) fn lanes(&self, record: u32) -> Result<&[AtomicU64], Torn> {
+    pub(crate) fn lanes(&self, record: u32) -> Result<&[AtomicU64], TornRead> {
         let page = record as usize / SET_PAGE;
         let words = &self
             .set_pages
             .get(page)
             .and_then(OnceLock::get)
-            .ok_or(Torn)?
+            .ok_or(TornRead)?
             .0;
         let begin = record as usize % SET_PAGE;
         let lanes = words[begin].load(Ordering::Acquire) & 0xffff;
-        words.get(begin + 1..begin + 1 + lanes as usize).ok_or(Torn)
+        words
+            .get(begin + 1..begin + 1 + lanes as usize)
+            .ok_or(TornRead)
     }
 
     /// Replaces `into` by the lanes of a set.
     #[inline]
-    pub(crate) fn read_set(&self, set: SetId, into: &mut Vec<u64>) -> Result<(), Torn> {
+    pub(crate) fn read_set(&self, set: SetId, into: &mut Vec<u64>) -> Result<(), TornRead> {
         into.clear();
         match set.view() {
             SetView::Empty => {}
-            SetView::One { slot, media } => into.extend(lanes::lone(slot, media)),
+            SetView::One { slot, media } => into.extend(lanes::singleton(slot, media)),
             SetView::Record(record) => {
                 let lanes = self.lanes(record)?.iter();
                 into.extend(lanes.map(|lane| lane.load(Ordering::Relaxed)));
@@ -272,8 +267,8 @@ impl Core {
         Ok(())
     }
 
-    /// Everybody who holds a block, and on which media.
-    pub(crate) fn holders(&self, key: u64) -> Result<Vec<(Holder, MediumSet)>, Torn> {
+    /// The live holders of a block, with their media.
+    pub(crate) fn holders(&self, key: u64) -> Result<Vec<(Holder, MediumSet)>, TornRead> {
         let mut lanes = Vec::new();
         if let Some(found) = self.find(key)? {
             self.read_set(found.set, &mut lanes)?;
@@ -286,14 +281,14 @@ impl Core {
                 *held = held.with(medium);
             }
         }
-        let living = |(slot, media)| Some((self.holder(slot)?, media));
-        Ok(media.into_iter().filter_map(living).collect())
+        let live_holder = |(slot, media)| Some((self.holder(slot)?, media));
+        Ok(media.into_iter().filter_map(live_holder).collect())
     }
 
-    /// The living holder of a slot.
+    /// The holder in a slot, unless it has ended.
     #[inline]
     pub(crate) fn holder(&self, slot: u32) -> Option<Holder> {
-        living(self.roster.get(slot as usize)?)
+        live_holder(self.roster.get(slot as usize)?)
     }
 
     /// The roster from a slot on.
@@ -302,16 +297,14 @@ impl Core {
         self.roster.get(first as usize..).unwrap_or_default()
     }
 
-    /// Says who lives in a slot.
     pub(crate) fn put_holder(&self, slot: u32, holder: Option<Holder>) {
         let word = holder.map_or(0, |holder| LIVE | u64::from(holder.0));
         self.roster[slot as usize].store(word, Ordering::Release);
     }
 }
 
-/// The holder in a slot of the roster.
 #[inline]
-pub(crate) fn living(place: &AtomicU64) -> Option<Holder> {
-    let word = place.load(Ordering::Acquire);
+pub(crate) fn live_holder(entry: &AtomicU64) -> Option<Holder> {
+    let word = entry.load(Ordering::Acquire);
     (word & LIVE != 0).then_some(Holder(word as u32))
 }

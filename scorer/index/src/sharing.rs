@@ -1,5 +1,5 @@
-//! What holders have in common, for operators. It is counted while the index changes, and so about
-//! right.
+//! What holders have in common, for operators. The counts are approximate, because the index
+//! changes while they are taken.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,19 +10,19 @@ use crate::intern::references;
 use crate::lanes;
 use crate::shared::Core;
 
-/// Sets that are looked at: a bound on the time that it takes.
-pub(crate) const SETS: usize = 1 << 18;
+/// The most sets that are examined, to bound the time taken.
+pub(crate) const MAX_SETS: usize = 1 << 18;
 
-/// Groups of blocks that are named.
-const GROUPS: usize = 20;
+/// The most groups that are reported.
+const MAX_GROUPS: usize = 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
-    /// Of each holder, the (medium, block) pairs whose block another holder has too.
+    /// By holder, the (medium, block) pairs whose block another holder has too.
     pub shared: BTreeMap<Holder, u64>,
     /// Blocks that several holders have, the most copies first.
     pub groups: Vec<SharedBlocks>,
-    /// Not all sets of holders were looked at: holders share more than this.
+    /// Not all holder sets were examined, so the counts are lower bounds.
     pub is_partial: bool,
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn sharing(core: &Core, records: &[u32]) -> Sharing {
         let set = core.lanes(*record).unwrap_or_default().iter();
         let slots = set.flat_map(|lane| lanes::members(lane.load(Ordering::Relaxed)));
         members.clear();
-        // Ended holders stay in sets until the sweep has been there.
+        // Ended holders stay in sets until the sweep removes them.
         members.extend(slots.filter(|slot| core.holder(*slot).is_some()));
         // One holder may have its blocks on several media.
         if blocks == 0 || members.iter().all(|slot| *slot == members[0]) {
@@ -53,20 +53,20 @@ pub(crate) fn sharing(core: &Core, records: &[u32]) -> Sharing {
             shared[*slot as usize] += blocks;
         }
         let copies = blocks * members.len() as u64;
-        let place = groups.partition_point(|(more, _)| *more >= copies);
-        if place < GROUPS {
+        let rank = groups.partition_point(|(more, _)| *more >= copies);
+        if rank < MAX_GROUPS {
             members.sort_unstable();
             members.dedup();
             let holders = members.iter().filter_map(|slot| core.holder(*slot));
             let holders = holders.collect();
-            groups.insert(place, (copies, SharedBlocks { blocks, holders }));
-            groups.truncate(GROUPS);
+            groups.insert(rank, (copies, SharedBlocks { blocks, holders }));
+            groups.truncate(MAX_GROUPS);
         }
     }
-    let of_holders = (0_u32..).zip(shared).filter(|(_, copies)| *copies > 0);
-    let of_holders = of_holders.filter_map(|(slot, copies)| Some((core.holder(slot)?, copies)));
+    let by_holder = (0_u32..).zip(shared).filter(|(_, copies)| *copies > 0);
+    let by_holder = by_holder.filter_map(|(slot, copies)| Some((core.holder(slot)?, copies)));
     Sharing {
-        shared: of_holders.collect(),
+        shared: by_holder.collect(),
         groups: groups.into_iter().map(|(_, group)| group).collect(),
         is_partial: false,
     }

@@ -1,7 +1,7 @@
 //! The holders that hold every block so far.
 //!
-//! Nothing is done per holder until it drops out or its fastest medium changes:
-//! the work per block set is one operation per 48 holders.
+//! No work is done per holder until it drops out or its fastest medium changes. Each new set costs
+//! one operation per 48 holders.
 
 #[cfg(test)]
 mod tests;
@@ -12,13 +12,13 @@ use proto_model::{Holder, Medium};
 
 use crate::lanes::{SetId, SetView};
 use crate::matching::MatchCollector;
-use crate::shared::{Core, Torn};
+use crate::shared::{Core, TornRead};
 use crate::{HolderFilter, Match, lanes};
 
 /// The media bits of a lane: none for the GPU.
 const SLOWER: u64 = 3 << lanes::SPAN;
 
-/// Stands behind the last lane; no slot has its span.
+/// Sentinel after the last lane. Its span is higher than that of any slot.
 const NO_LANE: u64 = u64::MAX;
 
 /// The slots of one span by their fastest medium.
@@ -26,19 +26,18 @@ type Fastest = [u64; lanes::MEDIA];
 
 #[derive(Debug, Default)]
 pub(crate) struct Survivors {
-    /// Lanes as in a set's record, but every holder only in that of its fastest
-    /// medium.
+    /// Lanes as in a set's record, but each holder appears only in the lane of its fastest medium.
     lanes: Vec<u64>,
-    /// Whether some lane is of another medium than the GPU.
+    /// Whether any lane is of a medium other than the GPU.
     is_mixed: bool,
     changes: Changes,
 }
 
-/// Where a walk stands, and where its results go.
+/// The position of a walk, and the collector of its results.
 #[derive(Debug)]
 pub(crate) struct Step<'a> {
     core: &'a Core,
-    /// Blocks before the one looked at.
+    /// The number of blocks before the current one.
     position: u32,
     report: &'a mut MatchCollector,
 }
@@ -65,7 +64,7 @@ impl Survivors {
         core: &Core,
         set: SetId,
         candidates: Option<&HolderFilter>,
-    ) -> Result<(), Torn> {
+    ) -> Result<(), TornRead> {
         self.changes.slots.clear();
         core.read_set(set, &mut self.lanes)?;
         let media = self.lanes.iter().fold(0, |media, lane| media | lane);
@@ -82,13 +81,13 @@ impl Survivors {
         Ok(())
     }
 
-    /// Leaves every holder in one lane only.
+    /// Keeps each holder only in the lane of its fastest medium.
     fn keep_fastest(&mut self) {
         let (mut span, mut seen) = (u32::MAX, 0);
         self.lanes.retain_mut(|lane| {
-            let its = lanes::span(*lane);
-            if its != span {
-                (span, seen) = (its, 0);
+            let lane_span = lanes::span(*lane);
+            if lane_span != span {
+                (span, seen) = (lane_span, 0);
             }
             *lane &= !seen;
             seen |= *lane & lanes::SLOTS;
@@ -96,12 +95,13 @@ impl Survivors {
         });
     }
 
-    /// Goes on with a block that has another set.
-    pub(crate) fn intersect(&mut self, set: SetId, step: &mut Step<'_>) -> Result<(), Torn> {
+    /// Continues with a block whose set differs. Holders that are not in the set are reported and
+    /// drop out.
+    pub(crate) fn intersect(&mut self, set: SetId, step: &mut Step<'_>) -> Result<(), TornRead> {
         match set.view() {
             SetView::Empty => self.finish(step),
             SetView::One { slot, media } => {
-                let fastest = lanes::lone(slot, media).next().unwrap_or(NO_LANE);
+                let fastest = lanes::singleton(slot, media).next().unwrap_or(NO_LANE);
                 self.intersect_lanes(&[AtomicU64::new(fastest)], step);
             }
             SetView::Record(record) => {
@@ -120,7 +120,7 @@ impl Survivors {
             while lanes::span(lane_at(theirs, 0)) < span {
                 theirs = &theirs[1..];
             }
-            if !was_mixed && let Some(lost) = lost_of_gpu(mine, theirs) {
+            if !was_mixed && let Some(lost) = lost_from_gpu(mine, theirs) {
                 if lost != 0 {
                     self.report(span, (lost, Medium::Gpu), step);
                 }
@@ -141,8 +141,8 @@ impl Survivors {
         self.lanes.truncate(kept);
     }
 
-    /// What is left of a span at the step's position; whoever has no medium there
-    /// is out.
+    /// Intersects one span. Reports the holders that lack the block, notes changes of medium, and
+    /// returns the remaining holders.
     fn narrow(
         &mut self,
         span: u32,
@@ -162,7 +162,7 @@ impl Survivors {
         their.map(|slots| slots & all(mine))
     }
 
-    /// Puts a span's lanes where those kept end; there may be more than before.
+    /// Writes a span's lanes at `kept`. Inserts if the span has more lanes than before.
     fn put(&mut self, span: u32, slots: Fastest, (kept, at): (&mut usize, &mut usize)) {
         for (medium, slots) in Medium::ALL.into_iter().zip(slots) {
             if slots == 0 {
@@ -180,7 +180,7 @@ impl Survivors {
         }
     }
 
-    /// Ends: all that are still in hold everything before the position.
+    /// Reports all remaining holders as matching up to the step's position.
     pub(crate) fn finish(&mut self, step: &mut Step<'_>) {
         for at in 0..self.lanes.len() {
             let lane = self.lanes[at];
@@ -190,38 +190,37 @@ impl Survivors {
         self.lanes.clear();
     }
 
-    /// Reports holders that are out, with their medium now.
+    /// Reports holders that drop out. `medium` is the fastest one of their last block.
     #[inline]
     fn report(&self, span: u32, (slots, medium): (u64, Medium), step: &mut Step<'_>) {
         let roster = step.core.roster_from(span * lanes::SPAN);
         let changed = slots & self.changes.slots(span);
         step.report
-            .alike(roster, slots & !changed, (step.position, medium));
+            .push_uniform(roster, slots & !changed, (step.position, medium));
         if changed != 0 {
             self.report_changed(span, (changed, medium), step);
         }
     }
 
-    /// Reports those of the holders that are out whose medium has changed before.
+    /// Like `report`, for holders whose fastest medium has changed earlier in the walk.
     #[cold]
     fn report_changed(&self, span: u32, (slots, medium): (u64, Medium), step: &mut Step<'_>) {
         for slot in lanes::slots(span, slots) {
             if let Some(holder) = step.core.holder(slot) {
-                let mut matched = self.changes.matches[slot as usize].of(holder);
+                let mut matched = self.changes.matches[slot as usize].with_holder(holder);
                 matched.extend(medium, step.position);
-                step.report.mixed(matched);
+                step.report.push_mixed(matched);
             }
         }
     }
 }
 
-/// What holders had before their fastest medium changed. Most lookups meet no such
-/// holder, and keep nothing here.
+/// The partial matches of holders whose fastest medium has changed. Empty in most lookups.
 #[derive(Debug, Default)]
 struct Changes {
-    /// Of each span, the slots that have changed.
+    /// By span, the slots that have changed.
     slots: Vec<u64>,
-    /// By slot, the match up to the last change. Means nothing for other slots.
+    /// By slot, the match up to the last change. Valid only for changed slots.
     matches: Vec<Match>,
 }
 
@@ -232,10 +231,9 @@ impl Changes {
         self.slots.get(span as usize).copied().unwrap_or(0)
     }
 
-    /// Notes that a slot has had its blocks on `medium` up to `position`, and the
-    /// next one not.
+    /// Records that a slot's fastest medium was `medium` up to `position`, and changes there.
     fn note(&mut self, slot: u32, medium: Medium, position: u32) {
-        let (span, bit) = lanes::place(slot);
+        let (span, bit) = lanes::locate(slot);
         let spans = span as usize + 1;
         if self.slots.len() < spans {
             self.slots.resize(spans, 0);
@@ -262,10 +260,10 @@ fn lane_at(lanes: &[AtomicU64], at: usize) -> u64 {
         .map_or(NO_LANE, |lane| lane.load(Ordering::Relaxed))
 }
 
-/// Of a lane of the GPU, who is no longer there: nearly always this says all.
-/// None if some may be found in lanes of slower media.
+/// Fast path for a GPU lane: its slots that are missing from `theirs`. `None` if some of them may
+/// be in a lane of a slower medium.
 #[inline]
-fn lost_of_gpu(mine: u64, theirs: &[AtomicU64]) -> Option<u64> {
+fn lost_from_gpu(mine: u64, theirs: &[AtomicU64]) -> Option<u64> {
     let their = lane_at(theirs, 0);
     if lanes::head(their) == lanes::head(mine) {
         let lost = mine & !their;
@@ -276,25 +274,25 @@ fn lost_of_gpu(mine: u64, theirs: &[AtomicU64]) -> Option<u64> {
     }
 }
 
-/// Every holder of a span under its fastest medium, and how many lanes the span
-/// has at the list's beginning.
+/// The slots of the span that `lanes` begins with, by fastest medium, and the span's number of
+/// lanes.
 fn fastest(span: u32, lanes: impl Iterator<Item = u64>) -> (Fastest, usize) {
     let (mut slots, mut seen, mut count) = ([0; lanes::MEDIA], 0, 0);
     for lane in lanes.take_while(|lane| lanes::span(*lane) == span) {
-        let its = lane & lanes::SLOTS & !seen;
-        slots[lanes::medium(lane)] = its;
-        seen |= its;
+        let unseen = lane & lanes::SLOTS & !seen;
+        slots[lanes::medium(lane)] = unseen;
+        seen |= unseen;
         count += 1;
     }
     (slots, count)
 }
 
-/// Takes those out that are no candidates.
+/// Removes the holders that are not candidates.
 fn restrict(lane: &mut u64, core: &Core, candidates: &HolderFilter) {
     for slot in lanes::members(*lane) {
         let holder = core.holder(slot);
         if !holder.is_some_and(|holder| candidates.contains(&holder)) {
-            *lane &= !lanes::place(slot).1;
+            *lane &= !lanes::locate(slot).1;
         }
     }
 }

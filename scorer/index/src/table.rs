@@ -1,56 +1,54 @@
-//! From a block key's hash to the slot where the block lies.
+//! The hash table from block keys to block slots.
 //!
-//! Open addressing in [`SUB_TABLES`] independent pieces, so that growing one is
-//! short. A piece is a row of buckets of one cache line each:
+//! Open addressing in [`SUB_TABLES`] independent sub-tables, so that each resize is short. A
+//! sub-table is an array of buckets of one cache line each:
 //!
 //! ```text
 //!  word 0: marks     words 1 to 7: entries
 //! ┌───────────────┬──────────────────┬─────────
-//! │ p m6 ... m1 m0│ tag 32 │ slot 32 │ ...        m: 0 if the place is vacant, else from the tag
-//! └───────────────┴──────────────────┴─────────   p: how many entries have gone past this bucket
+//! │ p m6 ... m1 m0│ tag 32 │ slot 32 │ ...        m: 0 if the entry is vacant, else from the tag
+//! └───────────────┴──────────────────┴─────────   p: entries that overflowed this bucket
 //! ```
 //!
-//! A search compares all marks of the key's home bucket at once, and goes on to
-//! the next bucket only if entries are there that found no place in this one. The
-//! home is computed from the tag and in its order, so a piece is rebuilt by one pass
-//! over it without a look at the keys.
+//! A search compares all marks of the key's home bucket at once. It continues to the next bucket
+//! only if entries have overflowed this one. The home bucket is a monotonic function of the tag, so
+//! a sub-table is rebuilt in one pass, without reading any key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::page::{prefetch, prefetch_to_write};
 
-/// Pieces of the table.
 pub(crate) const SUB_TABLES: usize = 256;
 
 /// Entries of a bucket: with the marks a cache line of 64 bytes.
 const BUCKET: usize = 7;
 
-/// Entries of a piece at least.
+/// The minimum capacity of a sub-table, in entries.
 const MIN_LEN: usize = 2 * BUCKET;
 
-/// The highest bit of the marks of all places.
+/// The high bit of each mark.
 const HIGH: u64 = 0x0080_8080_8080_8080;
-/// The others.
-const REST: u64 = 0x007f_7f7f_7f7f_7f7f;
-/// One in every place.
+/// The low seven bits of each mark.
+const LOW: u64 = 0x007f_7f7f_7f7f_7f7f;
+/// 1 in each mark.
 const ONES: u64 = 0x0001_0101_0101_0101;
-/// One entry that has gone past this bucket to the next.
-const PAST: u64 = 1 << 56;
-/// As many as can be counted; from there on nobody knows.
-const MANY: u64 = 0xff << 56;
+/// 1 in a bucket's count of entries that overflowed to the next bucket.
+const OVERFLOW_ONE: u64 = 1 << 56;
+/// Mask and maximum of the overflow count. A count that reaches it stays there.
+const OVERFLOW_MAX: u64 = 0xff << 56;
 
 /// Where a key belongs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct KeyHash {
-    /// Which piece.
+    /// The index of the sub-table.
     pub(crate) sub: usize,
     /// Decides the home bucket, and tells most other keys apart.
     pub(crate) tag: u32,
 }
 
 impl KeyHash {
-    /// Mixes the key with a seed, so that nobody can choose keys that collide.
+    /// Mixes the key with a secret seed, so that an attacker cannot choose keys that collide.
     #[inline]
     pub(crate) fn of(key: u64, seed: u64) -> Self {
         let product = u128::from(key ^ seed) * 0x9e37_79b9_7f4a_7c15_u128;
@@ -74,26 +72,26 @@ pub(crate) struct SubTable {
     buckets: Arc<[Bucket]>,
 }
 
-/// What the marks of a bucket say.
+/// A bucket's marks, read for one tag.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scan {
-    /// The position of the bucket's first place.
+    /// The position of the bucket's first entry.
     begin: usize,
     marks: u64,
-    /// The tag's mark in every place.
+    /// The tag's mark, repeated for each entry.
     wanted: u64,
 }
 
 impl Scan {
-    /// Positions of entries that may have the tag: surely those that do.
+    /// Positions of all entries with the tag, and possibly of others with the same mark.
     #[inline]
-    pub(crate) fn alike(self) -> impl Iterator<Item = usize> {
+    pub(crate) fn candidates(self) -> impl Iterator<Item = usize> {
         let mut rest = zeros(self.marks ^ self.wanted);
         std::iter::from_fn(move || {
             (rest != 0).then(|| {
-                let place = rest.trailing_zeros() as usize / 8;
+                let index = rest.trailing_zeros() as usize / 8;
                 rest &= rest - 1;
-                self.begin + place
+                self.begin + index
             })
         })
     }
@@ -101,14 +99,14 @@ impl Scan {
     /// Whether no search goes beyond this bucket.
     #[inline]
     pub(crate) fn is_last(self) -> bool {
-        self.marks & MANY == 0
+        self.marks & OVERFLOW_MAX == 0
     }
 }
 
-/// The high bit of every place that is 0, and of no other.
+/// The high bit of each mark that is 0.
 #[inline]
 fn zeros(marks: u64) -> u64 {
-    !(((marks & REST) + REST) | marks) & HIGH
+    !(((marks & LOW) + LOW) | marks) & HIGH
 }
 
 #[inline]
@@ -138,7 +136,6 @@ impl SubTable {
         ((u64::from(tag) * self.buckets.len() as u64) >> 32) as usize
     }
 
-    /// The bucket after another.
     #[inline]
     pub(crate) fn next(&self, bucket: usize) -> usize {
         if bucket + 1 == self.buckets.len() {
@@ -148,11 +145,10 @@ impl SubTable {
         }
     }
 
-    pub(crate) fn span(&self) -> usize {
+    pub(crate) fn bucket_count(&self) -> usize {
         self.buckets.len()
     }
 
-    /// Looks at the marks of a bucket.
     #[inline]
     pub(crate) fn scan(&self, bucket: usize, tag: u32) -> Scan {
         Scan {
@@ -164,30 +160,30 @@ impl SubTable {
 
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Entry {
-        self.place(at).load(Ordering::Acquire).into()
+        self.word(at).load(Ordering::Acquire).into()
     }
 
-    /// The first slot with the tag in its home bucket: nearly always the right
+    /// The slot of the first entry with the tag in its home bucket. This is nearly always the right
     /// one.
     #[inline]
     pub(crate) fn likely_slot(&self, tag: u32) -> Option<u32> {
-        let alike = self.scan(self.home(tag), tag).alike();
-        let mut entries = alike.map(|at| self.get(at));
+        let candidates = self.scan(self.home(tag), tag).candidates();
+        let mut entries = candidates.map(|at| self.get(at));
         let entry = entries.find(|entry| entry.tag == tag)?;
         Some(entry.slot)
     }
 
-    /// Where the first entry is that has the tag, and a slot that suits.
+    /// The position of the first entry that has the tag and whose slot `accepts` accepts.
     #[inline]
-    pub(crate) fn find(&self, tag: u32, suits: impl Fn(u32) -> bool) -> Option<usize> {
-        let is_meant = |at: &usize| {
+    pub(crate) fn find(&self, tag: u32, accepts: impl Fn(u32) -> bool) -> Option<usize> {
+        let is_wanted = |at: &usize| {
             let entry = self.get(*at);
-            entry.tag == tag && suits(entry.slot)
+            entry.tag == tag && accepts(entry.slot)
         };
         let mut bucket = self.home(tag);
-        for _ in 0..self.span() {
+        for _ in 0..self.bucket_count() {
             let scan = self.scan(bucket, tag);
-            if let Some(at) = scan.alike().find(is_meant) {
+            if let Some(at) = scan.candidates().find(is_wanted) {
                 return Some(at);
             }
             if scan.is_last() {
@@ -198,13 +194,12 @@ impl SubTable {
         None
     }
 
-    /// Asks for the memory that a search for the tag begins with.
+    /// Prefetches the tag's home bucket.
     #[inline]
     pub(crate) fn prefetch(&self, tag: u32) {
         prefetch(&self.buckets[self.home(tag)]);
     }
 
-    /// The same, of memory that will be written.
     #[inline]
     pub(crate) fn prefetch_to_write(&self, tag: u32) {
         prefetch_to_write(&self.buckets[self.home(tag)]);
@@ -214,10 +209,11 @@ impl SubTable {
     #[inline]
     pub(crate) fn set(&self, at: usize, tag: u32, slot: u32) {
         let entry = Entry { tag, slot };
-        self.place(at).store(entry.into(), Ordering::Release);
+        self.word(at).store(entry.into(), Ordering::Release);
     }
 
-    /// Adds an entry at the first vacant place from its home on. There must be one.
+    /// Adds an entry in the first bucket with a vacancy, starting at its home. The table must not
+    /// be full.
     #[inline]
     pub(crate) fn insert(&self, tag: u32, slot: u32) {
         let mut bucket = self.home(tag);
@@ -226,19 +222,19 @@ impl SubTable {
             let before = marks.load(Ordering::Relaxed);
             let vacant = zeros(before);
             if vacant != 0 {
-                let place = vacant.trailing_zeros() as usize / 8;
-                self.set(bucket * BUCKET + place, tag, slot);
-                marks.store(before | mark(tag) << (place * 8), Ordering::Release);
+                let index = vacant.trailing_zeros() as usize / 8;
+                self.set(bucket * BUCKET + index, tag, slot);
+                marks.store(before | mark(tag) << (index * 8), Ordering::Release);
                 return;
             }
-            if before & MANY != MANY {
-                marks.store(before + PAST, Ordering::Release);
+            if before & OVERFLOW_MAX != OVERFLOW_MAX {
+                marks.store(before + OVERFLOW_ONE, Ordering::Release);
             }
             bucket = self.next(bucket);
         }
     }
 
-    /// Takes the entry away, which has the tag.
+    /// Removes the entry at `at`, which must have this tag.
     #[inline]
     pub(crate) fn remove(&self, at: usize, tag: u32) {
         let marks = &self.buckets[at / BUCKET].marks;
@@ -248,15 +244,15 @@ impl SubTable {
         while bucket != at / BUCKET {
             let marks = &self.buckets[bucket].marks;
             let before = marks.load(Ordering::Relaxed);
-            if before & MANY != MANY {
-                marks.store(before - PAST, Ordering::Release);
+            if before & OVERFLOW_MAX != OVERFLOW_MAX {
+                marks.store(before - OVERFLOW_ONE, Ordering::Release);
             }
             bucket = self.next(bucket);
         }
     }
 
-    /// The same entries in a new piece of `len` places. Homes keep their order, so
-    /// this is one pass over both.
+    /// A copy with capacity for `len` entries. Home buckets keep their order, so both tables are
+    /// traversed sequentially.
     pub(crate) fn rebuilt(&self, len: usize) -> Self {
         let table = Self::new(len);
         for bucket in &*self.buckets {
@@ -271,16 +267,15 @@ impl SubTable {
         table
     }
 
-    /// The length that a piece with so many entries should be rebuilt to before one
-    /// more comes: over four fifths too many searches go on to a second bucket.
+    /// The capacity to grow to before the next insert, if any. Above a load factor of 0.8, too many
+    /// searches need a second bucket.
     #[inline]
     pub(crate) fn grow_to(&self, live: u32) -> Option<usize> {
         let live = live as usize;
         (live >= self.len() / 5 * 4).then_some(live * 2)
     }
 
-    /// The length that it should be rebuilt to because it is too large; `idle`:
-    /// nobody waits.
+    /// The capacity to shrink to, if any. An `idle` writer shrinks sooner.
     #[inline]
     pub(crate) fn shrink_to(&self, live: u32, idle: bool) -> Option<usize> {
         let (live, part) = (live as usize, if idle { 2 } else { 4 });
@@ -297,12 +292,11 @@ impl SubTable {
     }
 
     #[inline]
-    fn place(&self, at: usize) -> &AtomicU64 {
+    fn word(&self, at: usize) -> &AtomicU64 {
         &self.buckets[at / BUCKET].entries[at % BUCKET]
     }
 }
 
-/// What one place of a piece says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) tag: u32,

@@ -1,22 +1,22 @@
-//! The one writer: turns deltas into stores that readers may see at any time.
+//! The single writer: applies deltas with atomic stores that readers may see at any time.
 //!
-//! Rules that keep readers right without a lock:
+//! These rules make lock-free reads correct:
 //!
-//! 1. A block's key is written before its set, its set before its table entry; a set's record
-//!    before the id that names it; a group's sum before its shared set, which is taken back
-//!    before any of the group's blocks changes. Readers read a slot's set before its key, and a
-//!    group's set before its sum, so a set is never taken for another key's.
-//! 2. A slot, a set record or a holder slot that is given up rests until the epoch has moved. A
-//!    lookup compares the epoch before and after, and begins again if it has moved.
-//! 3. Whatever must move (a table piece, a directory) is built anew and published
-//!    in a new core; a block that moves is in its new place before it leaves the
-//!    old one. A reader that finds the old place empty sees that the table entry has changed.
+//! 1. Write order: a block's key, then its set, then its table entry. A set's record is written
+//!    before its id. A group's sum is written before its common set, and the common set is cleared
+//!    before any block of the group changes. Readers read a slot's set before its key, and a
+//!    group's set before its sum, so they never pair a set with the wrong key.
+//! 2. A freed block slot, set record or holder slot is *retired*, and *reclaimed* only after the
+//!    epoch has advanced. A lookup restarts if the epoch changed while it ran.
+//! 3. A sub-table or directory that changes size is rebuilt and published in a new core. A moved
+//!    block is written to its new slot before its old slot is cleared. A reader that finds the old
+//!    slot empty sees that the table entry has changed.
 //!
-//! An ended holder leaves the roster at once, so that lookups leave it out. Its slot is used again
-//! only after a sweep has taken it out of every set and the epoch has moved.
+//! An ended holder leaves the roster at once, so lookups skip it. Its slot is reused only after a
+//! sweep has removed it from every set and the epoch has advanced.
 //!
-//! A removal that finds no memory for the set it leads to makes the index forget the whole block:
-//! matches may then be too short, never too long.
+//! If a removal has no memory for the resulting set, the whole block is dropped. Matches may then
+//! be too short, but never too long.
 
 mod blocks;
 mod changes;
@@ -40,19 +40,19 @@ use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use sweep::Round;
 
-/// Keys handled between two looks at the books.
+/// Keys handled between two calls of [`Writer::maintain`].
 const CHUNK: usize = 64;
 
-/// Most slots that the sweep visits per key stored. It visits one, and one more for each quarter
-/// of all blocks that ended holders have left as memberships: a round must end before memory
-/// grows, also without idle time. Per key removed it visits one.
+/// The most slots that the sweep visits per key stored. It visits one, plus one each time the ended
+/// holders' memberships amount to a quarter of all blocks. A round must end before memory grows,
+/// even without idle time. Per key removed the sweep visits one slot.
 const SWEEP_PER_STORE: usize = 4;
 
-/// Resting slots or sets from which on it is worth to move the epoch: often
-/// enough to waste little memory, seldom enough to disturb few lookups.
-const REST_MIN: usize = 2048;
+/// Retired slots and records needed before the epoch advances. A higher value wastes memory; a
+/// lower one restarts more lookups.
+const RETIRED_MIN: usize = 2048;
 
-/// Free places in a directory that one chunk of work can need at most.
+/// The most directory entries that one chunk of work can need.
 const SPARE_PAGES: usize = 16;
 const SPARE_SET_PAGES: usize = 512;
 
@@ -61,7 +61,7 @@ pub(crate) struct Writer {
     pub(crate) limits: IndexLimits,
     pub(crate) shared: Arc<SharedIndex>,
     core: Arc<Core>,
-    /// Entries of every piece of the table.
+    /// The number of entries in each sub-table.
     counts: Vec<u32>,
     table_bytes: usize,
     arena: Arena,
@@ -70,12 +70,12 @@ pub(crate) struct Writer {
     round: Option<Round>,
     /// The page being emptied, and the next offset in it.
     victim: Option<(u32, usize)>,
-    /// The group whose sets are being changed: its first slot.
+    /// The first slot of the group whose common set has yet to be recomputed.
     open: Option<u32>,
     blocks: usize,
     memberships: u64,
     /// Memberships of holders that have ended since the last round began.
-    left: u64,
+    ended_memberships: u64,
 }
 
 impl Writer {
@@ -95,9 +95,9 @@ impl Writer {
             open: None,
             blocks: 0,
             memberships: 0,
-            left: 0,
+            ended_memberships: 0,
         };
-        writer.sets.room = writer.room();
+        writer.sets.budget = writer.bytes_left();
         writer
     }
 
@@ -131,23 +131,23 @@ impl Writer {
         }
     }
 
-    /// Does up to `budget` steps of deferred work; whether more is left.
-    pub(crate) fn tidy(&mut self, budget: usize) -> bool {
+    /// Does up to `budget` steps of deferred work. Returns whether work remains.
+    pub(crate) fn run_deferred(&mut self, budget: usize) -> bool {
         let mut left = budget;
         loop {
             let steps = left.min(CHUNK);
             left -= steps;
             self.maintain(steps, steps);
             self.compact(steps.max(1), true);
-            if left == 0 || !self.is_untidy() {
+            if left == 0 || !self.has_deferred_work() {
                 break;
             }
         }
-        if self.is_resting() {
-            self.wake();
+        if self.has_retired() {
+            self.reclaim();
         }
         self.drop_empty_pages(true);
-        self.fit_table(budget) || self.is_untidy()
+        self.shrink_table(budget) || self.has_deferred_work()
     }
 
     pub(crate) fn stats(&self) -> IndexStats {
@@ -166,16 +166,16 @@ impl Writer {
         self.roster.held_by(holder)
     }
 
-    /// The records of at most so many holder sets.
-    pub(crate) fn set_records(&self, most: usize) -> Vec<u32> {
-        self.sets.records(most)
+    /// The records of at most `limit` holder sets.
+    pub(crate) fn set_records(&self, limit: usize) -> Vec<u32> {
+        self.sets.records(limit)
     }
 
     fn begin(&mut self, holder: Holder) {
         if self.roster.slot(holder).is_some() {
             return;
         }
-        self.keep_books_for_stores(CHUNK);
+        self.maintain_for_store(CHUNK);
         let Some(slot) = self.roster.begin(holder) else {
             self.refuse(1);
             return;
@@ -190,53 +190,53 @@ impl Writer {
         self.core.put_holder(slot, Some(holder));
     }
 
-    /// From here on no lookup reports the holder; its memberships go bit by bit.
+    /// Hides the holder from lookups at once. The sweep removes its memberships later.
     fn end(&mut self, holder: Holder) {
         if let Some((slot, memberships)) = self.roster.end(holder) {
             self.core.put_holder(slot, None);
             self.memberships = self.memberships.saturating_sub(memberships);
-            self.left += memberships;
+            self.ended_memberships += memberships;
         }
     }
 
-    /// Before so many keys are stored: lets deferred work take its share.
-    fn keep_books_for_stores(&mut self, keys: usize) {
-        let left = self.left + self.round.as_ref().map_or(0, Round::left);
+    /// Does the share of deferred work that is due for storing `keys` keys.
+    fn maintain_for_store(&mut self, keys: usize) {
+        let left = self.ended_memberships + self.round.as_ref().map_or(0, Round::memberships);
         let quarters = 4 * left / (self.blocks as u64).max(1);
         let more = usize::try_from(quarters).unwrap_or(usize::MAX);
         let per_key = more.saturating_add(1).min(SWEEP_PER_STORE);
         self.maintain(keys * per_key, keys);
     }
 
-    /// Before each chunk of work: lets the sweep visit so many slots and compaction
-    /// move so many blocks, and makes sure that directories have room.
+    /// Runs before each chunk of work. Sweeps up to `slots` slots, compacts up to `moves` blocks,
+    /// and grows the directories if needed.
     fn maintain(&mut self, slots: usize, moves: usize) {
-        let worth = REST_MIN.max(self.arena.present() * PAGE / 64);
-        let resting = self.arena.resting() + self.sets.resting();
-        let short = self.arena.usable() < CHUNK && self.room() < PAGE * 64;
-        if resting >= worth || (short && resting > 0) {
-            self.wake();
+        let threshold = RETIRED_MIN.max(self.arena.present() * PAGE / 64);
+        let retired = self.arena.retired() + self.sets.retired();
+        let short = self.arena.usable() < CHUNK && self.bytes_left() < PAGE * 64;
+        if retired >= threshold || (short && retired > 0) {
+            self.reclaim();
         }
         self.sweep(slots);
         self.compact(moves, false);
         self.widen_directories();
-        self.sets.room = self.room();
+        self.sets.budget = self.bytes_left();
     }
 
-    /// Makes everything at rest usable again.
-    fn wake(&mut self) {
+    /// Advances the epoch and frees everything that is retired.
+    fn reclaim(&mut self) {
         self.shared.bump();
-        self.arena.wake();
-        self.sets.wake(&self.core);
-        self.roster.wake();
+        self.arena.reclaim();
+        self.sets.reclaim(&self.core);
+        self.roster.reclaim();
         self.drop_empty_pages(false);
     }
 
-    fn is_resting(&self) -> bool {
-        self.arena.resting() + self.sets.resting() + self.roster.resting() > 0
+    fn has_retired(&self) -> bool {
+        self.arena.retired() + self.sets.retired() + self.roster.retired() > 0
     }
 
-    fn is_untidy(&self) -> bool {
+    fn has_deferred_work(&self) -> bool {
         self.round.is_some()
             || self.roster.has_ended()
             || self.victim.is_some()
@@ -246,8 +246,8 @@ impl Writer {
     fn widen_directories(&mut self) {
         let pages = self.core.pages.len();
         let sets = self.core.set_pages.len();
-        let more_pages = self.arena.span() + SPARE_PAGES > pages;
-        let more_sets = self.sets.span() + SPARE_SET_PAGES > sets;
+        let more_pages = self.arena.high_water_mark() + SPARE_PAGES > pages;
+        let more_sets = self.sets.high_water_mark() + SPARE_SET_PAGES > sets;
         if more_pages || more_sets {
             let mut core = (*self.core).clone();
             let wide = |len: usize, more: bool| if more { len * 2 } else { len };
@@ -260,7 +260,8 @@ impl Writer {
     fn drop_empty_pages(&mut self, idle: bool) {
         if self.arena.drop_empty_pages(idle) {
             let mut core = (*self.core).clone();
-            let keep = |page: usize| page < self.arena.span() && self.arena.is_present(page);
+            let keep =
+                |page: usize| page < self.arena.high_water_mark() && self.arena.is_present(page);
             core.pages = directory(&core.pages, core.pages.len(), keep);
             self.publish(core);
         }
@@ -279,11 +280,11 @@ impl Writer {
 
     pub(crate) fn set_limits(&mut self, limits: IndexLimits) {
         self.limits = limits;
-        self.sets.room = self.room();
+        self.sets.budget = self.bytes_left();
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        // An `Arc` has two counts, a directory's place a state and a pointer.
+        // An `Arc` has two counts; a directory entry has a state and a pointer.
         let tables = self.table_bytes + SUB_TABLES * (16 + 4 + size_of::<SubTable>());
         tables
             + self.arena.present() * (size_of::<Page>() + 16)
@@ -295,8 +296,7 @@ impl Writer {
             + self.round.as_ref().map_or(0, Round::bytes)
     }
 
-    /// Bytes that may still be taken.
-    fn room(&self) -> usize {
+    fn bytes_left(&self) -> usize {
         self.limits.max_bytes.saturating_sub(self.bytes())
     }
 }

@@ -67,7 +67,7 @@ fn write(index: &PrefixIndex, round: u32, ended: &AtomicU32) {
             medium: Medium::Gpu,
             keys,
         });
-        // Blocks that nobody else holds, so that slots are really used again.
+        // Blocks without another holder, so that slots are really reused.
         let own = (CHAINS + u64::from(round)) % (4 * CHAINS) + CHAINS;
         index.apply(&stored(owner(number), Medium::Gpu, own));
         let keys = chain(own);
@@ -146,8 +146,8 @@ fn kept(generation: u64) -> Vec<BlockKey> {
         .collect()
 }
 
-/// Stores a generation, and lets all but the kept blocks go, so that those are
-/// moved together; then drops the kept ones of the generation before the last.
+/// Stores a generation and removes all but its kept blocks, which compaction then moves. Also
+/// removes the kept blocks of the generation before the last.
 fn turn(index: &PrefixIndex, generation: u64, newest: &AtomicU64) {
     let first = (generation + 1) << 32;
     let all: Vec<_> = (first..first + GENERATION).map(BlockKey).collect();

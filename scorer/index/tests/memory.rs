@@ -79,7 +79,7 @@ fn ended_holders_give_their_memory_back() {
     }
 }
 
-/// Nobody calls `sweep`: what ended holders leave must go as fast as more comes.
+/// Without calls of `sweep`, ended holders' blocks must be freed as fast as new ones are stored.
 #[test]
 fn restarts_without_idle_time_do_not_let_memory_grow() {
     let index = PrefixIndex::new(IndexLimits::default());
@@ -211,7 +211,7 @@ fn idle_upkeep_goes_on_until_all_of_the_table_fits() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply(&began(1));
     index.apply(&stored(1, 0..60_000));
-    // Too little goes for a piece to shrink at once, but enough to be worth it.
+    // Too few removals for a sub-table to shrink at once, but enough for it to shrink when idle.
     index.apply(&removed(1, 0..30_000));
     let before = index.bytes();
     while index.sweep(1_000) {}
@@ -227,8 +227,7 @@ fn holds(holder: u32, block: u64) -> bool {
     (mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 32 < (1 << 32) / 3
 }
 
-/// Every block has a set of its own, and most of them go: then the rest are moved
-/// together.
+/// Every block has a set of its own. Most are removed, and the rest are compacted.
 fn sparse_sets(holders: u32, blocks: u64) -> (PrefixIndex, u64) {
     let index = PrefixIndex::new(IndexLimits::default());
     let mut kept = 0;

@@ -1,30 +1,30 @@
-//! What can be done to a set, and a memory of what came out.
+//! Edits of holder sets, and a cache of their results.
 
 use proto_model::Medium;
 
 use crate::lanes;
 use crate::lanes::SetId;
 
-/// Remembered results; a power of two.
+/// Entries of the cache; a power of two.
 const CACHE: usize = 2048;
 
 /// One change to a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Edit {
-    /// The slot has the block on this medium, too.
+    /// Adds the slot's copy on this medium.
     Add { slot: u32, medium: Medium },
-    /// The slot has it on this medium no longer.
-    Take { slot: u32, medium: Medium },
-    /// The sweep's; what it does depends on the round.
+    /// Removes the slot's copy on this medium.
+    Remove { slot: u32, medium: Medium },
+    /// Removes the holders of the sweep's current round.
     Clean,
 }
 
 impl Edit {
-    /// Changes the lanes of a set; whether that changed anything.
+    /// Returns whether the set changed.
     pub(super) fn apply(self, set: &mut Vec<u64>) -> bool {
         match self {
             Self::Add { slot, medium } => {
-                let (span, bit) = lanes::place(slot);
+                let (span, bit) = lanes::locate(slot);
                 let lane = lanes::lane(span, medium, bit);
                 match find(set, lane) {
                     Ok(at) if set[at] & bit != 0 => return false,
@@ -33,8 +33,8 @@ impl Edit {
                 }
                 true
             }
-            Self::Take { slot, medium } => {
-                let (span, bit) = lanes::place(slot);
+            Self::Remove { slot, medium } => {
+                let (span, bit) = lanes::locate(slot);
                 let at = find(set, lanes::lane(span, medium, bit));
                 let Some(at) = at.ok().filter(|at| set[*at] & bit != 0) else {
                     return false;
@@ -52,28 +52,28 @@ impl Edit {
     fn code(self) -> u32 {
         match self {
             Self::Add { slot, medium } => slot << 3 | (medium as u32) << 1,
-            Self::Take { slot, medium } => slot << 3 | (medium as u32) << 1 | 1,
+            Self::Remove { slot, medium } => slot << 3 | (medium as u32) << 1 | 1,
             Self::Clean => u32::MAX,
         }
     }
 }
 
-/// Where a set has the lane with the same span and medium, or would have it.
+/// The position, or insertion point, of the lane with the same span and medium.
 fn find(set: &[u64], lane: u64) -> Result<usize, usize> {
     set.binary_search_by_key(&lanes::head(lane), |lane| lanes::head(*lane))
 }
 
-/// Set and edit to set; one place per hash, the newest wins.
+/// A direct-mapped cache from (set, edit) to the resulting set.
 #[derive(Debug)]
 pub(super) struct EditCache {
-    places: Box<[(SetId, u32, SetId)]>,
+    entries: Box<[(SetId, u32, SetId)]>,
     used: bool,
 }
 
 impl Default for EditCache {
     fn default() -> Self {
         Self {
-            places: vec![(SetId::EMPTY, 0, SetId::EMPTY); CACHE].into(),
+            entries: vec![(SetId::EMPTY, 0, SetId::EMPTY); CACHE].into(),
             used: false,
         }
     }
@@ -81,29 +81,29 @@ impl Default for EditCache {
 
 impl EditCache {
     pub(super) fn bytes(&self) -> usize {
-        self.places.len() * size_of::<(SetId, u32, SetId)>()
+        self.entries.len() * size_of::<(SetId, u32, SetId)>()
     }
 
-    /// The result remembered; the empty set is never asked about.
+    /// Must not be called with the empty set, which marks unused entries.
     pub(super) fn get(&self, set: SetId, edit: Edit) -> Option<SetId> {
-        let (key, code, after) = self.places[place(set, edit.code())];
+        let (key, code, after) = self.entries[cache_index(set, edit.code())];
         (key == set && code == edit.code()).then_some(after)
     }
 
     pub(super) fn put(&mut self, set: SetId, edit: Edit, after: SetId) {
-        self.places[place(set, edit.code())] = (set, edit.code(), after);
+        self.entries[cache_index(set, edit.code())] = (set, edit.code(), after);
         self.used = true;
     }
 
-    /// Forgets everything, because ids are about to get another meaning.
+    /// Call before set ids are reused.
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.used) {
-            self.places.fill((SetId::EMPTY, 0, SetId::EMPTY));
+            self.entries.fill((SetId::EMPTY, 0, SetId::EMPTY));
         }
     }
 }
 
-fn place(set: SetId, code: u32) -> usize {
+fn cache_index(set: SetId, code: u32) -> usize {
     let hash = (u64::from(set.0) << 32 | u64::from(code)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (hash >> 53) as usize % CACHE
 }

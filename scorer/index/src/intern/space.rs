@@ -1,4 +1,4 @@
-//! Which words of the set pages are free.
+//! The allocator of records in the set pages.
 
 use crate::shared::SET_PAGE;
 
@@ -7,8 +7,8 @@ const RECORD_MAX: usize = SET_PAGE - 1;
 
 const PAGE_BYTES: usize = SET_PAGE * 8;
 
-/// Pages below this many are not worth emptying.
-const FEW: usize = 8;
+/// Fewer pages than this are not worth compacting.
+const MIN_PAGES: usize = 8;
 
 /// Free records by size class, and the end of the newest page.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Space {
     /// The next unused word and how many are left in its page.
     frontier: u32,
     left: usize,
-    /// Pages ever used; whether each is being emptied.
+    /// For each page ever used, whether it is condemned: being emptied, and then dropped.
     condemned: Vec<bool>,
     /// Numbers of pages that do not exist, below `condemned.len()`.
     absent: Vec<u32>,
@@ -39,7 +39,7 @@ impl Space {
             + self.absent.capacity() * 4
     }
 
-    pub(crate) fn span(&self) -> usize {
+    pub(crate) fn high_water_mark(&self) -> usize {
         self.condemned.len()
     }
 
@@ -47,12 +47,12 @@ impl Space {
         self.condemned[record as usize / SET_PAGE]
     }
 
-    /// Takes room for `words`, with a new page if `room` has its bytes and
-    /// `add_page` succeeds.
+    /// Allocates a record of `words` words. A new page is charged to `budget` and needs `add_page`
+    /// to succeed.
     pub(crate) fn take(
         &mut self,
         words: usize,
-        room: &mut usize,
+        budget: &mut usize,
         add_page: impl FnOnce(u32) -> bool,
     ) -> Option<u32> {
         let (class, size) = class_of(words);
@@ -64,7 +64,7 @@ impl Space {
             return Some(record);
         }
         if self.left < size {
-            *room = room.checked_sub(PAGE_BYTES)?;
+            *budget = budget.checked_sub(PAGE_BYTES)?;
             let page = self
                 .absent
                 .last()
@@ -73,7 +73,7 @@ impl Space {
             if !add_page(page) {
                 return None;
             }
-            self.enter(page);
+            self.begin_page(page);
         }
         let record = self.frontier;
         self.frontier += size as u32;
@@ -81,8 +81,8 @@ impl Space {
         Some(record)
     }
 
-    /// Takes a record of `words` back.
-    pub(crate) fn give(&mut self, record: u32, words: usize) {
+    /// Frees a record of `words` words.
+    pub(crate) fn give_back(&mut self, record: u32, words: usize) {
         if self.is_condemned(record) {
             return;
         }
@@ -91,14 +91,14 @@ impl Space {
         self.free_words += size;
     }
 
-    /// Whether more than half of many pages is free, and none of them is being
-    /// emptied.
+    /// Whether at least half of the space is free and worth compacting, and no page is condemned
+    /// yet.
     pub(crate) fn is_sparse(&self) -> bool {
         let words = self.present * SET_PAGE;
-        self.present >= FEW && self.free_words >= words / 2 && !self.condemned.contains(&true)
+        self.present >= MIN_PAGES && self.free_words >= words / 2 && !self.condemned.contains(&true)
     }
 
-    /// If more than half of many pages is free, condemns all of them.
+    /// Condemns all pages if the space is sparse. Returns whether it did.
     pub(crate) fn condemn_if_sparse(&mut self) -> bool {
         if !self.is_sparse() {
             return false;
@@ -112,7 +112,7 @@ impl Space {
         true
     }
 
-    /// The condemned pages, which exist no longer.
+    /// Marks the condemned pages absent and returns them.
     pub(crate) fn take_condemned(&mut self) -> Vec<u32> {
         let condemned = (0_u32..)
             .zip(&self.condemned)
@@ -124,8 +124,8 @@ impl Space {
         pages
     }
 
-    fn enter(&mut self, page: u32) {
-        self.list_rest();
+    fn begin_page(&mut self, page: u32) {
+        self.free_page_tail();
         if self.absent.pop().is_none() {
             self.condemned.push(false);
         }
@@ -135,8 +135,8 @@ impl Space {
         self.present += 1;
     }
 
-    /// Puts what is left of the page on the free lists.
-    fn list_rest(&mut self) {
+    /// Puts the unused end of the current page on the free lists.
+    fn free_page_tail(&mut self) {
         while self.left >= 2 {
             let shift = self.left.ilog2().saturating_sub(2);
             let size = self.left >> shift << shift;
@@ -186,13 +186,13 @@ mod tests {
     #[test]
     fn a_full_page_becomes_free_records() {
         let mut space = Space::default();
-        let mut room = 2 * PAGE_BYTES;
-        let first = space.take(5000, &mut room, |_| true);
-        let second = space.take(5000, &mut room, |_| true);
+        let mut budget = 2 * PAGE_BYTES;
+        let first = space.take(5000, &mut budget, |_| true);
+        let second = space.take(5000, &mut budget, |_| true);
         assert!(first.is_some() && second.is_some() && first != second);
         assert!(space.free_words > 3000);
         assert_eq!(
-            space.take(8000, &mut room, |_| true),
+            space.take(8000, &mut budget, |_| true),
             None,
             "no room for a third page"
         );

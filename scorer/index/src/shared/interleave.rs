@@ -15,12 +15,12 @@ thread_local! {
     static NEXT: RefCell<Option<Action>> = const { RefCell::new(None) };
 }
 
-/// The next time that this thread's lookup has read an entry, does this first.
+/// Runs `action` once, after this thread's next lookup has read a table entry.
 fn once(action: impl FnOnce(&Core) + 'static) {
     NEXT.set(Some(Box::new(action)));
 }
 
-/// The moment after an entry has been read and before its slot is.
+/// Called between the read of a table entry and the read of its slot.
 pub(super) fn now(core: &Core) {
     if let Some(action) = NEXT.take() {
         action(core);
@@ -30,12 +30,16 @@ pub(super) fn now(core: &Core) {
 #[test]
 fn a_block_that_moves_between_entry_and_slot_is_followed() {
     let core = Core::new(7);
-    assert!(core.pages[0].set(Arc::new(Page::new(&core.shares))).is_ok());
+    assert!(
+        core.pages[0]
+            .set(Arc::new(Page::new(&core.checksum)))
+            .is_ok()
+    );
     let (key, set) = (42, SetId::one(3, MediumSet::EMPTY.with(Medium::Gpu)));
     let hash = core.hash(key);
     let put = move |core: &Core, slot: u32| {
         let (page, offset) = core.page(slot).expect("just set");
-        page.put(offset, key, set, &core.shares);
+        page.put(offset, key, set, &core.checksum);
     };
     put(&core, 10);
     core.table[hash.sub].insert(hash.tag, 10);

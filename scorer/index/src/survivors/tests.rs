@@ -9,7 +9,7 @@ use crate::{HolderFilter, IndexLimits, PrefixIndex};
 /// How a block is spread over the fleet.
 #[derive(Debug, Clone, Copy)]
 enum Spread {
-    /// Everybody has it on one medium.
+    /// All holders have it on one medium.
     All(Medium),
     /// Most have it on the GPU, the others not at all.
     Most,
@@ -32,7 +32,7 @@ fn spread() -> impl Strategy<Value = Spread> {
     ]
 }
 
-/// A holder's media for a block; `dice` are anew for every holder and block.
+/// A holder's media for a block. `dice` is random for each holder and block.
 fn media(spread: Spread, holder: u32, dice: u32) -> MediumSet {
     let gpu = MediumSet::EMPTY.with(Medium::Gpu);
     let any = MediumSet::from_bits((dice >> 8) as u8 & 15);
@@ -65,7 +65,7 @@ fn store(index: &PrefixIndex, holder: u32, block: usize, media: MediumSet) {
     }
 }
 
-/// What a holder with these media, block by block, is answered with.
+/// The expected match of a holder with these media, block by block.
 fn expect(held: &[MediumSet]) -> Option<(u32, [u32; 4], [u32; 4])> {
     let held: Vec<Medium> = held.iter().map_while(|media| media.fastest()).collect();
     let on = |medium| held.iter().filter(|held| **held == medium).count() as u32;

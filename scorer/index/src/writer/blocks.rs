@@ -14,7 +14,7 @@ use crate::page::{GROUP, Page};
 use crate::table::KeyHash;
 
 impl Writer {
-    /// The block of a key, wherever it lies.
+    /// Finds a key's block through the table.
     #[inline]
     pub(super) fn find(&self, key: BlockKey, hash: KeyHash) -> Option<BlockRun> {
         let table = &self.core.table[hash.sub];
@@ -25,8 +25,8 @@ impl Writer {
         Some(BlockRun::one(table.get(at).slot))
     }
 
-    /// Adds a block that nobody has held, if possible right after the slot `after`, else as
-    /// `seek` says. Gives its slot; `None` if there is no memory.
+    /// Adds a new block, right after the slot `after` if possible, otherwise as `seek` says.
+    /// Returns its slot, or `None` if there is no memory.
     #[inline]
     pub(super) fn add(
         &mut self,
@@ -46,9 +46,8 @@ impl Writer {
         Some(slot)
     }
 
-    /// Takes the entry of a slot out of the table.
     #[inline]
-    pub(super) fn unlist(&mut self, slot: u32, hash: KeyHash) {
+    pub(super) fn remove_entry(&mut self, slot: u32, hash: KeyHash) {
         let table = &self.core.table[hash.sub];
         let Some(at) = table.find(hash.tag, |other| other == slot) else {
             return;
@@ -61,12 +60,12 @@ impl Writer {
         }
     }
 
-    /// Drops a block although somebody holds it, because there is no memory to
-    /// say who still does: too short an answer rather than a wrong one.
+    /// Drops a block that still has holders, because there is no memory for its new set. A match
+    /// that is too short is better than a wrong one.
     pub(super) fn forget_block(&mut self, slot: u32, set: SetId) {
         let mut lanes = Vec::new();
-        // The writer's core has all sets.
-        let _whole = self.core.read_set(set, &mut lanes);
+        // Cannot fail: the writer's core has all sets.
+        let _infallible = self.core.read_set(set, &mut lanes);
         for lane in lanes {
             let medium = Medium::ALL[lanes::medium(lane)];
             for member in lanes::members(lane) {
@@ -85,7 +84,7 @@ impl Writer {
     pub(super) fn put(&mut self, slot: u32, key: u64, set: SetId) {
         self.open_group(slot);
         if let Ok((page, offset)) = self.core.page(slot) {
-            page.put(offset, key, set, &self.core.shares);
+            page.put(offset, key, set, &self.core.checksum);
         }
     }
 
@@ -104,23 +103,23 @@ impl Writer {
         }
     }
 
-    /// Begins to change sets in the group of a slot.
+    /// Marks a slot's group as being changed, and closes the previous one.
     #[inline]
     fn open_group(&mut self, slot: u32) {
         let first = slot - slot % GROUP as u32;
         if self.open != Some(first) {
-            self.settle_group();
+            self.close_group();
             self.open = Some(first);
         }
     }
 
-    /// Has the group that was changed last say whether its blocks have one set.
+    /// Recomputes the common set of the open group.
     #[inline]
-    pub(super) fn settle_group(&mut self) {
+    pub(super) fn close_group(&mut self) {
         if let Some(first) = self.open.take()
             && let Ok((page, offset)) = self.core.page(first)
         {
-            page.settle(offset);
+            page.update_common(offset);
         }
     }
 
@@ -131,12 +130,12 @@ impl Writer {
             return Some(slot);
         }
         let number = self.arena.next_page() as usize;
-        let room = self.sets.room.checked_sub(size_of::<Page>() + 256);
-        let place = self.core.pages.get(number);
-        if let (Some(room), Some(place)) = (room, place)
-            && place.set(Arc::new(Page::new(&self.core.shares))).is_ok()
+        let budget = self.sets.budget.checked_sub(size_of::<Page>() + 256);
+        let entry = self.core.pages.get(number);
+        if let (Some(budget), Some(entry)) = (budget, entry)
+            && entry.set(Arc::new(Page::new(&self.core.checksum))).is_ok()
         {
-            self.sets.room = room;
+            self.sets.budget = budget;
             self.arena.add_page();
             if let Some(slot) = self.arena.take(None, seek) {
                 return Some(slot);
@@ -145,7 +144,7 @@ impl Writer {
         self.arena.take(None, Seek::Any)
     }
 
-    /// Whether a piece of the table can take one more entry, for which it may grow.
+    /// Grows a sub-table if needed. Returns whether it can take one more entry.
     #[inline]
     fn make_entry_room(&mut self, sub: usize) -> bool {
         let table = &self.core.table[sub];
@@ -153,20 +152,20 @@ impl Writer {
             return true;
         };
         if len > table.len() {
-            let Some(room) = self.sets.room.checked_sub(len * 10) else {
+            let Some(budget) = self.sets.budget.checked_sub(len * 10) else {
                 // Without memory to grow, go on until it is full.
                 return (self.counts[sub] as usize) < table.len();
             };
-            self.sets.room = room;
+            self.sets.budget = budget;
         }
         self.rebuild(sub, len);
         true
     }
 
-    /// Makes pieces of the table fit what is in them, as many as have so many
-    /// places together; whether more are left.
-    pub(super) fn fit_table(&mut self, places: usize) -> bool {
-        let mut left = places;
+    /// Shrinks oversized sub-tables until their old capacities exceed `budget` entries. Returns
+    /// whether more may remain.
+    pub(super) fn shrink_table(&mut self, budget: usize) -> bool {
+        let mut left = budget;
         for sub in 0..self.core.table.len() {
             let table = &self.core.table[sub];
             let len = table.len();

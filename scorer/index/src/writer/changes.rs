@@ -1,8 +1,7 @@
 //! `Stored` and `Removed`.
 //!
-//! Neighbouring blocks mostly have the same set, so the last change of a set is
-//! kept at hand: for a run of equal blocks the sets cost nothing. Where blocks lie
-//! side by side and have one set, eight are changed at once.
+//! Adjacent blocks mostly have the same set, so the last set change is cached, and a run of such
+//! blocks needs one edit. A group with a common set is changed as a whole.
 
 use proto_model::{BlockKey, Medium};
 
@@ -15,10 +14,10 @@ use crate::page::GROUP;
 use crate::shared::Core;
 use crate::table::KeyHash;
 
-/// As many new blocks are worth a few unused slots before them.
-const LONG: usize = 64;
+/// A run of this many new blocks starts at a group boundary, even if that leaves slots unused.
+const LONG_RUN: usize = 64;
 
-/// The last change of a set, and how many blocks have made it.
+/// The last change of a set, as (before, after), and the number of blocks that it was applied to.
 #[derive(Debug, Default)]
 pub(super) struct SetChange {
     known: Option<(SetId, SetId)>,
@@ -28,33 +27,33 @@ pub(super) struct SetChange {
 impl Writer {
     pub(super) fn store(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
         let edit = Edit::Add { slot, medium };
-        let (mut last, mut ahead) = (None, Ahead::new(keys));
+        let (mut last, mut prefetcher) = (None, Prefetcher::new(keys));
         let (mut at, mut is_fresh) = (0, false);
         while at < keys.len() {
             let end = keys.len().min(at + CHUNK);
-            self.keep_books_for_stores(end - at);
-            let (mut step, mut stored) = (SetChange::default(), 0);
+            self.maintain_for_store(end - at);
+            let (mut change, mut stored) = (SetChange::default(), 0);
             while at < end {
-                let group = self.near_group(&keys[at..], last);
+                let group = self.adjacent_group(&keys[at..], last);
                 if group.is_none()
                     && is_fresh
-                    && let Some(end) = self.store_group(&mut ahead, (keys, at), edit, last)
+                    && let Some(end) = self.store_group(&mut prefetcher, (keys, at), edit, last)
                 {
                     stored += GROUP as i64;
                     last = Some(end);
                     at += GROUP;
                     continue;
                 }
-                let mut found = group.or_else(|| self.near(keys[at], last));
+                let mut found = group.or_else(|| self.adjacent(keys[at], last));
                 is_fresh = false;
                 if found.is_none() {
-                    let hash = ahead.hash(self.core(), at);
+                    let hash = prefetcher.hash(self.core(), at);
                     found = self.find(keys[at], hash);
                     is_fresh = found.is_none();
-                    ahead.expect_blocks(!is_fresh);
+                    prefetcher.expect_blocks(!is_fresh);
                     if is_fresh {
-                        let place = (last, seek(keys.len() - at));
-                        match self.add((keys[at], hash), edit, place) {
+                        let position = (last, seek(keys.len() - at));
+                        match self.add((keys[at], hash), edit, position) {
                             Some(slot) => {
                                 stored += 1;
                                 last = Some(slot);
@@ -65,53 +64,53 @@ impl Writer {
                     }
                 }
                 if let Some(run) = found {
-                    stored += self.join(run, edit, &mut step);
+                    stored += self.join(run, edit, &mut change);
                     last = Some(run.end());
                     at += run.blocks as usize;
                 }
             }
-            self.settle(&mut step);
+            self.move_references(&mut change);
             self.count(slot, medium, stored);
         }
-        self.settle_group();
+        self.close_group();
     }
 
     pub(super) fn remove(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
-        let edit = Edit::Take { slot, medium };
-        let (mut last, mut ahead) = (None, Ahead::new(keys));
+        let edit = Edit::Remove { slot, medium };
+        let (mut last, mut prefetcher) = (None, Prefetcher::new(keys));
         let mut at = 0;
         while at < keys.len() {
             let end = keys.len().min(at + CHUNK);
             self.maintain(end - at, end - at);
-            let (mut step, mut removed) = (SetChange::default(), 0);
+            let (mut change, mut removed) = (SetChange::default(), 0);
             while at < end {
-                let group = self.near_group(&keys[at..], last);
-                let near = group.or_else(|| self.near(keys[at], last));
-                ahead.expect_blocks(near.is_none());
-                let found = near.or_else(|| {
-                    let hash = ahead.hash(self.core(), at);
+                let group = self.adjacent_group(&keys[at..], last);
+                let adjacent = group.or_else(|| self.adjacent(keys[at], last));
+                prefetcher.expect_blocks(adjacent.is_none());
+                let found = adjacent.or_else(|| {
+                    let hash = prefetcher.hash(self.core(), at);
                     self.find(keys[at], hash)
                 });
                 let Some(run) = found else {
                     at += 1;
                     continue;
                 };
-                let hash = |core: &Core, key: usize| ahead.hash(core, at + key);
-                removed += self.leave(run, edit, &mut step, hash);
+                let hash = |core: &Core, key: usize| prefetcher.hash(core, at + key);
+                removed += self.leave(run, edit, &mut change, hash);
                 last = Some(run.end());
                 at += run.blocks as usize;
             }
-            self.settle(&mut step);
+            self.move_references(&mut change);
             self.count(slot, medium, -removed);
         }
-        self.settle_group();
+        self.close_group();
     }
 
-    /// Adds the membership to blocks that somebody holds; how many are new.
+    /// Adds the membership to existing blocks. Returns how many did not have it yet.
     #[inline]
-    fn join(&mut self, run: BlockRun, edit: Edit, step: &mut SetChange) -> i64 {
+    fn join(&mut self, run: BlockRun, edit: Edit, change: &mut SetChange) -> i64 {
         let before = self.set_at(run.first);
-        let Ok(after) = self.step(before, edit, step) else {
+        let Ok(after) = self.edited(before, edit, change) else {
             self.refuse(run.blocks.into());
             return 0;
         };
@@ -119,23 +118,23 @@ impl Writer {
             return 0;
         }
         self.put_sets(run, after);
-        step.blocks += run.blocks;
+        change.blocks += run.blocks;
         run.blocks.into()
     }
 
-    /// Takes the membership away; how many blocks had it. Those with nobody left are dropped, for
-    /// which `hash` gives the hash of each key.
+    /// Removes the membership and returns how many blocks had it. Blocks without holders are
+    /// dropped; `hash` gives the hash of each of their keys.
     #[inline]
     fn leave(
         &mut self,
         run: BlockRun,
         edit: Edit,
-        step: &mut SetChange,
+        change: &mut SetChange,
         hash: impl FnMut(&Core, usize) -> KeyHash,
     ) -> i64 {
         let before = self.set_at(run.first);
-        let Ok(after) = self.step(before, edit, step) else {
-            self.settle(step);
+        let Ok(after) = self.edited(before, edit, change) else {
+            self.move_references(change);
             for slot in run.first..run.first + run.blocks {
                 self.forget_block(slot, before);
             }
@@ -144,7 +143,7 @@ impl Writer {
         if after == before {
             return 0;
         }
-        step.blocks += run.blocks;
+        change.blocks += run.blocks;
         if after == SetId::EMPTY {
             self.drop_run(run, hash);
         } else {
@@ -154,25 +153,25 @@ impl Writer {
     }
 
     #[inline]
-    pub(super) fn step(
+    pub(super) fn edited(
         &mut self,
         before: SetId,
         edit: Edit,
-        step: &mut SetChange,
+        change: &mut SetChange,
     ) -> Result<SetId, SetsFull> {
-        if let Some((_, after)) = step.known.filter(|(known, _)| *known == before) {
+        if let Some((_, after)) = change.known.filter(|(known, _)| *known == before) {
             return Ok(after);
         }
-        self.settle(step);
+        self.move_references(change);
         let after = self.sets.edit(&self.core, before, edit)?;
-        step.known = Some((before, after));
+        change.known = Some((before, after));
         Ok(after)
     }
 
     /// Moves the blocks' references from the set before to the set after.
-    fn settle(&mut self, step: &mut SetChange) {
-        let blocks = std::mem::take(&mut step.blocks);
-        if let Some((before, after)) = step.known.take().filter(|_| blocks > 0) {
+    fn move_references(&mut self, change: &mut SetChange) {
+        let blocks = std::mem::take(&mut change.blocks);
+        if let Some((before, after)) = change.known.take().filter(|_| blocks > 0) {
             self.sets.refer(&self.core, after, blocks);
             self.sets.release(&self.core, before, blocks);
         }
@@ -186,36 +185,35 @@ impl Writer {
 
 /// Where a new run begins.
 fn seek(keys: usize) -> Seek {
-    if keys < LONG {
+    if keys < LONG_RUN {
         Seek::Roomy
     } else {
         Seek::Aligned
     }
 }
 
-/// Keys between asking for an entry's memory and using it: a few hundred
-/// nanoseconds.
-const DISTANCE: usize = 24;
-/// The same for the block that the entry names.
-const HALF: usize = DISTANCE / 2;
+/// How many keys ahead a table entry is prefetched: a few hundred nanoseconds.
+const ENTRY_DISTANCE: usize = 24;
+/// How many keys ahead the entry's block is prefetched.
+const BLOCK_DISTANCE: usize = ENTRY_DISTANCE / 2;
 const RING: usize = 32;
 
-/// Walks in front of whoever handles a delta's keys. It begins where the table
-/// is needed for the first time: neighbours are found without it.
+/// Hashes and prefetches ahead of the writer in a delta's keys. It starts at the first key that
+/// needs the table; adjacent blocks are found without the table.
 #[derive(Debug)]
-pub(super) struct Ahead<'a> {
+pub(super) struct Prefetcher<'a> {
     keys: &'a [BlockKey],
     hashes: [KeyHash; RING],
-    /// Entries asked for up to here.
+    /// Table entries are prefetched for the keys before this index.
     entries: usize,
-    /// Blocks asked for up to here.
+    /// Blocks are prefetched for the keys before this index.
     blocks: usize,
-    /// Whether the keys to come are likely to be held by somebody, but not side
-    /// by side.
+    /// Whether the next keys probably exist but are not adjacent, so that their blocks are worth
+    /// prefetching.
     expects_blocks: bool,
 }
 
-impl<'a> Ahead<'a> {
+impl<'a> Prefetcher<'a> {
     pub(super) fn new(keys: &'a [BlockKey]) -> Self {
         Self {
             keys,
@@ -226,24 +224,23 @@ impl<'a> Ahead<'a> {
         }
     }
 
-    /// Says whether blocks are worth asking for.
     pub(super) fn expect_blocks(&mut self, expects: bool) {
         self.expects_blocks = expects;
     }
 
-    /// The hash of the key at a place; places only grow.
+    /// The hash of the key at index `at`, which must not decrease between calls.
     #[inline]
     pub(super) fn hash(&mut self, core: &Core, at: usize) -> KeyHash {
         self.entries = self.entries.max(at);
-        let end = self.keys.len().min(at + DISTANCE);
+        let end = self.keys.len().min(at + ENTRY_DISTANCE);
         while self.entries < end {
-            let hash = core.claim_entry(self.keys[self.entries].0);
+            let hash = core.prefetch_entry_to_write(self.keys[self.entries].0);
             self.hashes[self.entries % RING] = hash;
             self.entries += 1;
         }
         if self.expects_blocks {
             self.blocks = self.blocks.max(at);
-            let end = self.keys.len().min(at + HALF);
+            let end = self.keys.len().min(at + BLOCK_DISTANCE);
             while self.blocks < end {
                 core.prefetch_block(self.hashes[self.blocks % RING]);
                 self.blocks += 1;

@@ -1,4 +1,4 @@
-//! Emptying pages that have become sparse, so that their memory can go.
+//! Compaction: empties sparse pages, so that their memory can be freed.
 
 use proto_model::BlockKey;
 
@@ -10,8 +10,8 @@ use crate::page::{GROUP, PAGE};
 use crate::table::KeyHash;
 
 impl Writer {
-    /// Looks at up to `steps` blocks of a sparse page and moves them elsewhere.
-    /// `idle`: nobody waits, so that a page need not be very sparse.
+    /// Moves the blocks in up to `steps` slots of a sparse page. When `idle`, less sparse pages
+    /// qualify too.
     pub(super) fn compact(&mut self, steps: usize, idle: bool) {
         if self.victim.is_none() {
             self.victim = self.arena.choose_victim(idle).map(|page| (page, 0));
@@ -21,7 +21,7 @@ impl Writer {
         };
         let end = (begin + steps.min(CHUNK)).min(PAGE);
         if !self.move_blocks(page, begin, end) {
-            self.arena.spare(page);
+            self.arena.reopen(page);
             self.victim = None;
             return;
         }
@@ -39,19 +39,19 @@ impl Writer {
         let mut offset = begin;
         while offset < end {
             let first = (page as usize * PAGE + offset) as u32;
-            let (_, run) = self.alike(first, end - offset);
+            let (_, run) = self.run_at(first, end - offset);
             self.clean_before_move(run);
             let page = self.core.page(first).ok().map(|(page, _)| page);
             if let Some(page) = page.filter(|page| page.set(offset) != SetId::EMPTY) {
                 for at in offset..offset + run.blocks as usize {
-                    hashes[at - begin] = self.core.claim_entry(page.key(at));
+                    hashes[at - begin] = self.core.prefetch_entry_to_write(page.key(at));
                 }
                 runs[count] = run;
                 count += 1;
             }
             offset += run.blocks as usize;
         }
-        self.settle_group();
+        self.close_group();
         let (mut last, mut moved) = (None, true);
         for &BlockRun { first, blocks, .. } in &runs[..count] {
             let at = first as usize % PAGE - begin;
@@ -62,12 +62,12 @@ impl Writer {
             moved &= end.is_some();
             last = end;
         }
-        self.settle_group();
+        self.close_group();
         moved
     }
 
-    /// Moves the blocks of a group that has one set to a place where they are a
-    /// group again; the last one's slot. `None`: there is no such place at hand.
+    /// Moves a group with a common set to a free group. Returns the last block's new slot, or
+    /// `None` if no free group is available.
     fn move_group(
         &mut self,
         from: u32,
@@ -76,21 +76,21 @@ impl Writer {
     ) -> Option<u32> {
         let to = self.arena.next_group(after, Seek::Packed)?;
         let entries = hashes.iter().zip(from..);
-        let mut places = [0; GROUP];
-        for (place, (hash, slot)) in places.iter_mut().zip(entries) {
-            *place = self.core.table[hash.sub].find(hash.tag, |other| other == slot)?;
+        let mut positions = [0; GROUP];
+        for (position, (hash, slot)) in positions.iter_mut().zip(entries) {
+            *position = self.core.table[hash.sub].find(hash.tag, |other| other == slot)?;
         }
         let (page, offset) = self.core.page(from).ok()?;
         let keys = std::array::from_fn(|at| BlockKey(page.key(offset + at)));
         let set = page.set(offset);
-        let (beyond, beyond_offset) = self.core.page(to).ok()?;
-        beyond.put_new_group(beyond_offset, &keys, set, &self.core.shares);
+        let (target, target_offset) = self.core.page(to).ok()?;
+        target.put_new_group(target_offset, &keys, set, &self.core.checksum);
         self.arena.take_group(to);
-        for ((hash, place), slot) in hashes.iter().zip(places).zip(to..) {
-            self.core.table[hash.sub].set(place, hash.tag, slot);
+        for ((hash, position), slot) in hashes.iter().zip(positions).zip(to..) {
+            self.core.table[hash.sub].set(position, hash.tag, slot);
         }
         page.put_group(offset, SetId::EMPTY);
-        self.arena.rest(from, GROUP as u32);
+        self.arena.retire(from, GROUP as u32);
         Some(to + GROUP as u32 - 1)
     }
 
@@ -101,8 +101,8 @@ impl Writer {
         })?
     }
 
-    /// A reader that still looks at the old slot sees either the block there, or
-    /// nothing; then it finds that the entry has changed, and follows it.
+    /// A reader of the old slot sees either the block or an empty slot. In the second case it finds
+    /// that the table entry has changed, and follows it.
     fn move_block(&mut self, from: u32, hash: KeyHash, after: Option<u32>) -> Option<u32> {
         let (page, offset) = self.core.page(from).ok()?;
         let (key, set) = (page.key(offset), page.set(offset));
@@ -113,7 +113,7 @@ impl Writer {
         if let Ok((page, offset)) = self.core.page(from) {
             page.put_set(offset, SetId::EMPTY);
         }
-        self.arena.rest(from, 1);
+        self.arena.retire(from, 1);
         Some(to)
     }
 }

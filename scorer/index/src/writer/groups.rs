@@ -1,17 +1,17 @@
-//! Eight blocks at once: those that lie side by side and have one set.
+//! Operations on whole groups: eight adjacent blocks with a common set.
 
 use proto_model::BlockKey;
 
 use super::Writer;
-use super::changes::Ahead;
+use super::changes::Prefetcher;
 use crate::arena::Seek;
 use crate::intern::Edit;
 use crate::lanes::SetId;
 use crate::page::GROUP;
-use crate::shared::{Core, TOUCH};
+use crate::shared::{Core, PREFETCH_BATCH};
 use crate::table::KeyHash;
 
-/// The last place of a group.
+/// The last offset in a group.
 const LAST: usize = GROUP - 1;
 
 /// All blocks of a group that has one set, or one block.
@@ -20,7 +20,7 @@ pub(super) struct BlockRun {
     /// The first block's slot.
     pub(super) first: u32,
     pub(super) blocks: u32,
-    /// Whether the last of the keys is the first block's.
+    /// Whether the keys are in the reverse order of the slots.
     backwards: bool,
 }
 
@@ -60,10 +60,10 @@ impl BlockRun {
 }
 
 impl Writer {
-    /// The group beside the slot `last`, behind or before it, if it has one set
-    /// and its blocks are the next keys.
+    /// The group right after or before the slot `last`, if it has a common set and holds the next
+    /// keys.
     #[inline]
-    pub(super) fn near_group(&self, keys: &[BlockKey], last: Option<u32>) -> Option<BlockRun> {
+    pub(super) fn adjacent_group(&self, keys: &[BlockKey], last: Option<u32>) -> Option<BlockRun> {
         let (last, keys) = (last?, keys.first_chunk()?);
         let (first, backwards) = match last as usize % GROUP {
             0 => (last.checked_sub(GROUP as u32)?, true),
@@ -71,10 +71,10 @@ impl Writer {
             _ => return None,
         };
         let (page, offset) = self.core.page(first).ok()?;
-        let shares = &self.core.shares;
+        let checksum = &self.core.checksum;
         page.group_set(offset, || match backwards {
-            false => shares.sum(keys),
-            true => shares.sum_reversed(keys),
+            false => checksum.sum(keys),
+            true => checksum.sum_reversed(keys),
         })?;
         Some(BlockRun {
             backwards,
@@ -82,19 +82,18 @@ impl Writer {
         })
     }
 
-    /// The block right behind or before the slot `last`, if it is the one with the key.
+    /// The block right after or before the slot `last`, if it has this key.
     #[inline]
-    pub(super) fn near(&self, key: BlockKey, last: Option<u32>) -> Option<BlockRun> {
+    pub(super) fn adjacent(&self, key: BlockKey, last: Option<u32>) -> Option<BlockRun> {
         let holds = |slot: &u32| {
             let page = self.core.page(*slot);
             page.is_ok_and(|(page, offset)| page.set_of(offset, key.0).is_some())
         };
         let behind = last?.checked_add(1).filter(holds);
-        let near = behind.or_else(|| last?.checked_sub(1).filter(holds));
-        near.map(BlockRun::one)
+        let adjacent = behind.or_else(|| last?.checked_sub(1).filter(holds));
+        adjacent.map(BlockRun::one)
     }
 
-    /// Changes who holds the blocks.
     #[inline]
     pub(super) fn put_sets(&mut self, run: BlockRun, set: SetId) {
         if run.blocks == 1 {
@@ -104,26 +103,26 @@ impl Writer {
         }
     }
 
-    /// Adds the next eight keys behind the slot `last`, if nobody holds any of
-    /// them and there is room for them together. Gives the last one's slot. All
-    /// else is left to be done key by key.
+    /// Adds the next eight keys as one group, after the slot `last` if possible, and returns the
+    /// last slot. Returns `None` unless all keys are new and a group is free; the caller then
+    /// stores key by key.
     #[inline]
     pub(super) fn store_group(
         &mut self,
-        ahead: &mut Ahead<'_>,
+        prefetcher: &mut Prefetcher<'_>,
         (keys, at): (&[BlockKey], usize),
         edit: Edit,
         last: Option<u32>,
     ) -> Option<u32> {
         let keys = keys.get(at..)?.first_chunk()?;
         let slot = self.arena.next_group(Some(last?), Seek::Aligned)?;
-        let hashes = std::array::from_fn(|key| ahead.hash(&self.core, at + key));
+        let hashes = std::array::from_fn(|key| prefetcher.hash(&self.core, at + key));
         if !self.are_new(&hashes) {
             return None;
         }
         let set = self.sets.edit(&self.core, SetId::EMPTY, edit).ok()?;
         let (page, offset) = self.core.page(slot).ok()?;
-        page.put_new_group(offset, keys, set, &self.core.shares);
+        page.put_new_group(offset, keys, set, &self.core.checksum);
         self.arena.take_group(slot);
         for (slot, hash) in (slot..).zip(hashes) {
             self.core.table[hash.sub].insert(hash.tag, slot);
@@ -133,8 +132,8 @@ impl Writer {
         Some(slot + LAST as u32)
     }
 
-    /// Whether nobody holds any of a group's keys, no two of which are the same,
-    /// and the table can take them as it is.
+    /// Whether a group's keys are all new and distinct, and the table can take them without
+    /// growing.
     #[inline]
     fn are_new(&self, hashes: &[KeyHash; GROUP]) -> bool {
         let are_absent = hashes.iter().all(|hash| {
@@ -160,21 +159,21 @@ impl Writer {
         }
         for key in 0..run.blocks {
             let hash = hash(&self.core, key as usize);
-            self.unlist(run.slot(key), hash);
+            self.remove_entry(run.slot(key), hash);
         }
-        self.arena.rest(run.first, run.blocks);
+        self.arena.retire(run.first, run.blocks);
         self.blocks -= run.blocks as usize;
     }
 
-    /// The same for many, whose entries are asked for side by side.
+    /// Drops several runs, prefetching their table entries in batches.
     pub(super) fn drop_runs(&mut self, runs: &[BlockRun]) {
-        for runs in runs.chunks(TOUCH) {
-            let mut hashes = [[KeyHash::default(); GROUP]; TOUCH];
+        for runs in runs.chunks(PREFETCH_BATCH) {
+            let mut hashes = [[KeyHash::default(); GROUP]; PREFETCH_BATCH];
             for (hashes, run) in hashes.iter_mut().zip(runs) {
                 for (hash, slot) in hashes.iter_mut().zip(run.first..run.first + run.blocks) {
                     let page = self.core.page(slot);
                     let key = page.map_or(0, |(page, offset)| page.key(offset));
-                    *hash = self.core.claim_entry(key);
+                    *hash = self.core.prefetch_entry_to_write(key);
                 }
             }
             for (hashes, run) in hashes.iter().zip(runs) {

@@ -1,9 +1,9 @@
-//! Taking ended holders out of every set, a few blocks at a time.
+//! The sweep: removes ended holders from every set, a few blocks at a time.
 //!
-//! A round begins with the holders ended by then and visits every slot once.
-//! What is stored meanwhile cannot bring them back: they are in no new set that
-//! was not made from an old one, and the old ones' blocks are still ahead of the
-//! round or clean already. The same round empties sparse set pages.
+//! A round takes the holders that have ended by its start and visits every slot once. Stores during
+//! the round cannot bring these holders back: a new set has them only if it derives from a set that
+//! had them, and that set's block is still ahead of the round. The same round empties sparse set
+//! pages.
 
 use super::Writer;
 use super::groups::BlockRun;
@@ -14,11 +14,11 @@ use crate::shared::directory;
 
 #[derive(Debug)]
 pub(super) struct Round {
-    /// The slots to take out, a word for each span.
-    gone: Vec<u64>,
+    /// The holder slots to remove, one word per span.
+    ended: Vec<u64>,
     slots: Vec<u32>,
-    /// Memberships that they had.
-    left: u64,
+    /// The number of memberships that these holders had.
+    memberships: u64,
     page: usize,
     offset: usize,
     /// Whether set pages are being emptied.
@@ -27,25 +27,25 @@ pub(super) struct Round {
 
 impl Round {
     pub(super) fn bytes(&self) -> usize {
-        self.gone.capacity() * 8 + self.slots.capacity() * 4
+        self.ended.capacity() * 8 + self.slots.capacity() * 4
     }
 
-    pub(super) fn left(&self) -> u64 {
-        self.left
+    pub(super) fn memberships(&self) -> u64 {
+        self.memberships
     }
 }
 
 impl Writer {
     /// Slots still to be visited on behalf of ended holders.
     pub(super) fn pending_sweep(&self) -> usize {
-        let all = self.arena.span() * PAGE;
+        let all = self.arena.high_water_mark() * PAGE;
         let round = self.round.as_ref().map_or(0, |round| {
             all.saturating_sub(round.page * PAGE + round.offset)
         });
         round + if self.roster.has_ended() { all } else { 0 }
     }
 
-    /// Goes on with the round, or begins one if there is a reason to.
+    /// Continues the round, or begins one if there is work.
     pub(super) fn sweep(&mut self, mut steps: usize) {
         if self.round.is_none() {
             self.begin_round();
@@ -54,7 +54,7 @@ impl Writer {
             return;
         };
         while steps > 0 {
-            if round.page >= self.arena.span() {
+            if round.page >= self.arena.high_water_mark() {
                 self.end_round(round);
                 return;
             }
@@ -80,16 +80,16 @@ impl Writer {
             return;
         }
         let slots = self.roster.take_ended();
-        let mut gone = vec![0; self.roster.span().div_ceil(lanes::SPAN as usize)];
+        let mut ended = vec![0; self.roster.high_water_mark().div_ceil(lanes::SPAN as usize)];
         for slot in &slots {
-            let (span, bit) = lanes::place(*slot);
-            gone[span as usize] |= bit;
+            let (span, bit) = lanes::locate(*slot);
+            ended[span as usize] |= bit;
         }
         self.sets.forget_edits();
         self.round = Some(Round {
-            gone,
+            ended,
             slots,
-            left: std::mem::take(&mut self.left),
+            memberships: std::mem::take(&mut self.ended_memberships),
             page: 0,
             offset: 0,
             repack,
@@ -98,8 +98,8 @@ impl Writer {
 
     fn end_round(&mut self, round: Round) {
         self.sets.forget_edits();
-        self.roster.rest(&round.slots);
-        self.wake();
+        self.roster.retire(&round.slots);
+        self.reclaim();
         if round.repack {
             let emptied = self.sets.take_emptied();
             let mut core = (*self.core).clone();
@@ -114,22 +114,23 @@ impl Writer {
         let mut offset = round.offset;
         while offset < end {
             let first = (round.page * PAGE + offset) as u32;
-            let (before, run) = self.alike(first, end - offset);
+            let (before, run) = self.run_at(first, end - offset);
             self.clean_blocks(round, run, before, &mut dropped);
             offset += run.blocks as usize;
         }
-        self.settle_group();
+        self.close_group();
         self.drop_runs(&dropped);
     }
 
-    /// The set of a slot, and the blocks from there on, at most so many, that are known to have it.
+    /// The set of a slot, and the run from there that is known to share it: a whole group if
+    /// `limit` allows, otherwise one block.
     #[inline]
-    pub(super) fn alike(&self, first: u32, most: usize) -> (SetId, BlockRun) {
+    pub(super) fn run_at(&self, first: u32, limit: usize) -> (SetId, BlockRun) {
         let Ok((page, offset)) = self.core.page(first) else {
             return (SetId::EMPTY, BlockRun::one(first));
         };
-        if offset.is_multiple_of(GROUP) && most >= GROUP {
-            let set = page.shared_set(offset);
+        if offset.is_multiple_of(GROUP) && limit >= GROUP {
+            let set = page.common_set(offset);
             if set != SetId::EMPTY {
                 return (set, BlockRun::group(first));
             }
@@ -137,7 +138,7 @@ impl Writer {
         (page.set(offset), BlockRun::one(first))
     }
 
-    /// A block that is about to move might get behind the round.
+    /// Sweeps blocks that are about to move, because their new slots may be behind the round.
     pub(super) fn clean_before_move(&mut self, run: BlockRun) {
         if let Some(round) = self.round.take() {
             let mut dropped = Vec::new();
@@ -148,8 +149,7 @@ impl Writer {
         }
     }
 
-    /// Takes the round's holders out of blocks that have one set. Blocks that
-    /// nobody else holds go to `dropped`.
+    /// Removes the round's holders from a run. A run without other holders is added to `dropped`.
     #[inline]
     fn clean_blocks(
         &mut self,
@@ -161,7 +161,7 @@ impl Writer {
         if before == SetId::EMPTY {
             return;
         }
-        let Ok(after) = self.sets.clean(&self.core, before, &round.gone) else {
+        let Ok(after) = self.sets.clean(&self.core, before, &round.ended) else {
             for slot in run.first..run.first + run.blocks {
                 self.forget_block(slot, before);
             }
