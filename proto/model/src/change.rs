@@ -17,8 +17,8 @@ pub struct Batch {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Events(EventsCommand),
-    /// Sequences before `next` cannot be had any more: go on at `next`, and say
-    /// so. A publisher never seen before becomes `partial`, any other `suspect`.
+    /// Sequences before `next` are lost: continue at `next` and lower the trust. A new publisher
+    /// becomes `partial`, any other `suspect`.
     Gap {
         publisher: Publisher,
         /// The writer's view of the incarnation, so that a late command cannot
@@ -36,24 +36,24 @@ pub enum Command {
         /// writers that saw the same restart reset once.
         incarnation: Incarnation,
     },
-    /// The endpoint is gone for good: forget all its publishers.
+    /// The endpoint was removed permanently: forget its publishers.
     EndpointRemoved {
         endpoint: Endpoint,
         /// Only this rank, or all.
         rank: Option<Rank>,
     },
-    /// A request was sent to an endpoint. Its outcome is empty unless it was
-    /// refused: routes have no place in a publisher's own history.
+    /// A request was sent to an endpoint. The outcome is empty unless the command was refused,
+    /// because routes do not move a publisher's cursor.
     RouteRecorded(RouteRecorded),
-    /// Routes that expire at or before this time count no more.
+    /// Drops the routes that expire at or before this time.
     Expire {
-        /// By the store's clock; [`RouteRecorded::BY_STORE`]: now.
+        /// By the store's clock. [`RouteRecorded::BY_STORE`] means now.
         until: Timestamp,
     },
 }
 
-/// Messages of one publisher, consecutive or not; the state sorts out which are
-/// new, late, or after a gap.
+/// Messages of one publisher, not necessarily consecutive. The state decides which are new, late,
+/// or after a gap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventsCommand {
     pub publisher: Publisher,
@@ -69,7 +69,7 @@ pub struct EventsCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     pub sequence: u64,
-    /// When the engine says it made the message.
+    /// When the message was made, by the engine's clock.
     pub timestamp: Timestamp,
     /// The publisher's stream id, where its sequence frames carry one.
     pub stream: Option<StreamId>,
@@ -91,8 +91,8 @@ pub enum Change {
         parent: Option<EngineHash>,
         blocks: Vec<StoredBlock>,
     },
-    /// `BlockStored` without tokens (offload tiers): the blocks are known by
-    /// hash only, and mean what the same hashes meant when they had tokens.
+    /// `BlockStored` without tokens (offload tiers). Each hash names the block that was stored with
+    /// tokens under the same hash.
     StoredByHash {
         medium: Medium,
         /// The KV-cache group; 0 where the engine names none.
@@ -109,7 +109,7 @@ pub enum Change {
         group: u16,
         hashes: Vec<EngineHash>,
     },
-    /// `AllBlocksCleared`: nothing is left on the medium, or on any.
+    /// `AllBlocksCleared`.
     Cleared {
         /// The medium, or `None` for all.
         medium: Option<Medium>,
@@ -125,12 +125,12 @@ pub enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBlock {
     pub hash: EngineHash,
-    /// The hash of the block's own tokens and extra keys. In profile `engine`
-    /// the key comes from `hash` and this is not looked at.
+    /// The hash of the block's own tokens and extra keys. Ignored in profile `engine`, where the
+    /// key comes from `hash`.
     pub local: LocalHash,
 }
 
-/// Where a publisher's history stands in the state.
+/// A publisher's position in its event stream, as the state knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     pub incarnation: Incarnation,
@@ -141,23 +141,23 @@ pub struct Cursor {
     pub trust: Trust,
 }
 
-/// What became of one command.
+/// The result of one command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// Messages that changed the cursor.
     pub applied: u32,
     pub duplicates: u32,
-    /// Messages of an incarnation that is over.
+    /// Messages of an incarnation that has ended.
     pub stale: u32,
     /// Whether the command ended an incarnation and started the next.
     pub restarted: bool,
-    /// Set if messages were left out because some before them are missing: get
-    /// them, or say with [`Command::Gap`] that they cannot be had, and append again.
+    /// Set if messages were skipped because earlier ones are missing. The writer must replay those,
+    /// or declare them lost with [`Command::Gap`], and append again.
     pub gap: Option<SequenceGap>,
     /// Set if the state refused the command because a limit is reached.
     pub refused: Option<Refusal>,
-    /// Where the publisher now stands; `None` if the state does not know it, or
-    /// the command was not about a publisher's own history.
+    /// The publisher's cursor after the command. `None` if the state does not know the publisher,
+    /// or the command does not concern its event stream.
     pub cursor: Option<Cursor>,
 }
 
@@ -166,17 +166,17 @@ pub struct Outcome {
 pub struct SequenceGap {
     /// The sequence that the state needs next.
     pub expected: u64,
-    /// The sequence that came instead.
+    /// The sequence that arrived instead.
     pub found: u64,
 }
 
-/// Why the state would not take a command at all.
+/// Why the state refused a whole command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The state already has as many publishers as it may.
+    /// The limit on publishers is reached.
     TooManyPublishers,
-    /// The command names more key spaces, or an index beyond them.
+    /// The command lists too many key spaces, or uses an index beyond its list.
     BadSpace,
-    /// The state already has as many routed keys as it may, all elsewhere.
+    /// The limit on routed keys is reached, and none of them can be evicted for this route.
     TooManyRoutes,
 }

@@ -15,13 +15,12 @@ pub enum Delta {
     HolderBegan {
         holder: Holder,
         publisher: Publisher,
-        /// Where its memberships are known from. A publisher may have one holder
-        /// of each source at a time.
+        /// The source of its memberships. A publisher has at most one holder per source at a time.
         source: Source,
     },
-    /// Nothing that the holder held counts any more.
+    /// All memberships of the holder are void.
     HolderEnded {
-        /// The holder, never to be seen again.
+        /// Never used again.
         holder: Holder,
     },
     /// Blocks became available on a medium. Every key is new there: the state
@@ -38,15 +37,15 @@ pub enum Delta {
         medium: Medium,
         keys: Vec<BlockKey>,
     },
-    /// A publisher's standing changed: cursor, trust, counters.
+    /// A publisher's cursor, trust or counters changed.
     Status(PublisherStatus),
     /// A publisher was seen to store blocks in a key space for the first time.
     Space(SpaceAnnounced),
-    /// The publisher is gone; its holders have ended before.
+    /// The publisher was removed. Its holders were ended by earlier deltas.
     PublisherRemoved { publisher: Publisher },
 }
 
-/// Where a publisher stands, for answers and operators.
+/// A publisher's status, for answers and operators.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublisherStatus {
     pub publisher: Publisher,
@@ -54,10 +53,9 @@ pub struct PublisherStatus {
     pub cursor: Cursor,
     /// Blocks parked because their parent is not known.
     pub parked: u64,
-    /// Messages lost for good in this incarnation.
+    /// Messages of this incarnation that are permanently lost.
     pub lost: u64,
-    /// Of the keys that its events have stored, those of markers, by medium:
-    /// they are no blocks.
+    /// By medium, how many of the keys stored by its events are markers rather than blocks.
     pub markers: [u64; Medium::ALL.len()],
 }
 

@@ -1,12 +1,10 @@
 //! Profile `engine`: the engines' own block hashes, reproduced.
 //!
-//! vLLM names a block by `H((parent, tokens, extra))`, a Python tuple of the
-//! parent's hash, the block's token ids and `None` or a tuple of extra keys.
-//! What differs between algorithms is only how that tuple becomes bytes (CBOR,
-//! pickle, or Python's own `hash()`) and which digest is taken of them; what
-//! differs between versions is the root's "parent" and the form of the extra
-//! keys. So there is one description of the tuple (`tuple`), one `sink` per
-//! encoding, and one table of versions (`rules`).
+//! vLLM hashes a block as `H((parent, tokens, extra))`: a Python tuple of the parent's hash, the
+//! block's token ids, and `None` or a tuple of extra keys. Algorithms differ only in the tuple's
+//! encoding (CBOR, pickle, or Python's `hash()`) and in the digest. Versions differ in the root's
+//! "parent" and in the form of the extra keys. So there is one description of the tuple (`tuple`),
+//! one `sink` per encoding, and one table of versions (`rules`).
 
 mod algorithm;
 mod cbor;

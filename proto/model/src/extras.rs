@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A media item's place in the prompt.
+/// A media item's position in the prompt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MediaItem {
     /// The engine's identifier of the item, usually a hash of its content.
@@ -21,7 +21,7 @@ pub struct MediaItem {
 pub struct Lora {
     /// The name that requests use as their model.
     pub name: String,
-    /// The engine's number of it; hashed by vLLM up to 0.11.0.
+    /// The engine's numeric id of the adapter; hashed by vLLM up to 0.11.0.
     #[serde(default)]
     pub id: Option<i64>,
     /// Where the engine loads it from; hashed by vLLM from 0.31 on.
@@ -35,7 +35,7 @@ pub struct PromptContext<'a> {
     pub lora: Option<&'a Lora>,
     /// Media items, sorted by offset.
     pub items: &'a [MediaItem],
-    /// The salt that the request brings; an empty one counts as none.
+    /// The request's salt; an empty one counts as none.
     pub salt: Option<&'a CacheSalt>,
     /// For prompts given as embeddings: what the engine hashes per block, from
     /// the first block on (the block's SHA-256 from vLLM 0.17 on, the raw bytes
@@ -94,8 +94,8 @@ impl fmt::Debug for CacheSalt {
 /// them: media items, then the salt, then prompt embeddings. The LoRA adapter
 /// is not among them: it is part of the [`KeySpace`](crate::KeySpace).
 ///
-/// The event form (untagged, vLLM 0.17.1 and later) is what both paths share:
-/// a salt and an old-style item identifier are both a bare text there.
+/// Events and requests are both converted to the form in events (untagged, vLLM 0.17.1 and later).
+/// In that form a salt and an old-style item identifier are both bare text.
 #[derive(Clone, PartialEq, Eq)]
 pub enum ExtraKey {
     /// A bare text: a cache salt, or (vLLM before 0.19) an item identifier.
@@ -175,8 +175,7 @@ impl fmt::Debug for ExtraRef<'_> {
 
 /// Walks a prompt's blocks in order and names each block's extra keys.
 ///
-/// The walk keeps its place among the media items, so that all blocks together
-/// cost one pass over them.
+/// The walk keeps its position in the media items, so all blocks together cost one pass over them.
 #[derive(Debug)]
 pub(crate) struct ExtrasWalk<'a> {
     context: PromptContext<'a>,
@@ -214,10 +213,9 @@ impl<'a> ExtrasWalk<'a> {
         self.block += 1;
     }
 
-    /// vLLM goes through the items with a cursor: it leaves an item behind with
-    /// the block that holds its end, and looks no further in a block than an
-    /// item that reaches beyond it. Only overlapping items show the difference
-    /// to "all that overlap the block".
+    /// Mirrors vLLM's cursor over the items. The cursor passes an item at the block in which the
+    /// item ends, and a block's scan stops at the first item that extends beyond the block. This
+    /// differs from "all items that overlap the block" only if items overlap each other.
     fn push_items(&mut self, start: u64, end: u64, lookahead: u64, keys: &mut Vec<ExtraRef<'a>>) {
         let mut cursor = self.next_item;
         while let Some(item) = self.context.items.get(cursor) {
@@ -274,8 +272,8 @@ pub fn block_extras(
 
 /// The extra keys that a published list stands for, without the adapter.
 ///
-/// vLLM publishes the adapter's name as a bare text before all others; whether
-/// there is one tells only the event's `lora_name`.
+/// vLLM publishes the adapter's name as bare text before all other keys. Only the event's
+/// `lora_name` shows whether it is there.
 #[must_use]
 pub fn event_extras<'a>(published: &'a [ExtraKey], lora_name: Option<&str>) -> &'a [ExtraKey] {
     match (published, lora_name) {

@@ -1,10 +1,9 @@
 //! KV-cache groups that need not hold every block of a prefix.
 //!
-//! The layers of a hybrid model are cached in groups, and an engine reuses a
-//! prefix only where every group has what it needs. Groups of full attention hold
-//! every block: their blocks are what the index is made of. What any other group
-//! holds is kept beside them, as **markers**: the marker of block b in group g has a
-//! hash and a key of its own, made from b's, and says "g has b".
+//! The layers of a hybrid model are cached in groups, and an engine reuses a prefix only if every
+//! group has what it needs. Groups of full attention hold every block; the index consists of their
+//! blocks. The content of any other group is indexed as **markers**. The marker of block b in group
+//! g means "g has b", and has its own hash and key, derived from b's.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -18,27 +17,24 @@ const MARKER_SEED: u64 = 0x6d61_726b_6572;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CacheGroup {
     pub number: u16,
-    /// What must be there for a hit.
     pub needs: GroupNeeds,
 }
 
-/// What a group must hold so that the engine can go on after some block.
+/// What a group must hold for the engine to resume after a given block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GroupNeeds {
-    /// Not known. The group has no markers, and what the others hold may be more
-    /// than the engine can reuse.
+    /// Unknown. The group has no markers, so a match may be longer than what the engine can reuse.
     Unknown,
-    /// That block: the state after it stands for all before (Mamba, linear
-    /// attention).
+    /// Only that block, whose state summarises all earlier ones (Mamba, linear attention).
     State,
-    /// That block and those before it, as far as so many tokens look back: the
-    /// next token's own place in a sliding window is one of them.
+    /// The blocks that a sliding window of this many tokens covers. The window includes the next
+    /// token itself.
     Window(u32),
 }
 
 impl GroupNeeds {
-    /// How many blocks up to the last one must be there; `None` if not known.
+    /// How many blocks at the end of a prefix the group must hold; `None` if unknown.
     #[must_use]
     pub fn blocks(self, block_size: u32) -> Option<u32> {
         match self {
@@ -49,8 +45,7 @@ impl GroupNeeds {
     }
 }
 
-/// What a publisher's marker is known by, in the place of an engine's hash: the
-/// group has the block that the engine calls `block`.
+/// The stand-in for an engine hash that identifies the marker of `block` in `group`.
 #[must_use]
 pub fn marker_hash(group: u16, block: EngineHash) -> EngineHash {
     let mut bytes = [0_u8; 10];
@@ -60,8 +55,8 @@ pub fn marker_hash(group: u16, block: EngineHash) -> EngineHash {
 }
 
 impl KeySpace {
-    /// The key of the marker that says that the group has a block, from the key
-    /// that the block has in this space. `scope` is the space's own.
+    /// The key of a block's marker in `group`, from the block's key in this space. `scope` must be
+    /// this space's scope.
     #[must_use]
     pub fn marker_key(&self, scope: Scope, group: u16, block: BlockKey) -> BlockKey {
         let value = scope.chain(block);

@@ -11,7 +11,7 @@ pub type TokenId = u32;
 #[serde(transparent)]
 pub struct BlockKey(pub u64);
 
-/// The engine's own block hash as it stands in events.
+/// The engine's own block hash, as events carry it.
 ///
 /// Integer hashes are taken as they are (negative ones as two's complement);
 /// of a byte hash the **last** eight bytes count, big-endian, which is what
@@ -38,9 +38,9 @@ impl EngineHash {
 #[serde(transparent)]
 pub struct StreamId(pub [u8; 16]);
 
-/// When an engine says it made a message: microseconds since the Unix epoch.
+/// When a message was made, by the engine's clock: microseconds since the Unix epoch.
 ///
-/// Only compared within one publisher; clocks of different engines never meet.
+/// Compared only within one publisher, never between the clocks of different engines.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -48,7 +48,7 @@ pub struct StreamId(pub [u8; 16]);
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// From the engines' float seconds; what is not a time counts as zero.
+    /// From the engines' float seconds. Negative and non-finite values become zero.
     #[must_use]
     #[expect(
         clippy::cast_possible_truncation,
@@ -67,9 +67,8 @@ impl Timestamp {
 
 /// The state's short name for one *epoch* of a publisher's cache.
 ///
-/// A restart or a full clear ends the epoch and starts another holder, so that
-/// everything the old one held is gone with one delta. Numbers are given out in
-/// order by the state and never used twice.
+/// A restart or a full clear ends the epoch and starts another holder, so one delta removes
+/// everything that the old one held. The state assigns numbers in order and never reuses them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Holder(pub u32);

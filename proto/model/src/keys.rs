@@ -14,8 +14,8 @@ use crate::{
 pub enum Coverage {
     /// Every full block has its key.
     Complete,
-    /// The keys end before this block, counted from 0: its key depends on what
-    /// is not known.
+    /// The keys end before this block, counted from 0, because its key depends on something
+    /// unknown.
     Unknowable {
         from_block: usize,
         reason: UnknowableReason,
@@ -25,7 +25,7 @@ pub enum Coverage {
 /// Why a block's key cannot be known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnknowableReason {
-    /// Events hide the block's extra keys, and nobody said how the engine hashes.
+    /// Events hide the block's extra keys, and the engine's hash rules are not configured.
     #[error(
         "the engine's events do not carry salts and media items; \
          configure its hash algorithm, seed and version to find such blocks"
@@ -38,9 +38,9 @@ pub enum UnknowableReason {
 
 /// Replaces `out` by the keys of a prompt's full blocks in profile `content`.
 ///
-/// `form` is how the engine names items. `hidden` is looked at only where
-/// events carry no extra keys ([`Extras::Hidden`]): blocks with extra keys are
-/// then known by the engine's hash, so a hasher is needed to name them.
+/// `form` is how the engine names items. `hidden` is used only if events carry no extra keys
+/// ([`Extras::Hidden`]). Blocks with extra keys are then identified by the engine's hash, which
+/// needs a hasher.
 pub fn content_keys(
     space: &KeySpace,
     form: ItemForm,
@@ -49,7 +49,7 @@ pub fn content_keys(
     context: &PromptContext<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
-    let blocks = start(space, tokens, out);
+    let blocks = full_blocks(space, tokens, out);
     let mut chain = ContentChain::root();
     let scope = space.scope();
     if context.is_plain() {
@@ -84,7 +84,7 @@ fn hidden_keys(
     // Whether a block has keys does not depend on their form.
     let mut walk = ExtrasWalk::new(context, ItemForm::Identifier, space.block_size);
     let (mut chain, mut keys, scope) = (ContentChain::root(), Vec::new(), space.scope());
-    for (index, block) in start(space, tokens, out).enumerate() {
+    for (index, block) in full_blocks(space, tokens, out).enumerate() {
         walk.next_block(0, &mut keys);
         let local = match &mut engine {
             _ if keys.is_empty() => LocalHash::of(block, &[]),
@@ -106,8 +106,7 @@ fn hidden_keys(
 
 /// Replaces `out` by the keys of a prompt's full blocks in profile `engine`.
 ///
-/// Where the engine looks ahead, the last blocks have no hash yet, in the
-/// engine neither, and so no key.
+/// If the engine looks ahead, it has no hash yet for the last blocks, so they get no key.
 pub fn engine_keys(
     space: &KeySpace,
     hasher: &EngineHasher,
@@ -115,7 +114,7 @@ pub fn engine_keys(
     context: &PromptContext<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
-    let _ = start(space, tokens, out);
+    let _ = full_blocks(space, tokens, out);
     let mut walk = match EngineWalk::new(hasher, space, tokens, context) {
         Ok(walk) => walk,
         Err(error) => {
@@ -130,9 +129,9 @@ pub fn engine_keys(
     Coverage::Complete
 }
 
-/// Empties `out`, makes room in it, and cuts the prompt into full blocks, each
-/// with the tokens after it that it depends on.
-fn start<'a>(
+/// Clears `out` and reserves space in it. Returns the prompt's full blocks, each with its lookahead
+/// tokens.
+fn full_blocks<'a>(
     space: &KeySpace,
     tokens: &'a [TokenId],
     out: &mut Vec<BlockKey>,

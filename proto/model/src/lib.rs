@@ -1,10 +1,9 @@
 //! The vocabulary that every KVAtlas process shares, and the block keys.
 //!
-//! Sync, no I/O, no protobuf, no clock. Every other crate may import this one;
-//! it imports none of them. The words are the field's own: an *endpoint* is one
-//! routable engine, a *publisher* one event stream of it, an *incarnation* one
-//! lifetime of that stream, a *membership* the fact that one endpoint holds one
-//! block on one medium.
+//! Sync, no I/O, no protobuf, no clock. Every other crate may import this one; it imports none of
+//! them. An *endpoint* is one routable engine. A *publisher* is one of its event streams, and an
+//! *incarnation* one lifetime of that stream. A *membership* is one block that one publisher holds
+//! on one medium.
 
 mod change;
 mod content;

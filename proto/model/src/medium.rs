@@ -1,12 +1,12 @@
-//! Where a copy of a block lies.
+//! The storage tiers that hold copies of blocks.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A storage tier, fastest first. The order is used: a block held on several
-/// media counts for the fastest of them.
+/// A storage tier, fastest first. The order matters: a block held on several media counts for the
+/// fastest of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Medium {

@@ -1,11 +1,11 @@
-//! What is known of caches from routing decisions instead of events.
+//! Cache contents that are inferred from routing decisions instead of events.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{BlockKey, Publisher, Timestamp};
 
-/// Where a holder's memberships are known from. One publisher may have a holder
-/// of each; the first that says anything is believed.
+/// The source of a holder's memberships. A publisher may have one holder per source; earlier
+/// variants take precedence.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -25,7 +25,7 @@ pub enum Source {
 pub enum RouteKind {
     /// The engine will soon announce these blocks itself.
     Speculative = 1,
-    /// Nothing more will be heard of them.
+    /// The engine will never announce these blocks.
     Estimated = 2,
 }
 
@@ -45,10 +45,11 @@ impl RouteKind {
 pub struct RouteRecorded {
     pub publisher: Publisher,
     pub kind: RouteKind,
-    /// When, by the store's clock; [`Self::BY_STORE`] until the store has said.
+    /// When the route was recorded, by the store's clock. [`Self::BY_STORE`] until the store stamps
+    /// it.
     pub recorded_at: Timestamp,
-    /// Until when it counts, by the same clock, and until the store has said when
-    /// it was recorded, for how long; `None`: as long as there is room.
+    /// When the route expires, by the same clock. Until the store stamps the route, this is its
+    /// TTL. `None` keeps it until `capacity` evicts it.
     pub expires_at: Option<Timestamp>,
     /// At most this many keys of this kind are kept for the publisher; the least
     /// recently used go first.
@@ -58,7 +59,7 @@ pub struct RouteRecorded {
 }
 
 impl RouteRecorded {
-    /// In the place of a time: when the store takes the command, by its own clock.
-    /// No clock that has been set shows it.
+    /// Placeholder for the time at which the store accepts the command, by its own clock. No real
+    /// clock shows this value.
     pub const BY_STORE: Timestamp = Timestamp(0);
 }

@@ -11,7 +11,7 @@ use crate::{BlockKey, CacheGroup, EngineHash};
 /// `docs/block-keys.md` needs a new number and a new golden file.
 pub const KEY_VERSION: u8 = 1;
 
-/// How block keys of a model come about.
+/// How a model's block keys are derived.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -25,10 +25,10 @@ pub enum Profile {
     Engine,
 }
 
-/// What a block depends on besides its own tokens, and whether events say it.
+/// What a block depends on besides its own tokens, and whether events carry it.
 ///
-/// Stored as the last field of a space, so that it can get more variants: their
-/// order and fields stay.
+/// This is the last stored field of a space, so variants can be added. The order and fields of the
+/// existing ones must not change.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -40,17 +40,17 @@ pub enum Extras {
     /// Events carry none, though salts and items are hashed (older vLLM). Only
     /// the engine's hash tells such a block from a plain one.
     Hidden,
-    /// Events carry extra keys, and a block depends on so many tokens after it as
-    /// well: the draft model of EAGLE, MTP and the like has read them. The engine
-    /// reuses a block only if they are the prompt's next ones too.
+    /// Events carry extra keys, and a block also depends on this many tokens after it, which the
+    /// draft model (EAGLE, MTP and the like) has read. The engine reuses the block only if the
+    /// prompt continues with the same tokens.
     Lookahead(u8),
-    /// There are no blocks here, but the markers of a KV-cache group. A marker has
-    /// its key in the scope of the block that it is about.
+    /// The space holds the markers of a KV-cache group instead of blocks. A marker's key is in the
+    /// scope of the block that it marks.
     Group(CacheGroup),
 }
 
 impl Extras {
-    /// Events carry extra keys, and blocks depend on so many tokens after them.
+    /// Events carry extra keys, and blocks depend on `lookahead` tokens after them.
     #[must_use]
     pub fn published(lookahead: u8) -> Self {
         match lookahead {
@@ -69,9 +69,8 @@ pub struct KeySpace {
     /// The LoRA adapter's name, or `#id` where events carry only its number.
     pub lora: Option<String>,
     pub block_size: u32,
-    /// What else a block depends on. Of this only the lookahead is part of the
-    /// scope: blocks without extra keys have the same key whether events carry
-    /// them or not.
+    /// What else a block depends on. Only the lookahead is part of the scope: a block without extra
+    /// keys has the same key whether or not events carry extra keys.
     pub extras: Extras,
 }
 
@@ -102,7 +101,7 @@ impl KeySpace {
         Scope(xxh3_64_with_seed(&bytes, u64::from(KEY_VERSION)))
     }
 
-    /// How many tokens after a block it depends on.
+    /// How many following tokens a block depends on.
     #[must_use]
     pub fn lookahead(&self) -> u8 {
         match self.extras {
@@ -111,7 +110,7 @@ impl KeySpace {
         }
     }
 
-    /// The group whose markers lie here, if the space has no blocks of its own.
+    /// The KV-cache group, if this is a space of markers.
     #[must_use]
     pub fn group(&self) -> Option<CacheGroup> {
         match self.extras {

@@ -1,18 +1,18 @@
-//! Text keys: what a prompt is compared by where only recorded routes are known.
+//! Text keys, which identify prompts for endpoints that are known only from recorded routes.
 //!
-//! No tokens and no engine are needed: the prompt's text, as bytes, is cut into
-//! blocks of equal length. The chain is that of profile `content`; a first byte
-//! of its own in the scope keeps these keys apart from all keys of tokens.
+//! They need no tokenizer and no engine: the bytes of the prompt's text are cut into blocks of
+//! equal length. The chain is that of profile `content`. The scope's first byte separates text keys
+//! from token keys.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::space::push_text;
 use crate::{BlockKey, CONTENT_SEED, CacheSalt, ContentChain, KEY_VERSION, LocalHash, Scope};
 
-/// Stands where scopes of tokens have their profile (0 and 1).
+/// The scope's first byte. Scopes of tokens have their profile there (0 or 1).
 const TEXT: u8 = 2;
 
-/// Tags of what a scope may have behind the model.
+/// Tags of the optional parts after the model.
 const LORA: u8 = 1;
 const SALT: u8 = 2;
 
@@ -52,19 +52,15 @@ impl TextSpace<'_> {
         Scope(xxh3_64_with_seed(&bytes, u64::from(KEY_VERSION)))
     }
 
-    /// Replaces `out` by the keys of the text's whole blocks, of the first
-    /// `max_blocks` at most. A block's local hash is XXH3-64 (seed 1337) over its
-    /// bytes.
+    /// Replaces `out` by the keys of the text's whole blocks, at most `max_blocks`. A block's local
+    /// hash is XXH3-64 (seed 1337) over its bytes.
     pub fn keys(&self, text: &[u8], max_blocks: usize, out: &mut Vec<BlockKey>) {
         out.clear();
-        // Blocks of nothing are refused where requests are read; here there are
-        // none of them.
-        let Some(size) = usize::try_from(self.block_bytes)
-            .ok()
-            .filter(|size| *size > 0)
-        else {
+        // A block size of 0 is refused where requests are read; here it means no blocks.
+        let size = self.block_bytes as usize;
+        if size == 0 {
             return;
-        };
+        }
         let (scope, mut chain) = (self.scope(), ContentChain::root());
         let blocks = text.chunks_exact(size).take(max_blocks);
         out.extend(blocks.map(|block| {

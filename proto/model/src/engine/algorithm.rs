@@ -48,8 +48,7 @@ impl HashAlgorithm {
         }
     }
 
-    /// The first version that has the algorithm, and the first that has it no
-    /// longer.
+    /// The version that added the algorithm, and the one that removed it.
     pub(super) fn versions(self) -> (EngineVersion, Option<EngineVersion>) {
         let version = EngineVersion::new;
         match self {

@@ -19,7 +19,7 @@ pub(super) struct Cbor<'a> {
 impl Cbor<'_> {
     fn head(&mut self, major: u8, argument: u64) {
         let bytes = argument.to_be_bytes();
-        // Nearly all heads of a block: nothing follows that would have to be copied.
+        // Fast path: nearly all heads of a block are a single byte.
         if argument < 24 {
             return self.buffer.push(major | bytes[7]);
         }
@@ -33,18 +33,17 @@ impl Cbor<'_> {
         self.buffer.extend_from_slice(tail);
     }
 
-    fn counted(&mut self, major: u8, content: &[u8]) {
+    fn length_prefixed(&mut self, major: u8, content: &[u8]) {
         self.head(major, content.len() as u64);
         self.buffer.extend_from_slice(content);
     }
 }
 
-/// A head of major type 0 with its argument: none, one, two or four bytes, the
-/// highest first.
+/// Encodes an unsigned integer: a head, then a big-endian argument of 0, 1, 2 or 4 bytes.
 #[inline]
 fn unsigned(value: TokenId) -> Packed {
-    // The only numbers whose form does not follow from how many bits they have, and
-    // no text has many tokens of them.
+    // Only for these values does the encoding not follow from the bit length. They are rare as
+    // tokens.
     if (24..32).contains(&value) {
         return Packed {
             bytes: 24 | u64::from(value) << 8,
@@ -56,8 +55,8 @@ fn unsigned(value: TokenId) -> Packed {
         shift,
         length,
     } = FORMS[(TokenId::BITS - value.leading_zeros()) as usize];
-    // The argument behind a byte for the head, without its leading zeros; a number
-    // that is its own head moves into that byte.
+    // The argument without its leading zero bytes, after one byte for the head. A value below 24 is
+    // its own head and is shifted into that byte.
     let argument = u64::from(value.swap_bytes()) << 8 >> shift;
     Packed {
         bytes: argument | u64::from(head),
@@ -65,18 +64,17 @@ fn unsigned(value: TokenId) -> Packed {
     }
 }
 
-/// How a number is written.
 #[derive(Clone, Copy)]
 struct NumberEncoding {
-    /// The head's byte, 0 if the number itself is it.
+    /// The head byte; 0 if the number is its own head.
     head: u8,
-    /// Bits of its four bytes that are left out.
+    /// Leading bits of the 32 that are left out.
     shift: u8,
-    /// Bytes, the head among them.
+    /// Bytes, including the head.
     length: u8,
 }
 
-/// By the number's bits.
+/// Indexed by the number's bit length.
 const FORMS: [NumberEncoding; TokenId::BITS as usize + 1] = {
     let mut forms = [NumberEncoding::new(0, 32, 1); TokenId::BITS as usize + 1];
     let mut bits = 6;
@@ -129,16 +127,16 @@ impl Sink for Cbor<'_> {
             self.head(UNSIGNED, value);
         } else {
             self.buffer.push(POSITIVE_BIGNUM);
-            self.counted(BYTES, significant(big_endian));
+            self.length_prefixed(BYTES, significant(big_endian));
         }
     }
 
     fn text(&mut self, text: &str) {
-        self.counted(TEXT, text.as_bytes());
+        self.length_prefixed(TEXT, text.as_bytes());
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
-        self.counted(BYTES, bytes);
+        self.length_prefixed(BYTES, bytes);
     }
 }
 

@@ -7,14 +7,14 @@ use sha2::block_api::compress256;
 use crate::EngineHash;
 
 /// Longest digest of any algorithm, in bytes.
-const LIMIT: usize = 32;
+const MAX_BYTES: usize = 32;
 
 /// The value that the engine chains: the digest's bytes, or the big-endian
 /// bytes of the number (8 for `builtin` and `sha256_cbor_64bit`, 32 where
 /// SHA-256 is chained as a number).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EngineDigest {
-    bytes: [u8; LIMIT],
+    bytes: [u8; MAX_BYTES],
     length: u8,
 }
 
@@ -22,31 +22,31 @@ impl EngineDigest {
     /// From 1 to 32 bytes; `None` for any other length.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() || bytes.len() > LIMIT {
+        if bytes.is_empty() || bytes.len() > MAX_BYTES {
             return None;
         }
         let mut digest = Self {
-            bytes: [0; LIMIT],
+            bytes: [0; MAX_BYTES],
             length: u8::try_from(bytes.len()).ok()?,
         };
         digest.bytes[..bytes.len()].copy_from_slice(bytes);
         Some(digest)
     }
 
-    pub(super) fn of_number(number: u64) -> Self {
-        let mut bytes = [0; LIMIT];
+    pub(super) fn from_u64(number: u64) -> Self {
+        let mut bytes = [0; MAX_BYTES];
         bytes[..8].copy_from_slice(&number.to_be_bytes());
         Self { bytes, length: 8 }
     }
 
-    /// A 128-bit number, as XXH3-128 writes itself.
-    pub(super) fn of_wide(number: u128) -> Self {
-        let mut bytes = [0; LIMIT];
+    /// A 128-bit number in the canonical byte order of XXH3-128.
+    pub(super) fn from_u128(number: u128) -> Self {
+        let mut bytes = [0; MAX_BYTES];
         bytes[..16].copy_from_slice(&number.to_be_bytes());
         Self { bytes, length: 16 }
     }
 
-    pub(super) fn of_sha256(bytes: [u8; LIMIT]) -> Self {
+    pub(super) fn from_sha256(bytes: [u8; MAX_BYTES]) -> Self {
         Self { bytes, length: 32 }
     }
 
@@ -90,8 +90,8 @@ const INITIAL: [u32; 8] = [
 
 /// SHA-256 of the buffer, which is left padded (FIPS 180-4, section 5.1.1).
 ///
-/// Blocks are short: of the time that a general hasher takes for 80 bytes, a good part goes
-/// into its own buffer. Here the message is padded where it lies, and compressed from there.
+/// The message is padded and compressed in place. Messages are short, about 80 bytes, and a
+/// streaming hasher would spend much of its time on its own buffer.
 pub(super) fn sha256(message: &mut Vec<u8>) -> [u8; 32] {
     let bits = message.len() as u64 * 8;
     message.push(0x80);

@@ -1,4 +1,4 @@
-//! One engine's hash rules, made ready for use.
+//! Computes an engine's block hashes under its hash rules.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -30,7 +30,7 @@ impl EngineHasher {
             parent_rule: rules.parent_rule(),
             key_rule: rules.key_rule(),
             secret: secret(&rules)?,
-            none_hash: EngineDigest::of_number(0),
+            none_hash: EngineDigest::from_u64(0),
             rules,
         };
         let algorithm = match hasher.rules.root_is_sha256() {
@@ -47,7 +47,7 @@ impl EngineHasher {
         &self.rules
     }
 
-    /// What stands in the place of the first block's parent.
+    /// The parent of the first block: vLLM's `NONE_HASH`.
     #[must_use]
     pub fn none_hash(&self) -> EngineDigest {
         self.none_hash
@@ -78,22 +78,21 @@ impl EngineHasher {
         EngineChain::new(self, self.none_hash)
     }
 
-    /// A chain that goes on after a block known by its event's hash. Only
-    /// `builtin` and `sha256_cbor_64bit` chain what they publish; all others
-    /// chain more bytes than events carry.
+    /// A chain that continues after a block known by its event's hash. `None` except for `builtin`
+    /// and `sha256_cbor_64bit`: all others chain more bytes than events carry.
     #[must_use]
     pub fn after_published(&self, parent: EngineHash) -> Option<EngineChain<'_>> {
         match self.rules.algorithm {
             HashAlgorithm::Builtin | HashAlgorithm::Sha256Cbor64 => {
-                Some(EngineChain::new(self, EngineDigest::of_number(parent.0)))
+                Some(EngineChain::new(self, EngineDigest::from_u64(parent.0)))
             }
             _ => None,
         }
     }
 
-    /// A chain that goes on after a block whose whole digest is known: from
-    /// [`EngineChain::digest`], or from an engine that publishes bytes. `None`
-    /// if the digest has not the algorithm's length.
+    /// A chain that continues after a block whose whole digest is known, from
+    /// [`EngineChain::digest`] or from an engine that publishes bytes. `None` if the digest's
+    /// length is wrong for the algorithm.
     #[must_use]
     pub fn after_digest(&self, parent: EngineDigest) -> Option<EngineChain<'_>> {
         (parent.as_bytes().len() == self.digest_length()).then(|| EngineChain::new(self, parent))
@@ -135,7 +134,7 @@ impl EngineHasher {
             HashAlgorithm::Builtin => {
                 let mut python = Python::begin(self.secret, &mut scratch.open);
                 value.write(&mut python);
-                return EngineDigest::of_number(python.finish() as u64);
+                return EngineDigest::from_u64(python.finish() as u64);
             }
             HashAlgorithm::Sha256 | HashAlgorithm::Xxhash => {
                 let mut pickle = Pickle::begin(&mut scratch.bytes, &mut scratch.texts);
@@ -151,13 +150,13 @@ impl EngineHasher {
         }
         match algorithm {
             HashAlgorithm::Xxhash | HashAlgorithm::XxhashCbor => {
-                EngineDigest::of_wide(xxh3_128(&scratch.bytes))
+                EngineDigest::from_u128(xxh3_128(&scratch.bytes))
             }
             HashAlgorithm::Sha256Cbor64 => {
-                let digest = EngineDigest::of_sha256(sha256(&mut scratch.bytes));
-                EngineDigest::of_number(digest.hash().0)
+                let digest = EngineDigest::from_sha256(sha256(&mut scratch.bytes));
+                EngineDigest::from_u64(digest.hash().0)
             }
-            _ => EngineDigest::of_sha256(sha256(&mut scratch.bytes)),
+            _ => EngineDigest::from_sha256(sha256(&mut scratch.bytes)),
         }
     }
 }

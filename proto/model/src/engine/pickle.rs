@@ -1,13 +1,11 @@
 //! Pickle protocol 5 of one value, as CPython's C pickler writes it.
 //!
-//! Every `str`, `bytes` and non-empty tuple enters the memo, and an *object*
-//! that comes a second time is a reference to it. Identity cannot be seen from
-//! outside; equal texts are taken to be one object, which is what vLLM's own
-//! code makes of the same image twice in a block and of its literal tags.
+//! Every `str`, `bytes` and non-empty tuple enters the memo, and a repeated *object* is written as
+//! a reference. Object identity is not visible from outside, so equal texts are assumed to be one
+//! object. That holds in vLLM for its literal tags and for an image that occurs twice in a block.
 //!
-//! A payload of 64 KiB and more is cut into several frames by CPython; that
-//! takes a block of more than 13,000 tokens or a salt of that length, and such
-//! a block gets another hash here.
+//! Limit: CPython splits a payload of 64 KiB or more into several frames, and this encoder does
+//! not, so the hashes differ. That takes a block of more than 13,000 tokens, or a very long salt.
 
 use super::sink::{Packed, Sink, append_packed, as_u64, significant};
 use crate::TokenId;
@@ -22,7 +20,7 @@ const MEMOIZE: u8 = 0x94;
 const NONE: u8 = b'N';
 const STOP: u8 = b'.';
 
-/// A text that has been written, by its place in the buffer.
+/// A memoised text: its range in the buffer and its memo index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Memo {
     start: usize,
@@ -64,7 +62,7 @@ impl<'a> Pickle<'a> {
         self.memoized - 1
     }
 
-    fn counted(&mut self, short: u8, long: u8, content: &[u8]) {
+    fn length_prefixed(&mut self, short: u8, long: u8, content: &[u8]) {
         if let Ok(length) = u8::try_from(content.len()) {
             self.buffer.extend_from_slice(&[short, length]);
         } else {
@@ -75,7 +73,7 @@ impl<'a> Pickle<'a> {
         self.buffer.extend_from_slice(content);
     }
 
-    fn recall(&mut self, index: u32) {
+    fn memo_get(&mut self, index: u32) {
         if let Ok(index) = u8::try_from(index) {
             self.buffer.extend_from_slice(&[b'h', index]);
         } else {
@@ -96,7 +94,7 @@ impl<'a> Pickle<'a> {
 
 /// `BININT1`, `BININT2` or `BININT`: one, two or four bytes, the lowest first.
 #[inline]
-fn small(value: TokenId) -> Packed {
+fn pack_int(value: TokenId) -> Packed {
     let (two, four) = (u32::from(value >= 0x100), u32::from(value >= 0x1_0000));
     let code = match (two, four) {
         (_, 1) => b'J',
@@ -155,12 +153,11 @@ impl Sink for Pickle<'_> {
 
     fn tokens(&mut self, tokens: &[TokenId]) {
         let bits = tokens.iter().fold(0, |bits, token| bits | token);
-        // What an `i32` does not hold has a form of its own, and no engine has so
-        // many tokens.
+        // Ids beyond `i32` need `LONG1`. No real vocabulary is that large.
         if i32::try_from(bits).is_err() {
             tokens.iter().for_each(|token| self.int(i64::from(*token)));
         } else {
-            append_packed(self.buffer, tokens, small);
+            append_packed(self.buffer, tokens, pack_int);
         }
     }
 
@@ -174,10 +171,10 @@ impl Sink for Pickle<'_> {
     fn text(&mut self, text: &str) {
         let same = |memo: &&Memo| &self.buffer[memo.start..memo.end] == text.as_bytes();
         if let Some(index) = self.texts.iter().find(same).map(|memo| memo.index) {
-            self.recall(index);
+            self.memo_get(index);
             return;
         }
-        self.counted(0x8c, b'X', text.as_bytes());
+        self.length_prefixed(0x8c, b'X', text.as_bytes());
         let end = self.buffer.len();
         let index = self.memoize();
         self.texts.push(Memo {
@@ -188,7 +185,7 @@ impl Sink for Pickle<'_> {
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
-        self.counted(b'C', b'B', bytes);
+        self.length_prefixed(b'C', b'B', bytes);
         self.memoize();
     }
 }

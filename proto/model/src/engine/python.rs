@@ -1,9 +1,8 @@
 //! CPython's `hash()`, as version 3.12 and later compute it on 64-bit machines.
 //!
-//! Ints hash to themselves modulo 2^61 - 1, texts by SipHash-1-3 with a key that
-//! `PYTHONHASHSEED` fixes, tuples by xxHash-like mixing of their elements'
-//! hashes. `None` has had a constant hash only since 3.12: before, it was the
-//! object's address, and no outsider can know the hash of any block.
+//! Ints hash to themselves modulo 2^61 - 1, texts by SipHash-1-3 with a key that `PYTHONHASHSEED`
+//! fixes, tuples by xxHash-like mixing of their elements' hashes. Before 3.12 the hash of `None`
+//! was its address, so block hashes of such an engine cannot be reproduced.
 
 use super::sink::Sink;
 use crate::{EngineHash, TokenId};
@@ -15,8 +14,8 @@ const PRIME_1: u64 = 11_400_714_785_074_694_791;
 const PRIME_2: u64 = 14_029_467_366_897_019_727;
 const PRIME_5: u64 = 2_870_177_450_012_600_261;
 
-/// `hash()` of a tuple of token ids, which needs no seed. SGLang up to 0.5.5 names
-/// each page so, whatever comes before it.
+/// `hash()` of a tuple of token ids, which needs no seed. SGLang up to 0.5.5 uses it as a page's
+/// hash, independent of the prefix.
 #[must_use]
 pub fn hash_of_tokens(tokens: &[TokenId]) -> EngineHash {
     let mut open = Vec::new();
@@ -146,7 +145,7 @@ fn int(value: i64) -> i64 {
     never_minus_one(if value < 0 { -reduced } else { reduced })
 }
 
-/// Hashes one value; open tuples lie on a stack that the caller reuses.
+/// Hashes one value. The states of open tuples are on a stack that the caller reuses.
 pub(super) struct Python<'a> {
     secret: HashSecret,
     open: &'a mut Vec<u64>,
@@ -164,7 +163,7 @@ impl<'a> Python<'a> {
         }
     }
 
-    /// The hash of the last value that was not inside another.
+    /// The hash of the last top-level value.
     pub(super) fn finish(self) -> i64 {
         self.result
     }

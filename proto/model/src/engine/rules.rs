@@ -6,7 +6,7 @@ use super::tuple::{KeyRule, ParentRule};
 use super::{EngineVersion, HashAlgorithm, LoraKey, LoraKeyError};
 use crate::Lora;
 
-/// The engine's settings that its block hashes depend on, next to block size.
+/// The engine's settings that its block hashes depend on, besides the block size.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HashRules {
     /// `--prefix-caching-hash-algo`.
@@ -14,8 +14,8 @@ pub struct HashRules {
     /// The text of `PYTHONHASHSEED` in the engine's environment, if it is set.
     pub seed: Option<String>,
     pub version: EngineVersion,
-    /// How many tokens after a block are hashed with it: 0 unless the engine
-    /// (vLLM 0.33) decodes speculatively in the EAGLE way.
+    /// How many tokens after a block are hashed with it: 0 unless the engine (vLLM 0.33) uses
+    /// EAGLE-style speculative decoding.
     #[serde(default)]
     pub lookahead_tokens: u32,
 }
@@ -51,7 +51,7 @@ pub enum HashRulesError {
 }
 
 impl HashRules {
-    /// The rules; an unknown version is the newest that has the algorithm.
+    /// Without a `version`, the newest that has the algorithm is assumed.
     #[must_use]
     pub fn new(
         algorithm: HashAlgorithm,
@@ -89,7 +89,7 @@ impl HashRules {
         Ok(())
     }
 
-    /// What the root's hash is the hash of.
+    /// The text whose hash is the root's.
     pub(super) fn root_text(&self) -> &str {
         self.seed.as_deref().unwrap_or("vllm-none-hash")
     }

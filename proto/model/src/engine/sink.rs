@@ -22,9 +22,8 @@ pub(super) trait Sink {
     fn bytes(&mut self, bytes: &[u8]);
 }
 
-/// A Python value that can describe itself.
+/// A Python value that can be written to a [`Sink`].
 pub(super) trait Value {
-    /// Writes the value, whole.
     fn write<S: Sink>(&self, sink: &mut S);
 }
 
@@ -44,8 +43,8 @@ pub(super) fn as_u64(big_endian: &[u8]) -> Option<u64> {
     })
 }
 
-/// A number as it is written: its bytes, the first one lowest, and how many they
-/// are. The bytes above are not looked at.
+/// An encoded number: the first `length` bytes of `bytes` in little-endian order. The other bytes
+/// are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Packed {
     pub(super) bytes: u64,
@@ -55,7 +54,7 @@ pub(super) struct Packed {
 /// The longest form of a token id, in bytes.
 const LONGEST: usize = 5;
 
-/// Appends every token, without a branch for each, in the form that `pack` gives it, at most [`LONGEST`] bytes.
+/// Appends the tokens without a branch per token. `pack` encodes one in at most [`LONGEST`] bytes.
 #[inline]
 pub(super) fn append_packed(
     buffer: &mut Vec<u8>,
@@ -64,13 +63,13 @@ pub(super) fn append_packed(
 ) {
     const WORD: usize = size_of::<u64>();
     let mut end = buffer.len();
-    // Whole words are written, so the last one needs room behind it.
+    // Whole words are written, so the last one needs spare bytes after it.
     buffer.resize(end + tokens.len() * LONGEST + WORD, 0);
     let mut room = &mut buffer[end..];
     for token in tokens {
         let Packed { bytes, length } = pack(*token);
         debug_assert!(length <= LONGEST, "{length} bytes for {token}");
-        // A word of known length is one store; there always is room for it.
+        // A word of fixed length is a single store. The `resize` above guarantees the space.
         let Some(word) = room.first_chunk_mut::<WORD>() else {
             break;
         };

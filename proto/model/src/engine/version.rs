@@ -1,4 +1,4 @@
-//! Which vLLM an engine is, as far as block hashes depend on it.
+//! An engine's version, as far as block hashes depend on it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -46,7 +46,6 @@ impl From<EngineVersion> for String {
     }
 }
 
-/// A text that is no version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("engine version {0:?} does not begin with MAJOR.MINOR, as 0.32.0 does")]
 pub struct EngineVersionError(pub String);

@@ -44,7 +44,7 @@ struct CaseItem {
     length: u32,
 }
 
-/// A case in this crate's words.
+/// A case, converted to this crate's types.
 struct Prompt {
     name: String,
     hasher: EngineHasher,
@@ -218,7 +218,7 @@ fn extra_keys_as_hashed_and_as_published() {
                 "{}: {index}",
                 prompt.name
             );
-            // The adapter really stood there, so it was taken away above.
+            // The adapter was in the list, so it has been removed above.
             if let Some(name) = name {
                 assert_eq!(published.first(), Some(&ExtraKey::Text(name.to_owned())));
             }
@@ -226,8 +226,8 @@ fn extra_keys_as_hashed_and_as_published() {
     }
 }
 
-/// One hashed extra key in event form; the adapter where it is tagged or a
-/// number is left out, as the event form cannot say it.
+/// One hashed extra key in event form. An adapter that is tagged or numeric is left out, because
+/// the event form cannot express it.
 fn untagged(key: &Value) -> Option<ExtraKey> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     match key {

@@ -202,8 +202,8 @@ impl Recording {
     }
 }
 
-/// The images of a recorded prompt: runs of the patch token, named (by the start
-/// of their identifier) by what the recording's note says of them.
+/// The images of a recorded prompt: runs of the patch token. The recording's note gives the start
+/// of each identifier.
 fn images(note: &str, tokens: &[u32]) -> Vec<MediaItem> {
     const PATCH: u32 = 4098;
     const RED: &str = "64488f7330769036e7e2b74e285eb6bfd0440fa5c078db0fb3446d2e382ce40b";

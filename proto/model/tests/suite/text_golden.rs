@@ -17,7 +17,7 @@ struct Vector {
     salt: Option<String>,
     block_bytes: u32,
     max_blocks: usize,
-    /// Hexadecimal: the separators are no UTF-8.
+    /// Hexadecimal, because the separators are not UTF-8.
     text: String,
     scope: String,
     keys: Vec<String>,
