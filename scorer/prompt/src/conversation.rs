@@ -1,4 +1,4 @@
-//! A chat as a template gets it: each engine makes something else of the same body.
+//! Converts a chat to the template's input. Each engine does this differently.
 
 pub(crate) mod harmony;
 mod sglang;
@@ -15,7 +15,7 @@ use crate::render::{ContentFormat, from_json};
 pub(crate) struct Conversation {
     turns: Vec<Turn>,
     pub(crate) tools: Option<Vec<serde_json::Value>>,
-    /// Everything else by the name the template knows it by.
+    /// All other template variables.
     pub(crate) variables: serde_json::Map<String, serde_json::Value>,
     pub(crate) ending: Ending,
 }
@@ -23,21 +23,21 @@ pub(crate) struct Conversation {
 /// How a prompt ends.
 pub(crate) enum Ending {
     Template,
-    /// Where the last message ends, whose text this is; none if it has no text.
-    /// [`CONTINUE_TAG`] marks the place.
+    /// At the end of the last message, which [`CONTINUE_TAG`] marks. Holds that message's text, if
+    /// it has any.
     LastMessage(Option<String>),
     /// With this text after the template's, tokenised by itself.
     Text(String),
 }
 
-/// What marks the end of the message that the prompt is to continue; the same
-/// text that `transformers` uses, as templates that trim content may see it.
+/// Marks the end of the message that the prompt continues. It is the same text as in
+/// `transformers`, because templates that trim content may see it.
 pub(crate) const CONTINUE_TAG: &str = "CONTINUE_FINAL_MESSAGE_TAG ";
 
-/// Bytes that a template writes around a message, at most in common ones.
+/// An upper bound on the bytes that common templates write around a message.
 const TURN_BYTES: usize = 64;
 
-/// What an engine looks at before it renders.
+/// The settings and template properties that an engine's conversion depends on.
 #[derive(Clone, Copy)]
 pub(crate) struct ChatRules<'a> {
     pub(crate) options: &'a ServingSettings,
@@ -45,12 +45,12 @@ pub(crate) struct ChatRules<'a> {
     /// Whether the template mentions the role `developer`.
     pub(crate) knows_developer: bool,
     pub(crate) media: Media,
-    /// Whether the template takes system messages after others.
+    /// Whether the template accepts system messages after other messages.
     pub(crate) late_system: bool,
 }
 
-/// How parts that are not text are given to a template. Where two renderings
-/// differ that differ only in this, the prompt has the first of them.
+/// How media parts are passed to a template. A chat with media is rendered both ways, and the first
+/// difference shows where the first media part begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Media {
     /// As the engine gives them.
@@ -60,7 +60,7 @@ pub(crate) enum Media {
 }
 
 impl Media {
-    /// What stands for media in a text.
+    /// The placeholder for media in a text.
     fn text(self) -> String {
         match self {
             Self::Given => "media".to_owned(),
@@ -68,7 +68,7 @@ impl Media {
         }
     }
 
-    /// A part as templates know it. Embeddings stand in the place of a text.
+    /// A media part as templates expect it. Prompt embeddings become a text part.
     fn part(self, kind: &'static str) -> Value {
         if self == Self::Given && kind != "prompt_embeds" {
             Value::from_pairs([("type", kind)])
@@ -82,19 +82,22 @@ fn text_part(text: String) -> Value {
     Value::from_pairs([("type", "text".to_owned()), ("text", text)])
 }
 
+fn tool_reference_part(name: String) -> Value {
+    Value::from_pairs([("type", "tool_reference".to_owned()), ("name", name)])
+}
+
 struct Turn {
     role: String,
-    content: Shown,
+    content: TurnContent,
     fields: Vec<(&'static str, Value)>,
 }
 
-enum Shown {
+enum TurnContent {
     Text(String),
     Parts(Vec<Value>),
 }
 
 impl Conversation {
-    /// What the engine makes of a chat.
     pub(crate) fn new(parts: ChatParts, rules: ChatRules<'_>) -> Self {
         match rules.options.engine {
             Engine::Vllm(_) => vllm::conversation(parts, rules),
@@ -105,8 +108,8 @@ impl Conversation {
     /// Bytes of all messages, with what templates commonly put around each.
     pub(crate) fn text_bytes(&self) -> usize {
         let texts = self.turns.iter().map(|turn| match &turn.content {
-            Shown::Text(text) => text.len(),
-            Shown::Parts(parts) => {
+            TurnContent::Text(text) => text.len(),
+            TurnContent::Parts(parts) => {
                 let text = |part: &Value| part.get_attr("text").ok()?.as_str().map(str::len);
                 parts.iter().filter_map(text).sum()
             }
@@ -118,8 +121,8 @@ impl Conversation {
         let turns = std::mem::take(&mut self.turns).into_iter();
         let values = turns.map(|turn| {
             let content = match turn.content {
-                Shown::Text(text) => Value::from(text),
-                Shown::Parts(parts) => Value::from(parts),
+                TurnContent::Text(text) => Value::from(text),
+                TurnContent::Parts(parts) => Value::from(parts),
             };
             let fields = [("role", Value::from(turn.role)), ("content", content)];
             Value::from_pairs(fields.into_iter().chain(turn.fields))
@@ -128,13 +131,12 @@ impl Conversation {
     }
 }
 
-/// The system texts of `/v1/messages`, joined as the engine joins them: those of each
-/// message, or all of them in the first place.
-fn with_joined_system(messages: Vec<Message>, separator: &str, all: bool) -> Vec<Message> {
+/// Joins the system texts of `/v1/messages` as the engine does: within each message, or, with
+/// `all`, into one message at the front.
+fn with_joined_system(mut messages: Vec<Message>, separator: &str, all: bool) -> Vec<Message> {
     let is_system = |message: &Message| message.role == "system";
-    let mut messages = messages;
     if all {
-        // Stable: both keep their order.
+        // The sort is stable, so system messages and the others each keep their order.
         messages.sort_by_key(|message| !is_system(message));
     }
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());

@@ -1,5 +1,5 @@
-//! Which engine serves a model: engines and their versions give templates different
-//! things for the same body.
+//! The engine that serves a model. For the same body, engines and their versions pass different
+//! values to a template.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,8 +7,8 @@ use std::str::FromStr;
 use proto_model::engine::EngineVersion;
 use serde::{Deserialize, Serialize};
 
-/// An engine and its version, such as `vllm 0.23.0`. Without a version (`sglang`) it is
-/// taken for the newest known.
+/// An engine and its version, such as `vllm 0.23.0`. Without a version (`sglang`), the newest known
+/// is assumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Engine {

@@ -1,5 +1,5 @@
-//! Models by hub name, as `huggingface_hub` finds them: today's commit of the
-//! revision, each of its files from the local cache or over HTTP into it.
+//! Finds models by hub name, as `huggingface_hub` does: resolves the revision to its current
+//! commit, and downloads the files that the local cache lacks.
 
 mod cache;
 mod client;
@@ -21,10 +21,9 @@ pub struct HubSettings {
     pub endpoint: String,
     /// Sent to the endpoint's own host only.
     pub token: Option<String>,
-    /// Where the token is if `token` has none. Read for each model, so that a new
-    /// token counts at once; no such file: no token.
+    /// A file with the token, used if `token` is empty. It is read for each model, so a new token
+    /// takes effect at once. A missing file means no token.
     pub token_file: Option<PathBuf>,
-    /// Which proxy an address is asked through.
     pub proxies: Proxies,
     /// Use what is in the cache and nothing else.
     pub offline: bool,
@@ -33,9 +32,8 @@ pub struct HubSettings {
 }
 
 impl HubSettings {
-    /// The directory of the model's files, at the commit where its revision stands
-    /// now. What the cache lacks is downloaded. Where the hub cannot be asked, the
-    /// cache's newest commit is taken. Blocks.
+    /// The directory with the model's files at the revision's current commit. Downloads what the
+    /// cache lacks. If the hub is unreachable, the last cached commit is used. Blocks.
     pub fn fetch(&self, model: &HubModel) -> Result<PathBuf, HubError> {
         if self.offline {
             return self.cached(model);
@@ -58,8 +56,8 @@ const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Default for HubSettings {
-    /// No cache but `huggingface/hub` in the working directory; a service should
-    /// use [`HubSettings::from_variables`].
+    /// The cache is `huggingface/hub` in the working directory. A service should use
+    /// [`HubSettings::from_variables`].
     fn default() -> Self {
         Self {
             cache: PathBuf::from("huggingface/hub"),

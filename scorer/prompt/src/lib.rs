@@ -1,4 +1,4 @@
-//! Request bodies to prompts and token ids, as the engine makes them of the same body.
+//! Turns request bodies into the same prompts and token ids as the engine does.
 //!
 //! | step | file |
 //! |---|---|
@@ -36,7 +36,7 @@ pub use read::{
 };
 pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};
 
-/// The error and what caused it, in one line: logs and statuses have no chain.
+/// The error and its chain of causes in one line, for logs and statuses.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -1,4 +1,4 @@
-//! Loaded models by name: lazily, once, shared, and not too many.
+//! An LRU cache of models by name. Each is loaded once, on first use.
 
 mod slot;
 
@@ -18,15 +18,13 @@ use crate::model::{LoadError, Model, ServingSettings};
 use crate::with_causes;
 use slot::ModelSlot;
 
-/// Which models there are and how they are kept.
 #[derive(Clone)]
 pub struct LibrarySettings {
     pub models: BTreeMap<String, ModelSource>,
-    /// What to do with names that are not among them.
+    /// What to do with names that are not in `models`.
     pub unlisted: Unlisted,
     pub hub: HubSettings,
-    /// Models held in memory at once, at least 1; beyond it the least recently
-    /// used goes.
+    /// The most models in memory, at least 1. The least recently used one is evicted.
     pub capacity: usize,
     /// How long a failure to load is remembered before the next attempt.
     pub failure_ttl: Duration,
@@ -57,16 +55,16 @@ impl fmt::Debug for LibrarySettings {
     }
 }
 
-/// What a name that is not configured may do. Names come from requests, so the
-/// default lets them reach neither the network nor any directory but the cache.
+/// How a model name that is not configured is resolved. Names come from requests, so by default
+/// they reach neither the network nor any directory but the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Unlisted {
-    /// Nothing: the name is unknown.
+    /// The name is refused.
     Refuse,
-    /// Name a hub model that is in the local cache.
+    /// As a hub model in the local cache.
     #[default]
     FromCache,
-    /// Name any hub model; it is downloaded if it is not in the cache.
+    /// As any hub model, which is downloaded if it is not in the cache.
     Download,
 }
 
@@ -86,11 +84,11 @@ pub enum ModelLocation {
 pub struct LoadedModel {
     pub model: Arc<Model>,
     pub directory: Arc<Path>,
-    /// The commit that its files are of, if they come from the hub.
+    /// The commit of its files, if they come from the hub.
     pub commit: Option<Arc<str>>,
 }
 
-/// Why a library has no such model. Cheap to clone, as waiting requests share it.
+/// Why a model is not available. Cheap to clone, because waiting requests share it.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LibraryError {
     #[error(
@@ -109,7 +107,7 @@ pub enum LibraryError {
     Busy { loading: usize },
 }
 
-/// Models, loaded when they are first asked for. Shared between threads.
+/// Loads models on first use. Shared between threads.
 #[derive(Debug)]
 pub struct ModelLibrary {
     config: LibrarySettings,
@@ -119,7 +117,7 @@ pub struct ModelLibrary {
 #[derive(Debug, Default)]
 struct Slots {
     by_name: HashMap<String, LibraryEntry>,
-    /// Counts uses, to tell the least recent.
+    /// A logical clock for finding the least recently used entry.
     uses: u64,
 }
 
@@ -137,17 +135,16 @@ impl ModelLibrary {
         }
     }
 
-    /// The model of this name, loaded now if it is not. Blocks on files and,
-    /// where that is allowed, on the network: call it where blocking is.
-    /// Requests for one model that come together load it once.
+    /// The model, loaded first if necessary. Blocks on files and, if downloads are allowed, on the
+    /// network. Concurrent calls for one model load it once.
     pub fn get(&self, name: &str) -> Result<Arc<Model>, LibraryError> {
         let location = self.location(name)?;
         let slot = self.slot(name)?;
-        let loaded = slot.get_or_load(self.config.failure_ttl, self.config.now, |before| {
+        let loaded = slot.get_or_load(self.config.failure_ttl, self.config.now, |previous| {
             let loaded = self.load(name, location);
             if let Err(error) = &loaded {
                 let reason = with_causes(error);
-                if before.is_none_or(|before| with_causes(&before) != reason) {
+                if previous.is_none_or(|previous| with_causes(&previous) != reason) {
                     tracing::warn!(
                         model = name,
                         reason,
@@ -160,23 +157,23 @@ impl ModelLibrary {
         loaded.map(|loaded| loaded.model)
     }
 
-    /// The model of this name as far as it is known now; never blocks. What is to
-    /// be loaded, or tried again, begins to load on a thread of its own.
+    /// The model or its last load error; never blocks. A load or retry that is due starts on a
+    /// background thread.
     pub fn at_hand(self: &Arc<Self>, name: &str) -> Result<Arc<Model>, LibraryError> {
-        let used = self.slots.lock().used(name);
-        let known = used.and_then(|slot| slot.known());
+        let slot = self.slots.lock().touch(name);
+        let known = slot.and_then(|slot| slot.known());
         if !matches!(known, Some(Ok(_))) {
-            self.begin(name)?;
+            self.start_loading(name)?;
         }
         known
             .unwrap_or(Err(LibraryError::Loading))
             .map(|loaded| loaded.model)
     }
 
-    /// Begins to load the configured models, as many as are held at a time.
+    /// Starts loading the configured models in the background, up to the capacity.
     pub fn begin_all(self: &Arc<Self>) {
         for name in self.config.models.keys().take(self.config.capacity) {
-            if let Err(error) = self.begin(name) {
+            if let Err(error) = self.start_loading(name) {
                 tracing::warn!(
                     model = name,
                     error = with_causes(&error),
@@ -186,7 +183,7 @@ impl ModelLibrary {
         }
     }
 
-    fn begin(self: &Arc<Self>, name: &str) -> Result<(), LibraryError> {
+    fn start_loading(self: &Arc<Self>, name: &str) -> Result<(), LibraryError> {
         self.location(name)?;
         let slot = self.slot(name)?;
         if !slot.is_due((self.config.now)()) {
@@ -196,7 +193,7 @@ impl ModelLibrary {
             let (library, name) = (Arc::clone(self), name.to_owned());
             let load = move || {
                 let _claim = claim;
-                // Kept in the slot, whatever it is.
+                // The slot keeps the result.
                 let _ = library.get(&name);
             };
             let thread = thread::Builder::new().name("load model".to_owned());
@@ -207,11 +204,11 @@ impl ModelLibrary {
         Ok(())
     }
 
-    /// Has the prompts of a loaded model made as this engine makes them, unless its
-    /// configuration names a version. Blocks: the model's files are read again.
+    /// Reloads a loaded model for this engine, unless its configuration names an engine version.
+    /// Blocks, because the model's files are read again.
     pub fn learn(&self, name: &str, engine: Engine) -> Result<(), LibraryError> {
         let (_, mut options) = self.location(name)?;
-        let slot = self.slots.lock().used(name);
+        let slot = self.slots.lock().touch(name);
         let known = slot.as_ref().and_then(|slot| slot.known());
         let (Some(slot), Some(Ok(mut loaded))) = (slot, known) else {
             return Ok(());
@@ -225,8 +222,8 @@ impl ModelLibrary {
         Ok(())
     }
 
-    /// What is known of the model of this name: how it was loaded, or why that
-    /// failed last. `None`: nobody has asked for it. Never blocks.
+    /// The loaded model or its last load error; `None` if there is neither. Never blocks, and
+    /// starts no load.
     pub fn known(&self, name: &str) -> Option<Result<LoadedModel, LibraryError>> {
         self.slots.lock().by_name.get(name)?.slot.known()
     }
@@ -301,7 +298,7 @@ impl ModelLibrary {
 
     fn slot(&self, name: &str) -> Result<Arc<ModelSlot>, LibraryError> {
         let mut slots = self.slots.lock();
-        if let Some(slot) = slots.used(name) {
+        if let Some(slot) = slots.touch(name) {
             return Ok(slot);
         }
         if slots.by_name.len() >= self.config.capacity.max(1) {
@@ -334,8 +331,8 @@ fn load(
 }
 
 impl Slots {
-    /// The place of this name, used once more.
-    fn used(&mut self, name: &str) -> Option<Arc<ModelSlot>> {
+    /// The slot of this name, marked as the most recently used.
+    fn touch(&mut self, name: &str) -> Option<Arc<ModelSlot>> {
         self.uses += 1;
         let entry = self.by_name.get_mut(name)?;
         entry.last_use = self.uses;

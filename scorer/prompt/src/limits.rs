@@ -1,6 +1,6 @@
-//! How large a request, and what its template makes of it, may be.
+//! Limits on a request and on the rendering of its template.
 
-/// Bounds on one request body, checked before anything grows with it.
+/// Limits on one request body, checked before memory is allocated in proportion to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
     pub body_bytes: usize,
@@ -11,9 +11,9 @@ pub struct RequestLimits {
     pub prompts: usize,
     /// Token ids given in one request, over all its prompts.
     pub token_ids: usize,
-    /// Bytes of a template in the request; 0 refuses such templates, as vLLM
-    /// does without `--trust-request-chat-template`. A template that is allowed
-    /// can use all memory of the process, or end it.
+    /// Bytes of a template in the request. 0 refuses such templates, as vLLM does without
+    /// `--trust-request-chat-template`. An allowed template can exhaust the process's memory or
+    /// crash it.
     pub template_bytes: usize,
 }
 

@@ -11,8 +11,8 @@ use crate::render::{RenderError, TemplateError};
 pub struct TokenizedPrompt {
     /// The prompt's token ids, exactly the engine's.
     pub token_ids: Vec<u32>,
-    /// Whether the ids end before the first part that is not text: how many tokens
-    /// a picture, a sound or a video takes is known only to the engine.
+    /// Whether the ids end before the first media part. Only the engine knows how many tokens an
+    /// image, audio or video takes.
     pub until_media: bool,
     /// The salt of the first block.
     pub salt: Option<CacheSalt>,

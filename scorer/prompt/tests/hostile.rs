@@ -1,4 +1,4 @@
-//! Templates that are made to break the process fail as other templates do.
+//! Templates that are designed to crash the process fail with an ordinary error.
 
 use std::path::Path;
 
@@ -27,7 +27,7 @@ fn deep_sources_do_not_overflow_the_stack() {
     }
 }
 
-/// What the bounds allow fits the compiler's stack, without optimisation too.
+/// The deepest allowed template fits the compiler's stack, in debug builds too.
 #[test]
 fn sources_at_the_bounds_compile() {
     let (ifs, ends) = ("{% if a %}".repeat(20), "{% endif %}".repeat(20));

@@ -25,7 +25,7 @@ fn model_file(name: &str) -> Vec<u8> {
 /// What the server answers to a path: status, headers and body, as they are.
 type Routes = HashMap<String, (u16, Vec<(&'static str, String)>, Vec<u8>)>;
 
-/// An HTTP server that lives as long as the test's process, and what it was asked.
+/// An HTTP server that lives as long as the test's process, and the requests that it has received.
 struct Hub {
     address: String,
     asked: Arc<Mutex<Vec<String>>>,
@@ -76,7 +76,7 @@ fn answer(mut stream: TcpStream, routes: &Routes, log: &Mutex<Vec<String>>) {
     }
     answer.extend(b"\r\n");
     answer.extend(body.iter().filter(|_| method != "HEAD"));
-    // A client may hang up on an answer that it has refused by its head.
+    // A client may hang up after it has read the headers.
     let _ = stream.write_all(&answer);
 }
 
@@ -129,13 +129,13 @@ fn a_download_fills_the_cache_in_the_hubs_own_layout() {
     assert_eq!(commit, COMMIT);
     assert_eq!(fs::read_dir(model.join("blobs")).unwrap().count(), 2);
 
-    // The token goes to the hub and not to where it leads.
+    // The token goes to the hub, not to the target of a redirect.
     assert_eq!(elsewhere.asked(), ["/large/tokenizer"]);
     let asked = hub.asked();
     let with_token = asked.iter().all(|asked| asked.ends_with(" with token"));
     assert!(with_token, "{asked:?}");
 
-    // The second time only the commit is asked for, and of a commit nothing.
+    // The second fetch only resolves the revision. Fetching a commit sends no request.
     for revision in ["main", COMMIT] {
         let model = HubModel::at_revision("org/model", revision).unwrap();
         assert_eq!(config(&hub, &cache).fetch(&model).unwrap(), directory);
@@ -156,7 +156,7 @@ fn a_new_commit_is_taken_and_the_last_one_where_the_hub_is_away() {
     let ill = (503, Vec::new(), Vec::new());
     let path = "/org/model/resolve/main/tokenizer.json".to_owned();
     assert!(fetch(&Hub::start([(path, ill)].into())).ends_with(&newer));
-    // What the hub says is gone is not taken from the cache.
+    // After a 404 the cached copy is not used.
     let gone = config(&Hub::start(HashMap::new()), &cache).fetch(&named("org/model"));
     assert!(matches!(gone, Err(HubError::NotFound { .. })), "{gone:?}");
 }

@@ -7,7 +7,7 @@ use scorer_prompt::{
 };
 use serde_json::{Value, json};
 
-/// Prints what the engine's processor expects in the place of a picture.
+/// Prints the placeholder that the engine's processor expects for an image.
 const PARTS: &str = "{%- for m in messages %}<|im_start|>{{ m.role }}\n\
     {%- if m.content is string %}{{ m.content }}{% else %}{%- for part in m.content %}\
     {%- if part.type == 'text' %}{{ part.text }}{% else %}<|endoftext|>{% endif %}\

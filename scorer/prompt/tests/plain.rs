@@ -1,4 +1,4 @@
-//! What a prompt is compared by where nothing of its model is known.
+//! The plain text that identifies a prompt when its model is unknown.
 
 use proptest::prelude::*;
 use proto_model::{BlockKey, TextSpace};

@@ -1,5 +1,5 @@
-//! What vLLM makes of a chat for gpt-oss, in OpenAI's own format ("harmony"): the model's
-//! chat template is not used.
+//! Renders chats for gpt-oss as vLLM does, in OpenAI's "harmony" format. The model's chat template
+//! is not used.
 
 use serde_json::{Map, Value as Json, json};
 
@@ -10,10 +10,11 @@ use crate::render::{RenderError, Rendered, Template, from_json};
 
 pub(crate) const TEMPLATE: &str = include_str!("harmony.jinja");
 
-/// Begins a mark in a rendered text: a cut, or this character itself.
+/// Escape character in the rendered text. Followed by `|` it marks a cut for the tokenizer;
+/// followed by `.` it stands for itself.
 const MARK: char = '\u{fdd0}';
 
-/// The prompt of a chat. Media have no place in it.
+/// The prompt of a chat. Media parts are left out.
 pub(crate) fn render(
     template: &Template,
     parts: ChatParts,
@@ -28,20 +29,22 @@ pub(crate) fn render(
         ChatInterface::Messages => with_joined_system(parts.messages, "", true),
         _ => parts.messages,
     };
-    let (mut shown, mut called) = (Vec::with_capacity(messages.len()), Map::new());
+    let (mut turns, mut called) = (Vec::with_capacity(messages.len()), Map::new());
     for message in messages {
         let mut calls = Vec::new();
         for call in message.tool_calls.into_iter().flatten() {
-            let arguments = call.text.map_or(call.arguments, |text| plain(&text).into());
+            let arguments = call
+                .text
+                .map_or(call.arguments, |text| escape_special(&text).into());
             calls.push(json!({ "name": call.name, "arguments": arguments }));
             if let Some(Json::String(id)) = call.id {
                 called.insert(id, call.name.into());
             }
         }
         let texts = message.content.into_texts();
-        let texts: Vec<_> = texts.iter().map(|text| plain(text)).collect();
-        let text = |json: Option<Json>| json?.as_str().map(plain);
-        shown.push(json!({
+        let texts: Vec<_> = texts.iter().map(|text| escape_special(text)).collect();
+        let text = |json: Option<Json>| json?.as_str().map(escape_special);
+        turns.push(json!({
             "role": message.role, "texts": texts, "calls": calls, "answers": message.tool_call_id,
             "thoughts": text(message.reasoning), "older": text(message.reasoning_content),
         }));
@@ -49,8 +52,8 @@ pub(crate) fn render(
     let marked = template.run(
         from_json(json!({
             "effort": options.reasoning_efforts.get(effort).map_or(effort, |known| known),
-            "tools": serde_json::from_str::<Json>(&plain(&tools.to_string())).unwrap_or_default(),
-            "messages": shown, "called": called, "cut": format!("{MARK}|"), "since_31": since_31,
+            "tools": serde_json::from_str::<Json>(&escape_special(&tools.to_string())).unwrap_or_default(),
+            "messages": turns, "called": called, "cut": format!("{MARK}|"), "since_31": since_31,
             "items": parts.interface == ChatInterface::Responses,
         })),
         0,
@@ -75,18 +78,18 @@ pub(crate) fn render(
     })
 }
 
-/// A text in which the names of special tokens are cut, and so are plain text. They are
-/// cut between two words, where that changes nothing else.
-fn plain(text: &str) -> String {
+/// Puts a cut into each name of a special token, so that the name is tokenised as plain text. The
+/// cut is between two words, where it changes no other token.
+fn escape_special(text: &str) -> String {
     let text = text.replace(MARK, &format!("{MARK}."));
     let mut pieces = text.split("<|");
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    let mut escaped = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
-        plain.push_str("<|");
+        escaped.push_str("<|");
         if piece.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            plain.extend([MARK, '|']);
+            escaped.extend([MARK, '|']);
         }
-        plain.push_str(piece);
+        escaped.push_str(piece);
     }
-    plain
+    escaped
 }

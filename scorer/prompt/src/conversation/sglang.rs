@@ -2,7 +2,10 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::{ChatRules, Conversation, Ending, Shown, Turn, field, text_part, with_joined_system};
+use super::{
+    ChatRules, Conversation, Ending, Turn, TurnContent, field, text_part, tool_reference_part,
+    with_joined_system,
+};
 use crate::engine::Engine;
 use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
 use crate::render::ContentFormat;
@@ -43,7 +46,7 @@ pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversati
     }
 }
 
-/// What the request sets by name comes before what follows from its effort.
+/// Variables that the request sets take precedence over those derived from its reasoning effort.
 fn variables(
     mut variables: Map<String, Json>,
     effort: Option<String>,
@@ -64,16 +67,16 @@ fn variables(
     variables
 }
 
-/// Takes the last message out if the prompt is to go on with it. Otherwise the last
-/// word is always the user's.
+/// Handles a final text message of the assistant. It is removed if the prompt is to continue it,
+/// and otherwise becomes a user message.
 fn end(turns: &mut Vec<Turn>, continue_final_message: bool) -> Ending {
-    let Some(last) =
-        turns.pop_if(|turn| turn.role == "assistant" && matches!(turn.content, Shown::Text(_)))
+    let Some(last) = turns
+        .pop_if(|turn| turn.role == "assistant" && matches!(turn.content, TurnContent::Text(_)))
     else {
         return Ending::Template;
     };
     match last.content {
-        Shown::Text(text) if continue_final_message => Ending::Text(text),
+        TurnContent::Text(text) if continue_final_message => Ending::Text(text),
         content => {
             turns.push(Turn {
                 role: "user".to_owned(),
@@ -109,13 +112,13 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     }
 }
 
-fn content(content: Content, role: &str, rules: ChatRules<'_>) -> Shown {
+fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
     let mut parts = match content {
-        Content::Absent => return Shown::Text(String::new()),
-        Content::Text(text) => return Shown::Text(text),
+        Content::Absent => return TurnContent::Text(String::new()),
+        Content::Text(text) => return TurnContent::Text(text),
         Content::Parts(parts) => parts,
     };
-    // Thoughts of earlier turns are left out.
+    // Reasoning and refusal parts are left out.
     parts.retain(|part| !matches!(part, Part::Aside(_)));
     let only_text = parts.iter().all(|part| matches!(part, Part::Text(_)));
     let joins = role == "tool" && only_text && rules.options.engine.since(0, 5, 11);
@@ -126,18 +129,15 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> Shown {
             Part::Text(text) => Some(text),
             _ => None,
         }));
-        return Shown::Text(texts.join(" "));
+        return TurnContent::Text(texts.join(" "));
     }
     let parts = parts.into_iter().filter_map(|part| match part {
         Part::Text(text) => Some(text_part(text)),
         Part::Aside(_) => None,
-        Part::ToolReference(name) => Some(minijinja::Value::from_pairs([
-            ("type", "tool_reference".to_owned()),
-            ("name", name),
-        ])),
+        Part::ToolReference(name) => Some(tool_reference_part(name)),
         Part::Media(kind) => Some(rules.media.part(kind)),
     });
-    Shown::Parts(parts.collect())
+    TurnContent::Parts(parts.collect())
 }
 
 fn call(call: ToolCall) -> Json {

@@ -3,8 +3,8 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    CONTINUE_TAG, ChatRules, Conversation, Ending, Media, Shown, Turn, field, text_part,
-    with_joined_system,
+    CONTINUE_TAG, ChatRules, Conversation, Ending, Media, Turn, TurnContent, field, text_part,
+    tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
 use crate::read::{
@@ -49,7 +49,7 @@ pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversati
             .get(&effort)
             .cloned()
             .unwrap_or(effort);
-        // Asking for reasoning switches it on in templates that need to be told.
+        // A reasoning effort also enables thinking, for templates that need the flag.
         if engine.since(0, 22, 0) {
             let thinking = Json::Bool(effort != "none");
             variables.entry("enable_thinking").or_insert(thinking);
@@ -58,7 +58,7 @@ pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversati
     }
     Conversation {
         ending: if parts.continue_final_message {
-            Ending::LastMessage(turns.last_mut().and_then(tag))
+            Ending::LastMessage(turns.last_mut().and_then(tag_last_text))
         } else {
             Ending::Template
         },
@@ -87,12 +87,11 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
         Content::Parts(parts) => parts,
     };
     if message.role == "system" && engine.since(0, 32, 0) {
-        parts = parts.into_iter().filter_map(not_billed).collect();
+        parts = parts.into_iter().filter_map(strip_billing_line).collect();
     }
-    let says_nothing =
-        parts.is_empty() || matches!(&parts[..], [Part::Text(text)] if text.is_empty());
+    let is_empty = parts.is_empty() || matches!(&parts[..], [Part::Text(text)] if text.is_empty());
     if let Some(refusal) = message.refusal.filter(|refusal| !refusal.is_empty())
-        && says_nothing
+        && is_empty
         && engine.since(0, 35, 0)
     {
         parts = vec![Part::Text(refusal)];
@@ -101,7 +100,7 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     let calls = message.tool_calls.map(|calls| {
         let calls = calls.into_iter();
         calls
-            .map(|made| call(made, arguments_are_objects))
+            .map(|tool_call| call(tool_call, arguments_are_objects))
             .collect()
     });
     let reasoning = message.reasoning.or(message.reasoning_content);
@@ -121,8 +120,8 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     }
 }
 
-/// A part without Claude Code's billing line, if anything is left.
-fn not_billed(part: Part) -> Option<Part> {
+/// A part without Claude Code's billing line; `None` if that was all its text.
+fn strip_billing_line(part: Part) -> Option<Part> {
     match part {
         Part::Text(text) if without_billing_line(&text).len() < text.len() => {
             let rest = without_billing_line(&text);
@@ -132,34 +131,31 @@ fn not_billed(part: Part) -> Option<Part> {
     }
 }
 
-fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> Shown {
+fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
     let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::Aside(_));
     match rules.format {
-        ContentFormat::String => Shown::Text(joined(parts, rules.media)),
-        // Most templates handle no list in tool messages.
+        ContentFormat::String => TurnContent::Text(joined(parts, rules.media)),
+        // Most templates cannot handle a list in a tool message.
         ContentFormat::Parts
             if role == "tool"
                 && parts.iter().all(is_text)
                 && rules.options.engine.since(0, 20, 0) =>
         {
             let texts: Vec<_> = parts.into_iter().filter_map(text).collect();
-            Shown::Text(texts.join("\n"))
+            TurnContent::Text(texts.join("\n"))
         }
         ContentFormat::Parts => {
             let parts = parts.into_iter().map(|part| match part {
                 Part::Text(text) | Part::Aside(text) => text_part(text),
-                Part::ToolReference(name) => minijinja::Value::from_pairs([
-                    ("type", "tool_reference".to_owned()),
-                    ("name", name),
-                ]),
+                Part::ToolReference(name) => tool_reference_part(name),
                 Part::Media(kind) => rules.media.part(kind),
             });
-            Shown::Parts(parts.collect())
+            TurnContent::Parts(parts.collect())
         }
     }
 }
 
-/// Non-empty texts on lines of their own, after what stands for media; a lone text
+/// Joins the non-empty texts with newlines, after a placeholder if there are media. A single text
 /// is moved, not copied.
 fn joined(parts: Vec<Part>, media: Media) -> String {
     let with_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
@@ -181,8 +177,8 @@ fn text(part: Part) -> Option<String> {
     }
 }
 
-/// Messages for a template that does not know developers: they count as system
-/// messages, of which there is one only, at the front.
+/// For templates without the role `developer`: turns such messages into system messages, and merges
+/// all system messages into one at the front.
 fn with_one_system_message(mut turns: Vec<Turn>) -> Vec<Turn> {
     for turn in turns.iter_mut().filter(|turn| turn.role == "developer") {
         "system".clone_into(&mut turn.role);
@@ -194,8 +190,8 @@ fn with_one_system_message(mut turns: Vec<Turn>) -> Vec<Turn> {
     let (system, mut others): (Vec<_>, Vec<_>) =
         turns.into_iter().partition(|turn| turn.role == "system");
     let texts = system.into_iter().map(|turn| match turn.content {
-        Shown::Text(text) => text,
-        Shown::Parts(parts) => {
+        TurnContent::Text(text) => text,
+        TurnContent::Parts(parts) => {
             let texts = parts.iter().filter_map(|part| part.get_attr("text").ok());
             let texts: Vec<_> = texts
                 .filter_map(|text| text.as_str().map(str::to_owned))
@@ -208,7 +204,7 @@ fn with_one_system_message(mut turns: Vec<Turn>) -> Vec<Turn> {
         0,
         Turn {
             role: "system".to_owned(),
-            content: Shown::Text(texts.join("\n\n")),
+            content: TurnContent::Text(texts.join("\n\n")),
             fields: Vec::new(),
         },
     );
@@ -216,14 +212,14 @@ fn with_one_system_message(mut turns: Vec<Turn>) -> Vec<Turn> {
 }
 
 /// Marks the end of the message's last text, and returns that text.
-fn tag(turn: &mut Turn) -> Option<String> {
+fn tag_last_text(turn: &mut Turn) -> Option<String> {
     match &mut turn.content {
-        Shown::Text(text) => {
+        TurnContent::Text(text) => {
             let before = text.clone();
             text.push_str(CONTINUE_TAG);
             Some(before)
         }
-        Shown::Parts(parts) => parts.iter_mut().rev().find_map(|part| {
+        TurnContent::Parts(parts) => parts.iter_mut().rev().find_map(|part| {
             let text = part.get_attr("text").ok()?.as_str()?.to_owned();
             *part = text_part(format!("{text}{CONTINUE_TAG}"));
             Some(text)
@@ -231,8 +227,8 @@ fn tag(turn: &mut Turn) -> Option<String> {
     }
 }
 
-/// A call in the order in which vLLM's own parsing leaves its fields: templates that
-/// print the whole object show it.
+/// A tool call with its fields in vLLM's order, which shows in templates that print the whole
+/// object.
 fn call(call: ToolCall, arguments_are_objects: bool) -> Json {
     let mut arguments = call.arguments;
     if arguments_are_objects && !arguments.is_object() {

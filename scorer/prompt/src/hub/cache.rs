@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use super::{HubError, HubModel};
 use crate::model::{CONFIG_FILE, TOKENIZER_FILE};
 
-/// Longest name of a commit that is read.
+/// The longest commit id that is accepted.
 const COMMIT_BYTES: u64 = 128;
 
-/// What the cache has of a model at one commit.
+/// The cached files of a model at one commit.
 #[derive(Debug, Clone)]
 pub(super) struct Snapshot {
     pub(super) path: PathBuf,
@@ -20,8 +20,7 @@ pub(super) struct Snapshot {
     pub(super) commit: String,
 }
 
-/// The commit that the revision stood at when the hub was last asked, if the
-/// tokenizer is there.
+/// The snapshot that the revision was last resolved to, if it has the tokenizer.
 pub(super) fn find(cache: &Path, model: &HubModel) -> Option<Snapshot> {
     let commit = read_ref(&directory(cache, model), model.revision());
     // A revision that is a commit has no file of its own among the refs.
@@ -30,12 +29,11 @@ pub(super) fn find(cache: &Path, model: &HubModel) -> Option<Snapshot> {
     snapshot.has(TOKENIZER_FILE).then_some(snapshot)
 }
 
-/// The directory of everything the cache has of a model.
 fn directory(cache: &Path, model: &HubModel) -> PathBuf {
     cache.join(format!("models--{}", model.name().replace('/', "--")))
 }
 
-/// The commit that a branch or tag stands at, as far as the cache knows.
+/// The cached commit of a branch or tag.
 fn read_ref(directory: &Path, revision: &str) -> Option<String> {
     let mut commit = String::new();
     let file = File::open(directory.join("refs").join(revision)).ok()?;
@@ -46,7 +44,7 @@ fn read_ref(directory: &Path, revision: &str) -> Option<String> {
 }
 
 impl Snapshot {
-    /// The place for a commit's files; `None` if the commit's name is none.
+    /// The snapshot of a commit, which need not exist yet. `None` if `commit` is not a valid id.
     pub(super) fn at(cache: &Path, model: &HubModel, commit: &str) -> Option<Self> {
         let is_commit = (1..=COMMIT_BYTES).contains(&(commit.len() as u64))
             && commit.bytes().all(|byte| byte.is_ascii_alphanumeric());
@@ -62,23 +60,23 @@ impl Snapshot {
         self.path.join(file).exists()
     }
 
-    /// Whether the file is there, or the hub has said that there is none.
+    /// Whether the file is cached, or recorded as absent from the hub.
     pub(super) fn knows(&self, file: &str) -> bool {
-        self.has(file) || self.absent(file).exists()
+        self.has(file) || self.absence_marker(file).exists()
     }
 
-    /// Whether it can be used where the hub cannot be asked for the rest: without
-    /// the configuration it may be another program's unfinished download.
+    /// Whether the snapshot is usable when the hub is unreachable. Without the configuration file
+    /// it may be another program's unfinished download.
     pub(super) fn is_usable(&self) -> bool {
         self.has(TOKENIZER_FILE) && self.knows(CONFIG_FILE)
     }
 
-    fn absent(&self, file: &str) -> PathBuf {
+    fn absence_marker(&self, file: &str) -> PathBuf {
         self.model.join(".no_exist").join(&self.commit).join(file)
     }
 
-    /// Adds a file: the content under its identity, and a link to it. Other
-    /// readers of the cache see all of it or nothing.
+    /// Adds a file as a blob named `identity` and a link to it. Other readers of the cache see the
+    /// whole file or none.
     pub(super) fn add(&self, file: &str, identity: &str, content: &[u8]) -> Result<(), HubError> {
         let blob = self.model.join("blobs").join(identity);
         if !blob.exists() {
@@ -86,14 +84,14 @@ impl Snapshot {
         }
         let target = Path::new("../../blobs").join(identity);
         let link = self.path.join(file);
-        let place = || {
+        let create_link = || {
             fs::create_dir_all(&self.path)?;
-            let part = builder().make_in(&self.path, |part| symlink(&target, part))?;
+            let part = temp_file_builder().make_in(&self.path, |part| symlink(&target, part))?;
             part.into_temp_path()
                 .persist(&link)
                 .map_err(io::Error::from)
         };
-        place().map_err(|source| HubError::Write {
+        create_link().map_err(|source| HubError::Write {
             path: link.clone(),
             source,
         })
@@ -101,11 +99,11 @@ impl Snapshot {
 
     /// Remembers that the hub has no such file.
     pub(super) fn add_absent(&self, file: &str) -> Result<(), HubError> {
-        write_atomically(&self.absent(file), b"")
+        write_atomically(&self.absence_marker(file), b"")
     }
 
-    /// Makes the snapshot the one that `revision` stands at. Called last, so
-    /// that a reader never finds a revision whose files are not there yet.
+    /// Points `revision` at this snapshot. Call it last, so that a reader never finds a revision
+    /// with missing files.
     pub(super) fn finish(&self, revision: &str) -> Result<(), HubError> {
         if revision == self.commit || read_ref(&self.model, revision).as_ref() == Some(&self.commit)
         {
@@ -118,9 +116,9 @@ impl Snapshot {
     }
 }
 
-/// Many processes may fill one cache, each as process 1 of its container, so parts
-/// have random names. What is in the cache may be read by whom the umask allows.
-fn builder() -> tempfile::Builder<'static, 'static> {
+/// Temporary files have random names, because processes that share a cache may all be PID 1 in
+/// their containers. The umask decides who may read them.
+fn temp_file_builder() -> tempfile::Builder<'static, 'static> {
     let mut builder = tempfile::Builder::new();
     builder
         .suffix(".incomplete")
@@ -132,7 +130,7 @@ fn write_atomically(path: &Path, content: &[u8]) -> Result<(), HubError> {
     let write = || {
         let folder = path.parent().unwrap_or(path);
         fs::create_dir_all(folder)?;
-        let mut part = builder().tempfile_in(folder)?;
+        let mut part = temp_file_builder().tempfile_in(folder)?;
         part.write_all(content)?;
         part.as_file().sync_all()?;
         part.persist(path).map_err(io::Error::from).map(drop)

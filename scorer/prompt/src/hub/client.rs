@@ -1,5 +1,5 @@
-//! Requests to the hub, redirects followed by hand: the first answer's headers
-//! name the commit, and the token must not follow to another host.
+//! HTTP requests to the hub. Redirects are followed manually, because the first response's headers
+//! name the commit, and the token must not be sent to another host.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -29,7 +29,7 @@ pub(super) struct Client {
 
 pub(super) struct Fetched {
     pub(super) content: Vec<u8>,
-    /// The SHA-256 of a large file, in hex, if the hub says so.
+    /// The SHA-256 of a large file in hex, if the hub announces it.
     pub(super) sha256: Option<String>,
 }
 
@@ -68,55 +68,59 @@ impl Client {
         })
     }
 
-    /// The commit that the file at `path` belongs to; nothing if the hub, a mirror
-    /// then, names none.
+    /// The commit of the file at `path`; `None` if the server names none, as some mirrors do.
     pub(super) fn commit(&self, path: &str, timeout: Duration) -> Result<Option<String>, HubError> {
-        let answer = self.ask(&Method::HEAD, path, timeout)?;
-        let commit = text(answer.response.headers(), COMMIT);
-        match answer.response.status().as_u16() {
-            // Some mirrors only give files.
+        let reply = self.request(&Method::HEAD, path, timeout)?;
+        let commit = header(reply.response.headers(), COMMIT);
+        match reply.response.status().as_u16() {
+            // Some mirrors do not support `HEAD`.
             200 | 405 | 501 => Ok(commit),
             _ if commit.is_some() => Ok(commit),
-            _ => Err(self.refusal(&answer)),
+            _ => Err(self.refusal(&reply)),
         }
     }
 
-    /// The file at `path` below the endpoint; nothing if the hub has none.
+    /// The file at `path` below the endpoint; `None` on 404.
     pub(super) fn get(&self, path: &str, limit: u64) -> Result<Option<Fetched>, HubError> {
-        let answer = self.ask(&Method::GET, path, self.timeout)?;
-        match answer.response.status().as_u16() {
-            200 => answer.read(limit).map(Some),
+        let reply = self.request(&Method::GET, path, self.timeout)?;
+        match reply.response.status().as_u16() {
+            200 => reply.read(limit).map(Some),
             404 => Ok(None),
-            _ => Err(self.refusal(&answer)),
+            _ => Err(self.refusal(&reply)),
         }
     }
 
-    /// The first answer that leads nowhere else; of a `HEAD`, the first with a commit.
-    fn ask(&self, method: &Method, path: &str, timeout: Duration) -> Result<HubResponse, HubError> {
+    /// Follows redirects to the final response. A `HEAD` stops at the first response with a commit.
+    fn request(
+        &self,
+        method: &Method,
+        path: &str,
+        timeout: Duration,
+    ) -> Result<HubResponse, HubError> {
         let mut url = self.url(path);
         let mut sha256 = None;
         for _ in 0..=MAX_REDIRECTS {
             let response = self.send(method, &url, timeout)?;
             let headers = response.headers();
             sha256 =
-                sha256.or_else(|| text(headers, "x-linked-etag").and_then(|etag| digest(&etag)));
-            let is_enough = method == Method::HEAD && headers.contains_key(COMMIT);
-            if is_enough || !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
+                sha256.or_else(|| header(headers, "x-linked-etag").and_then(|etag| digest(&etag)));
+            let has_commit = method == Method::HEAD && headers.contains_key(COMMIT);
+            if has_commit || !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(HubResponse {
                     response,
                     url,
                     sha256,
                 });
             }
-            url = follow(&url, headers)?;
+            url = redirect_target(&url, headers)?;
         }
-        Err(redirected(&url, ": too many redirects"))
+        Err(redirect_error(&url, ": too many redirects"))
     }
 
-    /// A file that a model cannot do without is not there.
-    pub(super) fn no_file(&self, path: &str) -> HubError {
+    /// The error for a required file that is missing.
+    pub(super) fn not_found(&self, path: &str) -> HubError {
         HubError::NotFound {
-            url: shown(&self.url(path)),
+            url: redacted(&self.url(path)),
         }
     }
 
@@ -131,7 +135,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<Response<Body>, HubError> {
         let failed = |source| HubError::Transfer {
-            url: shown(url),
+            url: redacted(url),
             source: Box::new(source),
         };
         let mut request = Request::builder().method(method).uri(url);
@@ -146,7 +150,7 @@ impl Client {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(()).map_err(|error| failed(error.into()))?;
-        let proxy = self.proxies.of(&uri).map_err(failed)?;
+        let proxy = self.proxies.for_uri(&uri).map_err(failed)?;
         let request = self
             .agent
             .configure_request(request)
@@ -156,12 +160,12 @@ impl Client {
         self.agent.run(request).map_err(failed)
     }
 
-    /// What an answer without a file means. The hub says 401 of private, of
-    /// restricted and of misspelt models alike; its error code tells them apart.
-    fn refusal(&self, answer: &HubResponse) -> HubError {
-        let url = shown(&answer.url);
-        let status = answer.response.status().as_u16();
-        let code = text(answer.response.headers(), "x-error-code");
+    /// The error for an unsuccessful response. The hub returns 401 for private, gated and misspelt
+    /// models alike; its error code tells them apart.
+    fn refusal(&self, reply: &HubResponse) -> HubError {
+        let url = redacted(&reply.url);
+        let status = reply.response.status().as_u16();
+        let code = header(reply.response.headers(), "x-error-code");
         let reason = match (code.as_deref(), status) {
             (Some("RepoNotFound"), _) if self.token.is_some() => {
                 ": no such model that the token may read; check its spelling"
@@ -184,9 +188,9 @@ impl Client {
     }
 }
 
-fn follow(url: &str, headers: &HeaderMap) -> Result<String, HubError> {
-    let refuse = |reason| redirected(url, reason);
-    let location = text(headers, "location").unwrap_or_default();
+fn redirect_target(url: &str, headers: &HeaderMap) -> Result<String, HubError> {
+    let refuse = |reason| redirect_error(url, reason);
+    let location = header(headers, "location").unwrap_or_default();
     let from: Uri = url.parse().unwrap_or_default();
     let (scheme, authority) = (from.scheme_str().unwrap_or("https"), from.authority());
     let target = match authority {
@@ -202,9 +206,9 @@ fn follow(url: &str, headers: &HeaderMap) -> Result<String, HubError> {
     }
 }
 
-fn redirected(url: &str, reason: &'static str) -> HubError {
+fn redirect_error(url: &str, reason: &'static str) -> HubError {
     HubError::Refused {
-        url: shown(url),
+        url: redacted(url),
         status: 302,
         reason,
     }
@@ -252,8 +256,8 @@ fn same_origin(a: &Uri, b: &Uri) -> bool {
 
 impl HubResponse {
     fn read(self, limit: u64) -> Result<Fetched, HubError> {
-        let url = shown(&self.url);
-        let length = text(self.response.headers(), "content-length");
+        let url = redacted(&self.url);
+        let length = header(self.response.headers(), "content-length");
         let length = length.and_then(|length| length.parse::<u64>().ok());
         if length.is_some_and(|length| length > limit) {
             return Err(HubError::TooLarge { url, limit });
@@ -273,7 +277,7 @@ impl HubResponse {
     }
 }
 
-fn text(headers: &HeaderMap, name: &str) -> Option<String> {
+fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     headers
         .get(name)
         .and_then(|value| value.to_str().ok())
@@ -289,8 +293,8 @@ fn digest(etag: &str) -> Option<String> {
     (digest.len() == 64 && digest.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digest)
 }
 
-/// An address for messages: signed addresses carry secrets in their query.
-fn shown(url: &str) -> String {
+/// A URL for messages, without credentials and query: signed URLs carry secrets there.
+fn redacted(url: &str) -> String {
     without_credentials(url.split('?').next().unwrap_or_default())
 }
 

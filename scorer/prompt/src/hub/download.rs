@@ -1,4 +1,4 @@
-//! A model's files at today's commit, from the cache or over HTTP into it.
+//! Downloads a model's files at the revision's current commit into the cache.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use super::{HubError, HubModel, HubSettings};
 use crate::model::{FILES, TOKENIZER_FILE};
 use crate::with_causes;
 
-/// How long the hub may take to name the newest commit where the cache has one.
+/// Timeout for resolving the revision when a cached commit is available as a fallback.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn fetch(config: &HubSettings, model: &HubModel) -> Result<PathBuf, HubError> {
     let cached = cache::find(&config.cache, model).filter(Snapshot::is_usable);
-    match complete(config, model, cached.as_ref()) {
+    match download_missing(config, model, cached.as_ref()) {
         Ok(snapshot) => Ok(snapshot.path),
         Err(error) => match cached {
-            // What does not exist, an older copy would hide.
+            // A cached copy must not hide that the model or revision does not exist.
             Some(cached) if !matches!(error, HubError::NotFound { .. }) => {
                 tracing::warn!(
                     model = model.name(),
@@ -35,29 +35,29 @@ pub(super) fn fetch(config: &HubSettings, model: &HubModel) -> Result<PathBuf, H
     }
 }
 
-fn complete(
+fn download_missing(
     config: &HubSettings,
     model: &HubModel,
     cached: Option<&Snapshot>,
 ) -> Result<Snapshot, HubError> {
-    let complete = |snapshot: &Snapshot| FILES.iter().all(|(file, _)| snapshot.knows(file));
+    let is_complete = |snapshot: &Snapshot| FILES.iter().all(|(file, _)| snapshot.knows(file));
     // A commit never changes.
     if let Some(snapshot) = cached
         && snapshot.commit == model.revision()
-        && complete(snapshot)
+        && is_complete(snapshot)
     {
         return Ok(snapshot.clone());
     }
     let client = Client::new(config)?;
     let url = |revision: &str, file: &str| format!("/{}/resolve/{revision}/{file}", model.name());
-    let patience = match cached {
+    let timeout = match cached {
         Some(_) => COMMIT_TIMEOUT.min(config.timeout),
         None => config.timeout,
     };
-    let first = url(model.revision(), TOKENIZER_FILE);
+    let tokenizer_url = url(model.revision(), TOKENIZER_FILE);
     let named = match model.is_commit() {
         true => Some(model.revision().to_owned()),
-        false => client.commit(&first, patience)?,
+        false => client.commit(&tokenizer_url, timeout)?,
     };
     let mut tokenizer = None;
     let commit = match (&named, cached) {
@@ -66,8 +66,8 @@ fn complete(
         (None, Some(cached)) => return Ok(cached.clone()),
         (None, None) => {
             let (_, limit) = FILES[0];
-            let fetched = client.get(&first, limit)?;
-            let fetched = fetched.ok_or_else(|| client.no_file(&first))?;
+            let fetched = client.get(&tokenizer_url, limit)?;
+            let fetched = fetched.ok_or_else(|| client.not_found(&tokenizer_url))?;
             let identity = sha256(&fetched.content);
             tokenizer = Some(fetched);
             identity
@@ -75,7 +75,7 @@ fn complete(
     };
     let snapshot =
         Snapshot::at(&config.cache, model, &commit).ok_or_else(|| HubError::Damaged {
-            url: first.clone(),
+            url: tokenizer_url.clone(),
             reason: "the hub names a commit that is none",
         })?;
     let revision = named.as_deref().unwrap_or_else(|| model.revision());
@@ -88,7 +88,7 @@ fn complete(
         };
         match fetched {
             Some(fetched) => add(&snapshot, &url, file, &fetched)?,
-            None if *file == TOKENIZER_FILE => return Err(client.no_file(&url)),
+            None if *file == TOKENIZER_FILE => return Err(client.not_found(&url)),
             None => snapshot.add_absent(file)?,
         }
         added += 1;

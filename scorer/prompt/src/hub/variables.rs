@@ -13,13 +13,13 @@ pub struct Proxies {
     /// For `http://` addresses: `[scheme://][user:password@]host[:port]`.
     pub http: Option<String>,
     pub https: Option<String>,
-    /// Hosts, with or without a port, that are asked directly: a name stands for its
-    /// subdomains too, `*` for every host.
+    /// Hosts, with or without a port, that bypass the proxy. A name includes its subdomains, and
+    /// `*` matches every host.
     pub none_for: Vec<String>,
 }
 
 impl Proxies {
-    pub(super) fn of(&self, address: &Uri) -> Result<Option<Proxy>, Error> {
+    pub(super) fn for_uri(&self, address: &Uri) -> Result<Option<Proxy>, Error> {
         let host = address.host().unwrap_or_default().to_ascii_lowercase();
         let default = if address.scheme_str() == Some("http") {
             80
@@ -29,12 +29,12 @@ impl Proxies {
         let with_port = format!("{host}:{}", address.port_u16().unwrap_or(default));
         let is_direct = |name: &String| {
             let name = name.trim_start_matches('*').trim_start_matches('.');
-            let place = if name.contains(':') {
+            let target = if name.contains(':') {
                 &with_port
             } else {
                 &host
             };
-            let before = place.strip_suffix(&name.to_ascii_lowercase());
+            let before = target.strip_suffix(&name.to_ascii_lowercase());
             before
                 .is_some_and(|before| name.is_empty() || before.is_empty() || before.ends_with('.'))
         };

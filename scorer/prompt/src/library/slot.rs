@@ -1,4 +1,4 @@
-//! One model's place: what is known of it, and who is finding out.
+//! The load state of one model.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,17 +10,17 @@ use super::{LibraryError, LoadedModel};
 
 #[derive(Debug, Default)]
 pub(super) struct ModelSlot {
-    known: Mutex<Known>,
-    /// Held while loading: whoever waits for the model waits for it here.
+    state: Mutex<LoadState>,
+    /// Held during a load. Other callers wait on it.
     loading: Mutex<()>,
-    /// Whether a thread loads the model, or is about to.
+    /// Whether a background thread is loading the model, or is about to.
     claimed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-enum Known {
+enum LoadState {
     #[default]
-    Nothing,
+    NotLoaded,
     Loaded(LoadedModel),
     Failed {
         error: LibraryError,
@@ -38,14 +38,14 @@ impl Drop for Claim {
 }
 
 impl ModelSlot {
-    /// `None` if somebody else has the right.
+    /// `None` if the slot is claimed already.
     pub(super) fn claim(self: Arc<Self>) -> Option<Claim> {
         let taken = self.claimed.swap(true, Ordering::Acquire);
         (!taken).then(|| Claim(self))
     }
 
-    /// The model, or the failure of less than `failure_ttl` ago. Else it is loaded;
-    /// `load` is told of the failure before.
+    /// The model, or a failure younger than `failure_ttl`. Otherwise calls `load` with the previous
+    /// failure, if any.
     pub(super) fn get_or_load(
         &self,
         failure_ttl: Duration,
@@ -53,16 +53,16 @@ impl ModelSlot {
         load: impl FnOnce(Option<LibraryError>) -> Result<LoadedModel, LibraryError>,
     ) -> Result<LoadedModel, LibraryError> {
         let _loading = self.loading.lock();
-        let before = self.known();
-        if let Some(known) = &before
+        let previous = self.known();
+        if let Some(known) = &previous
             && !self.is_due(now())
         {
             return known.clone();
         }
-        let result = load(before.and_then(Result::err));
-        *self.known.lock() = match &result {
-            Ok(loaded) => Known::Loaded(loaded.clone()),
-            Err(error) => Known::Failed {
+        let result = load(previous.and_then(Result::err));
+        *self.state.lock() = match &result {
+            Ok(loaded) => LoadState::Loaded(loaded.clone()),
+            Err(error) => LoadState::Failed {
                 error: error.clone(),
                 until: now() + failure_ttl,
             },
@@ -72,23 +72,23 @@ impl ModelSlot {
 
     /// The model, or the last failure, however long ago; never waits for loading.
     pub(super) fn known(&self) -> Option<Result<LoadedModel, LibraryError>> {
-        match &*self.known.lock() {
-            Known::Nothing => None,
-            Known::Loaded(loaded) => Some(Ok(loaded.clone())),
-            Known::Failed { error, .. } => Some(Err(error.clone())),
+        match &*self.state.lock() {
+            LoadState::NotLoaded => None,
+            LoadState::Loaded(loaded) => Some(Ok(loaded.clone())),
+            LoadState::Failed { error, .. } => Some(Err(error.clone())),
         }
     }
 
     pub(super) fn replace(&self, loaded: LoadedModel) {
-        *self.known.lock() = Known::Loaded(loaded);
+        *self.state.lock() = LoadState::Loaded(loaded);
     }
 
     /// Whether the model should be loaded, or tried again.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        match &*self.known.lock() {
-            Known::Nothing => true,
-            Known::Loaded(_) => false,
-            Known::Failed { until, .. } => now >= *until,
+        match &*self.state.lock() {
+            LoadState::NotLoaded => true,
+            LoadState::Loaded(_) => false,
+            LoadState::Failed { until, .. } => now >= *until,
         }
     }
 

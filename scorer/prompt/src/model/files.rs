@@ -1,4 +1,4 @@
-//! A model's files that decide its prompts, read with bounds.
+//! Reads the files that determine a model's prompts, with limits on their sizes.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -130,9 +130,10 @@ impl ModelFiles {
     }
 
     pub(super) fn tokenizer_config(&self) -> Result<TokenizerConfig, LoadError> {
-        self.tokenizer_config
-            .as_deref()
-            .map_or_else(|| Ok(TokenizerConfig::default()), TokenizerConfig::parse)
+        match parse_object(self.tokenizer_config.as_deref(), CONFIG_FILE)? {
+            Some(Value::Object(fields)) => TokenizerConfig::from_fields(fields),
+            _ => Ok(TokenizerConfig::default()),
+        }
     }
 
     pub(super) fn special_tokens_map(&self) -> Result<Option<Value>, LoadError> {

@@ -36,32 +36,26 @@ impl Templates {
             loaded.processor = Some(compile("processor", "default", &source, options)?);
         }
         for (file, name, source) in tokenizer_sources(files, config)? {
-            let place = match name.as_str() {
+            let target = match name.as_str() {
                 "default" => &mut loaded.default,
                 "tool_use" => &mut loaded.tool_use,
                 _ => continue,
             };
-            *place = Some(compile(file, &name, &source, options)?);
+            *target = Some(compile(file, &name, &source, options)?);
         }
         Ok(loaded)
     }
 
     pub(super) fn pick(&self, has_tools: bool) -> Option<&Template> {
-        let tokenizer = if has_tools {
-            self.tool_use.as_ref()
+        let preferred = if has_tools {
+            &self.tool_use
         } else {
-            None
-        };
-        let processor = if has_tools {
-            None
-        } else {
-            self.processor.as_ref()
+            &self.processor
         };
         let first = self
             .configured
             .as_ref()
-            .or(processor)
-            .or(tokenizer)
+            .or(preferred.as_ref())
             .or(self.default.as_ref());
         // A model whose only template is the processor's serves tools with it.
         first.or(self.processor.as_ref())
@@ -87,20 +81,20 @@ fn processor_source(files: &ModelFiles) -> Result<Option<String>, LoadError> {
     Ok(None)
 }
 
-/// The tokenizer's templates; template files come before the configuration.
+/// The tokenizer's templates as (file, name, source). Template files take precedence over the
+/// configuration.
 fn tokenizer_sources(
     files: &ModelFiles,
     config: &TokenizerConfig,
 ) -> Result<Vec<(&'static str, String, String)>, LoadError> {
     const FILE: &str = "chat_template.jinja";
-    let mut sources = Vec::new();
     let Some(content) = &files.chat_template else {
         let named = config.chat_templates.iter();
         return Ok(named
             .map(|(name, source)| ("tokenizer_config.json", name.clone(), source.clone()))
             .collect());
     };
-    sources.push((FILE, "default".to_owned(), text(content, FILE)?));
+    let mut sources = vec![(FILE, "default".to_owned(), text(content, FILE)?)];
     for (name, content) in &files.additional_templates {
         sources.push((
             "additional_chat_templates",
@@ -119,7 +113,7 @@ fn text(content: &[u8], file: &str) -> Result<String, LoadError> {
         })
 }
 
-/// What gpt-oss has in the place of a template.
+/// The built-in template for gpt-oss, which replaces the model's own.
 pub(super) fn harmony(options: &ServingSettings) -> Result<Template, LoadError> {
     compile("harmony.jinja", "default", harmony::TEMPLATE, options)
 }
@@ -137,9 +131,9 @@ fn compile(
     })
 }
 
-/// What vLLM calls `tokenizer_mode`, found by how the names of the models' classes
-/// begin.
-const OF_VLLM: [&str; 7] = [
+/// Prefixes of the model classes for which an engine has a renderer of its own (vLLM's
+/// `tokenizer_mode`).
+const VLLM_OWN_RENDERERS: [&str; 7] = [
     "GptOss",
     "DeepseekV32",
     "DeepseekV4",
@@ -148,7 +142,7 @@ const OF_VLLM: [&str; 7] = [
     "Inkling",
     "MoonshotKimia",
 ];
-const OF_SGLANG: [&str; 3] = ["DeepseekV4", "KimiK3", "Inkling"];
+const SGLANG_OWN_RENDERERS: [&str; 3] = ["DeepseekV4", "KimiK3", "Inkling"];
 
 /// The kind of model, if the engine has a renderer of its own for it.
 pub(super) fn own_renderer(
@@ -159,8 +153,8 @@ pub(super) fn own_renderer(
         Engine::Vllm(_) if files.mistral_params.is_some() => {
             return Ok(Some("Mistral's own format".to_owned()));
         }
-        Engine::Vllm(_) => &OF_VLLM,
-        Engine::Sglang(_) => &OF_SGLANG,
+        Engine::Vllm(_) => &VLLM_OWN_RENDERERS,
+        Engine::Sglang(_) => &SGLANG_OWN_RENDERERS,
     };
     let config = files.config()?.unwrap_or_default();
     let class = config.pointer("/architectures/0").and_then(Value::as_str);

@@ -1,8 +1,9 @@
+//! `tokenizer_config.json` and the special tokens that it defines.
+
 use serde_json::{Map, Value};
 
 use super::files::{CONFIG_FILE, malformed};
 use super::{LoadError, ModelFiles};
-use crate::json;
 
 /// `tokenizer_config.json`, as far as it decides prompts.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -15,11 +16,11 @@ pub(super) struct TokenizerConfig {
     pub(super) add_bos_token: Option<bool>,
     /// Whether that class puts the `eos_token` after a text.
     pub(super) add_eos_token: Option<bool>,
-    /// Tokens beside the tokenizer's own, in order of id.
+    /// Tokens in addition to the tokenizer's own, in order of id.
     pub(super) added_tokens: Vec<Token>,
-    /// Whether the file lists added tokens: then older files count no more.
+    /// Whether the file lists added tokens. If so, the legacy files are ignored.
     pub(super) lists_added_tokens: bool,
-    /// The fields that name special tokens, as they stand.
+    /// The remaining fields, among them those that name special tokens.
     pub(super) special_tokens: Map<String, Value>,
 }
 
@@ -34,17 +35,7 @@ pub(super) struct Token {
 }
 
 impl TokenizerConfig {
-    pub(super) fn parse(content: &[u8]) -> Result<Self, LoadError> {
-        let mut fields = match json::parse_file(content) {
-            Ok(Value::Object(fields)) => fields,
-            Ok(other) => return Err(malformed(CONFIG_FILE, "the file", &other, "an object")),
-            Err(source) => {
-                return Err(LoadError::Json {
-                    file: CONFIG_FILE.to_owned(),
-                    source,
-                });
-            }
-        };
+    pub(super) fn from_fields(mut fields: Map<String, Value>) -> Result<Self, LoadError> {
         let mut take = |name: &str| {
             fields
                 .get_mut(name)
@@ -98,36 +89,20 @@ pub(super) fn templates(given: Value, file: &str) -> Result<Vec<(String, String)
 }
 
 fn added_tokens(given: Option<Value>) -> Result<Vec<Token>, LoadError> {
-    let path = "added_tokens_decoder";
+    let bad =
+        |found: &Value, allowed| malformed(CONFIG_FILE, "added_tokens_decoder", found, allowed);
     let entries = match given {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Object(entries)) => entries,
-        Some(other) => {
-            return Err(malformed(
-                CONFIG_FILE,
-                path,
-                &other,
-                "an object of tokens by id",
-            ));
-        }
+        Some(other) => return Err(bad(&other, "an object of tokens by id")),
     };
     let mut tokens = Vec::with_capacity(entries.len());
     for (id, token) in entries {
         let Ok(id) = id.parse::<u32>() else {
-            return Err(malformed(
-                CONFIG_FILE,
-                path,
-                &Value::String(id),
-                "token ids as keys",
-            ));
+            return Err(bad(&Value::String(id), "token ids as keys"));
         };
         let Some(token) = Token::from_json(&token) else {
-            return Err(malformed(
-                CONFIG_FILE,
-                path,
-                &token,
-                "an object with content",
-            ));
+            return Err(bad(&token, "an object with content"));
         };
         tokens.push((id, token));
     }
@@ -179,7 +154,7 @@ const ADDITIONAL: [&str; 2] = ["additional_special_tokens", "extra_special_token
 pub(super) struct SpecialTokens {
     named: Vec<(String, String)>,
     additional: Vec<String>,
-    /// All of them with how they are matched, in the order they are added in.
+    /// All special tokens with their matching flags, in the order in which they are added.
     pub(super) tokens: Vec<Token>,
 }
 

@@ -1,12 +1,12 @@
-//! Filters and functions whose result can be far larger than what they are
-//! given, with bounds on it.
+//! Size limits for filters and functions whose output can be far larger than their input.
 
 use minijinja::value::{Kwargs, Rest};
-use minijinja::{Environment, Error, ErrorKind, State, Value, filters};
+use minijinja::{Environment, Error, State, Value, filters};
 
-use super::python;
+use super::error::invalid;
+use super::python::{self, argument};
 
-/// Bytes of a text that one filter may make; what a whole prompt may have.
+/// The most bytes that one filter may produce, which is the limit for a whole prompt.
 pub(super) const TEXT: usize = 64 << 20;
 /// Items that one filter may add to a list.
 const ITEMS: usize = 65_536;
@@ -19,19 +19,14 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("indent", indent);
     environment.add_filter("join", join_filter);
     environment.add_filter("format", format);
-    // Not Jinja's. Both make lists that go one deeper with every use.
+    // Jinja has neither, and each use nests the resulting list one level deeper.
     environment.remove_filter("chain");
     environment.remove_filter("zip");
 }
 
-fn refuse(name: &str, limit: usize, unit: &str) -> Error {
-    let reason = format!("{name}: more than {limit} {unit}");
-    Error::new(ErrorKind::InvalidOperation, reason)
-}
-
 fn check(name: &str, count: usize, limit: usize, unit: &str) -> Result<(), Error> {
     if count > limit {
-        return Err(refuse(name, limit, unit));
+        return Err(invalid(format!("{name}: more than {limit} {unit}")));
     }
     Ok(())
 }
@@ -87,14 +82,8 @@ fn join_filter(
     attribute: Option<String>,
     named: Kwargs,
 ) -> Result<String, Error> {
-    let separator = match separator {
-        Some(separator) => Some(separator),
-        None => named.get::<Option<Value>>("d")?,
-    };
-    let attribute = match attribute {
-        Some(attribute) => Some(attribute),
-        None => named.get::<Option<String>>("attribute")?,
-    };
+    let separator = argument(separator, &named, "d")?;
+    let attribute = argument(attribute, &named, "attribute")?;
     named.assert_all_used()?;
     let separator = separator.map_or(Ok(String::new()), |value| python::str_of(&value))?;
     join(value, &separator, attribute.as_deref())
@@ -152,8 +141,8 @@ fn format(
     Value::from_function(filters::format).call(state, &all)
 }
 
-/// Refuses widths and precisions that pad without bound, those that come from
-/// an argument, and results that are too long. Fields begin with `%` or `{`.
+/// Refuses widths and precisions that are too large or come from an argument, and results that are
+/// too long. `opener` is `%` or `{`.
 pub(super) fn check_format(pattern: &str, opener: char, args: &[Value]) -> Result<(), Error> {
     let escape = [opener; 2].iter().collect::<String>();
     let plain = pattern.replace(&escape, "");
@@ -166,8 +155,7 @@ pub(super) fn check_format(pattern: &str, opener: char, args: &[Value]) -> Resul
             percent_spec(field)
         };
         let Some(spec) = spec.filter(|spec| !spec.contains('*') && !spec.ends_with(':')) else {
-            return Err(Error::new(
-                ErrorKind::InvalidOperation,
+            return Err(invalid(
                 "format: only fields with a fixed width are supported",
             ));
         };
@@ -200,13 +188,13 @@ fn percent_spec(field: &str) -> Option<&str> {
 }
 
 /// Refuses a replacement whose result is too long, before it is made.
-pub(super) fn check_replaced(whole: &str, old: &str, new: &str) -> Result<(), Error> {
+pub(super) fn check_replaced(text: &str, old: &str, new: &str) -> Result<(), Error> {
     if new.len() <= old.len() {
         return Ok(());
     }
-    let added = whole
+    let added = text
         .matches(old)
         .count()
         .saturating_mul(new.len() - old.len());
-    check("replace", whole.len().saturating_add(added), TEXT, "bytes")
+    check("replace", text.len().saturating_add(added), TEXT, "bytes")
 }

@@ -1,5 +1,5 @@
-//! Whether a template wants message content as text or as a list of parts, found as
-//! the engine finds it (`--chat-template-content-format auto`).
+//! Detects whether a template expects message content as text or as a list of parts, as the engine
+//! does (`--chat-template-content-format auto`).
 
 use minijinja::machinery::parse;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ impl ContentFormat {
                 Ok(root.loops().any(|(_, over)| {
                     names
                         .iter()
-                        .any(|name| root.shows(over, name, Some("content")))
+                        .any(|name| root.refers_to(over, name, Some("content")))
                 }))
             }
         };
@@ -57,11 +57,10 @@ impl ContentFormat {
     }
 }
 
-/// Where vLLM's own search fails, at a target that is not a plain name, it falls back
-/// to text.
+/// A target is not a plain name. vLLM's detection fails there and falls back to text.
 struct NotAName;
 
-/// A template's syntax tree as JSON, and whose rules it is searched by.
+/// A template's syntax tree as JSON, and the engine whose detection rules apply.
 #[derive(Clone, Copy)]
 struct Syntax<'a> {
     root: &'a Json,
@@ -77,7 +76,7 @@ impl<'a> Syntax<'a> {
         for (target, over) in self.loops() {
             if conversations
                 .iter()
-                .any(|name| self.shows(over, name, None))
+                .any(|name| self.refers_to(over, name, None))
             {
                 messages.push(name_of(target)?);
             }
@@ -85,16 +84,16 @@ impl<'a> Syntax<'a> {
         let is_content = |expr| {
             messages
                 .iter()
-                .any(|name| self.shows(expr, name, Some("content")))
+                .any(|name| self.refers_to(expr, name, Some("content")))
         };
-        // What macros call the content that they are given: since 0.30 it is followed
-        // there, before any loop over something called `content` counted.
+        // Since 0.30, vLLM follows the content into the parameters of macros. Before, any loop over
+        // a variable named `content` counted.
         let follows = self.engine.since(0, 30, 0);
         let mut within_macros: Vec<(&Json, Vec<&str>)> = Vec::new();
         if follows {
-            for called in nodes(self.root, "stmt", "Macro") {
-                let given = self.arguments(called, &is_content);
-                let loops = nodes(&called["body"], "stmt", "ForLoop");
+            for definition in nodes(self.root, "stmt", "Macro") {
+                let given = self.arguments(definition, &is_content);
+                let loops = nodes(&definition["body"], "stmt", "ForLoop");
                 within_macros.extend(loops.into_iter().map(|found| (found, given.clone())));
             }
         }
@@ -115,19 +114,23 @@ impl<'a> Syntax<'a> {
         Ok(false)
     }
 
-    /// A macro's parameters that are somewhere given what `is_content` says.
-    fn arguments(self, called: &'a Json, is_content: &impl Fn(&'a Json) -> bool) -> Vec<&'a str> {
-        let parameters = called["args"].as_array().into_iter().flatten();
+    /// A macro's parameters that any call binds to an expression for which `is_content` holds.
+    fn arguments(
+        self,
+        definition: &'a Json,
+        is_content: &impl Fn(&'a Json) -> bool,
+    ) -> Vec<&'a str> {
+        let parameters = definition["args"].as_array().into_iter().flatten();
         let parameters: Vec<_> = parameters.filter_map(variable).collect();
         let mut given = Vec::new();
         for call in nodes(self.root, "expr", "Call") {
-            if variable(&call["expr"]) != called["name"].as_str() {
+            if variable(&call["expr"]) != definition["name"].as_str() {
                 continue;
             }
-            for (place, argument) in call["args"].as_array().into_iter().flatten().enumerate() {
+            for (position, argument) in call["args"].as_array().into_iter().flatten().enumerate() {
                 let (name, value) = match argument.get("Kwarg") {
                     Some(named) => (named[0].as_str(), &named[1]),
-                    None => (parameters.get(place).copied(), &argument["Pos"]),
+                    None => (parameters.get(position).copied(), &argument["Pos"]),
                 };
                 given.extend(name.filter(|name| parameters.contains(name) && is_content(value)));
             }
@@ -145,7 +148,7 @@ impl<'a> Syntax<'a> {
             for set in nodes(self.root, "stmt", "Set") {
                 let (target, value) = (&set["target"], &set["expr"]);
                 let mut found = Vec::new();
-                if self.shows(value, &name, None) {
+                if self.refers_to(value, &name, None) {
                     match (name_of(target), dotted(target)) {
                         (Ok(name), _) => found.push(name.to_owned()),
                         (Err(_), Some(name)) if namespaces => found.push(name),
@@ -159,7 +162,7 @@ impl<'a> Syntax<'a> {
                 {
                     let fields = call["args"].as_array().into_iter().flatten();
                     let fields = fields.filter_map(|argument| argument.get("Kwarg"));
-                    let fields = fields.filter(|field| self.shows(&field[1], &name, None));
+                    let fields = fields.filter(|field| self.refers_to(&field[1], &name, None));
                     found.extend(fields.map(|field| {
                         format!("{target}.{}", field[0].as_str().unwrap_or_default())
                     }));
@@ -183,10 +186,10 @@ impl<'a> Syntax<'a> {
 
     /// Whether `expr` is the variable (or its field `key`), seen through filters, tests
     /// and slices.
-    fn shows(self, expr: &Json, name: &str, key: Option<&str>) -> bool {
+    fn refers_to(self, expr: &Json, name: &str, key: Option<&str>) -> bool {
         let through = ["Filter", "Test", "Slice"];
         if let Some(node) = through.iter().find_map(|kind| inner(expr, kind)) {
-            return self.shows(&node["expr"], name, key);
+            return self.refers_to(&node["expr"], name, key);
         }
         let is_named = |expr| variable(expr) == Some(name) || dotted(expr).as_deref() == Some(name);
         let Some(key) = key else {

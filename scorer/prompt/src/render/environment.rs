@@ -7,9 +7,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, fmt::strtime};
 use minijinja::syntax::SyntaxConfig;
-use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value};
+use minijinja::{AutoEscape, Environment, Error, UndefinedBehavior, Value};
 
-use super::error::Raised;
+use super::error::{Raised, invalid};
 use super::{filters, methods, python};
 use crate::limits::RenderLimits;
 
@@ -92,11 +92,11 @@ fn strftime(format: &str, seconds: i64) -> Result<String, Error> {
     time.and_then(|time| strtime::format(format, time))
         .map_err(|error| {
             let reason = format!("strftime_now: {error}");
-            Error::new(ErrorKind::InvalidOperation, reason)
+            invalid(reason)
         })
 }
 
 fn raise_exception(message: &Value) -> Result<Value, Error> {
     let message = python::str_of(message)?.chars().take(512).collect();
-    Err(Error::new(ErrorKind::InvalidOperation, "raise_exception").with_source(Raised(message)))
+    Err(invalid("raise_exception").with_source(Raised(message)))
 }

@@ -1,3 +1,7 @@
+//! Errors of compiling and rendering templates.
+
+use std::borrow::Cow;
+
 use minijinja::ErrorKind;
 
 /// A template's source cannot be compiled.
@@ -36,6 +40,11 @@ pub enum RenderError {
     NothingToContinue { reason: &'static str },
     #[error("chat template, line {line}: {reason}")]
     Failed { line: usize, reason: String },
+}
+
+/// The error of a filter, method or function that refuses its arguments.
+pub(super) fn invalid(reason: impl Into<Cow<'static, str>>) -> minijinja::Error {
+    minijinja::Error::new(ErrorKind::InvalidOperation, reason)
 }
 
 /// The cause that `raise_exception` leaves in the error chain.

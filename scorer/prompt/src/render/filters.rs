@@ -1,9 +1,11 @@
 //! Jinja's filters and tests where minijinja's differ from Python's.
 
 use minijinja::value::{Kwargs, ValueKind};
-use minijinja::{Environment, Error, ErrorKind, Value};
+use minijinja::{Environment, Error, Value};
 
-use super::{bounds, python, tojson};
+use super::error::invalid;
+use super::python::{self, argument};
+use super::{bounds, tojson};
 
 pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("tojson", tojson::tojson);
@@ -30,11 +32,11 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         value.is_undefined() || (!value.is_none() && value.try_iter().is_ok())
     });
     bounds::install(environment);
-    // Python's line breaking is not reproduced: better no prompt than another.
+    // Python's line breaking is not reproduced, and an error is better than a wrong prompt.
     environment.remove_filter("pprint");
 }
 
-/// A summand beside a text: nothing else can be added to one.
+/// Checks an operand that `source::split_sums` has split off: only a text can be added to a text.
 fn only_text(value: Value) -> Result<Value, Error> {
     if value.kind() == ValueKind::String {
         return Ok(value);
@@ -43,19 +45,16 @@ fn only_text(value: Value) -> Result<Value, Error> {
         "a text and a value of type {} cannot be added",
         value.kind()
     );
-    Err(Error::new(ErrorKind::InvalidOperation, reason))
+    Err(invalid(reason))
 }
 
 fn trim(value: &Value, chars: Option<&str>, named: Kwargs) -> Result<Value, Error> {
-    let given = match chars {
-        Some(chars) => Some(chars.to_owned()),
-        None => named.get::<Option<String>>("chars")?,
-    };
+    let given = argument(chars.map(str::to_owned), &named, "chars")?;
     named.assert_all_used()?;
-    let whole = python::str_of(value)?;
+    let text = python::str_of(value)?;
     Ok(Value::from(match given {
-        Some(chars) => whole.trim_matches(|c| chars.contains(c)),
-        None => python::strip(&whole),
+        Some(chars) => text.trim_matches(|c| chars.contains(c)),
+        None => python::strip(&text),
     }))
 }
 
@@ -65,16 +64,8 @@ fn default(
     falsy: Option<bool>,
     named: Kwargs,
 ) -> Result<Value, Error> {
-    let other = match other {
-        Some(other) => other,
-        None => named
-            .get::<Option<Value>>("default_value")?
-            .unwrap_or_else(|| Value::from("")),
-    };
-    let falsy = match falsy {
-        Some(falsy) => falsy,
-        None => named.get::<Option<bool>>("boolean")?.unwrap_or(false),
-    };
+    let other = argument(other, &named, "default_value")?.unwrap_or_else(|| Value::from(""));
+    let falsy = argument(falsy, &named, "boolean")?.unwrap_or(false);
     named.assert_all_used()?;
     Ok(if value.is_undefined() || (falsy && !value.is_true()) {
         other
@@ -84,22 +75,17 @@ fn default(
 }
 
 fn replace(value: &Value, old: &str, new: &str, count: Option<i64>) -> Result<String, Error> {
-    let whole = python::str_of(value)?;
-    bounds::check_replaced(&whole, old, new)?;
+    let text = python::str_of(value)?;
+    bounds::check_replaced(&text, old, new)?;
     Ok(match count.and_then(|count| usize::try_from(count).ok()) {
-        Some(count) => whole.replacen(old, new, count),
-        None => whole.replace(old, new),
+        Some(count) => text.replacen(old, new, count),
+        None => text.replace(old, new),
     })
 }
 
 /// The integer in a text or number; `default` for anything else.
 fn int(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
-    let default = match default {
-        Some(default) => default,
-        None => named
-            .get::<Option<Value>>("default")?
-            .unwrap_or_else(|| Value::from(0)),
-    };
+    let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0));
     named.assert_all_used()?;
     Ok(match value.kind() {
         ValueKind::Bool => Value::from(i64::from(value.is_true())),
@@ -123,12 +109,7 @@ fn truncated(value: f64) -> Option<Value> {
 }
 
 fn float(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
-    let default = match default {
-        Some(default) => default,
-        None => named
-            .get::<Option<Value>>("default")?
-            .unwrap_or_else(|| Value::from(0.0)),
-    };
+    let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0.0));
     named.assert_all_used()?;
     Ok(match value.kind() {
         ValueKind::Bool => Value::from(f64::from(u8::from(value.is_true()))),
@@ -147,15 +128,15 @@ fn length(value: &Value) -> Result<usize, Error> {
         (false, Some(length)) => Ok(length),
         (false, None) => {
             let reason = format!("a value of kind {} has no length", value.kind());
-            Err(Error::new(ErrorKind::InvalidOperation, reason))
+            Err(invalid(reason))
         }
     }
 }
 
 fn escape(value: &Value) -> Result<String, Error> {
-    let whole = python::str_of(value)?;
-    let mut escaped = String::with_capacity(whole.len());
-    for c in whole.chars() {
+    let text = python::str_of(value)?;
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
         match c {
             '&' => escaped.push_str("&amp;"),
             '<' => escaped.push_str("&lt;"),

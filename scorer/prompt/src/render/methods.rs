@@ -1,9 +1,10 @@
-//! Python's methods on strings, lists and dictionaries, where minijinja has
-//! none and `minijinja-contrib` none or another one.
+//! Python's methods on strings, lists and dictionaries that `minijinja-contrib` lacks or implements
+//! differently.
 
 use minijinja::value::{Kwargs, ValueKind, from_args};
-use minijinja::{Error, ErrorKind, State, Value};
+use minijinja::{Error, State, Value};
 
+use super::error::invalid;
 use super::{bounds, python};
 
 pub(super) fn call(
@@ -24,42 +25,42 @@ pub(super) fn call(
     }
 }
 
-fn string_method(whole: &str, method: &str, args: &[Value]) -> Result<Option<Value>, Error> {
+fn string_method(text: &str, method: &str, args: &[Value]) -> Result<Option<Value>, Error> {
     Ok(Some(match method {
-        "center" | "ljust" | "rjust" | "zfill" => Value::from(pad(whole, method, args)?),
-        "title" => Value::from(title(whole)),
-        "strip" | "lstrip" | "rstrip" => Value::from(strip(whole, method, args)?),
-        "split" => split(whole, args)?,
-        "rsplit" => rsplit(whole, args)?,
+        "center" | "ljust" | "rjust" | "zfill" => Value::from(pad(text, method, args)?),
+        "title" => Value::from(title(text)),
+        "strip" | "lstrip" | "rstrip" => Value::from(strip(text, method, args)?),
+        "split" => split(text, args)?,
+        "rsplit" => rsplit(text, args)?,
         "splitlines" => {
             let (keep_ends, named): (Option<bool>, Kwargs) = from_args(args)?;
             let keep_ends = keep_ends.or(named.get("keepends")?).unwrap_or(false);
-            texts(python::lines(whole, keep_ends))
+            texts(python::lines(text, keep_ends))
         }
-        "partition" | "rpartition" => partition(whole, method, args)?,
+        "partition" | "rpartition" => partition(text, method, args)?,
         "removeprefix" => {
             let (prefix,): (&str,) = from_args(args)?;
-            Value::from(whole.strip_prefix(prefix).unwrap_or(whole))
+            Value::from(text.strip_prefix(prefix).unwrap_or(text))
         }
         "removesuffix" => {
             let (suffix,): (&str,) = from_args(args)?;
-            Value::from(whole.strip_suffix(suffix).unwrap_or(whole))
+            Value::from(text.strip_suffix(suffix).unwrap_or(text))
         }
-        "index" | "rindex" => index(whole, method, args)?,
+        "index" | "rindex" => index(text, method, args)?,
         "join" => {
             let (values,): (&Value,) = from_args(args)?;
-            Value::from(bounds::join(values, whole, None)?)
+            Value::from(bounds::join(values, text, None)?)
         }
         "replace" => {
             let (old, new, _): (&str, &str, Option<i64>) = from_args(args)?;
-            bounds::check_replaced(whole, old, new)?;
+            bounds::check_replaced(text, old, new)?;
             return Ok(None);
         }
         "format" => {
-            bounds::check_format(whole, '{', args)?;
+            bounds::check_format(text, '{', args)?;
             return Ok(None);
         }
-        "casefold" => Value::from(whole.to_lowercase()),
+        "casefold" => Value::from(text.to_lowercase()),
         _ => return Ok(None),
     }))
 }
@@ -68,20 +69,20 @@ fn texts(texts: Vec<&str>) -> Value {
     texts.into_iter().map(Value::from).collect()
 }
 
-fn strip<'a>(whole: &'a str, method: &str, args: &[Value]) -> Result<&'a str, Error> {
+fn strip<'a>(text: &'a str, method: &str, args: &[Value]) -> Result<&'a str, Error> {
     let (chars,): (Option<&str>,) = from_args(args)?;
     let Some(chars) = chars else {
         return Ok(match method {
-            "lstrip" => python::lstrip(whole),
-            "rstrip" => python::rstrip(whole),
-            _ => python::strip(whole),
+            "lstrip" => python::lstrip(text),
+            "rstrip" => python::rstrip(text),
+            _ => python::strip(text),
         });
     };
     let is_listed = |c: char| chars.contains(c);
     Ok(match method {
-        "lstrip" => whole.trim_start_matches(is_listed),
-        "rstrip" => whole.trim_end_matches(is_listed),
-        _ => whole.trim_matches(is_listed),
+        "lstrip" => text.trim_start_matches(is_listed),
+        "rstrip" => text.trim_end_matches(is_listed),
+        _ => text.trim_matches(is_listed),
     })
 }
 
@@ -98,103 +99,94 @@ fn split_args(args: &[Value]) -> Result<(Option<String>, Option<usize>), Error> 
     match separator {
         None => Ok((None, limit)),
         Some(separator) => match separator.as_str() {
-            Some("") => Err(Error::new(ErrorKind::InvalidOperation, "empty separator")),
+            Some("") => Err(invalid("empty separator")),
             Some(text) => Ok((Some(text.to_owned()), limit)),
-            None => Err(Error::new(
-                ErrorKind::InvalidOperation,
-                "separator must be a string",
-            )),
+            None => Err(invalid("separator must be a string")),
         },
     }
 }
 
-fn split(whole: &str, args: &[Value]) -> Result<Value, Error> {
+fn split(text: &str, args: &[Value]) -> Result<Value, Error> {
     Ok(match split_args(args)? {
-        (None, limit) => texts(python::split_space(whole, limit)),
-        (Some(separator), None) => texts(whole.split(&separator).collect()),
+        (None, limit) => texts(python::split_space(text, limit)),
+        (Some(separator), None) => texts(text.split(&separator).collect()),
         (Some(separator), Some(limit)) => {
-            texts(whole.splitn(limit.saturating_add(1), &separator).collect())
+            texts(text.splitn(limit.saturating_add(1), &separator).collect())
         }
     })
 }
 
-fn rsplit(whole: &str, args: &[Value]) -> Result<Value, Error> {
+fn rsplit(text: &str, args: &[Value]) -> Result<Value, Error> {
     let (separator, limit) = split_args(args)?;
     let Some(separator) = separator else {
-        return Ok(texts(python::rsplit_space(whole, limit)));
+        return Ok(texts(python::rsplit_space(text, limit)));
     };
     let mut parts: Vec<&str> = match limit {
-        None => whole.rsplit(&separator).collect(),
-        Some(limit) => whole.rsplitn(limit.saturating_add(1), &separator).collect(),
+        None => text.rsplit(&separator).collect(),
+        Some(limit) => text.rsplitn(limit.saturating_add(1), &separator).collect(),
     };
     parts.reverse();
     Ok(texts(parts))
 }
 
-fn partition(whole: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
+fn partition(text: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     let (separator,): (&str,) = from_args(args)?;
     let first = method == "partition";
     let found = if first {
-        whole.split_once(separator)
+        text.split_once(separator)
     } else {
-        whole.rsplit_once(separator)
+        text.rsplit_once(separator)
     };
     Ok(texts(match found {
         Some((before, after)) => vec![before, separator, after],
-        None if first => vec![whole, "", ""],
-        None => vec!["", "", whole],
+        None if first => vec![text, "", ""],
+        None => vec!["", "", text],
     }))
 }
 
-fn index(whole: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
+fn index(text: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     let (part,): (&str,) = from_args(args)?;
     let found = if method == "index" {
-        whole.find(part)
+        text.find(part)
     } else {
-        whole.rfind(part)
+        text.rfind(part)
     };
     match found {
-        Some(at) => Ok(Value::from(whole[..at].chars().count())),
-        None => Err(Error::new(
-            ErrorKind::InvalidOperation,
-            "substring not found",
-        )),
+        Some(at) => Ok(Value::from(text[..at].chars().count())),
+        None => Err(invalid("substring not found")),
     }
 }
 
 /// Padding to a width in characters.
-fn pad(whole: &str, method: &str, args: &[Value]) -> Result<String, Error> {
+fn pad(text: &str, method: &str, args: &[Value]) -> Result<String, Error> {
     let (width, fill): (usize, Option<&str>) = from_args(args)?;
-    let missing = width.saturating_sub(whole.chars().count());
+    let missing = width.saturating_sub(text.chars().count());
     if missing > MAX_PADDING {
-        return Err(Error::new(
-            ErrorKind::InvalidOperation,
-            "padding is too wide",
-        ));
+        return Err(invalid("padding is too wide"));
     }
     let fill = |count: usize| fill.unwrap_or(" ").repeat(count);
     Ok(match method {
-        "ljust" => format!("{whole}{}", fill(missing)),
-        "rjust" => format!("{}{whole}", fill(missing)),
+        "ljust" => format!("{text}{}", fill(missing)),
+        "rjust" => format!("{}{text}", fill(missing)),
         "zfill" => {
-            let (sign, digits) = whole.split_at(usize::from(whole.starts_with(['+', '-'])));
+            let (sign, digits) = text.split_at(usize::from(text.starts_with(['+', '-'])));
             format!("{sign}{}{digits}", "0".repeat(missing))
         }
-        // Python puts the odd one left only if the width is odd.
+        // Python puts an odd fill character on the left only if the width is odd.
         _ => {
             let left = missing / 2 + (missing & width & 1);
-            format!("{}{whole}{}", fill(left), fill(missing - left))
+            format!("{}{text}{}", fill(left), fill(missing - left))
         }
     })
 }
 
 const MAX_PADDING: usize = 4_096;
 
-/// Upper case after every character that is no letter.
-fn title(whole: &str) -> String {
-    let mut titled = String::with_capacity(whole.len());
+/// Upper case after every character that is not a letter.
+fn title(text: &str) -> String {
+    let mut titled = String::with_capacity(text.len());
     let mut in_word = false;
-    for c in whole.chars() {
+    for c in text.chars() {
         if in_word {
             titled.extend(c.to_lowercase());
         } else {
@@ -209,9 +201,6 @@ fn index_of(list: &Value, args: &[Value]) -> Result<Value, Error> {
     let (item,): (&Value,) = from_args(args)?;
     match list.try_iter()?.position(|candidate| candidate == *item) {
         Some(at) => Ok(Value::from(at)),
-        None => Err(Error::new(
-            ErrorKind::InvalidOperation,
-            "value is not in list",
-        )),
+        None => Err(invalid("value is not in list")),
     }
 }

@@ -1,11 +1,24 @@
-//! Python's texts: `str`, `repr` and floats, white space and line ends.
+//! Python's behaviour: arguments, `str`, `repr`, floats, white space and line ends.
 
 use std::fmt::Write as _;
 
-use minijinja::value::ValueKind;
-use minijinja::{Error, ErrorKind, Value};
+use minijinja::value::{ArgType, Kwargs, ValueKind};
+use minijinja::{Error, Value};
 
 use super::bounds;
+use super::error::invalid;
+
+/// An optional argument, given by position or else by name.
+pub(super) fn argument<'a, T: ArgType<'a, Output = T>>(
+    positional: Option<T>,
+    named: &'a Kwargs,
+    name: &'a str,
+) -> Result<Option<T>, Error> {
+    match positional {
+        Some(value) => Ok(Some(value)),
+        None => named.get::<Option<T>>(name),
+    }
+}
 
 /// Python's shortest form of a float: exponents from 1e16 and below 1e-4.
 pub(super) fn write_float(out: &mut String, value: f64, nan: &str, infinity: &str) {
@@ -39,12 +52,12 @@ pub(super) fn str_of(value: &Value) -> Result<String, Error> {
     Ok(out)
 }
 
-/// How deep a value may nest to be printed or written as JSON: more than a body
-/// can (127) and a template puts around it, and little of a thread's stack. Only
-/// a template that builds such values, or one that contains itself, has deeper.
+/// How deep a value may nest to be printed or written as JSON. This exceeds a body's limit (127)
+/// plus what a template wraps around it, and needs little stack. Only values that a template
+/// builds, or cyclic ones, are deeper.
 const DEPTH: usize = 192;
 
-/// Refuses values that nest too deep, or longer texts than any prompt has.
+/// Refuses values that nest too deep, and output that is longer than any prompt.
 pub(super) fn check_growth(out: &str, depth: usize) -> Result<(), Error> {
     let reason = if depth > DEPTH {
         format!("a value nests more than {DEPTH} deep")
@@ -53,7 +66,7 @@ pub(super) fn check_growth(out: &str, depth: usize) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::new(ErrorKind::InvalidOperation, reason))
+    Err(invalid(reason))
 }
 
 fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error> {
@@ -116,7 +129,7 @@ fn write_quoted(out: &mut String, text: &str) {
             '\t' => out.push_str("\\t"),
             c if c == quote => out.extend(['\\', c]),
             c => match u32::from(c) {
-                // What Python does not print, for the characters that occur.
+                // Non-printable characters. Only the common ones are covered.
                 code @ (0..0x20 | 0x7f..0xa1 | 0xad) => {
                     let _ = write!(out, "\\x{code:02x}");
                 }

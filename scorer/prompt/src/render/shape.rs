@@ -1,7 +1,6 @@
-//! How deep a template's expressions may nest, checked on its tokens before
-//! anything recurses over them: the compiler uses stack for every operator of a
-//! chain, and a stack that overflows ends the process. What passes still needs a larger stack
-//! than callers may have.
+//! Limits the nesting of a template's expressions, checked on its tokens before parsing. The
+//! compiler recurses for every operator of a chain, and a stack overflow aborts the process. A
+//! template within the limits may still need more stack than the caller has.
 
 use std::thread;
 
@@ -9,45 +8,45 @@ use minijinja::machinery::{Token, tokenize};
 
 use super::{TemplateError, environment};
 
-/// Brackets within brackets.
+/// The deepest nesting of brackets.
 const BRACKETS: usize = 64;
-/// Tokens of one expression without those that commas separate, over all open
-/// brackets: no chain of operators is longer. Real templates need about 100.
+/// The most tokens since the last comma, summed over all open brackets. This bounds the length of a
+/// chain of operators. Real templates need about 100.
 const CHAIN: usize = 400;
 /// `elif` and `else` in one template; each nests in the one before it.
 const BRANCHES: usize = 512;
 
-/// Refuses sources that nest too deep to be compiled. What does not even
-/// tokenise is left to the compiler and its better message.
+/// Refuses sources that nest too deep to compile. Lexer errors are left to the compiler, whose
+/// messages are better.
 pub(super) fn check(source: &str) -> Result<(), TemplateError> {
     let mut block = Block::default();
     let mut branches = 0;
-    let mut starts = false;
+    let mut after_block_start = false;
     for item in tokenize(source, false, environment::syntax()) {
         let Ok((token, span)) = item else {
             return Ok(());
         };
-        let too_much = |reason: String| TemplateError {
+        let error = |reason: String| TemplateError {
             line: usize::from(span.start_line),
             reason,
         };
-        if starts && matches!(token, Token::Ident("elif" | "else")) {
+        if after_block_start && matches!(token, Token::Ident("elif" | "else")) {
             branches += 1;
         }
-        starts = matches!(token, Token::BlockStart);
-        block.take(&token);
+        after_block_start = matches!(token, Token::BlockStart);
+        block.push(&token);
         if block.chains.len() > BRACKETS {
-            return Err(too_much(format!(
+            return Err(error(format!(
                 "more than {BRACKETS} brackets within each other; set variables for the parts"
             )));
         }
         if block.total > CHAIN {
-            return Err(too_much(format!(
+            return Err(error(format!(
                 "an expression of more than {CHAIN} operators and operands; set variables for the parts"
             )));
         }
         if branches > BRANCHES {
-            return Err(too_much(format!("more than {BRANCHES} elif and else")));
+            return Err(error(format!("more than {BRANCHES} elif and else")));
         }
     }
     Ok(())
@@ -58,13 +57,13 @@ pub(super) fn check(source: &str) -> Result<(), TemplateError> {
 struct Block {
     /// Tokens since the last comma, outermost bracket first.
     chains: Vec<usize>,
-    /// The sum of `chains` and of what stands outside of brackets.
+    /// The sum of `chains` and `outside`.
     total: usize,
     outside: usize,
 }
 
 impl Block {
-    fn take(&mut self, token: &Token<'_>) {
+    fn push(&mut self, token: &Token<'_>) {
         match token {
             Token::TemplateData(_)
             | Token::VariableStart
@@ -92,11 +91,10 @@ impl Block {
     }
 }
 
-/// Bytes for compiling what [`check`] lets through.
+/// Stack bytes for compiling any template that passes [`check`].
 pub(super) const COMPILE: usize = 64 << 20;
-/// Bytes for comparing and freeing the deepest value that a request's template
-/// can build, one level per unit of its fuel. A namespace that contains itself has
-/// no depth, and no stack is enough to compare it.
+/// Stack bytes for comparing and dropping the deepest value that a request's template can build,
+/// one level per unit of fuel. No stack is enough to compare a namespace that contains itself.
 pub(super) const RENDER: usize = 512 << 20;
 
 /// Runs `work` with a stack of that many bytes; only those in use take memory.

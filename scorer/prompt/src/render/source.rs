@@ -1,14 +1,13 @@
-//! What Jinja's lexer and the `generation` extension do to a source before it
-//! is parsed, and what makes it render faster.
+//! Rewrites a template's source before parsing: to match Jinja's lexer and the `generation`
+//! extension, and to render faster.
 
 use minijinja::machinery::{Token, tokenize};
 
 use super::environment;
 
-/// Normalises line ends and replaces `{% generation %}` blocks, which only mark
-/// the assistant's text for training, by blocks with the same scope and no
-/// effect. A line end behind `{% raw %}` is doubled, as one is trimmed here and none
-/// in Python.
+/// Normalises line ends. Replaces `{% generation %}` blocks, which only mark the assistant's text
+/// for training, by blocks with the same scope and no effect. Doubles a line end after `{% raw %}`,
+/// because minijinja trims one there and Python does not.
 pub(super) fn prepare(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
     let mut prepared = String::with_capacity(source.len());
@@ -31,8 +30,8 @@ pub(super) fn prepare(source: &str) -> String {
     prepared
 }
 
-/// If `tag` begins with a tag to replace: what to put in its place, and its
-/// length. Marks for white space control stay.
+/// The replacement for the tag that `tag` begins with, if any, and the old tag's length. Marks for
+/// white space control are kept.
 fn replaced_tag(tag: &str) -> Option<(String, usize)> {
     let end = tag.find("%}")?;
     let inner = tag.get(2..end)?;
@@ -61,8 +60,8 @@ fn split_mark(inner: &str) -> (&str, &str) {
     }
 }
 
-/// Prints the texts of a sum one after the other: every plus sign copies all that stands before
-/// it. A summand that is no text still ends the rendering, as adding it to one does in Python.
+/// Rewrites `{{ 'a' + b }}` to print each operand separately, because every `+` copies all text
+/// before it. An operand that is not text still fails the rendering, as it does in Python.
 pub(super) fn split_sums(source: &str) -> String {
     let mut split = String::with_capacity(source.len());
     let (mut copied, mut sum) = (0, Sum::default());
@@ -86,7 +85,7 @@ pub(super) fn split_sums(source: &str) -> String {
                     copied = summand.next;
                 }
             }
-            token => sum.take(&token, end),
+            token => sum.push(&token, end),
         }
     }
     split + &source[copied..]
@@ -97,7 +96,7 @@ pub(super) fn split_sums(source: &str) -> String {
 struct Sum {
     summands: Vec<Summand>,
     open_brackets: usize,
-    /// Whether there are operators that bind less than a plus sign, or as much.
+    /// Whether there are operators that bind no tighter than `+`.
     has_others: bool,
 }
 
@@ -106,7 +105,7 @@ struct Summand {
     tokens: usize,
     texts: usize,
     end: usize,
-    /// Where the source goes on: behind the plus sign.
+    /// The offset after the following `+`.
     next: usize,
 }
 
@@ -117,7 +116,7 @@ impl Summand {
 }
 
 impl Sum {
-    fn take(&mut self, token: &Token<'_>, end: usize) {
+    fn push(&mut self, token: &Token<'_>, end: usize) {
         match token {
             Token::BracketOpen | Token::ParenOpen | Token::BraceOpen => self.open_brackets += 1,
             Token::BracketClose | Token::ParenClose | Token::BraceClose => {
@@ -146,7 +145,8 @@ impl Sum {
         }
     }
 
-    /// Whether the whole expression adds texts: a literal one among them allows nothing else.
+    /// Whether the expression is a concatenation of texts. One literal text among the operands
+    /// implies that.
     fn is_text(&self) -> bool {
         let mut summands = self.summands.iter();
         self.summands.len() > 1

@@ -4,8 +4,9 @@
 use std::fmt::Write as _;
 
 use minijinja::value::{Kwargs, Rest, ValueKind};
-use minijinja::{Error, ErrorKind, Value};
+use minijinja::{Error, Value};
 
+use super::error::invalid;
 use super::python::{check_growth, write_float};
 
 /// `json.dumps`' settings.
@@ -83,10 +84,7 @@ fn separators(value: &Value, indented: bool) -> Result<(String, String), Error> 
         .collect::<Option<Vec<_>>>();
     match parts.as_deref() {
         Some([item, key]) => Ok((item.clone(), key.clone())),
-        _ => Err(Error::new(
-            ErrorKind::InvalidOperation,
-            "tojson: separators must be a pair of strings",
-        )),
+        _ => Err(invalid("tojson: separators must be a pair of strings")),
     }
 }
 
@@ -102,7 +100,7 @@ fn write_value(out: &mut String, value: &Value, style: &Style, depth: usize) -> 
         ValueKind::Seq | ValueKind::Iterable => write_list(out, value, style, depth)?,
         other => {
             let reason = format!("tojson: a value of kind {other} has no JSON form");
-            return Err(Error::new(ErrorKind::InvalidOperation, reason));
+            return Err(invalid(reason));
         }
     }
     Ok(())
