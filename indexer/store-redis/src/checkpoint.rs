@@ -3,10 +3,10 @@
 //! Only the holder of the lease writes. The script fails if the lease was lost or the server
 //! is another one. Pieces of a failed checkpoint expire.
 //!
-//! The last step makes the pieces lasting, puts the checkpoint in force, trims the stream and
-//! removes the checkpoint before, in one script. Scorers write checkpoints; an ingestor loads the
-//! index and does it when the stream is half way from due to refused. Nothing is trimmed that no
-//! checkpoint holds.
+//! The activating script persists the pieces, trims the stream and removes the previous checkpoint.
+//! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
+//! the index and writes them too when the stream is halfway between the size at which a checkpoint
+//! is due and the size at which appends are refused.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn is_due(settings: &CheckpointSettings, total: u64, last_total: u64, last_bytes
     total.saturating_sub(last_total) > settings.stream_bytes_min.max(last_bytes)
 }
 
-/// Whether it has grown so much that nobody seems to write checkpoints.
+/// Whether the stream has grown so much that no process seems to write checkpoints.
 pub(crate) fn is_overdue(
     settings: &CheckpointSettings,
     total: u64,
@@ -41,20 +41,20 @@ pub(crate) fn is_overdue(
     let grown = total.saturating_sub(last_total);
     let due = settings.stream_bytes_min.max(last_bytes);
     let most = settings.stream_bytes_max.max(last_bytes.saturating_mul(2));
-    // Half way from due to refused.
+    // Halfway between due and the limit at which appends are refused.
     grown > due + most.saturating_sub(due) / 2
 }
 
-/// Has checkpoints written when they are due, one at a time.
+/// Starts checkpoints when they are due, one at a time.
 pub(crate) struct Checkpointer {
     settings: Arc<RedisSettings>,
     metrics: RedisMetrics,
     keys: Keys,
     link: Link,
-    /// Tells this process from all others that may hold the lease.
+    /// Identifies this process as the lease's holder.
     token: String,
     running: Option<JoinHandle<()>>,
-    /// Not before this: another has the lease, or the last attempt failed.
+    /// The earliest next attempt, after a failure or while another process has the lease.
     not_before: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -71,10 +71,16 @@ impl Checkpointer {
         }
     }
 
-    /// Begins a checkpoint of the history as it is, if one is due. `at` is the
-    /// stream's bytes here, and the last checkpoint's place and size.
-    pub(crate) fn consider(&mut self, history: &History, epoch: &str, at: (u64, u64, u64)) {
-        let (total, last_total, last_bytes) = at;
+    /// Starts a checkpoint if one is due. `total` is the bytes of all batches in `history`,
+    /// `last_total` those in the last checkpoint, and `last_bytes` that checkpoint's size.
+    pub(crate) fn start_if_due(
+        &mut self,
+        history: &History,
+        epoch: &str,
+        total: u64,
+        last_total: u64,
+        last_bytes: u64,
+    ) {
         let busy = self
             .running
             .as_ref()
@@ -100,14 +106,14 @@ impl Checkpointer {
         let pause = self.settings.checkpoint.lease / 2;
         self.running = Some(tokio::spawn(async move {
             match writer.write(state).await {
-                Ok(CheckpointOutcome::InForce { bytes }) => {
+                Ok(CheckpointOutcome::Activated { bytes }) => {
                     metrics.checkpoints.inc();
                     set(&metrics.checkpoint_bytes, bytes);
                     tracing::info!(revision = revision.0, bytes, "checkpoint written");
                     return;
                 }
                 Ok(CheckpointOutcome::AnotherHasLease) => {}
-                Ok(CheckpointOutcome::InVain { why }) => {
+                Ok(CheckpointOutcome::Abandoned { why }) => {
                     metrics.checkpoint_errors.inc();
                     tracing::info!(why, "a checkpoint was given up");
                 }
@@ -130,13 +136,13 @@ impl Drop for Checkpointer {
 }
 
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/lease.lua")));
-static IN_FORCE: LazyLock<Script> =
+static ACTIVATE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/checkpoint.lua")));
 
-/// How long a piece stays if its checkpoint does not come into force, in seconds.
+/// The TTL of a piece until its checkpoint is activated.
 const PIECE_SECONDS: u64 = 3600;
 
-/// Pieces made ahead of being written.
+/// Pieces encoded ahead of being written.
 const PIECES_AHEAD: usize = 4;
 
 /// Writes one checkpoint.
@@ -150,12 +156,15 @@ struct CheckpointWriter {
     total: u64,
 }
 
-/// What became of it.
 enum CheckpointOutcome {
-    InForce { bytes: u64 },
+    Activated { bytes: u64 },
     AnotherHasLease,
-    InVain { why: &'static str },
+    Abandoned { why: &'static str },
 }
+
+const LEASE_LOST: CheckpointOutcome = CheckpointOutcome::Abandoned {
+    why: "the lease was lost",
+};
 
 impl CheckpointWriter {
     async fn write(&self, state: State) -> Result<CheckpointOutcome, LinkError> {
@@ -167,7 +176,8 @@ impl CheckpointWriter {
         let before = (lease.number()?, lease.number()?);
         let (made, mut pieces) = mpsc::channel(PIECES_AHEAD);
         let size = self.settings.checkpoint.piece_bytes;
-        let making = tokio::task::spawn_blocking(move || make(&state, number, size, &made));
+        let encoding =
+            tokio::task::spawn_blocking(move || encode_pieces(&state, number, size, &made));
         let (mut count, mut bytes) = (0, 0);
         let renew = self.settings.checkpoint.lease / 3;
         let mut renewed = Instant::now();
@@ -180,25 +190,22 @@ impl CheckpointWriter {
             count += 1;
             if renewed.elapsed() > renew {
                 if self.lease(false).await?.number()? == 0 {
-                    return Ok(CheckpointOutcome::InVain {
-                        why: "the lease was lost",
-                    });
+                    return Ok(LEASE_LOST);
                 }
                 renewed = Instant::now();
             }
         }
-        let made = making.await;
+        let made = encoding.await;
         made.map_err(|error| LinkError::Redis(error.to_string()))??;
         if self.lease(false).await?.number()? == 0 {
-            return Ok(CheckpointOutcome::InVain {
-                why: "the lease was lost",
-            });
+            return Ok(LEASE_LOST);
         }
-        self.put_in_force(number, count, bytes, before).await
+        self.activate(number, count, bytes, before).await
     }
 
-    /// Takes or renews the lease; the answer begins with 0 if another has it. `numbered` gives
-    /// a number for a checkpoint, never given before, and names the one in force.
+    /// Takes or renews the lease; the reply begins with 0 if another process holds it. With
+    /// `numbered`, the reply is a new checkpoint number, then the active checkpoint's number and
+    /// piece count.
     async fn lease(&self, numbered: bool) -> Result<ScriptReply, LinkError> {
         let mut invocation = LEASE.prepare_invoke();
         invocation.key(self.keys.lease()).key(self.keys.meta());
@@ -208,14 +215,14 @@ impl CheckpointWriter {
         self.link.script(&mut invocation).await
     }
 
-    async fn put_in_force(
+    async fn activate(
         &self,
         number: u64,
         count: u64,
         bytes: u64,
         (before, pieces_before): (u64, u64),
     ) -> Result<CheckpointOutcome, LinkError> {
-        let mut invocation = IN_FORCE.prepare_invoke();
+        let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
         invocation.key(self.keys.lease());
         for index in 0..count {
@@ -229,18 +236,18 @@ impl CheckpointWriter {
         invocation.arg(count).arg(before);
         let answer = self.link.script(&mut invocation).await?.text()?;
         let why = match answer.as_str() {
-            "done" => return Ok(CheckpointOutcome::InForce { bytes }),
-            "lease" => "the lease was lost",
+            "done" => return Ok(CheckpointOutcome::Activated { bytes }),
+            "lease" => return Ok(LEASE_LOST),
             "epoch" => "another epoch has begun",
             "older" => "a newer one is in force",
             _ => "its pieces are gone",
         };
-        Ok(CheckpointOutcome::InVain { why })
+        Ok(CheckpointOutcome::Abandoned { why })
     }
 }
 
-/// Makes the pieces; stops early if the receiver is dropped.
-fn make(
+/// Encodes the pieces; stops early if the receiver is dropped.
+fn encode_pieces(
     state: &State,
     number: u64,
     size: usize,

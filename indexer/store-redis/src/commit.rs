@@ -1,16 +1,15 @@
-//! Groups of batches, judged and committed by one script.
+//! The append queue: collects batches into groups, each committed by one script call.
 //!
 //! ```text
 //!  append ─▶ queue ─▶ group ─▶ judge on headers ─▶ script: compare, XADD, HSET
-//!                                 ▲                  │ another was faster
-//!                                 └── its headers ◀──┘
+//!                                 ▲                  │ conflict with another writer
+//!                                 └── new headers ◀──┘
 //! ```
 //!
-//! One group is on its way at a time: the order of the queue is the order of the
-//! stream.
+//! One group is in flight at a time, so the stream has the order of the queue.
 //!
-//! Messages that are not applied keep their numbers and lose their changes, so a batch that another
-//! writer has appended before costs few bytes.
+//! Messages that are not applied are stored without their changes, so a batch that another writer
+//! has already appended costs few bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +23,11 @@ use tokio_util::sync::CancellationToken;
 use crate::epoch::Opened;
 use crate::follow::StreamFollower;
 use crate::group_commit::{GroupCommitter, QueuedBatch};
-use crate::headers::Headers;
+use crate::headers::HeaderCache;
 use crate::link::Link;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
-use crate::stored::Keys;
-use crate::stored::encode_batch;
+use crate::stored::{Keys, encode_batch};
 
 /// Most batches committed together.
 const GROUP_BATCHES: usize = 64;
@@ -37,7 +35,7 @@ const GROUP_BATCHES: usize = 64;
 /// Bytes after which no further batch joins a group.
 const GROUP_BYTES: usize = 4 << 20;
 
-/// The queue's end that appends use.
+/// The sending end of the queue.
 #[derive(Debug)]
 pub(crate) struct Committer {
     queue: mpsc::Sender<QueuedBatch>,
@@ -46,7 +44,7 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    /// Starts the task that commits, until `closed`.
+    /// Starts the commit task, which runs until `closed` is cancelled.
     pub(crate) fn start(
         settings: Arc<RedisSettings>,
         opened: Opened,
@@ -63,7 +61,7 @@ impl Committer {
             link,
             follower,
             metrics,
-            headers: Headers::default(),
+            headers: HeaderCache::default(),
             epoch: opened.epoch,
             publishers: opened.publishers,
         };
@@ -75,7 +73,7 @@ impl Committer {
         }
     }
 
-    /// Commits one batch, together with others that wait.
+    /// Commits one batch, together with other queued ones.
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let payload = encode_batch(batch).map_err(AppendError::from)?;
         let deadline = Instant::now() + self.timeout;
@@ -114,14 +112,14 @@ async fn run(
     closed: CancellationToken,
 ) {
     while let Some(group) = next_group(&mut batches, &closed).await {
-        committer.headers.bound();
+        committer.headers.clear_if_oversized();
         // Boxed: the future holds a whole group.
         let committed = Box::pin(committer.commit_in_time(&group)).await;
         answer_all(group, committed, &committer.metrics);
     }
 }
 
-/// The batches that wait, up to a bound; `None` when the store is closed.
+/// The queued batches, up to the group limits; `None` when the store is closed.
 async fn next_group(
     batches: &mut mpsc::Receiver<QueuedBatch>,
     closed: &CancellationToken,
@@ -137,7 +135,7 @@ async fn next_group(
         bytes += next.payload.len();
         group.push(next);
     }
-    // A caller that has gone may append the same batch again later.
+    // Skip batches whose callers gave up; they may append them again.
     group.retain(|waiting| !waiting.reply.is_closed());
     Some(group)
 }
@@ -149,9 +147,9 @@ fn answer_all(
 ) {
     match committed {
         Ok(appended) => {
-            metrics.group(group.len(), appended.len());
+            metrics.group(group.len());
             for (waiting, appended) in group.into_iter().zip(appended) {
-                // A caller that has gone away does not need it.
+                // The caller may have dropped the receiver.
                 let _ = waiting.reply.send(Ok(appended));
             }
         }

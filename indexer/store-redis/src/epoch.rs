@@ -1,13 +1,14 @@
 //! Opens the history that Redis holds.
 //!
-//! Redis can come back with less than it had: empty, from an older file, or as a replica without
-//! the latest data. Stream and headers went back together, so writers see a gap and repair it.
-//! Readers must load again. Every script therefore compares the server's identity (`run_id` in
-//! `INFO`) with the one that the epoch began on. Whoever finds another begins an epoch, at a
-//! revision above the last one, above what the caller has seen, and taken from the clock, so above
-//! the lost data too. An entry in the stream says where the epoch before it ended: a follower that
-//! stands exactly there keeps its state, any other loads again. A stream without `meta` is damage
-//! and refused.
+//! Redis can lose data: it may restart empty or from an older file, or fail over to a lagging
+//! replica. Stream and headers roll back together, so writers see a gap and repair it. Readers must
+//! reload.
+//!
+//! Every script therefore compares the server's identity (`run_id` in `INFO`) with the one that the
+//! epoch began on. The process that finds a difference begins a new epoch. Its revision is above
+//! the last one, above what the caller has seen, and at least the clock's, so it is also above the
+//! lost data. A stream entry records where the previous epoch ended: a follower at exactly that
+//! revision keeps its state, and any other reloads. A stream without `meta` is refused as damaged.
 
 use std::sync::LazyLock;
 
@@ -24,45 +25,44 @@ static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scrip
 /// The history that Redis held when it was opened.
 #[derive(Debug, Clone)]
 pub(crate) struct Opened {
-    /// Whether Redis was empty, or was not what it had been.
     pub(crate) began: EpochStart,
-    /// The revision that this epoch began with; its name.
+    /// The epoch's first revision, which also identifies it.
     pub(crate) epoch: String,
     pub(crate) revision: Revision,
     pub(crate) publishers: u64,
-    /// Where the history began, empty.
+    /// The revision of the initial, empty state.
     pub(crate) origin: Revision,
     /// Bytes of all batches so far, trimmed ones included.
     pub(crate) total: u64,
     pub(crate) checkpoint: Checkpoint,
 }
 
-/// What opening the history began.
+/// What opening the history started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EpochStart {
-    /// Nothing: all is as it was.
+    /// The existing epoch continues.
     Nothing,
-    /// An empty history.
+    /// Redis was empty: a new history.
     History,
-    /// An epoch.
+    /// The server changed or lost data: a new epoch.
     Epoch,
 }
 
-/// The checkpoint in force; number 0 is none.
+/// The active checkpoint; number 0 means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) number: u64,
     pub(crate) revision: Revision,
     pub(crate) pieces: u64,
     pub(crate) bytes: u64,
-    /// Bytes of all batches up to it.
+    /// Bytes of all batches that the checkpoint covers.
     pub(crate) total: u64,
 }
 
 /// Opens the history. Begins a new epoch if the server is not the one that the epoch
 /// began on, or if it is behind `seen`.
 pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Opened, LinkError> {
-    // The server behind the connection may be another by now.
+    // Reconnect, because the master may have changed.
     link.disconnect();
     let mut invocation = OPEN.prepare_invoke();
     invocation.key(keys.meta()).key(keys.stream());

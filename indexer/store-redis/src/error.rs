@@ -1,4 +1,4 @@
-//! Why something did not work: for callers, and between the parts.
+//! Errors for callers, and internal errors of the link to Redis.
 
 use indexer_store::AppendError;
 
@@ -7,7 +7,7 @@ use indexer_store::AppendError;
 pub enum ConnectError {
     #[error("Redis TLS options cannot be used: {reason}")]
     Tls { reason: String },
-    /// The server cannot be used as it is.
+    /// The server's version or configuration is unsuitable.
     #[error("{reason}")]
     Unfit { reason: String },
     #[error(
@@ -19,7 +19,7 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether connecting again may succeed without a change by somebody.
+    /// Whether connecting again may succeed without an operator's action.
     #[must_use]
     pub fn retryable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
@@ -35,7 +35,7 @@ pub(crate) enum LinkError {
     #[error("{0}")]
     Unfit(String),
     #[error("{what} is not as this version writes it")]
-    Form { what: &'static str },
+    Malformed { what: &'static str },
     #[error("keys under the prefix are damaged: {0}")]
     Damaged(String),
 }
@@ -65,7 +65,7 @@ impl From<LinkError> for ConnectError {
     fn from(error: LinkError) -> Self {
         match error {
             LinkError::Damaged(what) => Self::Damaged { what },
-            LinkError::Form { what } => Self::Damaged {
+            LinkError::Malformed { what } => Self::Damaged {
                 what: what.to_owned(),
             },
             LinkError::Redis(reason) => Self::Unreachable { reason },

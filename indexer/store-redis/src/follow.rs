@@ -1,21 +1,21 @@
-//! This process's follower: one state that all its watches are served from.
+//! This process's follower: applies the stream to one state, which serves all watches.
 //!
 //! ```text
 //!  open ─▶ load checkpoint ─▶ read the stream ─▶ History ─▶ watches
 //!   ▲            ▲              │ hole, trimmed   │
 //!   │            └──────────────┘                 └─ at the end of the stream:
-//!   └── Redis away, or another server                ask where Redis stands
+//!   └── Redis down, or another server                poll Redis's revision
 //! ```
 //!
-//! It starts with the first watch. What it serves never goes back: a state is
-//! shown only once it has come to where Redis stood when it was loaded, and an
-//! epoch begins beyond everything that was seen before.
+//! The follower starts with the first watch. Its revisions never go back: a loaded state is served
+//! only once it has reached the revision that Redis had at loading, and a new epoch begins above
+//! every revision seen before.
 //!
-//! Revisions are consecutive, and each entry's sum of bytes is the sum before it and its own size.
-//! Anything else means that the stream was trimmed or replaced, and the follower loads again. Data
-//! put back into a running server goes unnoticed if the sums are equal, or if the follower stands
-//! exactly where the other history does and nothing follows. Heartbeats and changes carry the time
-//! before Redis was last asked whether anything is missing.
+//! Revisions are consecutive, and each entry's byte total is the previous total plus its own size.
+//! Anything else means that the stream was trimmed or replaced, and the follower reloads. Data
+//! restored into a running server goes unnoticed if the totals are equal, or if the follower is at
+//! exactly the restored revision and nothing follows. Heartbeats and deltas carry the time just
+//! before the last request that showed the follower to be up to date.
 
 mod position;
 mod read;
@@ -23,9 +23,8 @@ mod task;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use indexer_store::History;
+use indexer_store::{History, clock};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -34,7 +33,7 @@ use crate::checkpoint::is_overdue;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 
-/// The follower, running or not. Clones are the same.
+/// A handle to the follower, running or not. Clones share one follower.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamFollower {
     shared: Arc<FollowerState>,
@@ -44,26 +43,26 @@ pub(crate) struct StreamFollower {
 struct FollowerState {
     settings: Arc<RedisSettings>,
     metrics: RedisMetrics,
-    seen: watch::Sender<Seen>,
+    status: watch::Sender<FollowerStatus>,
     started: AtomicBool,
     closed: CancellationToken,
 }
 
-/// What the follower has seen of Redis.
+/// The follower's status, published to its watches.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct FollowerStatus {
     /// Set once a state has been loaded.
     pub(crate) history: Option<History>,
-    /// When Redis last answered anything.
-    pub(crate) heard: Option<Instant>,
-    /// When it was last known that nothing is missing.
+    /// When Redis last replied.
+    pub(crate) replied_at: Option<Instant>,
+    /// When the history was last known to be up to date.
     pub(crate) confirmed: Option<Confirmed>,
-    /// Why it does not get on, if it does not.
-    pub(crate) trouble: Option<Arc<str>>,
+    /// The last error, until Redis replies again.
+    pub(crate) last_error: Option<Arc<str>>,
 }
 
-/// A moment at which the history had everything that Redis had: before the
-/// question was sent that Redis answered so, as its answer may take time.
+/// A time at which the history had everything that Redis had. It is taken before the request that
+/// confirms this, because the reply may be delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Confirmed {
     pub(crate) at: Instant,
@@ -72,14 +71,10 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
-    /// To be taken before Redis is asked.
     fn now() -> Self {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
         Self {
             at: Instant::now(),
-            at_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+            at_ms: clock().0 / 1000,
         }
     }
 }
@@ -94,22 +89,27 @@ impl StreamFollower {
             shared: Arc::new(FollowerState {
                 settings,
                 metrics,
-                seen: watch::Sender::default(),
+                status: watch::Sender::default(),
                 started: AtomicBool::new(false),
                 closed,
             }),
         }
     }
 
-    /// Starts it, unless it is running.
+    /// Starts the follower unless it is running.
     pub(crate) fn start(&self) {
         if !self.shared.started.swap(true, Ordering::AcqRel) {
-            tokio::spawn(task::Task::new(self).run());
+            tokio::spawn(task::FollowerTask::new(self).run());
         }
     }
 
-    /// Starts it if a checkpoint should long have been written by others.
-    pub(crate) fn if_overdue(&self, total: u64, checkpoint_total: u64, checkpoint_bytes: u64) {
+    /// Starts the follower, which writes checkpoints, if no other process seems to write them.
+    pub(crate) fn start_if_overdue(
+        &self,
+        total: u64,
+        checkpoint_total: u64,
+        checkpoint_bytes: u64,
+    ) {
         let settings = &self.shared.settings.checkpoint;
         let running = self.shared.started.load(Ordering::Acquire);
         if !running && is_overdue(settings, total, checkpoint_total, checkpoint_bytes) {
@@ -120,9 +120,8 @@ impl StreamFollower {
         }
     }
 
-    /// What it has seen, now and from now on.
-    pub(crate) fn seen(&self) -> watch::Receiver<Seen> {
-        self.shared.seen.subscribe()
+    pub(crate) fn status(&self) -> watch::Receiver<FollowerStatus> {
+        self.shared.status.subscribe()
     }
 
     pub(crate) fn settings(&self) -> &RedisSettings {

@@ -1,4 +1,4 @@
-//! One group: read what is needed, judge, commit, and again if another was faster.
+//! Commits one group optimistically: read headers, judge, commit, and retry on a conflict.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -13,27 +13,27 @@ use tokio::time::Instant;
 use crate::epoch::open;
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
-use crate::headers::{EndpointHeaders, EndpointWrite, Headers};
+use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
 use crate::judge::{Judge, endpoints};
 use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs};
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
 
-/// Waits between attempts. Two writers that meet again and again do so by their rhythm.
+/// Delays between attempts. The jitter keeps two writers from colliding in lockstep.
 const CONFLICT: Backoff = Backoff {
     min: Duration::from_millis(1),
     max: Duration::from_millis(16),
 };
 
-/// Times that a group is judged again because another writer was faster. Each
-/// time somebody has got on, so it is rare to come even near.
+/// Most attempts per group. Every conflict means that another writer made progress, so this limit
+/// is rarely approached.
 const TRIES_MAX: u32 = 64;
 
 /// A batch that waits for its commit.
 pub(crate) struct QueuedBatch {
     pub(crate) batch: Batch,
-    /// The batch as the stream carries it, if all of it is new.
+    /// The encoded batch, which is stored if all of it is new.
     pub(crate) payload: Vec<u8>,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Appended, AppendError>>,
@@ -46,7 +46,7 @@ pub(crate) struct GroupCommitter {
     pub(crate) link: Link,
     pub(crate) follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
-    pub(crate) headers: Headers,
+    pub(crate) headers: HeaderCache,
     pub(crate) epoch: String,
     pub(crate) publishers: u64,
 }
@@ -56,7 +56,7 @@ struct Plan {
     writes: Vec<EndpointWrite>,
     /// Publishers added, less those removed.
     added: i64,
-    /// Payloads that differ from what the batch's own would be, by place.
+    /// Per batch, the reduced payload to store; `None` to store the batch's own.
     payloads: Vec<Option<Vec<u8>>>,
     outcomes: Vec<Vec<Outcome>>,
 }
@@ -78,7 +78,7 @@ impl GroupCommitter {
         })
     }
 
-    /// Takes up the history anew: what was known of headers may not be so.
+    /// Reopens the history, and drops the cached headers, which may be outdated.
     async fn reopen(&mut self) -> Result<(), LinkError> {
         self.headers.clear();
         let opened = open(&self.link, &self.keys, Revision(0)).await?;
@@ -96,21 +96,21 @@ impl GroupCommitter {
             self.read_headers(group).await?;
             let plan = self.judge(group)?;
             match append(self, &plan, group).await? {
-                Answered::Done(done) => {
+                AppendReply::Done(done) => {
                     self.acknowledge_by_replicas().await?;
                     self.publishers = done.publishers;
                     self.metrics.stream(done.total, done.checkpoint_total);
-                    self.follower.if_overdue(
+                    self.follower.start_if_overdue(
                         done.total,
                         done.checkpoint_total,
                         done.checkpoint_bytes,
                     );
                     return Ok(self.done(plan, done.revision));
                 }
-                Answered::AnotherEpoch => self.reopen().await?,
-                Answered::Stale(stale) => self.take_stale(plan, stale)?,
-                Answered::Full { publishers } => self.publishers = publishers,
-                Answered::Capped { bytes, most } => return Err(capped(bytes, most)),
+                AppendReply::AnotherEpoch => self.reopen().await?,
+                AppendReply::Stale(stale) => self.take_stale(plan, stale)?,
+                AppendReply::Full { publishers } => self.publishers = publishers,
+                AppendReply::Capped { bytes, most } => return Err(capped(bytes, most)),
             }
             if attempt > 2 {
                 tokio::time::sleep(CONFLICT.delay(attempt - 2)).await;
@@ -148,7 +148,7 @@ impl GroupCommitter {
         for waiting in group {
             let judged = judge.batch(&waiting.batch)?;
             outcomes.push(judged.outcomes);
-            payloads.push(judged.instead.as_ref().map(encode_batch).transpose()?);
+            payloads.push(judged.to_store.as_ref().map(encode_batch).transpose()?);
         }
         let writes = judge.writes()?;
         let added = writes.iter().map(|write| {
@@ -165,7 +165,7 @@ impl GroupCommitter {
 
     fn take_stale(&mut self, plan: Plan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
         for (at, fields) in stale {
-            let write = plan.writes.get(at).ok_or(LinkError::Form {
+            let write = plan.writes.get(at).ok_or(LinkError::Malformed {
                 what: "the number of an endpoint",
             })?;
             let headers = EndpointHeaders::read(flat_pairs(fields)?)?;
@@ -218,15 +218,15 @@ fn capped(bytes: u64, most: u64) -> AppendError {
 
 static APPEND: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/append.lua")));
 
-/// What the script did.
-enum Answered {
+/// The append script's reply.
+enum AppendReply {
     Done(Done),
-    /// Another epoch, or a server that has not begun one.
+    /// The epoch or the server has changed.
     AnotherEpoch,
-    /// Headers that were not what the batches were judged on: the number of the
-    /// endpoint in the plan, and what they are.
+    /// Headers have changed since the batches were judged: each endpoint's index in the plan, and
+    /// its current headers.
     Stale(Vec<(usize, Value)>),
-    /// There are too many publishers for those that were to be added.
+    /// The new publishers would exceed the limit.
     Full {
         publishers: u64,
     },
@@ -237,9 +237,8 @@ enum Answered {
     },
 }
 
-/// A commit that was made.
 struct Done {
-    /// The last batch's.
+    /// The last batch's revision.
     revision: u64,
     publishers: u64,
     total: u64,
@@ -251,7 +250,7 @@ async fn append(
     committer: &GroupCommitter,
     plan: &Plan,
     group: &[QueuedBatch],
-) -> Result<Answered, LinkError> {
+) -> Result<AppendReply, LinkError> {
     let mut invocation = APPEND.prepare_invoke();
     invocation
         .key(committer.keys.meta())
@@ -263,47 +262,47 @@ async fn append(
     for write in &plan.writes {
         invocation.key(committer.keys.headers(&write.endpoint));
         invocation.arg(write.version.as_str());
-        invocation.arg(u8::from(write.gone));
+        invocation.arg(u8::from(write.removed));
         invocation.arg(write.fields.len());
         for (rank, header) in &write.fields {
             invocation.arg(*rank);
             invocation.arg(header.as_deref().unwrap_or_default());
         }
     }
-    for (waiting, instead) in group.iter().zip(&plan.payloads) {
-        invocation.arg(instead.as_deref().unwrap_or(&waiting.payload));
+    for (waiting, to_store) in group.iter().zip(&plan.payloads) {
+        invocation.arg(to_store.as_deref().unwrap_or(&waiting.payload));
     }
     read(committer.link.script(&mut invocation).await?)
 }
 
-fn read(mut answer: ScriptReply) -> Result<Answered, LinkError> {
+fn read(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
     match answer.text()?.as_str() {
-        "done" => Ok(Answered::Done(Done {
+        "done" => Ok(AppendReply::Done(Done {
             revision: answer.number()?,
             publishers: answer.number()?,
             total: answer.number()?,
             checkpoint_total: answer.number()?,
             checkpoint_bytes: answer.number()?,
         })),
-        "server" | "epoch" => Ok(Answered::AnotherEpoch),
-        "full" => Ok(Answered::Full {
+        "server" | "epoch" => Ok(AppendReply::AnotherEpoch),
+        "full" => Ok(AppendReply::Full {
             publishers: answer.number()?,
         }),
-        "capped" => Ok(Answered::Capped {
+        "capped" => Ok(AppendReply::Capped {
             bytes: answer.number()?,
             most: answer.number()?,
         }),
         "stale" => {
             let mut stale = Vec::new();
             while let Some(Value::Int(number)) = answer.value() {
-                let at = usize::try_from(number - 1).map_err(|_| LinkError::Form {
+                let at = usize::try_from(number - 1).map_err(|_| LinkError::Malformed {
                     what: "the number of an endpoint",
                 })?;
                 stale.push((at, answer.value().unwrap_or_default()));
             }
-            Ok(Answered::Stale(stale))
+            Ok(AppendReply::Stale(stale))
         }
-        _ => Err(LinkError::Form {
+        _ => Err(LinkError::Malformed {
             what: "the answer to an append",
         }),
     }

@@ -1,5 +1,5 @@
-//! The headers of publishers: the position of each in its own events, without what
-//! it holds. Enough to judge which of its messages are new.
+//! Publishers' headers. A header is a publisher's position in its event stream, without its blocks.
+//! It suffices to decide which messages are new.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,13 +13,13 @@ use crate::stored::{decode_header, encode_header};
 /// The field of an endpoint's hash that holds its version.
 const VERSION: &[u8] = b"v";
 
-/// The version of an endpoint that is not there.
-const NOTHING: &str = "0";
+/// The version of an endpoint without a key.
+const NO_VERSION: &str = "0";
 
-/// Endpoints remembered; more, and all are forgotten and read again.
+/// Most endpoints cached. Beyond that the cache is cleared.
 const CACHED_MAX: usize = 65_536;
 
-/// The headers of one endpoint's publishers, as they are under its key.
+/// The headers of one endpoint's publishers, as stored under its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EndpointHeaders {
     /// Changes with every write to the key, and is never used twice.
@@ -30,7 +30,7 @@ pub(crate) struct EndpointHeaders {
 impl Default for EndpointHeaders {
     fn default() -> Self {
         Self {
-            version: NOTHING.to_owned(),
+            version: NO_VERSION.to_owned(),
             ranks: BTreeMap::new(),
         }
     }
@@ -38,17 +38,17 @@ impl Default for EndpointHeaders {
 
 impl EndpointHeaders {
     pub(crate) fn read(fields: HashFields) -> Result<Self, LinkError> {
-        let form = LinkError::Form {
+        let malformed = LinkError::Malformed {
             what: "a field of an endpoint's headers",
         };
         let mut headers = Self::default();
         for (field, value) in fields {
             if field == VERSION {
-                headers.version = String::from_utf8(value).map_err(|_| form.clone())?;
+                headers.version = String::from_utf8(value).map_err(|_| malformed.clone())?;
             } else {
                 let rank = std::str::from_utf8(&field).ok();
                 let rank = rank.and_then(|rank| rank.parse().ok());
-                let rank = rank.ok_or_else(|| form.clone())?;
+                let rank = rank.ok_or_else(|| malformed.clone())?;
                 headers.ranks.insert(rank, decode_header(&value)?);
             }
         }
@@ -56,13 +56,13 @@ impl EndpointHeaders {
     }
 }
 
-/// Headers that were read. A commit that fails says which are outdated.
+/// A cache of headers. A commit that conflicts returns the outdated ones.
 #[derive(Debug, Default)]
-pub(crate) struct Headers {
+pub(crate) struct HeaderCache {
     endpoints: HashMap<Endpoint, EndpointHeaders>,
 }
 
-impl Headers {
+impl HeaderCache {
     pub(crate) fn knows(&self, endpoint: &Endpoint) -> bool {
         self.endpoints.contains_key(endpoint)
     }
@@ -79,9 +79,9 @@ impl Headers {
         self.endpoints.clear();
     }
 
-    /// Forgets all if there are too many. Only between groups: a group needs
-    /// those that it has read.
-    pub(crate) fn bound(&mut self) {
+    /// Clears an oversized cache. Call it only between groups, because a group needs the headers
+    /// that it has read.
+    pub(crate) fn clear_if_oversized(&mut self) {
         if self.endpoints.len() > CACHED_MAX {
             self.clear();
         }
@@ -94,14 +94,14 @@ pub(crate) struct EndpointWrite {
     pub(crate) endpoint: Endpoint,
     /// The version that the batches were judged on.
     pub(crate) version: String,
-    pub(crate) gone: bool,
+    pub(crate) removed: bool,
     /// Ranks and their new headers; `None` where the rank was removed.
     pub(crate) fields: Vec<(u32, Option<Vec<u8>>)>,
     pub(crate) after: BTreeMap<u32, PublisherImage>,
 }
 
 impl EndpointWrite {
-    /// From what the key holds to `after`.
+    /// The change from the stored headers to `after`.
     pub(crate) fn new(
         endpoint: Endpoint,
         before: &EndpointHeaders,
@@ -113,12 +113,18 @@ impl EndpointWrite {
                 fields.push((*rank, Some(encode_header(image)?)));
             }
         }
-        let gone = |rank: &&u32| !after.contains_key(rank);
-        fields.extend(before.ranks.keys().filter(gone).map(|rank| (*rank, None)));
+        let removed = |rank: &&u32| !after.contains_key(rank);
+        fields.extend(
+            before
+                .ranks
+                .keys()
+                .filter(removed)
+                .map(|rank| (*rank, None)),
+        );
         Ok(Self {
             endpoint,
             version: before.version.clone(),
-            gone: after.is_empty() && !before.ranks.is_empty(),
+            removed: after.is_empty() && !before.ranks.is_empty(),
             fields,
             after,
         })
@@ -131,8 +137,8 @@ impl EndpointWrite {
 
     /// What the key holds once the commit has given it `version`.
     pub(crate) fn committed(self, version: &str) -> (Endpoint, EndpointHeaders) {
-        let version = if self.gone {
-            NOTHING.to_owned()
+        let version = if self.removed {
+            NO_VERSION.to_owned()
         } else if self.fields.is_empty() {
             self.version
         } else {
@@ -143,7 +149,7 @@ impl EndpointWrite {
     }
 }
 
-/// A state that knows one publisher and nothing that it holds.
+/// A state with only this publisher, and without blocks.
 pub(crate) fn state_of(header: &PublisherImage, limits: StateLimits) -> Result<State, LinkError> {
     let image = PublisherImage {
         holder: Holder(1),
@@ -159,12 +165,12 @@ pub(crate) fn state_of(header: &PublisherImage, limits: StateLimits) -> Result<S
         .into_iter()
         .try_for_each(|piece| restorer.push(piece))
         .and_then(|()| restorer.finish());
-    restored.map_err(|_| LinkError::Form {
+    restored.map_err(|_| LinkError::Malformed {
         what: "a publisher's header",
     })
 }
 
-/// The header of the publisher that a small state knows; `None` if it knows none.
+/// The header in a single-publisher state; `None` if the state lacks the publisher.
 pub(crate) fn header_of(state: &State, publisher: &Publisher) -> Option<PublisherImage> {
     state.cursor(publisher)?;
     let mut pieces = state.image();

@@ -1,10 +1,10 @@
-//! Which messages of waiting batches are new: the order rules, on headers alone.
+//! Judges batches before their commit: applies the order rules to headers alone, to find each
+//! command's outcome and which messages are new.
 //!
-//! There is no second implementation of the rules: each publisher's header is
-//! restored into a real state, and the real commands are applied to it with their
-//! blocks taken out. What that cannot see is what only blocks decide (parked
-//! copies dropped, full tables, conflicts), so the trust in an outcome may be
-//! higher than what readers see.
+//! There is no second implementation of the rules: each publisher's header is restored into a real
+//! state, and the real commands are applied to it without their blocks. This misses effects that
+//! depend on blocks (dropped parked copies, full tables, conflicts), so the trust in an outcome may
+//! be higher than what readers see.
 
 use std::collections::BTreeMap;
 
@@ -15,29 +15,28 @@ use proto_model::{
 };
 
 use crate::error::LinkError;
-use crate::headers::{EndpointHeaders, EndpointWrite, Headers, header_of, state_of};
+use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache, header_of, state_of};
 
 /// Judges the batches of one group, in order.
 pub(crate) struct Judge<'a> {
-    headers: &'a Headers,
+    headers: &'a HeaderCache,
     limits: &'a StateLimits,
     /// Publishers that may still be added.
     room: i64,
-    /// Publishers that were named so far, each as a state of its own.
-    open: BTreeMap<Publisher, State>,
+    /// A separate state for each publisher named so far.
+    states: BTreeMap<Publisher, State>,
 }
 
-/// A batch, judged.
 #[derive(Debug)]
 pub(crate) struct Judged {
     /// One per command.
     pub(crate) outcomes: Vec<Outcome>,
-    /// What the stream is to carry, where it is less than the batch.
-    pub(crate) instead: Option<Batch>,
+    /// The batch to store, if parts of the original can be left out.
+    pub(crate) to_store: Option<Batch>,
 }
 
-/// The endpoints whose headers decide what becomes of a batch. Routes are in no
-/// header: they are taken as they are.
+/// The endpoints whose headers a batch is judged on. Routes need no header and are stored
+/// unchanged.
 pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
     batch.commands.iter().filter_map(|command| match command {
         Command::Events(events) => Some(&events.publisher.endpoint),
@@ -50,40 +49,39 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
 }
 
 impl<'a> Judge<'a> {
-    /// Judges on `headers`, which must know the endpoints of all batches; there
-    /// are `publishers` now.
-    pub(crate) fn new(headers: &'a Headers, limits: &'a StateLimits, publishers: u64) -> Self {
+    /// `headers` must have the endpoints of all batches. `publishers` is the store's current count.
+    pub(crate) fn new(headers: &'a HeaderCache, limits: &'a StateLimits, publishers: u64) -> Self {
         let most = i64::try_from(limits.publishers).unwrap_or(i64::MAX);
         Self {
             headers,
             limits,
             room: most.saturating_sub(i64::try_from(publishers).unwrap_or(i64::MAX)),
-            open: BTreeMap::new(),
+            states: BTreeMap::new(),
         }
     }
 
     pub(crate) fn batch(&mut self, batch: &Batch) -> Result<Judged, LinkError> {
         let mut outcomes = Vec::with_capacity(batch.commands.len());
-        let mut instead: Option<Vec<Command>> = None;
+        let mut to_store: Option<Vec<Command>> = None;
         for (at, command) in batch.commands.iter().enumerate() {
-            let (outcome, left) = self.command(command)?;
+            let (outcome, replacement) = self.command(command)?;
             outcomes.push(outcome);
-            match (&mut instead, left) {
+            match (&mut to_store, replacement) {
                 (None, None) => {}
                 (Some(commands), None) => commands.push(command.clone()),
-                (instead, Some(left)) => instead
+                (to_store, Some(replacement)) => to_store
                     .get_or_insert_with(|| batch.commands[..at].to_vec())
-                    .extend(left),
+                    .extend(replacement),
             }
         }
-        let instead = instead.map(|commands| Batch { commands });
-        Ok(Judged { outcomes, instead })
+        let to_store = to_store.map(|commands| Batch { commands });
+        Ok(Judged { outcomes, to_store })
     }
 
     /// What is to be written to the keys of the endpoints named.
     pub(crate) fn writes(self) -> Result<Vec<EndpointWrite>, LinkError> {
         let mut by_endpoint: BTreeMap<&Endpoint, BTreeMap<u32, PublisherImage>> = BTreeMap::new();
-        for (publisher, state) in &self.open {
+        for (publisher, state) in &self.states {
             let known = || self.before(&publisher.endpoint).ranks;
             let after = by_endpoint.entry(&publisher.endpoint).or_insert_with(known);
             match header_of(state, publisher) {
@@ -101,15 +99,15 @@ impl<'a> Judge<'a> {
         self.headers.get(endpoint).cloned().unwrap_or_default()
     }
 
-    /// The outcome, and what is left of the command if not all of it: nothing if
-    /// it was refused.
+    /// The outcome, and the command's replacement if it is not stored whole. The replacement of a
+    /// refused command is empty.
     fn command(&mut self, command: &Command) -> Result<(Outcome, Option<Vec<Command>>), LinkError> {
         match command {
             Command::Events(events) => self.events(events),
             Command::Gap { publisher, .. } | Command::Reset { publisher, .. } => {
                 let outcome = self.apply(publisher, command)?;
-                let left = outcome.refused.is_some().then(Vec::new);
-                Ok((outcome, left))
+                let replacement = outcome.refused.is_some().then(Vec::new);
+                Ok((outcome, replacement))
             }
             Command::EndpointRemoved { endpoint, rank } => {
                 for rank in self.ranks(endpoint, *rank) {
@@ -129,7 +127,7 @@ impl<'a> Judge<'a> {
         &mut self,
         events: &EventsCommand,
     ) -> Result<(Outcome, Option<Vec<Command>>), LinkError> {
-        // Only if something is out of order is it worth to see what, one by one.
+        // Messages are examined one by one only if some are out of order.
         let next = self.state(&events.publisher)?.cursor(&events.publisher);
         let next = next.map_or(0, |cursor| cursor.next);
         let expected = (next..).zip(&events.messages);
@@ -139,19 +137,19 @@ impl<'a> Judge<'a> {
         let before = if in_order {
             None
         } else {
-            self.open.get(&events.publisher).cloned()
+            self.states.get(&events.publisher).cloned()
         };
         let light = without_blocks(events);
         let outcome = self.apply(&events.publisher, &Command::Events(light.clone()))?;
         let all = usize::try_from(outcome.applied) == Ok(events.messages.len());
-        let left = if outcome.refused.is_some() {
+        let replacement = if outcome.refused.is_some() {
             Some(Vec::new())
         } else if all {
             None
         } else {
             before.map(|state| vec![Command::Events(reduced(events, &light, state))])
         };
-        Ok((outcome, left))
+        Ok((outcome, replacement))
     }
 
     /// Applies a command to the state of one publisher.
@@ -167,45 +165,42 @@ impl<'a> Judge<'a> {
         Ok(outcome)
     }
 
-    /// The state of one publisher, which has room for it if there is any.
+    /// One publisher's state. It accepts a new publisher only if the store has room for one.
     fn state(&mut self, publisher: &Publisher) -> Result<&mut State, LinkError> {
         let room = usize::from(self.room > 0);
         let limits = |publishers| StateLimits {
             publishers,
             ..self.limits.clone()
         };
-        if !self.open.contains_key(publisher) {
+        if !self.states.contains_key(publisher) {
             let headers = self.headers.get(&publisher.endpoint);
             let header = headers.and_then(|headers| headers.ranks.get(&publisher.rank.0));
             let state = match header {
                 Some(header) => state_of(header, limits(1))?,
                 None => State::new(limits(room)),
             };
-            self.open.insert(publisher.clone(), state);
+            self.states.insert(publisher.clone(), state);
         }
-        let state = self.open.get_mut(publisher).ok_or(LinkError::Form {
+        let state = self.states.get_mut(publisher).ok_or(LinkError::Malformed {
             what: "a publisher that was just inserted",
         })?;
         if state.cursor(publisher).is_none() {
-            *state = State::new(StateLimits {
-                publishers: room,
-                ..self.limits.clone()
-            });
+            *state = State::new(limits(room));
         }
         Ok(state)
     }
 
-    /// The ranks of an endpoint that a removal is about.
+    /// The ranks of an endpoint that a removal affects.
     fn ranks(&self, endpoint: &Endpoint, rank: Option<Rank>) -> Vec<Rank> {
         if let Some(rank) = rank {
             return vec![rank];
         }
         let stored = self.headers.get(endpoint);
         let stored = stored.into_iter().flat_map(|headers| headers.ranks.keys());
-        let open = self.open.keys().filter(|open| open.endpoint == *endpoint);
+        let named = self.states.keys().filter(|key| key.endpoint == *endpoint);
         let mut ranks: Vec<Rank> = stored
             .map(|rank| Rank(*rank))
-            .chain(open.map(|open| open.rank))
+            .chain(named.map(|publisher| publisher.rank))
             .collect();
         ranks.sort_unstable();
         ranks.dedup();
@@ -213,8 +208,8 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// The command with everything taken out that does not decide the order: a store
-/// keeps one made-up block, since the first store in a key space announces it.
+/// The command without anything that is irrelevant to the order rules. A `Stored` change keeps one
+/// dummy block, because the first block in a key space announces that space.
 fn without_blocks(events: &EventsCommand) -> EventsCommand {
     let mut hash = 0;
     let messages = events.messages.iter().map(|message| Message {
@@ -227,9 +222,9 @@ fn without_blocks(events: &EventsCommand) -> EventsCommand {
     }
 }
 
-/// What the stream needs of a command: the changes of the messages that are
-/// applied. The others stay as numbers and times, for they may show a restart or
-/// a gap; what comes after a gap is not looked at by anybody.
+/// The command with the changes of applied messages only. Other messages keep their sequence
+/// numbers and timestamps, which may reveal a restart or a gap. Messages after a gap are dropped,
+/// because no state reads them.
 ///
 /// `before` is the publisher's state before the command.
 fn reduced(events: &EventsCommand, light: &EventsCommand, mut before: State) -> EventsCommand {
@@ -296,13 +291,13 @@ fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
     light
 }
 
-/// Adds a store of one block in the space, unless the last one is in it too.
+/// Adds a `Stored` change with one dummy block, unless the last change is one in the same space.
 fn store(light: &mut Vec<Change>, at: u16, hash: &mut u64) {
     let same = |change: &Change| matches!(change, Change::Stored { space, blocks, .. } if *space == at && !blocks.is_empty());
     if light.last().is_some_and(same) {
         return;
     }
-    // No two are equal, so that none is another's copy or conflict.
+    // Distinct hashes, so that no dummy block is a copy of another or conflicts with it.
     *hash += 1;
     let block = StoredBlock {
         hash: EngineHash(*hash),

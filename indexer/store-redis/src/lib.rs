@@ -6,11 +6,11 @@
 //!                                  └─ headers           └─▶ checkpoint, trim
 //! ```
 //!
-//! The stream is the total order. Every process that watches follows it into a
-//! state of its own, so that nothing is looked up in Redis and the outcome is that
-//! of every other store. What the order rules need of a publisher is kept next to
-//! the stream, so that an append is judged and committed in one step. Keys and
-//! formats are described in `docs/state.md`, failures in `docs/store.md`.
+//! The stream is the total order. Every watching process applies it to its own state, so nothing is
+//! looked up in Redis and the result equals that of every other store. Each publisher's header,
+//! which is all that the order rules need, is stored next to the stream, so that an append is
+//! checked and committed in one step. `docs/state.md` describes keys and formats, `docs/store.md`
+//! failures.
 
 mod checkpoint;
 mod commit;

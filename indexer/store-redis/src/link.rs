@@ -1,7 +1,7 @@
 //! The connection to the one server that holds the prefix's keys.
 //!
-//! In every topology all keys are on one node, so commands need no routing. The node is
-//! looked up again when it refuses, moves or falls silent.
+//! In every topology all keys are on one node, so commands need no routing. The node is looked up
+//! again after a connection error, a redirect or a timeout.
 
 mod answer;
 mod locate;
@@ -21,10 +21,10 @@ use crate::error::LinkError;
 use crate::server::ServerInfo;
 use crate::settings::RedisSettings;
 
-/// How long one command may take, and connecting.
+/// The time limit of one command, and of connecting.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection to the server in force, made when it is needed. Clones share it.
+/// A lazy connection to the current master. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Link {
     shared: Arc<LinkState>,
@@ -33,11 +33,11 @@ pub(crate) struct Link {
 struct LinkState {
     settings: Arc<RedisSettings>,
     current: Mutex<Option<Connected>>,
-    /// One connects; the others wait for it.
+    /// Held by the one task that connects.
     connecting: tokio::sync::Mutex<()>,
-    /// What a reply may take beyond the command's own time.
-    patience: Duration,
-    /// Connections made so far, to tell one from the next.
+    /// The command timeout plus the time that a command may block.
+    response_timeout: Duration,
+    /// Counts connections, to number them.
     connects: AtomicU64,
 }
 
@@ -50,7 +50,7 @@ struct Connected {
 
 impl std::fmt::Debug for Link {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Options hold passwords.
+        // The settings hold credentials.
         f.debug_struct("Link").finish_non_exhaustive()
     }
 }
@@ -58,19 +58,19 @@ impl std::fmt::Debug for Link {
 impl Link {
     /// A link whose commands may wait on the server for as long as `blocking`.
     pub(crate) fn new(settings: Arc<RedisSettings>, blocking: Duration) -> Self {
-        let patience = COMMAND_TIMEOUT + blocking;
+        let response_timeout = COMMAND_TIMEOUT + blocking;
         Self {
             shared: Arc::new(LinkState {
                 settings,
                 current: Mutex::new(None),
                 connecting: tokio::sync::Mutex::new(()),
-                patience,
+                response_timeout,
                 connects: AtomicU64::new(0),
             }),
         }
     }
 
-    /// Runs a script. Its last argument becomes the server's identity.
+    /// Runs a script, with the server's identity appended as its last argument.
     pub(crate) async fn script(
         &self,
         invocation: &mut ScriptInvocation<'_>,
@@ -78,13 +78,13 @@ impl Link {
         let mut connected = self.connected().await?;
         invocation.arg(connected.server.identity.as_str());
         let answered = invocation.invoke_async(&mut connected.connection).await;
-        self.seen(&connected, answered)
+        self.check_reply(&connected, answered)
     }
 
     pub(crate) async fn command<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, LinkError> {
         let mut connected = self.connected().await?;
         let answered = command.query_async(&mut connected.connection).await;
-        self.seen(&connected, answered)
+        self.check_reply(&connected, answered)
     }
 
     pub(crate) async fn commands<T: FromRedisValue>(
@@ -93,15 +93,15 @@ impl Link {
     ) -> Result<T, LinkError> {
         let mut connected = self.connected().await?;
         let answered = commands.query_async(&mut connected.connection).await;
-        self.seen(&connected, answered)
+        self.check_reply(&connected, answered)
     }
 
-    /// Lets the connection go; the next command looks the server up anew.
+    /// Drops the connection; the next command looks the server up again.
     pub(crate) fn disconnect(&self) {
         *self.shared.current.lock() = None;
     }
 
-    /// What the server has said of itself, about a second ago at most.
+    /// The server's `INFO`, at most about a second old.
     pub(crate) async fn server(&self) -> Result<Arc<ServerInfo>, LinkError> {
         Ok(self.connected().await?.server)
     }
@@ -111,7 +111,7 @@ impl Link {
         if let Some(connected) = self.current().filter(recent) {
             return Ok(connected);
         }
-        let _one = self.shared.connecting.lock().await;
+        let _connecting = self.shared.connecting.lock().await;
         let connected = match self.current() {
             Some(connected) if recent(&connected) => return Ok(connected),
             Some(mut connected) => {
@@ -131,7 +131,7 @@ impl Link {
     async fn connect(&self) -> Result<Connected, LinkError> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(COMMAND_TIMEOUT))
-            .set_response_timeout(Some(self.shared.patience));
+            .set_response_timeout(Some(self.shared.response_timeout));
         let looked_up = locate::master(&self.shared.settings, &config);
         let limit = 3 * COMMAND_TIMEOUT;
         let (connection, server) = tokio::time::timeout(limit, looked_up)
@@ -149,8 +149,12 @@ impl Link {
         self.shared.current.lock().clone()
     }
 
-    /// Gives up the connection if what came back says that it is of no use.
-    fn seen<T>(&self, used: &Connected, answered: redis::RedisResult<T>) -> Result<T, LinkError> {
+    /// Drops the connection after any error but a plain refusal.
+    fn check_reply<T>(
+        &self,
+        used: &Connected,
+        answered: redis::RedisResult<T>,
+    ) -> Result<T, LinkError> {
         answered.map_err(|error| {
             if !is_refusal_only(&error) {
                 let mut current = self.shared.current.lock();
@@ -166,7 +170,7 @@ impl Link {
     }
 }
 
-/// Whether the server is the right one and only would not do this now.
+/// Whether the right server refused only this command, so that the connection stays usable.
 fn is_refusal_only(error: &redis::RedisError) -> bool {
     matches!(
         error.code(),

@@ -50,9 +50,9 @@ impl Default for RedisMetrics {
 }
 
 impl RedisMetrics {
-    /// A group of `batches` was committed.
-    pub(crate) fn group(&self, batches: usize, committed: usize) {
-        if committed > 0 {
+    /// Records a committed group. It is empty if all its callers gave up.
+    pub(crate) fn group(&self, batches: usize) {
+        if batches > 0 {
             self.group_batches.observe(batches as f64);
         }
     }
@@ -145,7 +145,7 @@ impl RedisMetrics {
     }
 }
 
-/// Sets a gauge to a count.
+/// Sets a gauge, saturating at `i64::MAX`.
 pub(crate) fn set(gauge: &Gauge, count: u64) {
     gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
 }

@@ -1,4 +1,4 @@
-//! What a server says of itself, and whether the store can use it.
+//! A server's `INFO`, and whether the store can use that server.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const INFO_MAX_AGE: Duration = Duration::from_secs(1);
 /// A server's answer to INFO.
 #[derive(Debug)]
 pub(crate) struct ServerInfo {
-    /// No other server has it, and no later run of the same one.
+    /// Unique to one run of one server.
     pub(crate) identity: String,
     pub(crate) append_only_file: bool,
     clock: Timestamp,
@@ -29,7 +29,7 @@ pub(crate) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Asks the server. A replica is refused, and so is a server that may lose keys.
+    /// Reads `INFO`. Refuses a replica, an old version, and a server that may evict keys.
     pub(crate) async fn read(connection: &mut MultiplexedConnection) -> Result<Self, LinkError> {
         let info: String = redis::cmd("INFO").query_async(connection).await?;
         let asked_at = Instant::now();
@@ -40,7 +40,7 @@ impl ServerInfo {
         if let Some("slave" | "replica") = field("role") {
             return Err(LinkError::Redis("the server is not a master".to_owned()));
         }
-        // Valkey names the Redis that it is compatible with, and so does Dragonfly.
+        // Valkey and Dragonfly report the Redis version that they are compatible with.
         let version = field("redis_version").unwrap_or_default();
         let major = version.split('.').next().and_then(|it| it.parse().ok());
         if major.is_none_or(|major: u64| major < VERSION_MIN) {

@@ -1,4 +1,4 @@
-//! Settings of the store. Whoever reads them from a user checks them.
+//! Settings of the store. The caller validates them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub struct TlsSettings {
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// When checkpoints are written, and how much may wait for one.
+/// When checkpoints are written, and how far the stream may grow without one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointSettings {
     /// A checkpoint is due when the stream has grown by this many bytes since the
@@ -54,7 +54,7 @@ pub struct CheckpointSettings {
     pub stream_bytes_max: u64,
     /// Size after which a piece is closed. Pieces are at most twice as large.
     pub piece_bytes: usize,
-    /// How long the right to write checkpoints lasts when it is not renewed.
+    /// The TTL of the lease for writing checkpoints.
     pub lease: Duration,
 }
 
@@ -81,26 +81,25 @@ pub struct RedisSettings {
     pub database: u16,
     /// Set if connections are encrypted, those to sentinels too.
     pub tls: Option<TlsSettings>,
-    /// What all keys begin with, in braces: `{prefix}:meta`. Without braces of its own.
+    /// The hash tag of all keys, as in `{prefix}:meta`. Must not contain braces.
     pub prefix: String,
     /// How long an append may take with all its retries.
     pub append_timeout: Duration,
-    /// How long a watch waits for the follower to load, or to come to where its
-    /// reader stands, before it ends with `Unavailable`.
+    /// How long a watch waits for the follower to load or to reach the reader's revision, before it
+    /// ends with `Unavailable`.
     pub load_timeout: Duration,
-    /// Watches end with `Unavailable` when Redis has not answered for this long.
-    /// No heartbeat is given before that either, unless Redis was heard.
+    /// Watches end with `Unavailable` when Redis has not answered for this long. Until then they
+    /// send only heartbeats that Redis has confirmed.
     pub silence_max: Duration,
-    /// How long the follower waits for new entries before it asks where Redis
-    /// stands. Heartbeats are as fresh as this.
+    /// How long the follower waits for new entries before it polls Redis's revision. Heartbeats are
+    /// as fresh as this.
     pub poll: Duration,
     /// Batches waiting to be committed; one more makes `append` wait.
     pub queue: usize,
-    /// Largest batch taken, in bytes as `batch_weight` counts them.
+    /// Largest batch accepted, in bytes as `batch_weight` counts them.
     pub batch_bytes_max: usize,
     /// Replicas that must have a commit before it is acknowledged; 0 for none.
     pub replicas_min: u32,
-    /// Checkpoints, and the stream between them.
     pub checkpoint: CheckpointSettings,
     pub history: HistorySettings,
 }

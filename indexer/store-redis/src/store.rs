@@ -1,11 +1,11 @@
-//! The store: both seams on one Redis.
+//! The store traits, implemented on Redis.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use indexer_store::{
-    AppendError, Appended, IndexWatch, IndexWriter, WatchStream, batch_weight, leaves_times,
+    AppendError, Appended, IndexWatch, IndexWriter, WatchStream, batch_weight, needs_store_time,
     stamped,
 };
 use prometheus_client::registry::Registry;
@@ -25,12 +25,12 @@ use crate::watch::watch;
 
 /// An index store on Redis or Valkey.
 ///
-/// Appending needs no state here; the first watch makes this process follow the
-/// stream into a state of its own, which then serves all watches.
+/// Appending needs no local state. The first watch makes this process apply the stream to its own
+/// state, which then serves all watches.
 #[derive(Debug)]
 pub struct RedisStore {
     committer: Committer,
-    /// Asked what time it is.
+    /// For reading the server's clock.
     link: Link,
     follower: StreamFollower,
     metrics: RedisMetrics,
@@ -45,7 +45,7 @@ impl RedisStore {
     /// begins one.
     ///
     /// # Errors
-    /// If the server is not fit for it, or cannot be reached now.
+    /// If the server is unsuitable or unreachable.
     pub async fn connect(settings: RedisSettings) -> Result<Arc<Self>, ConnectError> {
         check_tls(&settings).await?;
         let settings = Arc::new(settings);
@@ -87,8 +87,8 @@ impl RedisStore {
         self.metrics.register(registry);
     }
 
-    /// Takes no more batches and ends all watches. What was acknowledged is in
-    /// Redis; there is nothing to wait for.
+    /// Refuses further batches and ends all watches. Returns at once, because acknowledged batches
+    /// are already in Redis.
     pub fn close(&self) {
         self.closed.cancel();
     }
@@ -102,9 +102,9 @@ impl IndexWriter for RedisStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
         let begun = tokio::time::Instant::now();
-        let appended = match leaves_times(batch) {
+        let appended = match needs_store_time(batch) {
             true => {
-                // The server's clock: the processes that append have one each.
+                // Use the server's clock, because the writers' clocks differ.
                 let now = self.link.server().await?.now();
                 self.committer.append(&stamped(batch, || now)).await
             }

@@ -23,7 +23,7 @@ impl Keys {
         }
     }
 
-    /// Epoch, revision, counters, the checkpoint in force.
+    /// Epoch, revision, counters, the active checkpoint.
     pub(crate) fn meta(&self) -> String {
         format!("{}meta", self.base)
     }
@@ -38,7 +38,7 @@ impl Keys {
         format!("{}lease", self.base)
     }
 
-    /// What commands are tried on.
+    /// A temporary key for trying commands.
     pub(crate) fn probe(&self) -> String {
         format!("{}probe", self.base)
     }
@@ -87,10 +87,10 @@ impl PieceWriter {
         Ok(Self { bytes })
     }
 
-    /// Adds an image piece, and says how many bytes there are now.
+    /// Adds an image piece, and returns the value's new length.
     pub(crate) fn push(&mut self, piece: &ImagePiece) -> Result<usize, LinkError> {
         let bytes = std::mem::take(&mut self.bytes);
-        self.bytes = postcard::to_extend(piece, bytes).map_err(|_| LinkError::Form {
+        self.bytes = postcard::to_extend(piece, bytes).map_err(|_| LinkError::Malformed {
             what: "an image piece",
         })?;
         Ok(self.bytes.len())
@@ -101,23 +101,24 @@ impl PieceWriter {
     }
 }
 
-/// Reads a value of a checkpoint, which must be the one asked for.
+/// Decodes a value of a checkpoint, and checks its number and index.
 pub(crate) fn decode_piece(
     bytes: &[u8],
     number: u64,
     index: u64,
 ) -> Result<Vec<ImagePiece>, LinkError> {
-    let form = || LinkError::Form {
+    let malformed = || LinkError::Malformed {
         what: "a checkpoint's piece",
     };
     let rest = formatted(bytes, "a checkpoint's piece")?;
-    let (head, mut rest): ((u64, u64), _) = postcard::take_from_bytes(rest).map_err(|_| form())?;
+    let (head, mut rest): ((u64, u64), _) =
+        postcard::take_from_bytes(rest).map_err(|_| malformed())?;
     if head != (number, index) {
-        return Err(form());
+        return Err(malformed());
     }
     let mut pieces = Vec::new();
     while !rest.is_empty() {
-        let (piece, after) = postcard::take_from_bytes(rest).map_err(|_| form())?;
+        let (piece, after) = postcard::take_from_bytes(rest).map_err(|_| malformed())?;
         pieces.push(piece);
         rest = after;
     }
@@ -125,20 +126,20 @@ pub(crate) fn decode_piece(
 }
 
 fn encode(value: &impl Serialize, what: &'static str) -> Result<Vec<u8>, LinkError> {
-    postcard::to_extend(value, vec![FORMAT]).map_err(|_| LinkError::Form { what })
+    postcard::to_extend(value, vec![FORMAT]).map_err(|_| LinkError::Malformed { what })
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> Result<T, LinkError> {
     match postcard::take_from_bytes(formatted(bytes, what)?) {
         Ok((value, [])) => Ok(value),
-        _ => Err(LinkError::Form { what }),
+        _ => Err(LinkError::Malformed { what }),
     }
 }
 
 fn formatted<'a>(bytes: &'a [u8], what: &'static str) -> Result<&'a [u8], LinkError> {
     match bytes {
         [FORMAT | FORMAT_WITHOUT_ROUTES, rest @ ..] => Ok(rest),
-        _ => Err(LinkError::Form { what }),
+        _ => Err(LinkError::Malformed { what }),
     }
 }
 

@@ -1,4 +1,4 @@
-//! One watch: the follower's history, but never without Redis behind it.
+//! One watch: the follower's history, served only while Redis confirms it.
 
 use futures::stream::{self, StreamExt};
 use indexer_store::{History, WatchError, WatchItem, WatchStream};
@@ -6,16 +6,16 @@ use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::follow::{Confirmed, Seen, StreamFollower};
+use crate::follow::{Confirmed, FollowerStatus, StreamFollower};
 
 pub(crate) fn watch(follower: StreamFollower, after: Option<Revision>) -> WatchStream {
     let watcher = RedisWatcher {
-        seen: follower.seen(),
+        status: follower.status(),
         follower,
         phase: RedisWatchPhase::Start(after),
-        said: None,
+        last_confirmed: None,
     };
-    // Ends after an error, and drops the watcher before it is returned.
+    // The stream ends after an error, and drops the watcher before yielding that error.
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
         let item = watcher.next().await;
         item.map(|item| Some((item, watcher)))
@@ -24,10 +24,10 @@ pub(crate) fn watch(follower: StreamFollower, after: Option<Revision>) -> WatchS
 
 struct RedisWatcher {
     follower: StreamFollower,
-    seen: watch::Receiver<Seen>,
+    status: watch::Receiver<FollowerStatus>,
     phase: RedisWatchPhase,
-    /// The confirmation that the last heartbeat passed on.
-    said: Option<Confirmed>,
+    /// The confirmation that the last heartbeat was based on.
+    last_confirmed: Option<Confirmed>,
 }
 
 enum RedisWatchPhase {
@@ -46,7 +46,7 @@ impl RedisWatcher {
                 }
                 RedisWatchPhase::Live(items) => {
                     let item = items.next().await.unwrap_or_else(|| Err(closed()))?;
-                    if let Some(item) = self.backed(item)? {
+                    if let Some(item) = self.confirm(item)? {
                         return Ok(item);
                     }
                 }
@@ -59,73 +59,76 @@ impl RedisWatcher {
         self.follower.start();
         let (begun, settings) = (Instant::now(), self.follower.settings());
         let (limit, silence) = (settings.load_timeout, settings.silence_max);
-        let fits = |seen: &Seen| {
-            let (Some(history), Some(confirmed)) = (&seen.history, seen.confirmed) else {
+        let is_ready = |status: &FollowerStatus| {
+            let (Some(history), Some(confirmed)) = (&status.history, status.confirmed) else {
                 return false;
             };
             // A revision that Redis does not have is from another history.
-            let there = after.is_none_or(|after| history.revision() >= after);
-            confirmed.at.elapsed() < silence && (there || confirmed.at > begun)
+            let reached = after.is_none_or(|after| history.revision() >= after);
+            confirmed.at.elapsed() < silence && (reached || confirmed.at > begun)
         };
         let follower = self.follower.clone();
         let found = tokio::select! {
-            waited = tokio::time::timeout(limit, self.seen.wait_for(fits)) => match waited {
-                Ok(Ok(seen)) => seen.history.clone(),
+            waited = tokio::time::timeout(limit, self.status.wait_for(is_ready)) => match waited {
+                Ok(Ok(status)) => status.history.clone(),
                 Ok(Err(_)) => return Err(closed()),
                 Err(_) => None,
             },
             () = follower.closed().cancelled() => return Err(closed()),
         };
         found.ok_or_else(|| {
-            let trouble = self.seen.borrow().trouble.clone();
-            let why = trouble.map_or_else(String::new, |trouble| format!(": {trouble}"));
+            let why = error_suffix(&self.status.borrow());
             WatchError::Unavailable {
                 reason: format!("the index is not loaded after {limit:?}{why}"),
             }
         })
     }
 
-    /// The item, unless it is a heartbeat that Redis has not confirmed.
-    fn backed(&mut self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
+    /// Backdates an item to the last confirmation. Drops a heartbeat without a new confirmation,
+    /// and fails if Redis has been silent for too long.
+    fn confirm(&mut self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
         let (revision, at_ms) = match item {
             WatchItem::Heartbeat { revision, at_ms } => (revision, at_ms),
-            item => return Ok(Some(self.dated(item))),
+            item => return Ok(Some(self.backdate_deltas(item))),
         };
-        let seen = self.seen.borrow();
-        let silent = seen
-            .heard
-            .map_or(std::time::Duration::MAX, |heard| heard.elapsed());
+        let status = self.status.borrow();
+        let silent = status
+            .replied_at
+            .map_or(std::time::Duration::MAX, |replied_at| replied_at.elapsed());
         if silent > self.follower.settings().silence_max {
-            let trouble = seen.trouble.clone();
-            let why = trouble.map_or_else(String::new, |trouble| format!(": {trouble}"));
+            let why = error_suffix(&status);
             return Err(WatchError::Unavailable {
                 reason: format!("Redis has not answered for {silent:?}{why}"),
             });
         }
-        let confirmed = seen.confirmed.filter(|_| seen.confirmed != self.said);
-        drop(seen);
+        let confirmed = status
+            .confirmed
+            .filter(|_| status.confirmed != self.last_confirmed);
+        drop(status);
         let Some(confirmed) = confirmed else {
             return Ok(None);
         };
-        self.said = Some(confirmed);
+        self.last_confirmed = Some(confirmed);
         Ok(Some(WatchItem::Heartbeat {
             revision,
             at_ms: at_ms.min(confirmed.at_ms),
         }))
     }
-}
-
-impl RedisWatcher {
-    /// Changes, dated as Redis confirmed: the history dates them when it applied
-    /// them, and they may have been long on the way from Redis.
-    fn dated(&self, mut item: WatchItem) -> WatchItem {
+    /// Backdates deltas to the last confirmation. The history stamps them when it applies them,
+    /// which may be long after Redis had them.
+    fn backdate_deltas(&self, mut item: WatchItem) -> WatchItem {
         if let WatchItem::Deltas { applied_at_ms, .. } = &mut item {
-            let confirmed = self.seen.borrow().confirmed;
+            let confirmed = self.status.borrow().confirmed;
             let known = confirmed.map_or(*applied_at_ms, |confirmed| confirmed.at_ms);
             *applied_at_ms = known.min(*applied_at_ms);
         }
         item
     }
+}
+
+fn error_suffix(status: &FollowerStatus) -> String {
+    let error = status.last_error.as_ref();
+    error.map_or_else(String::new, |error| format!(": {error}"))
 }
 
 fn closed() -> WatchError {

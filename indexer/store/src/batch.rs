@@ -1,4 +1,4 @@
-//! What every store does with a batch before it takes it: weigh it, and set its times.
+//! What every store does with a batch before accepting it: estimate its size and set timestamps.
 
 use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -8,7 +8,7 @@ use proto_model::{
     Timestamp,
 };
 
-/// More than any number, tag or length takes when encoded.
+/// Upper bound of the encoded size of a number, tag or length.
 const FIELD: usize = 10;
 
 /// An upper bound of the batch's encoded size, in bytes. Limits on batches are compared
@@ -75,9 +75,9 @@ pub(crate) fn delta_weight(delta: &Delta) -> usize {
     }
 }
 
-/// Whether the batch leaves a time to the store; see [`stamped`].
+/// Whether the store must set a timestamp in the batch; see [`stamped`].
 #[must_use]
-pub fn leaves_times(batch: &Batch) -> bool {
+pub fn needs_store_time(batch: &Batch) -> bool {
     batch.commands.iter().any(|command| match command {
         Command::RouteRecorded(route) => route.recorded_at == RouteRecorded::BY_STORE,
         Command::Expire { until } => *until == RouteRecorded::BY_STORE,
@@ -85,14 +85,14 @@ pub fn leaves_times(batch: &Batch) -> bool {
     })
 }
 
-/// The batch with the store's time wherever the batch leaves the time to the store.
-/// Expiries are counted from that time.
+/// Replaces every `BY_STORE` timestamp with the store's time. The expiry of such a route is a
+/// duration, counted from that time.
 ///
 /// Writers' clocks differ, and a writer whose clock is an hour fast would expire all
 /// routes of the others. So every store sets these times once, by its own clock, before
 /// the batch becomes part of the history. `now` is called only if it is needed.
 pub fn stamped(batch: &Batch, now: impl FnOnce() -> Timestamp) -> Cow<'_, Batch> {
-    if !leaves_times(batch) {
+    if !needs_store_time(batch) {
         return Cow::Borrowed(batch);
     }
     let now = now();
@@ -124,6 +124,11 @@ pub fn clock() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let micros = since.unwrap_or_default().as_micros();
     Timestamp(u64::try_from(micros).unwrap_or(u64::MAX))
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    clock().0 / 1000
 }
 
 #[cfg(test)]

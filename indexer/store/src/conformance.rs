@@ -1,4 +1,4 @@
-//! One suite for every store: what the seams promise, as tests.
+//! One test suite for every store: the guarantees of `IndexWriter` and `IndexWatch`.
 //!
 //! An implementation calls [`conformance_suite!`](crate::conformance_suite) in a
 //! test file of its own with an async function that makes an empty store:
@@ -17,14 +17,18 @@ mod fleet;
 mod ingestor;
 mod ingestors;
 mod make;
-mod patient;
-mod random;
 mod reader;
 mod readers;
 mod replica;
 mod routes;
 mod watches;
 mod workload;
+
+use std::time::Duration;
+
+use proto_model::Batch;
+
+use crate::seam::{Appended, IndexWriter};
 
 pub use appends::{
     a_batch_appended_again_changes_nothing, a_gap_is_reported_and_filled,
@@ -36,7 +40,7 @@ pub use concurrent::{
     several_writers_of_one_stream_are_one,
 };
 pub use edges::{
-    a_batch_near_the_limit_arrives_whole, a_gap_given_up_is_told, a_reset_happens_once,
+    a_batch_near_the_limit_arrives_whole, a_gap_given_up_is_reported, a_reset_happens_once,
     parked_blocks_come_with_their_parent,
 };
 pub use ingestors::{
@@ -52,15 +56,15 @@ pub use routes::{
 pub use watches::{
     a_resumed_watch_gets_only_what_is_new, a_watch_from_beyond_the_end_starts_anew,
     a_watch_from_nothing_gets_a_snapshot, an_idle_watch_says_that_it_is_alive,
-    too_old_a_place_gets_a_snapshot,
+    too_old_a_revision_gets_a_snapshot,
 };
 
 /// What a case needs of its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Setup {
-    /// Nothing special; the history reaches back over everything in the case.
+    /// The history keeps all deltas of the case.
     Plain,
-    /// The history is short: some hundred small batches push out the first.
+    /// The history is short: a few hundred small batches evict the first.
     ShortHistory,
 }
 
@@ -87,7 +91,7 @@ macro_rules! conformance_suite {
                 readers_under_load_see_every_revision_as_it_was,
                 a_batch_near_the_limit_arrives_whole,
                 a_reset_happens_once,
-                a_gap_given_up_is_told,
+                a_gap_given_up_is_reported,
                 parked_blocks_come_with_their_parent,
                 overlapping_ingestors_are_one,
                 gaps_given_up_by_several_ingestors_count_once,
@@ -103,7 +107,7 @@ macro_rules! conformance_suite {
                 what_events_end_no_route_claims,
             ],
             ShortHistory: [
-                too_old_a_place_gets_a_snapshot,
+                too_old_a_revision_gets_a_snapshot,
                 a_reader_that_sleeps_delays_nobody,
             ]
         );
@@ -117,4 +121,18 @@ macro_rules! conformance_suite {
             }
         )*)*
     };
+}
+
+/// Appends the batch, and retries while the error is retryable.
+async fn append(store: &impl IndexWriter, batch: &Batch) -> Appended {
+    const ATTEMPTS_MAX: usize = 600;
+    const PAUSE: Duration = Duration::from_millis(100);
+    for _ in 0..ATTEMPTS_MAX {
+        match store.append(batch).await {
+            Ok(appended) => return appended,
+            Err(error) if error.retryable() => tokio::time::sleep(PAUSE).await,
+            Err(error) => panic!("refused for good: {error}"),
+        }
+    }
+    panic!("the store takes nothing after {ATTEMPTS_MAX} attempts")
 }

@@ -1,4 +1,4 @@
-//! The embedded store's directory: snapshots, journals, and who may use them.
+//! The embedded store's directory: snapshots, journals and a lock.
 //!
 //! ```text
 //!  LOCK                        held while the store is open
@@ -6,8 +6,8 @@
 //!  journal-<revision>.kva      the batches after that revision
 //! ```
 //!
-//! What is in force is the newest snapshot and every journal from its revision
-//! on. The formats are described in `docs/state.md`.
+//! The current state is the newest snapshot plus every journal from its revision on.
+//! `docs/state.md` describes the formats.
 
 mod files;
 mod frame;
@@ -24,7 +24,7 @@ use self::files::FileKind;
 pub use self::frame::FORMAT;
 use self::journal::Journal;
 pub use self::snapshot::Backup;
-pub(crate) use self::thread::Journaled;
+pub(crate) use self::thread::JournalHandle;
 use crate::history::Core;
 use crate::{History, HistorySettings, LoadProgress};
 
@@ -42,8 +42,8 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    /// A file does not hold what was written to it. Nothing is changed; restore
-    /// the directory from a copy, or remove it and let the engines fill it anew.
+    /// A file is corrupt. Nothing is repaired: restore the directory from a copy, or remove it and
+    /// let the engines refill it.
     #[error("{path} is damaged at byte {offset}: {what}; it was left as it is")]
     Damaged {
         path: PathBuf,
@@ -78,7 +78,7 @@ pub enum OpenError {
     },
 }
 
-/// Gives an I/O error its file and action.
+/// Adds the action and the path to an I/O error.
 fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.into();
     move |source| OpenError::Io {
@@ -88,13 +88,12 @@ fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::E
     }
 }
 
-/// What was found in the directory.
 struct DirectoryContent {
     core: Core,
     journal: Journal,
 }
 
-/// The history in an embedded store's directory, which is only read; `None` if it has no snapshot.
+/// Loads an embedded store's history without changing its files; `None` if there is no snapshot.
 ///
 /// # Errors
 /// If the store is open in another process, or its files are unreadable or damaged.
@@ -114,8 +113,8 @@ pub fn read_directory(
     Ok(read.map(|(core, _)| History::of(core, settings.clone())))
 }
 
-/// The last journal: the revision that it begins after, its path, and how far it was read.
-type LastJournal = (Revision, PathBuf, journal::Read);
+/// The last journal: its base revision, its path, and how far it was read.
+type LastJournal = (Revision, PathBuf, journal::ReadOutcome);
 
 /// Reads the directory, and opens the last journal for appending.
 fn load(
@@ -125,25 +124,25 @@ fn load(
 ) -> Result<DirectoryContent, OpenError> {
     snapshot::remove_unfinished(directory)?;
     let Some((core, last)) = read(directory, settings, progress)? else {
-        return begin_first(directory, settings);
+        return initialise(directory, settings);
     };
     let Some((base, path, read)) = last else {
-        return begin(directory, core);
+        return start_journal(directory, core);
     };
     if read.length == 0 {
         // Not even the header was finished, so nothing was acknowledged in it.
         std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
-        return begin(directory, core);
+        return start_journal(directory, core);
     }
     let journal = Journal::resume(&path, read.length)?;
     if read.format == FORMAT {
         return Ok(DirectoryContent { core, journal });
     }
-    // What comes now may have what the older format has not.
+    // New batches may not fit the older format, so they go into a new journal.
     if base == core.ring.head() {
         std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
     }
-    begin(directory, core)
+    start_journal(directory, core)
 }
 
 /// Reads the newest snapshot and the journals after it; `None` if the directory has neither.
@@ -164,8 +163,7 @@ fn read(
     };
     journals.retain(|(base, _)| *base >= revision);
     for path in journals.iter().map(|(_, path)| path).chain([&path]) {
-        let size = std::fs::metadata(path).map_err(io_error("read the size of", path))?;
-        progress.plan(size.len());
+        progress.plan(files::length(path)?);
     }
     let state = snapshot::read(&path, revision, settings.limits.clone(), progress)?;
     let mut core = Core::at(state, revision, settings);
@@ -195,13 +193,10 @@ fn read(
     Ok(Some((core, last)))
 }
 
-/// Begins a new store: an empty snapshot, so that a journal without one is always
-/// the sign of a loss.
-fn begin_first(
-    directory: &Path,
-    settings: &HistorySettings,
-) -> Result<DirectoryContent, OpenError> {
-    // An empty index must not take the place of the one that the operator meant to open.
+/// Initialises a new store with an empty snapshot, so that a journal without a snapshot always
+/// indicates data loss.
+fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryContent, OpenError> {
+    // Do not silently start empty when the operator meant to open existing data.
     if files::is_raft_node(directory) {
         let path = directory.to_owned();
         return Err(OpenError::RaftNode { path });
@@ -210,11 +205,11 @@ fn begin_first(
     let core = Core::fresh(settings);
     snapshot::write(directory, &core.state, core.ring.head())
         .map_err(io_error("write the first snapshot in", directory))?;
-    begin(directory, core)
+    start_journal(directory, core)
 }
 
-/// Begins a journal at the store's revision.
-fn begin(directory: &Path, core: Core) -> Result<DirectoryContent, OpenError> {
+/// Creates a journal at the store's revision.
+fn start_journal(directory: &Path, core: Core) -> Result<DirectoryContent, OpenError> {
     let head = core.ring.head();
     let journal = Journal::create(directory, head).map_err(io_error(
         "create",

@@ -1,4 +1,4 @@
-//! The store that lives in this process.
+//! The store that runs in this process.
 //!
 //! ```text
 //!  append ──▶ [journal thread: write, fsync] ──▶ history ──▶ watchers
@@ -11,40 +11,40 @@ use async_trait::async_trait;
 use proto_model::{Batch, Cursor, Publisher, Revision};
 
 use crate::batch::{batch_weight, clock, stamped};
-use crate::disk::{Backup, Journaled, OpenError};
+use crate::disk::{Backup, JournalHandle, OpenError};
 use crate::history::{Core, History, HistoryStats};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, WatchStream};
 use crate::{EmbeddedSettings, JournalSettings};
 
 /// An index store in this process, in memory or on a disk.
 ///
-/// In memory it forgets everything when it is dropped; on a disk an acknowledged
-/// batch survives a crash of the process and of the machine.
+/// In memory, all data is lost when the store is dropped. On disk, an acknowledged batch survives a
+/// crash of the process or the machine.
 #[derive(Debug)]
 pub struct EmbeddedStore {
     history: History,
     batch_bytes_max: usize,
     /// Set if batches go through a journal.
-    journaled: Option<Journaled>,
+    journal: Option<JournalHandle>,
 }
 
 impl EmbeddedStore {
     /// A store that keeps nothing after it is dropped.
     ///
-    /// Its revisions start at a number taken from the clock, so that a watcher of an
-    /// earlier store cannot mistake this history for that one.
+    /// Its revisions start at a number taken from the clock, so that a watcher of an earlier store
+    /// cannot resume in this one by mistake.
     #[must_use]
     pub fn in_memory(settings: EmbeddedSettings) -> Self {
         let core = Core::fresh(&settings.history);
         Self {
             history: History::of(core, settings.history),
             batch_bytes_max: settings.batch_bytes_max,
-            journaled: None,
+            journal: None,
         }
     }
 
-    /// Opens the store in `directory`, which is made if it is missing. Reads all
-    /// of it before it returns, so call it off the async threads.
+    /// Opens the store in `directory`, which is created if it is missing. Blocks until all files
+    /// are read, so call it off the async threads.
     ///
     /// # Errors
     /// If another process has it open, or the files are unreadable or damaged.
@@ -54,11 +54,11 @@ impl EmbeddedStore {
         disk: JournalSettings,
     ) -> Result<Self, OpenError> {
         let batch_bytes_max = settings.batch_bytes_max;
-        let (history, journaled) = Journaled::open(directory, settings, disk)?;
+        let (history, journal) = JournalHandle::open(directory, settings, disk)?;
         Ok(Self {
             history,
             batch_bytes_max,
-            journaled: Some(journaled),
+            journal: Some(journal),
         })
     }
 
@@ -74,7 +74,7 @@ impl EmbeddedStore {
         self.history.revision()
     }
 
-    /// A copy of everything, which costs little while it is taken.
+    /// A copy-on-write copy of the whole state.
     #[must_use]
     pub fn backup(&self) -> Backup {
         Backup::of(&self.history)
@@ -85,18 +85,18 @@ impl EmbeddedStore {
         self.history.stats()
     }
 
-    /// Why no more batches are taken; `None` while they are. After an error of the disk the store
-    /// must be opened again.
+    /// Why batches are refused; `None` while the store is open. After a disk error the store must
+    /// be reopened.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
         self.history.closed()
     }
 
-    /// Takes no more batches, ends all watches, and waits until everything is on
-    /// the disk and the directory is free again.
+    /// Refuses further batches, ends all watches, and waits until everything is durable and the
+    /// directory is unlocked.
     pub async fn close(&self) {
-        if let Some(journaled) = &self.journaled {
-            journaled.close().await;
+        if let Some(journal) = &self.journal {
+            journal.close().await;
         }
         self.history.close("the store was shut down");
     }
@@ -110,8 +110,8 @@ impl IndexWriter for EmbeddedStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
         let batch = stamped(batch, clock);
-        match &self.journaled {
-            Some(journaled) => journaled.append(&batch).await,
+        match &self.journal {
+            Some(journal) => journal.append(&batch).await,
             None => self.history.apply(&batch),
         }
     }

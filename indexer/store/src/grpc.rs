@@ -1,4 +1,4 @@
-//! Any store over gRPC: a server for it, and a client that is a store itself.
+//! A store over gRPC: a server for any store, and a client that implements the store traits.
 //!
 //! ```text
 //!  writer ─▶ RemoteStore ──Append──▶ StoreService ─▶ IndexWriter
@@ -24,7 +24,7 @@ pub use server::{StoreService, StoreServiceSettings};
 /// The node at `host:port`, for [`connect_lazy`].
 ///
 /// # Errors
-/// Says what is wrong with the address.
+/// With a description of what is wrong with the address.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     if host_and_port(address).is_none() {
         return Err("expected host:port".to_owned());
@@ -34,7 +34,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     Ok(endpoint.tcp_nodelay(true))
 }
 
-/// A connection to a node, with or without TLS. It is made when it is first used.
+/// A connection to a node, with or without TLS. It connects on first use.
 #[must_use]
 pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&TlsClient>) -> Channel {
     match tls {

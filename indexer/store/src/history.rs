@@ -1,4 +1,4 @@
-//! A history: the state, its recent past, and those who watch it.
+//! A history: the state, its recent deltas, and its watchers.
 //!
 //! ```text
 //!  batches, in order ──▶ Core: state, ring of deltas
@@ -7,9 +7,8 @@
 //!                       watcher ── pulls at its own pace
 //! ```
 //!
-//! Every store that orders whole batches ends here: the embedded one, a Raft
-//! node applying its log, a follower of a Redis stream. Equal batches in equal
-//! order give equal states and equal revisions, wherever they are applied.
+//! Every store applies its ordered batches here: the embedded store, a Raft node, a follower of a
+//! Redis stream. Equal batches in equal order give equal states and equal revisions in all of them.
 //!
 //! Watchers pull. There is no queue per watcher that could fill, and writers never
 //! wait for watchers. A watcher whose position is older than the ring has lagged and
@@ -29,24 +28,24 @@ use tokio::sync::watch;
 
 pub(crate) use self::core::Core;
 pub use self::core::STORE_FULL;
-use self::core::{SharedHistory, now_ms};
+use self::core::SharedHistory;
 use crate::HistorySettings;
+use crate::batch::now_ms;
 use crate::seam::{AppendError, Appended, WatchStream};
 
-/// Revisions per millisecond of the clock that a fresh history leaves free, so
-/// that the next one starts above it.
+/// A fresh history starts at the time in milliseconds times this number, which puts it above the
+/// revisions of earlier histories.
 const REVISIONS_PER_MS: u64 = 1024;
 
-/// A state that batches are applied to and that watchers follow. Clones are the
-/// same history.
+/// A state that batches are applied to and that watchers follow. Clones share one history.
 #[derive(Debug, Clone)]
 pub struct History {
     pub(crate) shared: Arc<SharedHistory>,
 }
 
 impl History {
-    /// The revision for a history that begins now: taken from the clock, so that a
-    /// watcher of an earlier, lost history cannot take this one for that.
+    /// The first revision of a new history. It is taken from the clock, so that a watcher of an
+    /// earlier, lost history cannot resume in the new one by mistake.
     #[must_use]
     pub fn fresh_revision() -> Revision {
         Revision(now_ms().saturating_mul(REVISIONS_PER_MS))
@@ -88,7 +87,7 @@ impl History {
     pub fn replace(&self, state: State, revision: Revision) {
         let old = self.shared.core.lock().replace(state, revision);
         self.shared.changed.send_replace(());
-        // It may be large: give it back outside the lock.
+        // Freeing a large state takes time, so do it outside the lock.
         drop(old);
     }
 
@@ -100,7 +99,7 @@ impl History {
         (core.ring.head(), core.state.clone())
     }
 
-    /// Everything after `after`, then live, as the seam promises.
+    /// See [`IndexWatch::watch`](crate::IndexWatch::watch).
     #[must_use]
     pub fn watch(&self, after: Option<Revision>) -> WatchStream {
         watcher::watch(Arc::clone(&self.shared), after)
@@ -117,7 +116,7 @@ impl History {
                     return;
                 }
             }
-            // The sender lives as long as this, so waiting cannot fail.
+            // The sender lives as long as `self`, so waiting cannot fail.
             let _ = changed.changed().await;
         }
     }
@@ -150,7 +149,7 @@ impl History {
         }
     }
 
-    /// Why no more batches are taken; `None` while they are.
+    /// Why batches are refused; `None` while the history is open.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
         self.shared.core.lock().closed.clone()
@@ -165,14 +164,13 @@ impl History {
     }
 }
 
-/// Counts of a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryStats {
     /// The position of the last batch applied.
     pub revision: Revision,
     /// The oldest position that a watcher can resume from.
     pub resumable: Revision,
-    /// Batches applied since it was opened.
+    /// Batches applied since the history was opened.
     pub batches: u64,
     /// Bytes of recent deltas kept for watchers.
     pub ring_bytes: u64,
@@ -183,6 +181,5 @@ pub struct HistoryStats {
     pub snapshots: u64,
     /// Journals replaced by a snapshot on disk (embedded store only).
     pub compactions: u64,
-    /// What the state holds.
     pub state: StateStats,
 }

@@ -1,10 +1,9 @@
-//! The two seams of the index, and the stores behind them.
+//! The traits that every index store implements, the embedded store, and the gRPC transport.
 //!
-//! [`seam`] is the contract that every store keeps. [`EmbeddedStore`] lives in this
-//! process, in memory or on a disk; [`grpc`] reaches a store in other processes.
-//! [`History`] is the part that all stores share: the state, its recent past and its
-//! watchers. `conformance` tests every implementation. How the embedded store works,
-//! and its files, are in `docs/state.md`.
+//! [`seam`] is the contract of a store. [`EmbeddedStore`] runs in this process, in memory or on
+//! disk; [`grpc`] reaches a store in other processes. [`History`] is the part that all stores
+//! share: the state, recent deltas and watchers. `conformance` tests every implementation.
+//! `docs/state.md` describes the embedded store and its files.
 
 mod batch;
 #[cfg(feature = "conformance")]
@@ -16,7 +15,7 @@ mod history;
 pub mod seam;
 mod settings;
 
-pub use batch::{batch_weight, clock, leaves_times, stamped};
+pub use batch::{batch_weight, clock, needs_store_time, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
 pub use history::{History, HistoryStats, STORE_FULL};

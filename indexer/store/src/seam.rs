@@ -1,4 +1,4 @@
-//! The two seams: what a writer and a reader may rely on, whatever lies behind.
+//! The two store traits: what writers and readers may rely on, whatever the back end.
 //!
 //! ```text
 //!  ingestor ──append(batch)──▶ ┌─────────┐ ──watch(after)──▶ scorer
@@ -22,18 +22,18 @@ use proto_model::{Batch, Delta, Outcome, Revision};
 ///   crash for the embedded store on disk, a minority's loss for Raft).
 /// - **Idempotent**: appending a batch again changes nothing; a batch whose
 ///   outcome is unknown must be appended again as it is.
-/// - **Timed**: times that a batch leaves to the store ([`crate::stamped`]) are
-///   given before it becomes part of the history.
+/// - **Timed**: the store sets the timestamps that a batch leaves to it ([`crate::stamped`]) before
+///   the batch enters the history.
 #[async_trait]
 pub trait IndexWriter: Send + Sync + 'static {
-    /// Appends the batch and says what became of each command, in order.
+    /// Appends the batch and returns the outcome of each command, in order.
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError>;
 }
 
 /// The result of one append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Appended {
-    /// The position after the batch: a watcher that has reached it has seen it.
+    /// The batch's revision. A watcher that has reached it has seen the batch.
     pub revision: Revision,
     /// One per command, in the batch's order.
     pub outcomes: Vec<Outcome>,
@@ -74,7 +74,7 @@ impl AppendError {
 
 /// Follows the history.
 pub trait IndexWatch: Send + Sync + 'static {
-    /// Everything after `after`, then live.
+    /// Streams all changes after `after`, then live changes.
     ///
     /// With `None`, or when the store no longer has the changes after `after`,
     /// the stream begins with a snapshot (`SnapshotBegin`, pieces, `SnapshotEnd`)
@@ -83,33 +83,32 @@ pub trait IndexWatch: Send + Sync + 'static {
     fn watch(&self, after: Option<Revision>) -> WatchStream;
 }
 
-/// What [`IndexWatch::watch`] gives. Ends only with an error.
+/// Ends only with an error.
 pub type WatchStream = BoxStream<'static, Result<WatchItem, WatchError>>;
 
 /// One item of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
-    /// Forget everything: a snapshot follows.
+    /// A snapshot follows: the reader discards its replica.
     SnapshotBegin,
     /// A bounded piece of the snapshot.
     Snapshot(Arc<[Delta]>),
-    /// The snapshot is complete. Its revision.
+    /// The snapshot is complete and holds the state at this revision.
     SnapshotEnd(Revision),
     /// Changes that lead to `revision`.
     Deltas {
         revision: Revision,
-        /// When the store applied them, or a time before at which nothing was
-        /// missing, in milliseconds since the Unix epoch by the clock of the
-        /// process that reads: a client of a store elsewhere translates. 0 if it
-        /// is not known.
+        /// When the store applied the deltas, or an earlier time at which it was known to be up to
+        /// date. Milliseconds since the Unix epoch by the reader's clock (a remote client
+        /// translates the time); 0 if unknown.
         applied_at_ms: u64,
         deltas: Arc<[Delta]>,
     },
     /// Nothing new: the store is alive and at `revision`.
     Heartbeat {
         revision: Revision,
-        /// When, in milliseconds since the Unix epoch by the clock of the process
-        /// that reads. 0 if it is not known.
+        /// When the store was at `revision`. Milliseconds since the Unix epoch by the reader's
+        /// clock; 0 if unknown.
         at_ms: u64,
     },
 }

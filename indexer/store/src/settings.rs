@@ -1,4 +1,4 @@
-//! Settings of histories and of the embedded store, and checks that all stores share.
+//! Settings of histories and of the embedded store, and validation that all stores share.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use indexer_state::StateLimits;
 
-/// Settings of a history: what the state may hold, and what watchers get.
+/// Limits of the state and of its watchers.
 #[derive(Debug, Clone)]
 pub struct HistorySettings {
     pub limits: StateLimits,
-    /// Memory for recent deltas, in bytes. A watcher that was away for longer
-    /// than they reach back starts from a snapshot.
+    /// Memory for recent deltas, in bytes. A watcher that resumes from before the oldest delta gets
+    /// a snapshot.
     pub ring_bytes: usize,
-    /// How long a watch may be silent before it says that it is alive.
+    /// How long a watch may be idle before it sends a heartbeat.
     pub heartbeat: Duration,
     /// Watches open at a time. One more ends at once with `Unavailable`.
     pub watchers_max: usize,
@@ -31,12 +31,11 @@ impl Default for HistorySettings {
     }
 }
 
-/// Settings of an embedded store.
 #[derive(Debug, Clone)]
 pub struct EmbeddedSettings {
     pub history: HistorySettings,
-    /// Largest batch taken, in bytes as [`batch_weight`](crate::batch_weight)
-    /// counts them. Larger ones are refused with `TooLarge`.
+    /// Largest batch accepted, in bytes as [`batch_weight`](crate::batch_weight) counts them.
+    /// Larger ones are refused with `TooLarge`.
     pub batch_bytes_max: usize,
 }
 
@@ -57,7 +56,7 @@ pub struct JournalSettings {
     pub journal_bytes: u64,
     /// Batches waiting for the disk; one more makes `append` wait.
     pub queue: usize,
-    /// Counts what opening the store has read.
+    /// Counts the bytes read while the store opens.
     pub progress: LoadProgress,
 }
 
@@ -71,7 +70,7 @@ impl Default for JournalSettings {
     }
 }
 
-/// How much of its files a store has read since it was started. Clones are the same.
+/// How much of its files a starting store has read. Clones share the counters.
 #[derive(Debug, Clone, Default)]
 pub struct LoadProgress {
     bytes: Arc<LoadedBytes>,
@@ -84,12 +83,12 @@ struct LoadedBytes {
 }
 
 impl LoadProgress {
-    /// So many more bytes are to be read.
+    /// Adds to the bytes expected.
     pub fn plan(&self, bytes: u64) {
         self.bytes.expected.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many more bytes were read.
+    /// Adds to the bytes read.
     pub fn add(&self, bytes: u64) {
         self.bytes.read.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -111,20 +110,8 @@ impl fmt::Display for LoadProgress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", mistakes.join("; "))]
 pub struct InvalidSettings {
-    /// One sentence per mistake: the setting, its value, and what fits.
+    /// One sentence per mistake: the setting, its value, and what is valid.
     pub mistakes: Vec<String>,
-}
-
-impl InvalidSettings {
-    /// # Errors
-    /// If there are mistakes.
-    pub fn unless_none(mistakes: Vec<String>) -> Result<(), Self> {
-        if mistakes.is_empty() {
-            Ok(())
-        } else {
-            Err(Self { mistakes })
-        }
-    }
 }
 
 /// Host and port of `host:port`. An IPv6 host keeps its brackets.

@@ -1,4 +1,4 @@
-//! What histories promise beyond the seams.
+//! Guarantees of `History` beyond those of the store traits.
 
 use std::time::Duration;
 
@@ -129,7 +129,7 @@ async fn a_replaced_state_makes_watchers_start_anew() {
         (all.clone(), revision)
     );
     assert_eq!(read(&node, None).await, (all, revision));
-    // Who stands at the new place goes on, and both histories go on alike.
+    // A watcher at the new revision continues, and both histories stay equal.
     let appended = node.apply(&batch(5)).expect("open");
     assert_eq!(appended, leader.apply(&batch(5)).expect("open"));
     assert_eq!(
@@ -151,7 +151,7 @@ async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
     other.apply(&batch(2)).expect("open");
     let (revision, state) = other.state();
     node.replace(state, revision);
-    // Either it is cut off, or it comes to its end at the old place and then is.
+    // The watcher is cut off either during the old snapshot or after its end.
     let error = loop {
         match next(&mut reading).await {
             Ok(WatchItem::SnapshotEnd(at)) => assert_eq!(at, Revision(101)),

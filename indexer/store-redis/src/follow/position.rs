@@ -18,23 +18,21 @@ pub(super) struct StreamPosition {
 
 #[derive(Debug)]
 enum Replica {
-    /// A state that is not shown yet: it is older than `until`.
+    /// A state that is not served until it reaches `until`.
     Loading { state: Box<State>, until: Revision },
     /// The state that watches are served from.
-    Shown(History),
+    Served(History),
 }
 
-/// What an entry was.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum EntryOutcome {
-    /// The next one.
     Taken,
     /// Entries are missing before this one.
-    Hole,
+    Gap,
 }
 
 impl StreamPosition {
-    /// A state that was loaded and must come to `until` before it is shown.
+    /// A loaded state that must reach `until` before it is served.
     pub(super) fn loaded(state: State, revision: Revision, total: u64, until: Revision) -> Self {
         Self {
             revision,
@@ -47,22 +45,21 @@ impl StreamPosition {
         }
     }
 
-    /// The history, if it is shown.
-    pub(super) fn shown(&self) -> Option<&History> {
+    pub(super) fn served(&self) -> Option<&History> {
         match &self.replica {
-            Replica::Shown(history) => Some(history),
+            Replica::Served(history) => Some(history),
             Replica::Loading { .. } => None,
         }
     }
 
-    /// Redis is now at `revision`. A state that is not shown must reach it first.
+    /// Raises the revision that a loading state must reach.
     pub(super) fn must_reach(&mut self, revision: Revision) {
         if let Replica::Loading { until, .. } = &mut self.replica {
             *until = (*until).max(revision);
         }
     }
 
-    /// Takes the entry if it is the next one.
+    /// Applies the entry if it is the next one.
     pub(super) fn take(&mut self, entry: &StreamEntry) -> Result<EntryOutcome, AppendError> {
         match &entry.what {
             EntryPayload::Batch {
@@ -75,30 +72,29 @@ impl StreamPosition {
             }
             EntryPayload::Epoch { after } if *after == self.revision => {
                 self.epoch = Some(entry.revision.0.to_string());
-                if let Replica::Shown(history) = &self.replica {
-                    // The same state, under the number that all will see it by.
+                if let Replica::Served(history) = &self.replica {
+                    // The state is unchanged, but continues at the epoch's revision.
                     let (_, state) = history.state();
                     history.replace(state, entry.revision);
                 }
             }
             EntryPayload::Batch { .. } | EntryPayload::Epoch { .. } => {
-                return Ok(EntryOutcome::Hole);
+                return Ok(EntryOutcome::Gap);
             }
         }
         self.revision = entry.revision;
         Ok(EntryOutcome::Taken)
     }
 
-    /// Whether a batch follows what was taken. The sum of bytes tells a stream
-    /// that was put back in time and went on with other batches, on the same
-    /// server and so in the same epoch.
+    /// Whether a batch is the next one. The byte total detects a stream that was rolled back and
+    /// continued with other batches on the same server, and so in the same epoch.
     fn is_next(&self, revision: Revision, total: u64, bytes: usize) -> bool {
         revision.0 == self.revision.0 + 1 && total == self.total + bytes as u64
     }
 
-    /// Shows the state if it has come far enough: in `history`, if there is one
-    /// that watches know, or a new one.
-    pub(super) fn show(
+    /// Starts serving a loading state that has reached its target. The state goes into `history` if
+    /// watches already use one, else into a new history.
+    pub(super) fn serve_if_ready(
         &mut self,
         history: Option<History>,
         epoch: &str,
@@ -120,7 +116,7 @@ impl StreamPosition {
             None => History::new(state, self.revision, settings.clone()),
         };
         self.epoch = Some(epoch.to_owned());
-        self.replica = Replica::Shown(history.clone());
+        self.replica = Replica::Served(history.clone());
         Some(history)
     }
 
@@ -132,7 +128,7 @@ impl StreamPosition {
                 }
                 Ok(())
             }
-            Replica::Shown(history) => history.apply(batch).map(drop),
+            Replica::Served(history) => history.apply(batch).map(drop),
         }
     }
 }
@@ -171,17 +167,19 @@ mod tests {
     fn a_state_is_shown_only_once_it_has_come_far_enough() {
         let settings = HistorySettings::default();
         let mut position = position(10, 12);
-        assert!(position.show(None, "e", &settings).is_none());
+        assert!(position.serve_if_ready(None, "e", &settings).is_none());
         assert_eq!(
             position.take(&batch(11)).expect("open"),
             EntryOutcome::Taken
         );
-        assert!(position.show(None, "e", &settings).is_none());
+        assert!(position.serve_if_ready(None, "e", &settings).is_none());
         assert_eq!(
             position.take(&batch(12)).expect("open"),
             EntryOutcome::Taken
         );
-        let history = position.show(None, "e", &settings).expect("is shown");
+        let history = position
+            .serve_if_ready(None, "e", &settings)
+            .expect("is shown");
         assert_eq!((history.revision(), position.total), (Revision(12), 120));
     }
 
@@ -189,10 +187,12 @@ mod tests {
     fn an_epoch_goes_on_only_from_where_the_one_before_ended() {
         let settings = HistorySettings::default();
         let mut position = position(10, 10);
-        let history = position.show(None, "e", &settings).expect("is shown");
+        let history = position
+            .serve_if_ready(None, "e", &settings)
+            .expect("is shown");
         assert_eq!(
             position.take(&epoch(99, 9)).expect("open"),
-            EntryOutcome::Hole
+            EntryOutcome::Gap
         );
         assert_eq!(
             position.take(&epoch(99, 10)).expect("open"),
@@ -200,14 +200,11 @@ mod tests {
         );
         assert_eq!(history.revision(), Revision(99));
         assert_eq!(position.epoch.as_deref(), Some("99"));
-        assert_eq!(
-            position.take(&batch(101)).expect("open"),
-            EntryOutcome::Hole
-        );
+        assert_eq!(position.take(&batch(101)).expect("open"), EntryOutcome::Gap);
         let mut next = batch(100);
         assert_eq!(
             position.take(&next).expect("open"),
-            EntryOutcome::Hole,
+            EntryOutcome::Gap,
             "another sum"
         );
         if let EntryPayload::Batch { total, .. } = &mut next.what {
@@ -224,13 +221,15 @@ mod tests {
             position.take(&batch(11)).expect("open"),
             EntryOutcome::Taken
         );
-        position.show(None, "e", &settings).expect("is shown");
-        // Here 11 had ten bytes; where it had twelve, 12 says so.
+        position
+            .serve_if_ready(None, "e", &settings)
+            .expect("is shown");
+        // Revision 11 had ten bytes here. The total of 12 reveals a stream where it had twelve.
         let mut other = batch(12);
         if let EntryPayload::Batch { total, .. } = &mut other.what {
             *total += 2;
         }
-        assert_eq!(position.take(&other).expect("open"), EntryOutcome::Hole);
+        assert_eq!(position.take(&other).expect("open"), EntryOutcome::Gap);
         assert_eq!(position.revision, Revision(11));
         assert_eq!(
             position.take(&batch(12)).expect("open"),

@@ -1,4 +1,4 @@
-//! Reads the stream, and the checkpoint in force.
+//! Reads the stream and the active checkpoint.
 
 use indexer_state::{Restorer, State};
 use proto_model::{Batch, Revision};
@@ -10,7 +10,6 @@ use crate::link::Link;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, decode_batch, decode_piece};
 
-/// An entry of the stream.
 #[derive(Debug)]
 pub(super) struct StreamEntry {
     pub(super) revision: Revision,
@@ -25,45 +24,45 @@ pub(super) enum EntryPayload {
         total: u64,
         bytes: usize,
     },
-    /// An epoch begins; the one before it ended at this revision.
+    /// An epoch begins; the previous one ended at `after`.
     Epoch { after: Revision },
 }
 
 /// The entries in an answer to XREAD of one stream, oldest first.
 pub(super) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
-    let form = || LinkError::Form {
+    let malformed = || LinkError::Malformed {
         what: "the answer to XREAD",
     };
     let streams = match answer {
         Value::Nil => return Ok(Vec::new()),
         Value::Array(streams) => streams,
-        _ => return Err(form()),
+        _ => return Err(malformed()),
     };
-    let first = streams.into_iter().next().ok_or_else(form)?;
+    let first = streams.into_iter().next().ok_or_else(malformed)?;
     let Value::Array(named) = first else {
-        return Err(form());
+        return Err(malformed());
     };
     match named.into_iter().nth(1) {
         Some(Value::Array(entries)) => entries.into_iter().map(entry).collect(),
-        _ => Err(form()),
+        _ => Err(malformed()),
     }
 }
 
 fn entry(value: Value) -> Result<StreamEntry, LinkError> {
-    let form = || LinkError::Form {
+    let malformed = || LinkError::Malformed {
         what: "an entry of the stream",
     };
     let Value::Array(parts) = value else {
-        return Err(form());
+        return Err(malformed());
     };
     let mut parts = parts.into_iter();
     let (Some(Value::BulkString(id)), Some(Value::Array(fields))) = (parts.next(), parts.next())
     else {
-        return Err(form());
+        return Err(malformed());
     };
     let id = std::str::from_utf8(&id).ok();
     let revision = id.and_then(|id| id.split_once('-')?.0.parse().ok());
-    let revision = Revision(revision.ok_or_else(form)?);
+    let revision = Revision(revision.ok_or_else(malformed)?);
     let (mut batch, mut total, mut after) = (None, None, None);
     let mut fields = fields.into_iter();
     while let (Some(Value::BulkString(name)), Some(Value::BulkString(value))) =
@@ -73,7 +72,7 @@ fn entry(value: Value) -> Result<StreamEntry, LinkError> {
             b"b" => batch = Some((decode_batch(&value)?, value.len())),
             b"t" => total = number(&value),
             b"a" => after = number(&value),
-            _ => return Err(form()),
+            _ => return Err(malformed()),
         }
     }
     let what = match (batch, total, after) {
@@ -85,7 +84,7 @@ fn entry(value: Value) -> Result<StreamEntry, LinkError> {
         (None, None, Some(after)) => EntryPayload::Epoch {
             after: Revision(after),
         },
-        _ => return Err(form()),
+        _ => return Err(malformed()),
     };
     Ok(StreamEntry { revision, what })
 }
@@ -94,19 +93,18 @@ fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Pieces asked for at a time.
+/// Pieces per `MGET`.
 const PIECES_AT_ONCE: u64 = 16;
 
 /// A state and its position.
 pub(super) struct LoadedState {
     pub(super) state: State,
     pub(super) revision: Revision,
-    /// Bytes of all batches up to it.
+    /// Bytes of all batches up to `revision`.
     pub(super) total: u64,
 }
 
-/// Loads the checkpoint that was in force when the history was opened, or begins
-/// empty.
+/// Loads the checkpoint that was active when the history was opened, or an empty state.
 pub(super) async fn load(
     link: &Link,
     keys: &Keys,

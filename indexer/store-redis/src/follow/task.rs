@@ -1,4 +1,4 @@
-//! The loop that follows.
+//! The follower's loop.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -27,16 +27,15 @@ const READ_BYTES: usize = 4 << 20;
 const READ_ENTRIES_MAX: usize = 512;
 
 /// How often Redis is asked for its revision while entries keep coming.
-const ASK: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
-/// Waits between attempts when Redis is away.
+/// Delays between attempts while Redis is unreachable.
 const RETRY: Backoff = Backoff {
     min: Duration::from_millis(50),
     max: Duration::from_secs(1),
 };
 
-/// What follows.
-pub(super) struct Task {
+pub(super) struct FollowerTask {
     shared: Arc<FollowerState>,
     keys: Keys,
     link: Link,
@@ -44,18 +43,18 @@ pub(super) struct Task {
     position: Option<StreamPosition>,
     /// Entries that the next read asks for.
     count: usize,
-    asked: Instant,
+    polled_at: Instant,
 }
 
 /// Why reading the stream ended.
 enum ReadEnd {
-    /// The server may be another, or is not where it should be.
+    /// The server may have changed or lost data.
     OpenAgain,
-    /// What comes next is not what follows.
-    Hole,
+    /// The next entry does not follow the position.
+    Gap,
 }
 
-impl Task {
+impl FollowerTask {
     pub(super) fn new(follower: &StreamFollower) -> Self {
         let shared = Arc::clone(&follower.shared);
         let settings = Arc::clone(&shared.settings);
@@ -65,7 +64,7 @@ impl Task {
             checkpointer: Checkpointer::new(settings, shared.metrics.clone()),
             position: None,
             count: 1,
-            asked: Instant::now(),
+            polled_at: Instant::now(),
             shared,
         }
     }
@@ -73,32 +72,34 @@ impl Task {
     pub(super) async fn run(mut self) {
         let closed = self.shared.closed.clone();
         tokio::select! {
-            () = Box::pin(self.follow_on()) => {}
+            () = Box::pin(self.follow_forever()) => {}
             () = closed.cancelled() => {}
         }
-        if let Some(history) = self.shared.seen.borrow().history.clone() {
+        if let Some(history) = self.shared.status.borrow().history.clone() {
             history.close("the store was shut down");
         }
     }
 
-    /// Follows until it is cancelled, over all losses of Redis.
-    async fn follow_on(&mut self) {
+    /// Follows until cancelled, and reconnects after every failure.
+    async fn follow_forever(&mut self) {
         let mut failures = 0_u32;
         loop {
-            let before = self.shared.seen.borrow().confirmed;
+            let before = self.shared.status.borrow().confirmed;
             match self.follow().await {
                 Ok(ReadEnd::OpenAgain) => {}
-                Ok(ReadEnd::Hole) => self.position = None,
+                Ok(ReadEnd::Gap) => self.position = None,
                 Err(error) => {
                     self.link.disconnect();
                     self.shared.metrics.follow_errors.inc();
                     tracing::warn!(%error, "following Redis was interrupted");
-                    let trouble = Some(error.to_string().into());
-                    self.shared.seen.send_modify(|seen| seen.trouble = trouble);
+                    let last_error = Some(error.to_string().into());
+                    self.shared
+                        .status
+                        .send_modify(|status| status.last_error = last_error);
                 }
             }
-            let got_on = self.shared.seen.borrow().confirmed != before;
-            failures = if got_on {
+            let progressed = self.shared.status.borrow().confirmed != before;
+            failures = if progressed {
                 1
             } else {
                 failures.saturating_add(1)
@@ -107,13 +108,13 @@ impl Task {
         }
     }
 
-    /// Takes up the history and reads on until that ends.
+    /// Opens the history, and reads the stream until it must be reopened or reloaded.
     async fn follow(&mut self) -> Result<ReadEnd, LinkError> {
-        // What was shown must not be followed by anything older.
-        let history = self.shared.seen.borrow().history.clone();
-        let shown = history.map_or(Revision(0), |history| history.revision());
+        // The epoch must continue above every revision already served.
+        let history = self.shared.status.borrow().history.clone();
+        let served = history.map_or(Revision(0), |history| history.revision());
         let asked = Confirmed::now();
-        let opened = open(&self.link, &self.keys, shown).await?;
+        let opened = open(&self.link, &self.keys, served).await?;
         self.shared.metrics.opened(&opened);
         if self.position.is_none() {
             let settings = &self.shared.settings;
@@ -127,10 +128,11 @@ impl Task {
                 opened.revision,
             ));
         }
-        self.show(&opened);
-        // If the position is Redis's own, there is nothing to read.
-        let all = self.position.as_ref().map(|position| position.revision) == Some(opened.revision);
-        self.heard(asked, all);
+        self.serve_if_ready(&opened);
+        // At Redis's own revision the follower is up to date without a read.
+        let up_to_date =
+            self.position.as_ref().map(|position| position.revision) == Some(opened.revision);
+        self.record_reply(asked, up_to_date);
         loop {
             if let Some(ended) = self.read(&opened).await? {
                 return Ok(ended);
@@ -141,7 +143,7 @@ impl Task {
     /// Reads once, and asks Redis for its revision if there was nothing.
     async fn read(&mut self, opened: &Opened) -> Result<Option<ReadEnd>, LinkError> {
         let Some(position) = &self.position else {
-            return Ok(Some(ReadEnd::Hole));
+            return Ok(Some(ReadEnd::Gap));
         };
         let mut command = redis::cmd("XREAD");
         let block = u64::try_from(self.shared.settings.poll.as_millis()).unwrap_or(u64::MAX);
@@ -154,31 +156,31 @@ impl Task {
         if let Some(ended) = self.take(entries) {
             return Ok(Some(ended));
         }
-        self.show(opened);
-        if found == 0 || self.asked.elapsed() > ASK {
-            return self.ask().await;
+        self.serve_if_ready(opened);
+        if found == 0 || self.polled_at.elapsed() > POLL_EVERY {
+            return self.poll_revision().await;
         }
-        self.heard(sent, found < asked_for);
+        self.record_reply(sent, found < asked_for);
         Ok(None)
     }
 
-    /// Shows what was loaded, once it has come to where Redis stood.
-    fn show(&mut self, opened: &Opened) {
+    /// Starts serving a loaded state once it has reached the revision at opening.
+    fn serve_if_ready(&mut self, opened: &Opened) {
         let Some(position) = &mut self.position else {
             return;
         };
         position.must_reach(opened.revision);
-        let (seen, settings) = (&self.shared.seen, &self.shared.settings.history);
-        let known = seen.borrow().history.clone();
-        if let Some(history) = position.show(known, &opened.epoch, settings) {
-            seen.send_modify(|seen| seen.history = Some(history));
+        let (status, settings) = (&self.shared.status, &self.shared.settings.history);
+        let known = status.borrow().history.clone();
+        if let Some(history) = position.serve_if_ready(known, &opened.epoch, settings) {
+            status.send_modify(|status| status.history = Some(history));
         }
     }
 
-    /// Takes the entries of one read.
+    /// Applies the entries of one read.
     fn take(&mut self, entries: Vec<read::StreamEntry>) -> Option<ReadEnd> {
         let Some(position) = &mut self.position else {
-            return Some(ReadEnd::Hole);
+            return Some(ReadEnd::Gap);
         };
         let (mut bytes, count) = (0, entries.len());
         for entry in entries {
@@ -187,12 +189,12 @@ impl Task {
             }
             match position.take(&entry) {
                 Ok(EntryOutcome::Taken) => {}
-                Ok(EntryOutcome::Hole) => {
+                Ok(EntryOutcome::Gap) => {
                     let (at, found) = (position.revision.0, entry.revision.0);
                     tracing::info!(at, found, "the stream does not go on from here; loading");
-                    return Some(ReadEnd::Hole);
+                    return Some(ReadEnd::Gap);
                 }
-                // The history was closed; so is the store.
+                // The history is closed only when the store is.
                 Err(_) => return Some(ReadEnd::OpenAgain),
             }
         }
@@ -205,8 +207,8 @@ impl Task {
     }
 
     /// Asks Redis for its revision, and starts a checkpoint if one is due.
-    async fn ask(&mut self) -> Result<Option<ReadEnd>, LinkError> {
-        self.asked = Instant::now();
+    async fn poll_revision(&mut self) -> Result<Option<ReadEnd>, LinkError> {
+        self.polled_at = Instant::now();
         let mut invocation = POLL.prepare_invoke();
         invocation.key(self.keys.meta());
         let sent = Confirmed::now();
@@ -220,35 +222,40 @@ impl Task {
         let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
         self.shared.metrics.stream(total, checkpoint_total);
         let Some(position) = &self.position else {
-            return Ok(Some(ReadEnd::Hole));
+            return Ok(Some(ReadEnd::Gap));
         };
         if revision < position.revision {
             return Ok(Some(ReadEnd::OpenAgain));
         }
-        let all = revision == position.revision && position.shown().is_some();
-        if let (Some(history), Some(epoch)) = (position.shown(), &position.epoch) {
-            let at = (position.total, checkpoint_total, checkpoint_bytes);
-            self.checkpointer.consider(history, epoch, at);
+        let up_to_date = revision == position.revision && position.served().is_some();
+        if let (Some(history), Some(epoch)) = (position.served(), &position.epoch) {
+            self.checkpointer.start_if_due(
+                history,
+                epoch,
+                position.total,
+                checkpoint_total,
+                checkpoint_bytes,
+            );
         }
-        self.heard(sent, all);
+        self.record_reply(sent, up_to_date);
         Ok(None)
     }
 
-    /// Redis answered what it was asked at `sent`, and perhaps nothing is missing
-    /// as of then.
-    fn heard(&self, sent: Confirmed, all: bool) {
-        let shown = self
+    /// Records a reply to a request made at `sent`. `up_to_date` says that the reply showed nothing
+    /// missing.
+    fn record_reply(&self, sent: Confirmed, up_to_date: bool) {
+        let served = self
             .position
             .as_ref()
-            .is_some_and(|position| position.shown().is_some());
-        self.shared.seen.send_modify(|seen| {
-            seen.heard = Some(Instant::now());
-            seen.trouble = None;
-            if all && shown {
-                seen.confirmed = Some(sent);
+            .is_some_and(|position| position.served().is_some());
+        self.shared.status.send_modify(|status| {
+            status.replied_at = Some(Instant::now());
+            status.last_error = None;
+            if up_to_date && served {
+                status.confirmed = Some(sent);
             }
         });
-        if all && shown {
+        if up_to_date && served {
             let seconds = sent.at_ms as f64 / 1e3;
             self.shared.metrics.confirmed_seconds.set(seconds);
         }

@@ -1,10 +1,10 @@
-//! What scripts answer: a list of texts and numbers, read in order.
+//! Parses script replies: lists of strings and numbers.
 
 use redis::{FromRedisValue, ParsingError, Value};
 
 use crate::error::LinkError;
 
-/// A script's answer, taken apart from the front.
+/// A script's reply, read item by item.
 #[derive(Debug)]
 pub(crate) struct ScriptReply {
     items: std::vec::IntoIter<Value>,
@@ -25,16 +25,22 @@ impl FromRedisValue for ScriptReply {
 impl ScriptReply {
     pub(crate) fn text(&mut self) -> Result<String, LinkError> {
         let value = self.items.next();
-        value.as_ref().and_then(text_of).ok_or(LinkError::Form {
-            what: "a script's answer",
-        })
+        value
+            .as_ref()
+            .and_then(text_of)
+            .ok_or(LinkError::Malformed {
+                what: "a script's answer",
+            })
     }
 
     pub(crate) fn number(&mut self) -> Result<u64, LinkError> {
         let value = self.items.next();
-        value.as_ref().and_then(number_of).ok_or(LinkError::Form {
-            what: "a number in a script's answer",
-        })
+        value
+            .as_ref()
+            .and_then(number_of)
+            .ok_or(LinkError::Malformed {
+                what: "a number in a script's answer",
+            })
     }
 
     /// The next item as it is; `None` at the end.
@@ -62,11 +68,11 @@ fn number_of(value: &Value) -> Option<u64> {
 /// The fields of a hash, and their values.
 pub(crate) type HashFields = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// A hash as scripts give it: field, value, field, value.
+/// Parses a hash as scripts return it: field, value, field, value.
 pub(crate) fn flat_pairs(value: Value) -> Result<HashFields, LinkError> {
-    let form = LinkError::Form { what: "a hash" };
+    let malformed = LinkError::Malformed { what: "a hash" };
     let Value::Array(items) = value else {
-        return Err(form);
+        return Err(malformed);
     };
     let mut bytes = items.into_iter().map(|item| match item {
         Value::BulkString(bytes) => Some(bytes),
@@ -76,7 +82,7 @@ pub(crate) fn flat_pairs(value: Value) -> Result<HashFields, LinkError> {
     while let Some(field) = bytes.next() {
         match (field, bytes.next().flatten()) {
             (Some(field), Some(value)) => pairs.push((field, value)),
-            _ => return Err(form),
+            _ => return Err(malformed),
         }
     }
     Ok(pairs)

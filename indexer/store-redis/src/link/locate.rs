@@ -34,7 +34,7 @@ pub(super) async fn master(
     }
 }
 
-/// Asks one after another, and gives the first answer, or the last error.
+/// Asks the addresses in order. Returns the first answer, or the last error.
 async fn first_of<'a, F>(
     addresses: &'a [String],
     ask: impl Fn(&'a str) -> F,
@@ -86,7 +86,7 @@ async fn owner_of_slot(
         if let [Value::Int(first), Value::Int(last), Value::Array(node), ..] = &range[..]
             && (*first..=*last).contains(&slot)
         {
-            return node_address(node, seed).ok_or(LinkError::Form {
+            return node_address(node, seed).ok_or(LinkError::Malformed {
                 what: "the answer to CLUSTER SLOTS",
             });
         }
@@ -94,7 +94,7 @@ async fn owner_of_slot(
     Err(LinkError::Redis(format!("no node serves slot {slot}")))
 }
 
-/// `host:port` of a node; an empty host is the one that was asked.
+/// `host:port` of a node; an empty host means the seed's host.
 fn node_address(node: &[Value], seed: &str) -> Option<String> {
     let [host, Value::Int(port), ..] = node else {
         return None;
@@ -153,12 +153,12 @@ async fn open(
         .map_err(|error| LinkError::Redis(format!("{address}: {}", LinkError::from(error))))
 }
 
-/// Finds out early whether certificates and keys can be used.
+/// Checks at start-up that certificates and keys are usable.
 pub(crate) async fn check_tls(settings: &RedisSettings) -> Result<(), ConnectError> {
     if settings.tls.is_none() {
         return Ok(());
     }
-    // Fails only if the process has chosen a provider before, which is as good.
+    // Fails only if the process already has a provider, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let built = client(settings, "localhost:1", RedisConnectionInfo::default()).await;
     built.map(drop).map_err(|error| ConnectError::Tls {

@@ -1,4 +1,4 @@
--- Makes a checkpoint the one in force, and removes what it replaces.
+-- Activates a checkpoint, and removes what it replaces.
 -- KEYS: meta, stream, lease, the pieces, the pieces of the checkpoint before
 -- ARGV: token, epoch, number, revision, bytes, total, count of pieces, number of
 --       the checkpoint before, the server's identity
@@ -11,7 +11,7 @@ if meta[4] ~= ARGV[8] or tonumber(meta[5]) >= tonumber(ARGV[4])
   or tonumber(meta[2]) < tonumber(ARGV[4]) then
   return 'older'
 end
--- Pieces are written with an expiry, so that one that is given up leaves nothing.
+-- Pieces are written with a TTL, so that an abandoned checkpoint leaves nothing.
 for i = 4, last do
   if redis.call('EXISTS', KEYS[i]) == 0 then return 'lost' end
 end

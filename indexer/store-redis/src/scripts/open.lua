@@ -1,4 +1,4 @@
--- Takes up the history, and begins a new epoch where Redis is not what it was.
+-- Opens the history, and begins a new epoch if the server changed or lost data.
 -- KEYS: meta, stream
 -- ARGV: a fresh revision, the revision that the caller has seen (or 0), the
 --       server's identity

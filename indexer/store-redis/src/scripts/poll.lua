@@ -1,4 +1,4 @@
--- Where Redis stands, if it is still the server that the epoch began on.
+-- Returns the current revision, if this is still the server that the epoch began on.
 -- KEYS: meta
 -- ARGV: the server's identity
 -- Answer: {'same', epoch, revision, total, cp_total, cp_bytes} or {'server'}

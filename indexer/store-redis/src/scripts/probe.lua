@@ -1,4 +1,4 @@
--- Tries the commands that the store needs, on a key that is gone afterwards.
+-- Tries the commands that the store needs, on a temporary key.
 -- KEYS: the key
 -- Answer: the names of those that are missing or not allowed, as one text
 local key, refused = KEYS[1], {}

@@ -71,7 +71,7 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
     let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
     assert!(entries < sequence, "{entries} of {sequence} are left");
     drop((store, late));
-    // A last checkpoint may still come into force.
+    // A last checkpoint may still be activated.
     let (number, pieces, mut lasting) = loop {
         let (number, pieces) = (meta(&server, "cp").await, meta(&server, "cp_pieces").await);
         let all: Vec<String> = server.ask(&["KEYS", "*checkpoint*"]).await;
@@ -93,8 +93,8 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
     assert_eq!(lasting, expected, "only the checkpoint in force lasts");
 }
 
-/// Without checkpoints the stream grows only so far: nothing is trimmed that no
-/// checkpoint holds; appends are refused, with the reason, until there is one.
+/// Without checkpoints the stream's growth is bounded. Nothing is trimmed; appends are refused,
+/// with the reason, until a checkpoint is written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_stream_refuses_rather_than_forgets() {
     let server = Server::start().await;
@@ -121,7 +121,7 @@ async fn a_full_stream_refuses_rather_than_forgets() {
     assert!(said.contains("stream_bytes_max"), "{said}");
     assert_eq!(meta(&server, "cp").await, 0);
     server.ask::<()>(&["DEL", "{test}:lease"]).await;
-    // Nobody watches: the writer itself has begun to follow.
+    // There is no watch: the writer itself has started the follower.
     let next = append(
         &store,
         &batch(vec![events(&engine, vec![message(sequence, 100)])]),
@@ -134,8 +134,8 @@ async fn a_full_stream_refuses_rather_than_forgets() {
     assert_eq!(reader.index.held(&engine), blocks);
 }
 
-/// A checkpoint of an epoch that is over does not come into force, and one of a
-/// process that lost the lease neither; both are seen by what is in force later.
+/// A checkpoint of an ended epoch, or of a process that lost the lease, is not activated. The
+/// checkpoint that is active afterwards shows this.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
     let mut server = Server::start().await;
@@ -169,7 +169,7 @@ async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
     assert_eq!(fresh.index.held(&engine), 1 + 99 * 50);
 }
 
-/// A checkpoint with a piece missing is not loaded, and why is said.
+/// A checkpoint with a missing piece is not loaded, and the error says why.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_piece_is_said_not_skipped() {
     let server = Server::start().await;

@@ -63,7 +63,7 @@ pub(crate) fn batch(commands: Vec<Command>) -> Batch {
     Batch { commands }
 }
 
-/// Appends as a writer does: again, while that may succeed.
+/// Appends, and retries while the error is retryable.
 pub(crate) async fn append(store: &RedisStore, batch: &Batch) -> Appended {
     let appended = async {
         loop {

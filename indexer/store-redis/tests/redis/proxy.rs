@@ -1,4 +1,4 @@
-//! A way to Redis that can swallow what Redis answers.
+//! A proxy to Redis that can drop replies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +40,7 @@ impl Proxy {
         self.address.clone()
     }
 
-    /// From now on what Redis answers does not arrive.
+    /// Drops all further replies.
     pub(crate) fn swallow_answers(&self) {
         self.deaf.store(true, Ordering::SeqCst);
     }

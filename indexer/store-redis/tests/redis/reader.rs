@@ -1,4 +1,4 @@
-//! A reader that keeps what it is told, and looks that it is never taken back.
+//! A reader that keeps a replica, and checks that its revision never goes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 

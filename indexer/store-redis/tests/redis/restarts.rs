@@ -11,9 +11,8 @@ use crate::support::{Server, connect};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 
-/// A Redis that lost everything is an empty index, not the old one: readers hear
-/// of it under a revision beyond all before, and writers that their publishers
-/// are not known.
+/// A Redis that lost everything is an empty index. Readers get it at a revision above all earlier
+/// ones, and writers find their publishers unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_redis_is_an_empty_index() {
     let mut server = Server::start().await;
@@ -56,9 +55,8 @@ async fn deleted_keys_are_an_empty_index() {
     assert_eq!(reader.index.held(&engine), 0);
 }
 
-/// A Redis that lost its latest data has lost cursors and blocks together: writers
-/// see what is missing and bring it again, and readers never go on from what is
-/// no more.
+/// A Redis that lost its latest data has lost cursors and blocks together. Writers see the gap and
+/// send the messages again, and readers never continue from lost data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_redis_asks_again_for_what_it_lost() {
     let mut server = Server::start().await;
@@ -118,7 +116,7 @@ async fn a_durable_redis_goes_on() {
     assert_eq!(fresh.at, Some(next.revision));
 }
 
-/// While Redis is away, readers are told, not soothed; afterwards all goes on.
+/// While Redis is down, watches fail instead of sending heartbeats. Afterwards they work again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_redis_nobody_is_told_that_all_is_well() {
     let mut server = Server::with(&ALWAYS).await;

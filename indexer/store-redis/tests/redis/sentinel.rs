@@ -106,7 +106,7 @@ async fn a_replica_that_has_all_goes_on() {
     }
     reader.follow(&store, last).await;
     master.kill();
-    // Nobody would acknowledge for a replica any more.
+    // No replica is left to acknowledge commits.
     let mut options = sentinel.options();
     options.replicas_min = 0;
     let after = until_connected(options).await;
@@ -136,7 +136,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
         assert!(begun.elapsed() < PATIENCE, "the replica does not get it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // What follows does not: the replica's process stands still.
+    // Later writes do not, because the replica's process is stopped.
     let pid: String = replica.ask(&["INFO", "server"]).await;
     let pid = pid
         .lines()
@@ -154,7 +154,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
     signal(&pid, "-CONT");
     let gap = append(&store, &one(&engine, 10)).await;
     let expected = gap.outcomes[0].gap.map(|gap| gap.expected);
-    // Bytes that were on their way count as arrived: it may have more than five.
+    // Bytes in flight still arrive, so the replica may have more than five.
     let expected = expected.unwrap_or(10);
     assert!((5..=10).contains(&expected), "{expected}");
     assert!(gap.revision > last);

@@ -1,4 +1,4 @@
-//! Servers that are not fit, and passwords.
+//! Unsuitable servers, and passwords.
 
 use std::path::Path;
 use std::time::Duration;
@@ -166,7 +166,7 @@ async fn a_renewed_password_is_used() {
     append(&store, &one(&publisher(1, 0), 1)).await;
 }
 
-/// Keys of a history without its head are not guessed at.
+/// A history without its `meta` key is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_without_its_meta_key_is_damage() {
     let server = Server::start().await;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use indexer_store_redis::{RedisSettings, RedisStore, Topology};
 use tempfile::TempDir;
 
-/// After this a wait is taken to be in vain.
+/// A test that waits this long is assumed to hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A process that is killed when the test lets go of it, also by a panic.
+/// A process that is killed on drop, also during a panic.
 #[derive(Debug)]
 pub(crate) struct Process(Child);
 

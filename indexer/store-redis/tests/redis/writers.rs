@@ -53,8 +53,8 @@ async fn of_two_writers_of_one_stream_each_message_counts_once() {
     assert_eq!(reader.index.held(&publisher(2, 0)), 200);
 }
 
-/// A writer that never hears what became of its batch appends it again, and it is
-/// a duplicate: what the stream then carries is its numbers only.
+/// A writer that gets no reply appends its batch again. The batch is a duplicate, and the stream
+/// stores its messages without their changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_whose_answer_is_lost_is_a_duplicate_when_repeated() {
     let server = Server::start().await;

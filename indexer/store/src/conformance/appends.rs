@@ -79,7 +79,7 @@ pub async fn revisions_grow_with_every_append(store: impl IndexWriter + IndexWat
     assert!(last < Some(empty.revision));
 }
 
-/// The same batch again is all duplicates, and readers see no difference.
+/// A repeated batch consists of duplicates, and readers see no difference.
 pub async fn a_batch_appended_again_changes_nothing(store: impl IndexWriter + IndexWatch) {
     let messages = (0..20)
         .map(|n| message(n, n, vec![stored(n.checked_sub(1), &[n])]))
@@ -99,7 +99,7 @@ pub async fn a_batch_appended_again_changes_nothing(store: impl IndexWriter + In
     assert_eq!(reader.replica, before);
 }
 
-/// What lies beyond a hole is not applied; once the hole is filled, it is.
+/// Messages beyond a gap are applied only after the gap is filled.
 pub async fn a_gap_is_reported_and_filled(store: impl IndexWriter + IndexWatch) {
     store.append(&one(1, 0, 1, 1)).await.expect("appended");
     let beyond = store
@@ -156,7 +156,7 @@ pub async fn a_restart_ends_what_was_held(store: impl IndexWriter + IndexWatch) 
     assert_eq!(status, Some(Incarnation(2)));
 }
 
-/// A batch beyond the limit is refused for good, and none of it is applied.
+/// A batch over the limit is refused permanently, and none of it is applied.
 pub async fn a_too_large_batch_changes_nothing(store: impl IndexWriter + IndexWatch) {
     let before = store
         .append(&one(1, 0, 1, 1))
@@ -182,7 +182,7 @@ pub async fn a_too_large_batch_changes_nothing(store: impl IndexWriter + IndexWa
     assert_eq!(reader.replica.held(&publisher(1)), 1);
 }
 
-/// A removed endpoint leaves nothing behind, and may come back as a stranger.
+/// A removed endpoint leaves nothing behind, and returns as an unknown publisher.
 pub async fn removed_endpoints_are_forgotten(store: impl IndexWriter + IndexWatch) {
     let mut reader = Reader::new(&store);
     for number in [1, 2] {

@@ -12,8 +12,8 @@ use super::replica::Replica;
 use super::workload::Workload;
 use crate::seam::{IndexWatch, IndexWriter};
 
-/// Several writers that deliver the same streams, each at its own pace and in its
-/// own batches, come to what one writer comes to.
+/// Several writers that deliver the same streams, each at its own pace and in its own batches,
+/// produce the same state as one writer.
 pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     let mut workload = Workload::new(11, 4);
@@ -55,9 +55,8 @@ pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + Ind
     assert_eq!(reader.replica, Replica::of(&oracle));
 }
 
-/// While a writer writes, readers come, read a snapshot and go on: at every
-/// position that a reader reaches, its replica is what the writer's own state
-/// was there.
+/// Readers start from a snapshot while a writer appends. At every revision that a reader reaches,
+/// its replica equals the writer's own state at that revision.
 pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWriter + IndexWatch) {
     const BATCHES: usize = 600;
     let store = Arc::new(store);
@@ -104,14 +103,14 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
     }
 }
 
-/// Reads to the end, once it is known, and keeps what was seen on the way.
+/// Reads until `end` is set and reached. Returns the replica at each revision seen.
 async fn read_all<S: IndexWatch>(
     store: Arc<S>,
     end: Arc<OnceLock<Revision>>,
 ) -> BTreeMap<Revision, Replica> {
     let mut reader = Reader::new(&*store);
     let mut seen = BTreeMap::new();
-    // A heartbeat wakes the reader that was there before the end was known.
+    // A heartbeat wakes a reader that reached `end` before it was set.
     while end.get().is_none_or(|end| reader.at < Some(*end)) {
         let before = reader.at;
         match reader.step().await {
@@ -126,8 +125,8 @@ async fn read_all<S: IndexWatch>(
     seen
 }
 
-/// A reader that does not read holds nobody up. When it wakes it either goes on
-/// or is told that it lagged, and then a new watch brings it to where all are.
+/// A stalled reader delays no writer. When it reads again, it either continues or gets `Lagged` and
+/// catches up through a new watch.
 pub async fn a_reader_that_sleeps_delays_nobody(store: impl IndexWriter + IndexWatch) {
     let mut workload = Workload::new(17, 5).with_routes();
     let first = store

@@ -1,17 +1,17 @@
-//! Cases about what is rare: large batches, resets, losses, parked blocks.
+//! Edge cases: large batches, resets, losses, parked blocks.
 
 use std::sync::Arc;
 
 use proto_model::{Batch, Change, Command, Incarnation, Medium, Publisher, Trust};
 
+use super::append;
 use super::make::{batch, events, message, one, publisher, stored};
-use super::patient::append;
 use super::reader::Reader;
 use crate::batch::batch_weight;
 use crate::seam::{AppendError, IndexWatch, IndexWriter};
 
-/// A batch just below the limit is taken whole, arrives whole, and so does what
-/// a small command makes of it.
+/// A batch just below the limit is accepted and reaches readers whole. So do the many deltas of a
+/// small command that clears its blocks.
 pub async fn a_batch_near_the_limit_arrives_whole(store: impl IndexWriter + IndexWatch) {
     let large = |blocks: u64| {
         let hashes: Vec<u64> = (0..blocks).collect();
@@ -32,7 +32,7 @@ pub async fn a_batch_near_the_limit_arrives_whole(store: impl IndexWriter + Inde
     live.follow(&store, appended.revision).await;
     let held = usize::try_from(blocks).expect("it fits into memory");
     assert_eq!(live.replica.held(&publisher(1)), held);
-    // With a copy elsewhere the cache is not empty, so keys are taken back.
+    // A copy on another medium keeps the cache non-empty, so the clear removes key by key.
     let changes = vec![
         Change::StoredByHash {
             space: 0,
@@ -54,8 +54,8 @@ pub async fn a_batch_near_the_limit_arrives_whole(store: impl IndexWriter + Inde
     assert_eq!(live.replica, late.replica);
 }
 
-/// A reset that several writers ask for happens once; asked for again it does
-/// nothing; and then older clocks are believed.
+/// A reset that several writers request happens once, and repeating it does nothing. Afterwards
+/// older timestamps are accepted.
 pub async fn a_reset_happens_once(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     append(&*store, &one(1, 0, 5_000_000_000, 1)).await;
@@ -86,9 +86,9 @@ pub async fn a_reset_happens_once(store: impl IndexWriter + IndexWatch) {
     assert_eq!(reader.replica.held(&publisher(1)), 1);
 }
 
-/// A loss is said by trust and count, once; what arrives after all is a
-/// duplicate, and what follows is applied.
-pub async fn a_gap_given_up_is_told(store: impl IndexWriter + IndexWatch) {
+/// A loss shows in the trust and is counted once. A lost message that arrives late is a duplicate,
+/// and later messages are applied.
+pub async fn a_gap_given_up_is_reported(store: impl IndexWriter + IndexWatch) {
     let give_up = |number: u32, incarnation, next| {
         batch(vec![Command::Gap {
             publisher: publisher(number),
@@ -105,28 +105,28 @@ pub async fn a_gap_given_up_is_told(store: impl IndexWriter + IndexWatch) {
     append(&store, &one(1, 4, 5, 5)).await;
     let late = append(&store, &one(1, 2, 3, 3)).await.outcomes[0];
     assert_eq!((late.applied, late.duplicates), (0, 1));
-    // A stranger, met in the middle.
-    let stranger = append(&store, &one(2, 9, 9, 9)).await.outcomes[0];
-    assert_eq!(stranger.cursor, None);
+    // An unknown publisher, first seen in the middle of its stream.
+    let unknown = append(&store, &one(2, 9, 9, 9)).await.outcomes[0];
+    assert_eq!(unknown.cursor, None);
     append(&store, &give_up(2, None, 9)).await;
     let last = append(&store, &one(2, 9, 9, 9)).await.revision;
     let mut reader = Reader::new(&store);
     reader.follow(&store, last).await;
-    let told = |number| {
+    let reported = |number| {
         let status = reader
             .replica
             .status(&publisher(number))
             .expect("it is known");
         (status.cursor.trust, status.cursor.next, status.lost)
     };
-    assert_eq!(told(1), (Trust::Suspect, 5, 3));
-    assert_eq!(told(2), (Trust::Partial, 10, 9));
+    assert_eq!(reported(1), (Trust::Suspect, 5, 3));
+    assert_eq!(reported(2), (Trust::Partial, 10, 9));
     assert_eq!(reader.replica.held(&publisher(1)), 2);
     assert_eq!(reader.replica.held(&publisher(2)), 1);
 }
 
-/// Blocks whose parent is not known are counted and not listed; when it comes,
-/// they are listed with it, in the same revision.
+/// Blocks whose parent is unknown are counted but not listed. They are listed in the revision that
+/// stores the parent.
 pub async fn parked_blocks_come_with_their_parent(store: impl IndexWriter + IndexWatch) {
     let name = publisher(1);
     let mut reader = Reader::new(&store);

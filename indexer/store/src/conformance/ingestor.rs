@@ -1,41 +1,40 @@
-//! A writer like an ingestor: late, repeating itself, out of order, but careful.
+//! A simulated ingestor: it repeats and reorders messages, and repairs the gaps that it causes.
 
 use proto_model::{Batch, Command, Outcome};
 
+use super::append;
 use super::fleet::{Fleet, Stream};
 use super::make::events;
-use super::patient::append;
-use super::random::Random;
+use super::workload::Random;
 use crate::seam::IndexWriter;
 
-/// Delivers a fleet's streams. Goes on only from what the store has accepted.
+/// Delivers a fleet's streams. Advances only past what the store has accepted.
 pub(super) struct Ingestor<'a> {
     random: Random,
     fleet: &'a Fleet,
-    places: Vec<Place>,
+    positions: Vec<Position>,
     /// Gaps that the store reported.
     pub(super) gaps: usize,
     /// Messages that the store had already.
     pub(super) duplicates: u32,
-    /// Messages of lives that were over.
+    /// Messages of ended incarnations.
     pub(super) stale: u32,
 }
 
 /// The next message to deliver: indices into the stream.
 #[derive(Clone, Copy, Default)]
-struct Place {
-    life: usize,
+struct Position {
+    incarnation: usize,
     message: usize,
-    /// The life's first message was accepted, so that later ones are taken for
-    /// its own.
+    /// The incarnation's first message was accepted, so the store attributes later ones to it.
     begun: bool,
 }
 
 /// What one command of a batch was made from.
 struct Sent {
     stream: usize,
-    /// Where to go on if all of it was accepted; `None` for what was sent before.
-    then: Option<Place>,
+    /// Where to continue if the whole command is accepted; `None` for a repetition.
+    then: Option<Position>,
 }
 
 impl<'a> Ingestor<'a> {
@@ -43,7 +42,7 @@ impl<'a> Ingestor<'a> {
         Self {
             random: Random::new(seed),
             fleet,
-            places: vec![Place::default(); fleet.streams.len()],
+            positions: vec![Position::default(); fleet.streams.len()],
             gaps: 0,
             duplicates: 0,
             stale: 0,
@@ -62,7 +61,8 @@ impl<'a> Ingestor<'a> {
                 match outcome.gap {
                     Some(_) => self.fill(store, sent.stream, outcome).await,
                     None => {
-                        self.places[sent.stream] = sent.then.unwrap_or(self.places[sent.stream])
+                        self.positions[sent.stream] =
+                            sent.then.unwrap_or(self.positions[sent.stream])
                     }
                 }
             }
@@ -70,11 +70,12 @@ impl<'a> Ingestor<'a> {
         }
     }
 
-    /// Some runs of messages, of different streams, so that one outcome does not
-    /// decide about the next.
+    /// A few runs of messages, each from another stream, so that their outcomes are independent.
     fn next_batch(&mut self) -> Option<(Batch, Vec<Sent>)> {
-        let open = |at: &usize| self.places[*at].life < self.fleet.streams[*at].lives.len();
-        let mut open: Vec<usize> = (0..self.places.len()).filter(open).collect();
+        let open = |at: &usize| {
+            self.positions[*at].incarnation < self.fleet.streams[*at].incarnations.len()
+        };
+        let mut open: Vec<usize> = (0..self.positions.len()).filter(open).collect();
         let (mut commands, mut all) = (Vec::new(), Vec::new());
         for _ in 0..1 + self.random.index(3) {
             if open.is_empty() {
@@ -88,59 +89,65 @@ impl<'a> Ingestor<'a> {
         (!commands.is_empty()).then_some((Batch { commands }, all))
     }
 
-    fn next_run(&mut self, stream: usize) -> (Command, Option<Place>) {
-        let Stream { publisher, lives } = &self.fleet.streams[stream];
-        let at = self.places[stream];
-        let life = &lives[at.life];
+    fn next_run(&mut self, stream: usize) -> (Command, Option<Position>) {
+        let Stream {
+            publisher,
+            incarnations,
+        } = &self.fleet.streams[stream];
+        let at = self.positions[stream];
+        let incarnation = &incarnations[at.incarnation];
         let count = 1 + self.random.index(8);
         if self.random.once_in(6) {
-            // Again, of this life or the one before.
-            let of = at.life - usize::from(at.life > 0 && self.random.once_in(2));
-            let end = if of == at.life {
+            // A repetition, from this incarnation or the previous one.
+            let of = at.incarnation - usize::from(at.incarnation > 0 && self.random.once_in(2));
+            let end = if of == at.incarnation {
                 at.message
             } else {
-                lives[of].len()
+                incarnations[of].len()
             };
             let from = end.saturating_sub(count + self.random.index(8));
-            let again = lives[of][from..end.min(from + count)].to_vec();
+            let again = incarnations[of][from..end.min(from + count)].to_vec();
             return (events(publisher, again), None);
         }
         let mut from = at.message;
         if at.begun && self.random.once_in(6) {
-            // Too early: the store must not take it before the rest.
-            from = (from + 1 + self.random.index(4)).min(life.len() - 1);
+            // Skip ahead: the store must report a gap.
+            from = (from + 1 + self.random.index(4)).min(incarnation.len() - 1);
         }
-        // Only the first message may begin a life.
+        // An incarnation's first message is sent alone.
         let to = if at.begun {
-            (from + count).min(life.len())
+            (from + count).min(incarnation.len())
         } else {
             1
         };
-        let then = Place {
-            life: at.life,
+        let then = Position {
+            incarnation: at.incarnation,
             message: to,
             begun: true,
         };
         (
-            events(publisher, life[from..to].to_vec()),
-            Some(then.wrapped(life.len())),
+            events(publisher, incarnation[from..to].to_vec()),
+            Some(then.wrapped(incarnation.len())),
         )
     }
 
-    /// Goes back to what is missing, or says that it is lost.
+    /// Rewinds to the missing message, or declares it lost.
     async fn fill(&mut self, store: &impl IndexWriter, stream: usize, outcome: &Outcome) {
         self.gaps += 1;
-        let Stream { publisher, lives } = &self.fleet.streams[stream];
-        let place = &mut self.places[stream];
+        let Stream {
+            publisher,
+            incarnations,
+        } = &self.fleet.streams[stream];
+        let position = &mut self.positions[stream];
         let expected = outcome.gap.expect("there is one").expected;
-        let life = &lives[place.life];
-        let found = life.partition_point(|message| message.sequence < expected);
-        place.message = found;
-        if life[found].sequence > expected {
+        let incarnation = &incarnations[position.incarnation];
+        let found = incarnation.partition_point(|message| message.sequence < expected);
+        position.message = found;
+        if incarnation[found].sequence > expected {
             let gap = Command::Gap {
                 publisher: publisher.clone(),
                 incarnation: outcome.cursor.map(|cursor| cursor.incarnation),
-                next: life[found].sequence,
+                next: incarnation[found].sequence,
             };
             append(
                 store,
@@ -153,14 +160,14 @@ impl<'a> Ingestor<'a> {
     }
 }
 
-impl Place {
-    /// Goes on to the next life at the end of one.
+impl Position {
+    /// Moves to the next incarnation after the last message.
     fn wrapped(self, messages: usize) -> Self {
         if self.message < messages {
             return self;
         }
         Self {
-            life: self.life + 1,
+            incarnation: self.incarnation + 1,
             ..Self::default()
         }
     }

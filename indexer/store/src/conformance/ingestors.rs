@@ -6,50 +6,48 @@ use std::sync::{Arc, OnceLock};
 use indexer_state::{State, StateLimits};
 use proto_model::{Batch, Command, Revision};
 
-use super::fleet::{Fleet, Places};
+use super::append;
+use super::fleet::{ExpectedBlocks, Fleet};
 use super::ingestor::Ingestor;
 use super::make::{batch, one, publisher};
-use super::patient::append;
-use super::random::Random;
 use super::reader::Reader;
 use super::replica::Replica;
-use super::workload::Workload;
+use super::workload::{Random, Workload};
 use crate::seam::{IndexWatch, IndexWriter};
 
-/// Ingestors that receive the same streams, repeat themselves and run ahead come
-/// to what one careful writer comes to, through all restarts of the engines; and
-/// nobody ever sees a publisher hold what it did not hold at that place.
+/// Ingestors that receive the same streams, repeat messages and skip ahead produce the same state
+/// as one orderly writer, across engine restarts. At every cursor, readers see exactly what the
+/// publisher held there.
 pub async fn overlapping_ingestors_are_one(store: impl IndexWriter + IndexWatch) {
-    let met = deliver(store, Fleet::new(19, 5, 160)).await;
-    assert!(met.gaps > 0, "no ingestor ran ahead");
-    assert!(met.duplicates > 0, "no ingestor repeated another");
-    assert!(met.stale > 0, "nothing came late");
+    let totals = deliver(store, Fleet::new(19, 5, 160)).await;
+    assert!(totals.gaps > 0, "no ingestor ran ahead");
+    assert!(totals.duplicates > 0, "no ingestor repeated another");
+    assert!(totals.stale > 0, "nothing came late");
 }
 
-/// The same, where messages are lost to all ingestors: each says so, and it
-/// counts once.
+/// The same with messages that all ingestors miss: each reports the loss, and it counts once.
 pub async fn gaps_given_up_by_several_ingestors_count_once(store: impl IndexWriter + IndexWatch) {
     let mut fleet = Fleet::new(23, 5, 160);
     fleet.lose_some(29);
-    let met = deliver(store, fleet).await;
-    assert!(met.gaps > 0, "nothing was lost");
+    let totals = deliver(store, fleet).await;
+    assert!(totals.gaps > 0, "nothing was lost");
 }
 
-/// What the ingestors met.
+/// Totals over all ingestors.
 #[derive(Default)]
-struct Met {
+struct Totals {
     gaps: usize,
     duplicates: u32,
     stale: u32,
 }
 
-async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Met {
+async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Totals {
     let (store, fleet) = (Arc::new(store), Arc::new(fleet));
-    let (alone, places) = fleet.alone();
-    let (places, end) = (Arc::new(places), Arc::new(OnceLock::new()));
+    let (reference, expected) = fleet.reference();
+    let (expected, end) = (Arc::new(expected), Arc::new(OnceLock::new()));
     let reading = |seed| {
-        let (store, places, end) = (Arc::clone(&store), Arc::clone(&places), Arc::clone(&end));
-        tokio::spawn(read(store, places, end, seed))
+        let (store, expected, end) = (Arc::clone(&store), Arc::clone(&expected), Arc::clone(&end));
+        tokio::spawn(read(store, expected, end, seed))
     };
     let readers: Vec<_> = [31, 37, 41].map(reading).into_iter().collect();
     let writing = |seed| {
@@ -57,7 +55,7 @@ async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Met {
         tokio::spawn(async move {
             let mut ingestor = Ingestor::new(seed, &fleet);
             ingestor.run(&*store).await;
-            Met {
+            Totals {
                 gaps: ingestor.gaps,
                 duplicates: ingestor.duplicates,
                 stale: ingestor.stale,
@@ -65,25 +63,25 @@ async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Met {
         })
     };
     let writers: Vec<_> = [43, 47, 53].map(writing).into_iter().collect();
-    let mut met = Met::default();
+    let mut totals = Totals::default();
     for writer in writers {
         let one = writer.await.expect("an ingestor finishes");
-        met.gaps += one.gaps;
-        met.duplicates += one.duplicates;
-        met.stale += one.stale;
+        totals.gaps += one.gaps;
+        totals.duplicates += one.duplicates;
+        totals.stale += one.stale;
     }
     let last = append(&*store, &batch(vec![])).await.revision;
     end.set(last).expect("set once");
     for reader in readers {
-        assert_eq!(reader.await.expect("a reader finishes"), alone);
+        assert_eq!(reader.await.expect("a reader finishes"), reference);
     }
-    met
+    totals
 }
 
-/// Reads to the end, goes away now and then, and checks whatever it sees.
+/// Reads to the end, reconnects at random, and checks every revision that it sees.
 async fn read<S: IndexWatch>(
     store: Arc<S>,
-    places: Arc<Places>,
+    expected: Arc<ExpectedBlocks>,
     end: Arc<OnceLock<Revision>>,
     seed: u64,
 ) -> Replica {
@@ -93,7 +91,7 @@ async fn read<S: IndexWatch>(
         let before = reader.at;
         reader.step_or_resume(&*store).await;
         if reader.at != before {
-            places.check(&reader.replica);
+            expected.check(&reader.replica);
             if random.once_in(20) {
                 reader.resume(&*store);
             }
@@ -102,8 +100,8 @@ async fn read<S: IndexWatch>(
     reader.replica
 }
 
-/// However many write at a time, no two appends have the same revision, and an
-/// append that began after another's answer has a higher one.
+/// Concurrent appends never share a revision, and an append that starts after another has returned
+/// gets a higher one.
 pub async fn revisions_of_concurrent_writers_are_unique(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     let writing = |number: u32| {
@@ -111,7 +109,7 @@ pub async fn revisions_of_concurrent_writers_are_unique(store: impl IndexWriter 
         tokio::spawn(async move {
             let mut revisions = Vec::new();
             for n in 0..30 {
-                // Every third is somebody else's, every fifth is empty.
+                // Every third batch is of a shared publisher, every fifth is empty.
                 let publisher = if n % 3 == 0 { 99 } else { number };
                 let some = if n % 5 == 0 {
                     batch(vec![])
@@ -136,8 +134,8 @@ pub async fn revisions_of_concurrent_writers_are_unique(store: impl IndexWriter 
     assert!(all.last() < Some(&last), "{last:?} is not the last");
 }
 
-/// Endpoints that come and go while others work: what was removed is forgotten,
-/// and the others are untouched.
+/// Endpoints are added and removed while others write. The removed ones leave nothing behind, and
+/// the others are unaffected.
 pub async fn endpoints_removed_under_load_leave_the_others(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     let mut workload = Workload::new(59, 4);

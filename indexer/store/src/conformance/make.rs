@@ -1,4 +1,4 @@
-//! Small batches, made by hand.
+//! Constructors of small batches.
 
 use proto_model::{
     Batch, BlockKey, Change, Command, ContentChain, Endpoint, EngineHash, EventsCommand, Extras,
@@ -75,7 +75,7 @@ pub(super) fn one(number: u32, sequence: u64, timestamp: u64, hash: u64) -> Batc
     )])
 }
 
-/// Blocks whose content is told by their hash.
+/// Blocks whose local hash equals their engine hash.
 pub(super) fn stored(parent: Option<u64>, hashes: &[u64]) -> Change {
     let block = |hash: &u64| StoredBlock {
         hash: EngineHash(*hash),

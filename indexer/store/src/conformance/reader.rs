@@ -8,13 +8,13 @@ use proto_model::Revision;
 use super::replica::Replica;
 use crate::seam::{IndexWatch, WatchError, WatchItem, WatchStream};
 
-/// After this a case is taken to hang. Never waited for when all is well.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A case that waits this long is assumed to hang.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Watches after which a reader is taken never to arrive.
+/// Most watches that one `follow` may open.
 const WATCHES_MAX: usize = 1_000;
 
-/// A reader of one watch after another.
+/// Builds a replica from consecutive watches.
 pub(super) struct Reader {
     stream: WatchStream,
     pub(super) replica: Replica,
@@ -40,7 +40,7 @@ impl Reader {
         }
     }
 
-    /// A reader that stands at `at` with what was there.
+    /// A reader that resumes at `at` with the replica of that revision.
     pub(super) fn resumed(store: &impl IndexWatch, at: Revision, replica: Replica) -> Self {
         let mut reader = Self::new(store);
         (reader.at, reader.replica) = (Some(at), replica);
@@ -48,7 +48,7 @@ impl Reader {
         reader
     }
 
-    /// Watches again from where the reader stands.
+    /// Watches again from the reader's position.
     pub(super) fn resume(&mut self, store: &impl IndexWatch) {
         self.resume_at(store, self.at);
     }
@@ -82,7 +82,7 @@ impl Reader {
 
     /// Reads one item.
     pub(super) async fn step(&mut self) -> Result<(), WatchError> {
-        let next = tokio::time::timeout(PATIENCE, self.stream.next()).await;
+        let next = tokio::time::timeout(TIMEOUT, self.stream.next()).await;
         let item = next
             .expect("a watch is never silent")
             .expect("a watch ends with an error");

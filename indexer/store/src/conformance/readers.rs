@@ -7,8 +7,8 @@ use indexer_state::{State, StateLimits};
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 
+use super::append;
 use super::make::{batch, events, message, publisher, stored};
-use super::patient::append;
 use super::reader::Reader;
 use super::replica::Replica;
 use super::workload::Workload;
@@ -17,8 +17,8 @@ use crate::seam::{IndexWatch, IndexWriter};
 /// What readers would see after each append.
 type Past = Arc<Mutex<BTreeMap<Revision, Replica>>>;
 
-/// Snapshots of many pieces, taken again and again by several readers while
-/// others write: each is the state at its revision, and so is what follows.
+/// Several readers repeatedly take multi-piece snapshots during writes. Each snapshot, and each
+/// revision after it, equals the state at that revision.
 pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + IndexWatch) {
     let (store, past) = (Arc::new(store), Past::default());
     let end = Arc::new(OnceLock::new());
@@ -59,22 +59,22 @@ pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + In
     }
 }
 
-/// Readers go on from every place of the stream, at the same time, and come to
-/// where the one is that never went away; none needs a snapshot.
+/// Readers resume concurrently from many revisions, and reach the same replica as a reader that
+/// never disconnected. None needs a snapshot.
 pub async fn watches_resumed_from_everywhere_meet(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     let mut workload = Workload::new(67, 5).with_routes();
     let mut reader = Reader::new(&*store);
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     let mut last = Revision(0);
     for count in 0..160 {
         last = append(&*store, &workload.next_batch()).await.revision;
         if count % 4 == 0 {
             reader.follow(&*store, last).await;
-            places.push((last, reader.replica.clone()));
+            positions.push((last, reader.replica.clone()));
         }
     }
-    let resumed = places.into_iter().map(|(at, replica)| {
+    let resumed = positions.into_iter().map(|(at, replica)| {
         let store = Arc::clone(&store);
         tokio::spawn(async move {
             let mut reader = Reader::resumed(&*store, at, replica);
@@ -89,7 +89,7 @@ pub async fn watches_resumed_from_everywhere_meet(store: impl IndexWriter + Inde
     reader.follow(&*store, later).await;
     for task in resumed {
         let mut resumed = task.await.expect("a reader finishes");
-        // Some have jumped to the later one already.
+        // Some readers have already reached `later`.
         resumed.follow(&*store, later).await;
         assert_eq!(resumed.snapshots, 0);
         assert!(

@@ -1,4 +1,4 @@
-//! What a reader makes of deltas, and what they promise it.
+//! A reader's replica, which also checks the guarantees of deltas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,9 +9,8 @@ use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, Publisher, Publishe
 /// What a publisher holds.
 pub(super) type Held = BTreeSet<(Medium, BlockKey)>;
 
-/// A reader's replica, as simple as it can be. Two replicas are equal if a
-/// request would get the same answer from both; holder numbers do not count, for
-/// a store may give them out as it likes.
+/// The simplest possible replica. Two replicas are equal if a request would get the same answer
+/// from both. Holder numbers are not compared, because a store may assign them freely.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Replica {
     holders: BTreeMap<Holder, (Publisher, Source)>,
@@ -36,17 +35,16 @@ impl Replica {
         replica
     }
 
-    /// What events told of.
+    /// The number of blocks confirmed by events.
     pub(super) fn held(&self, publisher: &Publisher) -> usize {
         self.held_from(publisher, Source::Confirmed).len()
     }
 
-    /// What events told of.
+    /// The blocks confirmed by events.
     pub(super) fn blocks(&self, publisher: &Publisher) -> Arc<Held> {
         self.held_from(publisher, Source::Confirmed)
     }
 
-    /// What the source told of.
     pub(super) fn held_from(&self, publisher: &Publisher, source: Source) -> Arc<Held> {
         let held = self.held.get(&(publisher.clone(), source));
         held.map(Arc::clone).unwrap_or_default()
@@ -60,7 +58,7 @@ impl Replica {
         self.status.values()
     }
 
-    /// Panics if the delta breaks a promise.
+    /// Panics if the delta breaks a guarantee.
     pub(super) fn apply(&mut self, delta: &Delta) {
         match delta {
             Delta::HolderBegan {

@@ -1,17 +1,16 @@
-//! Cases about routes: what is known of caches from where requests were sent.
+//! Cases about routes: cache contents inferred from where requests were sent.
 
 use std::time::{Duration, Instant};
 
 use proto_model::{BlockKey, Command, RouteKind, RouteRecorded, Source, Timestamp};
 
+use super::append;
 use super::make::{batch, events, keys, message, one, publisher, removed, route, stored};
-use super::patient::append;
 use super::reader::Reader;
 use crate::batch::clock;
 use crate::seam::{IndexWatch, IndexWriter};
 
-/// How many keys the publisher is said to have, by events, by routes that events
-/// will confirm, and by routes alone.
+/// The publisher's number of confirmed, speculative and estimated keys.
 fn held(reader: &Reader, number: u32) -> [usize; 3] {
     let sources = [Source::Confirmed, Source::Speculative, Source::Estimated];
     sources.map(|source| reader.replica.held_from(&publisher(number), source).len())
@@ -21,8 +20,8 @@ fn one_route(number: u32, kind: RouteKind, keys: &[BlockKey]) -> Command {
     Command::RouteRecorded(route(&publisher(number), kind, keys))
 }
 
-/// Routes of both kinds are told beside what events told, also of an endpoint that
-/// never says anything, to readers that are there and to those that come later.
+/// Live and late readers see both kinds of routes beside confirmed blocks, also for an endpoint
+/// that publishes no events.
 pub async fn routes_are_seen_by_watchers(store: impl IndexWriter + IndexWatch) {
     let mut live = Reader::new(&store);
     let first = append(&store, &one(1, 0, 1, 1)).await;
@@ -70,8 +69,8 @@ pub async fn a_route_recorded_again_changes_nothing(store: impl IndexWriter + In
     assert_eq!(held(&reader, 1), [0, 3, 3]);
 }
 
-/// A table of routes has the capacity that the latest route names; what was used
-/// least recently goes first, and of one prompt its tail.
+/// A route table has the capacity of its latest route. It evicts the least recently used keys
+/// first, and a prompt's tail before its head.
 pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + IndexWatch) {
     let (old, new) = (keys(&[1, 2, 3]), keys(&[4, 5, 6]));
     let estimated = |keys: &[BlockKey]| {
@@ -100,8 +99,8 @@ pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + I
     assert_eq!(held(&late), expected);
 }
 
-/// Routes count until their time, by the clock of those who record them, and
-/// estimates as long as there is room.
+/// Routes expire at their time, by the clock of the writers that record them. Estimated routes
+/// without an expiry stay while there is room.
 pub async fn routes_expire_when_they_are_told_to(store: impl IndexWriter + IndexWatch) {
     let expire = |until| {
         batch(vec![Command::Expire {
@@ -131,8 +130,7 @@ pub async fn routes_expire_when_they_are_told_to(store: impl IndexWriter + Index
     assert_eq!(fresh.replica, reader.replica);
 }
 
-/// Times that a batch leaves to the store are those of the store's clock, which all
-/// writers share.
+/// `BY_STORE` timestamps come from the store's clock, which all writers share.
 pub async fn routes_expire_by_the_stores_clock(store: impl IndexWriter + IndexWatch) {
     const MINUTE: u64 = 60_000_000;
     let lasting = |number, micros| {
@@ -163,8 +161,8 @@ pub async fn routes_expire_by_the_stores_clock(store: impl IndexWriter + IndexWa
     }
 }
 
-/// A block that the engine gave up is not claimed by a route that was recorded
-/// before; a new incarnation, and the endpoint's removal, end all routes.
+/// An eviction also removes the block from earlier speculative routes. A new incarnation or the
+/// endpoint's removal ends all routes.
 pub async fn what_events_end_no_route_claims(store: impl IndexWriter + IndexWatch) {
     let prompt = keys(&[1, 2, 3]);
     let hold = message(0, 1, vec![stored(None, &[1, 2, 3])]);

@@ -7,8 +7,8 @@ use super::reader::Reader;
 use super::workload::Workload;
 use crate::seam::{IndexWatch, IndexWriter, WatchError};
 
-/// A watch from nothing begins with a snapshot, also of an empty store, and goes
-/// on with what happens then.
+/// A watch without a position begins with a snapshot, even of an empty store, and continues with
+/// live changes.
 pub async fn a_watch_from_nothing_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
     let mut early = Reader::new(&store);
     early.step().await.expect("an item");
@@ -29,7 +29,7 @@ pub async fn a_watch_from_nothing_gets_a_snapshot(store: impl IndexWriter + Inde
     assert_eq!(late.replica, early.replica);
 }
 
-/// A watch from a known place gets what came after it, once, and no snapshot.
+/// A resumed watch gets each later change once, and no snapshot.
 pub async fn a_resumed_watch_gets_only_what_is_new(store: impl IndexWriter + IndexWatch) {
     let mut reader = Reader::new(&store);
     for n in 0..10 {
@@ -55,9 +55,9 @@ pub async fn a_resumed_watch_gets_only_what_is_new(store: impl IndexWriter + Ind
     assert_eq!(reader.replica, fresh.replica);
 }
 
-/// A reader that stands ahead of this history starts anew; or, of a store of
-/// several nodes, is told that it cannot be served, for this may be a node that is
-/// behind. It is never fed changes, or told that it is up to date.
+/// A reader that is ahead of the history gets a snapshot. A replicated store may answer
+/// `Unavailable` instead, because the node may be lagging. The reader never gets deltas or a
+/// heartbeat first.
 pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + IndexWatch) {
     let revision = store
         .append(&one(1, 0, 0, 0))
@@ -77,7 +77,7 @@ pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + I
     assert_eq!(reader.at, Some(revision));
 }
 
-/// A watch that has nothing to say says so, with the store's position.
+/// An idle watch sends heartbeats with the store's revision.
 pub async fn an_idle_watch_says_that_it_is_alive(store: impl IndexWriter + IndexWatch) {
     let revision = store
         .append(&one(1, 0, 0, 0))
@@ -91,9 +91,9 @@ pub async fn an_idle_watch_says_that_it_is_alive(store: impl IndexWriter + Index
     }
 }
 
-/// A place that the history does not reach back to gets a snapshot and then the
-/// rest, without a hole. Needs a short history.
-pub async fn too_old_a_place_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
+/// A watch from before the oldest kept delta gets a snapshot and then the later changes, without a
+/// gap. Needs a short history.
+pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
     let mut workload = Workload::new(9, 5).with_routes();
     let mut reader = Reader::new(&store);
     let old = store

@@ -3,13 +3,12 @@
 use proto_model::{Batch, Change, Command, Message, RouteKind, RouteRecorded, Timestamp};
 
 use super::make::{batch, events, keys, message, publisher, removed, route, stored};
-use super::random::Random;
 
 /// A few engines with caches of a few blocks.
 pub(super) struct Workload {
     random: Random,
     engines: Vec<Engine>,
-    /// The clock of those who record routes, if any do.
+    /// The clock for routes; `None` if none are recorded.
     routed_at: Option<u64>,
 }
 
@@ -36,8 +35,8 @@ impl Workload {
         }
     }
 
-    /// With routes to the engines, and to one more that never says anything. Only
-    /// for one writer: the order of routes matters.
+    /// Adds routes to the engines, and to one more that publishes no events. Only for a single
+    /// writer, because the order of routes matters.
     pub(super) fn with_routes(self) -> Self {
         Self {
             routed_at: Some(0),
@@ -68,15 +67,15 @@ impl Workload {
             return None;
         }
         if dice < 5 {
-            // From time to time so late that empty tables are let go.
+            // Occasionally so late that empty tables are dropped.
             let late = if dice == 0 { 700 * SECOND } else { 0 };
             let until = Timestamp(at.0 + late);
             return Some(Command::Expire { until });
         }
         let index = self.random.index(self.engines.len() + 1);
         let held = self.engines.get(index).map(|engine| engine.held.as_slice());
-        // What engines hold begins a prompt of its own only here and there, which
-        // is enough: a route is about any keys.
+        // Each hash is keyed as a prompt's first block, so only some keys match the engine's. That
+        // is enough, because a route may have any keys.
         let start = self.random.index(10);
         let hashes = held.unwrap_or(&[1, 2, 3, 4]).iter().skip(start).take(6);
         let heads = hashes.flat_map(|hash| keys(&[*hash]));
@@ -152,5 +151,36 @@ impl Engine {
                 .swap_remove(usize::try_from(at).expect("an index"))
         });
         removed(&taken.collect::<Vec<_>>())
+    }
+}
+
+/// Xorshift, so that a seed gives the same numbers everywhere.
+pub(super) struct Random(u64);
+
+impl Random {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(seed | 1)
+    }
+
+    pub(super) fn number(&mut self) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0
+    }
+
+    /// Below `bound`, which is not 0.
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
+        self.number() % bound
+    }
+
+    /// Below `bound`, which is not 0.
+    pub(super) fn index(&mut self, bound: usize) -> usize {
+        usize::try_from(self.below(bound as u64)).expect("below an index")
+    }
+
+    /// True once in `times`, on average.
+    pub(super) fn once_in(&mut self, times: u64) -> bool {
+        self.below(times) == 0
     }
 }

@@ -1,4 +1,4 @@
-//! Names, the lock, and making changes to a directory durable.
+//! File names, the directory lock, and directory syncs.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,6 @@ use proto_model::Revision;
 
 use super::{OpenError, io_error};
 
-/// What a file in the directory is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileKind {
     Snapshot,
@@ -23,7 +22,7 @@ impl FileKind {
     }
 }
 
-/// `snapshot-00000000000000000042.kva`: sorts as the revisions do.
+/// `snapshot-00000000000000000042.kva`: the padding makes names sort by revision.
 pub(super) fn path(directory: &Path, kind: FileKind, revision: Revision) -> PathBuf {
     directory.join(format!("{}{:020}.kva", kind.prefix(), revision.0))
 }
@@ -34,12 +33,8 @@ pub(super) fn list(
     kind: FileKind,
 ) -> Result<Vec<(Revision, PathBuf)>, OpenError> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
-        let path = entry.map_err(io_error("list", directory))?.path();
-        let name = path
-            .file_name()
-            .and_then(|name| name.to_str())
-            .unwrap_or_default();
+    for path in paths(directory)? {
+        let name = file_name(&path);
         let number = name
             .strip_prefix(kind.prefix())
             .and_then(|rest| rest.strip_suffix(".kva"));
@@ -49,6 +44,24 @@ pub(super) fn list(
     }
     found.sort();
     Ok(found)
+}
+
+pub(super) fn paths(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
+    fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+        .map_err(io_error("list", directory))
+}
+
+/// Empty if the name is not UTF-8.
+pub(super) fn file_name(path: &Path) -> &str {
+    path.file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default()
+}
+
+pub(super) fn length(path: &Path) -> Result<u64, OpenError> {
+    let metadata = fs::metadata(path).map_err(io_error("read the size of", path))?;
+    Ok(metadata.len())
 }
 
 pub(super) fn refuse_file(directory: &Path) -> Result<(), OpenError> {
@@ -69,15 +82,15 @@ pub(super) struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing is not enough: a child that is being started at this moment has
-        // the file too, and the lock with it, until it executes its program.
+        // Closing is not enough: a child process that is being spawned shares the descriptor, and
+        // so the lock, until it calls exec.
         if let Err(error) = self.0.unlock() {
             tracing::warn!(%error, "the store's lock file could not be unlocked");
         }
     }
 }
 
-/// Makes the directory if it is missing, and locks it.
+/// Creates the directory if it is missing, and locks it.
 pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
     refuse_file(directory)?;
     fs::create_dir_all(directory).map_err(io_error("create", directory))?;
@@ -99,12 +112,12 @@ pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
     }
 }
 
-/// Makes names that were created, renamed or removed durable.
+/// Makes file creations, renames and removals durable.
 pub(super) fn sync_directory(directory: &Path) -> std::io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Removes what a newer snapshot has made superfluous: everything older.
+/// Removes all snapshots and journals older than `revision`.
 pub(super) fn remove_before(directory: &Path, revision: Revision) -> Result<(), OpenError> {
     for kind in [FileKind::Journal, FileKind::Snapshot] {
         for (of, path) in list(directory, kind)? {

@@ -1,12 +1,11 @@
-//! Frames: how bytes lie in a file so that damage shows.
+//! The checksummed file layout of journals and snapshots.
 //!
 //! ```text
 //!  file   = magic (8) | format LE (4) | revision LE (8) | check of these LE (8) | frame*
 //!  frame  = length LE (4) | check of length LE (4) | check of payload LE (8) | payload
 //! ```
 //!
-//! The length has a check of its own: a damaged length must not look like a file
-//! that merely ends early.
+//! The length has its own checksum, so that a damaged length does not look like a truncated file.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -15,7 +14,7 @@ use std::path::{Path, PathBuf};
 use proto_model::Revision;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{OpenError, io_error};
+use super::{OpenError, files, io_error};
 
 /// The format that is written. Format 1 is the same without routes, so it is read
 /// too.
@@ -27,7 +26,7 @@ const FORMAT_MIN: u32 = 1;
 /// Bytes before the first frame.
 pub(super) const FILE_HEADER: usize = 28;
 
-/// Of which these are checked by the rest.
+/// Bytes of the file header that its checksum covers.
 const FILE_HEADER_CHECKED: usize = 20;
 
 const FRAME_HEADER: usize = 16;
@@ -39,7 +38,7 @@ const HEADER_SEED: u64 = 0x6b76_6865_6164;
 const LENGTH_SEED: u64 = 0x6b76_6c65_6e00;
 const PAYLOAD_SEED: u64 = 0x6b76_7061_7900;
 
-/// The first bytes of a file that continues from `revision`.
+/// The header of a file that continues from `revision`.
 pub(super) fn file_header(magic: &[u8; 8], revision: Revision) -> Vec<u8> {
     let mut bytes = magic.to_vec();
     bytes.extend_from_slice(&FORMAT.to_le_bytes());
@@ -83,19 +82,15 @@ pub(super) struct FrameReader {
     path: PathBuf,
     file: BufReader<File>,
     format: u32,
-    revision: Revision,
     offset: u64,
     length: u64,
 }
 
-/// What comes next in a file.
 pub(super) enum Frame {
-    /// A whole payload.
     Payload(Vec<u8>),
     /// The file ends between frames.
     End,
-    /// The file ends within a frame, or in zeros: what a crash while the last
-    /// frame was being written leaves behind.
+    /// The file ends within a frame, or in zeros. A crash during the last write leaves this behind.
     Torn,
 }
 
@@ -104,15 +99,11 @@ impl FrameReader {
     /// in its name.
     pub(super) fn open(path: &Path, magic: &[u8; 8], named: Revision) -> Result<Self, OpenError> {
         let file = File::open(path).map_err(io_error("open", path))?;
-        let length = file
-            .metadata()
-            .map_err(io_error("read the size of", path))?
-            .len();
+        let length = files::length(path)?;
         let mut reader = Self {
             path: path.to_owned(),
             file: BufReader::with_capacity(1 << 20, file),
             format: FORMAT,
-            revision: Revision(0),
             offset: 0,
             length,
         };
@@ -137,26 +128,19 @@ impl FrameReader {
             });
         }
         reader.format = seen;
-        reader.revision = Revision(le_u64(revision));
+        let seen = le_u64(revision);
         let (checked, check) = header.split_at(FILE_HEADER_CHECKED);
-        let sound = xxh3_64_with_seed(checked, HEADER_SEED) == le_u64(check);
-        if !sound || reader.revision != named {
+        let intact = xxh3_64_with_seed(checked, HEADER_SEED) == le_u64(check);
+        if !intact || seen != named.0 {
             reader.offset = 0;
-            let seen = reader.revision.0;
             let what = format!("the header (revision {seen}) is damaged or the file was renamed");
             return Err(reader.damaged(what));
         }
         Ok(reader)
     }
 
-    /// The format in the file's header.
     pub(super) fn format(&self) -> u32 {
         self.format
-    }
-
-    /// The revision in the file's header.
-    pub(super) fn revision(&self) -> Revision {
-        self.revision
     }
 
     /// Where the next frame begins.
@@ -198,7 +182,7 @@ impl FrameReader {
         Ok(Frame::Payload(payload))
     }
 
-    /// The error that something at this place cannot be.
+    /// A `Damaged` error at the current offset.
     pub(super) fn damaged(&self, what: String) -> OpenError {
         OpenError::Damaged {
             path: self.path.clone(),

@@ -28,9 +28,9 @@ pub(super) struct Journal {
 /// Why a group was not written.
 #[derive(Debug)]
 pub(super) enum WriteError {
-    /// There is no room. The journal is as it was before.
+    /// The disk is full. The journal is unchanged.
     Full(io::Error),
-    /// What the file holds now is not known: nothing more may be written.
+    /// The file's content is unknown, so nothing more may be written.
     Failed(io::Error),
 }
 
@@ -41,7 +41,7 @@ impl From<io::Error> for WriteError {
 }
 
 impl Journal {
-    /// Begins a journal for what comes after `revision`, durably.
+    /// Durably creates a journal for the batches after `revision`.
     pub(super) fn create(directory: &Path, revision: Revision) -> io::Result<Self> {
         let path = files::path(directory, FileKind::Journal, revision);
         let mut file = OpenOptions::new()
@@ -66,11 +66,7 @@ impl Journal {
             .append(true)
             .open(path)
             .map_err(io_error("open", path))?;
-        let there = file
-            .metadata()
-            .map_err(io_error("read the size of", path))?
-            .len();
-        if there > length {
+        if files::length(path)? > length {
             file.set_len(length)
                 .map_err(io_error("cut the torn end off", path))?;
             file.sync_all().map_err(io_error("flush", path))?;
@@ -119,25 +115,26 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// How far a journal could be read.
-pub(super) struct Read {
+pub(super) struct ReadOutcome {
     /// The format of its header.
     pub(super) format: u32,
     /// Bytes up to the end of the last whole frame.
     pub(super) length: u64,
-    /// Whether something unfinished follows them.
+    /// Whether a torn frame follows.
     pub(super) torn: bool,
 }
 
-/// Gives every batch of the journal to `apply`, which says what revision it got.
+/// Passes every batch of the journal to `apply`, which returns the batch's revision.
 pub(super) fn read(
     path: &Path,
     base: Revision,
     expected: Revision,
     progress: &LoadProgress,
     mut apply: impl FnMut(&Batch) -> Revision,
-) -> Result<Read, OpenError> {
-    if is_unfinished_header(path)? {
-        return Ok(Read {
+) -> Result<ReadOutcome, OpenError> {
+    // A crash may come between a journal's creation and the write of its header.
+    if files::length(path)? < FILE_HEADER as u64 {
+        return Ok(ReadOutcome {
             format: FORMAT,
             length: 0,
             torn: true,
@@ -145,12 +142,12 @@ pub(super) fn read(
     }
     let mut frames = FrameReader::open(path, MAGIC, base)?;
     let format = frames.format();
-    let read = |length, torn| Read {
+    let read = |length, torn| ReadOutcome {
         format,
         length,
         torn,
     };
-    let mut at = frames.revision();
+    let mut at = base;
     if at != expected {
         let (path, expected, found) = (path.to_owned(), expected.0, at.0);
         return Err(OpenError::Hole {
@@ -176,14 +173,6 @@ pub(super) fn read(
     }
 }
 
-/// A crash may come between a journal's creation and its header.
-fn is_unfinished_header(path: &Path) -> Result<bool, OpenError> {
-    let length = std::fs::metadata(path)
-        .map_err(io_error("read the size of", path))?
-        .len();
-    Ok(length < FILE_HEADER as u64)
-}
-
 fn read_group(
     payload: &[u8],
     mut at: Revision,
@@ -199,15 +188,15 @@ fn read_group(
             at.0
         ));
     }
-    while let Some((length, behind)) = rest.split_first_chunk::<4>() {
+    while let Some((length, tail)) = rest.split_first_chunk::<4>() {
         let length = u32::from_le_bytes(*length) as usize;
-        let (bytes, behind) = behind
+        let (bytes, tail) = tail
             .split_at_checked(length)
             .ok_or_else(|| "a batch is longer than its group".to_owned())?;
         let batch: Batch = postcard::from_bytes(bytes)
             .map_err(|error| format!("a batch cannot be read: {error}"))?;
         at = apply(&batch);
-        rest = behind;
+        rest = tail;
     }
     if rest.is_empty() {
         Ok(at)

@@ -17,8 +17,7 @@ const MAGIC: &[u8; 8] = b"KVASNAP\n";
 /// Bytes collected before they are written.
 const BUFFER: usize = 1 << 20;
 
-/// Writes the state at `revision` under another name, and renames it when it is
-/// complete and durable.
+/// Writes the state at `revision` under a temporary name, and renames the file once it is durable.
 pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::Result<()> {
     let path = files::path(directory, FileKind::Snapshot, revision);
     let unfinished = path.with_extension("tmp");
@@ -31,7 +30,7 @@ pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::
     files::sync_directory(directory)
 }
 
-/// The bytes of a snapshot file, about [`BUFFER`] at a time. After an error they are of no use.
+/// The bytes of a snapshot file, about [`BUFFER`] at a time. Discard all of them after an error.
 fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut buffer = file_header(MAGIC, revision);
     let mut pieces = state.image();
@@ -49,8 +48,8 @@ fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<
     })
 }
 
-/// A copy of a history. Its bytes are those of a snapshot file, and a directory with only such a
-/// file is that of an embedded store.
+/// A copy of a history, encoded as a snapshot file. A directory with only that file is a valid
+/// embedded store.
 #[derive(Debug)]
 pub struct Backup {
     revision: Revision,
@@ -71,14 +70,13 @@ impl Backup {
         path.display().to_string()
     }
 
-    /// The bytes, about a megabyte at a time. After an error they are of no use.
+    /// The bytes, about a megabyte at a time. Discard all of them after an error.
     pub fn bytes(&self) -> impl Iterator<Item = io::Result<Vec<u8>>> {
         encode(&self.state, self.revision)
     }
 }
 
-/// Reads a snapshot. It was complete when it got its name, so nothing may be
-/// missing from it.
+/// Reads a snapshot. A snapshot gets its name only when complete, so a torn frame is damage.
 pub(super) fn read(
     path: &Path,
     revision: Revision,
@@ -115,8 +113,7 @@ pub(super) fn read(
 
 /// Fails if a directory without snapshots has one under another name.
 pub(super) fn refuse_renamed(directory: &Path) -> Result<(), OpenError> {
-    for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
-        let path = entry.map_err(io_error("list", directory))?.path();
+    for path in files::paths(directory)? {
         if path.is_file()
             && let Some(revision) = header_revision(&path, MAGIC)
         {
@@ -129,12 +126,8 @@ pub(super) fn refuse_renamed(directory: &Path) -> Result<(), OpenError> {
 
 /// Removes what an interrupted snapshot left behind.
 pub(super) fn remove_unfinished(directory: &Path) -> Result<(), OpenError> {
-    for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
-        let path = entry.map_err(io_error("list", directory))?.path();
-        let name = path
-            .file_name()
-            .and_then(|name| name.to_str())
-            .unwrap_or_default();
+    for path in files::paths(directory)? {
+        let name = files::file_name(&path);
         if name.starts_with("snapshot-") && name.ends_with(".tmp") {
             fs::remove_file(&path).map_err(io_error("remove", &path))?;
         }

@@ -1,13 +1,12 @@
-//! The journal thread: the only writer of the directory and, on a disk, of the
-//! state.
+//! The journal thread: the only writer of a disk-backed store's directory and state.
 //!
 //! ```text
-//!  append ──▶ queue ──▶ take all that wait ──▶ one write, one fsync
-//!                                                 └─▶ apply, tell watchers, answer
+//!  append ──▶ queue ──▶ take all queued ──▶ one write, one fsync
+//!                                              └─▶ apply, notify watchers, reply
 //! ```
 //!
-//! A batch is applied only when it is durable, so no watcher and no snapshot ever
-//! shows a revision that a crash could take back.
+//! A batch is applied only when it is durable, so no watcher or snapshot ever shows a revision that
+//! a crash could undo.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,14 +25,12 @@ use crate::{EmbeddedSettings, History, JournalSettings};
 /// Bytes after which a group takes no further batch.
 const GROUP_BYTES: usize = 16 << 20;
 
-/// The way into the journal thread.
 #[derive(Debug)]
-pub(crate) struct Journaled {
+pub(crate) struct JournalHandle {
     jobs: mpsc::Sender<Job>,
     thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
-/// What the journal thread is asked for.
 #[derive(Debug)]
 enum Job {
     Append {
@@ -44,7 +41,7 @@ enum Job {
     Close,
 }
 
-impl Journaled {
+impl JournalHandle {
     pub(crate) fn open(
         directory: &Path,
         settings: EmbeddedSettings,
@@ -88,16 +85,16 @@ impl Journaled {
             encoded,
             answer,
         };
-        let gone = || AppendError::Closed {
+        let closed = || AppendError::Closed {
             reason: "the journal is closed".to_owned(),
         };
-        self.jobs.send(job).await.map_err(|_| gone())?;
-        answered.await.map_err(|_| gone())?
+        self.jobs.send(job).await.map_err(|_| closed())?;
+        answered.await.map_err(|_| closed())?
     }
 
-    /// Waits until what was asked for before is done and the directory is free.
+    /// Waits until all queued appends are done and the directory is unlocked.
     pub(crate) async fn close(&self) {
-        // An error means that the thread is gone already.
+        // An error means that the thread has already ended.
         let _ = self.jobs.send(Job::Close).await;
         let thread = Arc::clone(&self.thread);
         let join = move || thread.lock().take().map(JoinHandle::join);
@@ -159,7 +156,7 @@ impl JournalWriter {
         self.compactor.wait();
     }
 
-    /// Writes, applies and answers. With a full disk the group is refused, and may come again.
+    /// Writes, applies and replies. On a full disk the group is refused with a retryable error.
     ///
     /// # Errors
     /// If nothing more may be written.
@@ -189,7 +186,7 @@ impl JournalWriter {
         self.compact_if_long()
     }
 
-    /// Goes on in a new journal, and has the old ones replaced by a snapshot.
+    /// If the journal is too long, starts a new one and replaces the old ones by a snapshot.
     fn compact_if_long(&mut self) -> Result<(), String> {
         if self.journal.length() < self.journal_bytes || !self.compactor.is_idle() {
             return Ok(());
@@ -209,7 +206,7 @@ impl JournalWriter {
 
 fn refuse(answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>, error: &AppendError) {
     for answer in answers {
-        // A caller that has gone needs no answer.
+        // The caller may have dropped the receiver.
         let _ = answer.send(Err(error.clone()));
     }
 }
@@ -228,21 +225,20 @@ impl CommitGroup {
     }
 }
 
-/// The compaction that is going on, if any.
+/// Runs one compaction at a time, in its own thread.
 #[derive(Debug, Default)]
 struct Compactor {
     running: Option<JoinHandle<()>>,
 }
 
 impl Compactor {
-    /// Whether another one may start.
     fn is_idle(&self) -> bool {
         self.running.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
     /// Writes `state` as it was at `revision`, then removes everything older.
     ///
-    /// A failure costs nothing but space: the old files are still in force.
+    /// A failure costs only space: the old files stay valid.
     fn start(&mut self, directory: &Path, history: &History, state: State, revision: Revision) {
         self.wait();
         let (directory, history) = (directory.to_owned(), history.clone());
@@ -258,7 +254,6 @@ impl Compactor {
             .ok();
     }
 
-    /// Waits for the compaction that is going on.
     fn wait(&mut self) {
         if let Some(running) = self.running.take()
             && running.join().is_err()

@@ -24,7 +24,7 @@ use crate::{
     AppendError, Appended, IndexWatch, IndexWriter, InvalidSettings, WatchStream, batch_weight,
 };
 
-/// A store behind gRPC, on one node or several. Clones are the same client.
+/// A store behind gRPC, on one node or several. Clones share one client.
 ///
 /// - **Appends** go to the node believed to be the leader. Leader hints are
 ///   followed, also to addresses that are not in the list. The same bytes are sent
@@ -37,7 +37,7 @@ use crate::{
 /// - **Revisions never go back**, neither before `after` nor before what was
 ///   delivered since.
 ///
-/// Only a batch that is too large or malformed fails for good.
+/// Only a batch that is too large or malformed fails permanently.
 ///
 /// Connections are made when they are needed. Use within a Tokio runtime.
 #[derive(Debug, Clone)]

@@ -1,4 +1,4 @@
-//! The server: any writer and any watch as `kvatlas.v1.Store`.
+//! The server: serves any `IndexWriter` and `IndexWatch` as `kvatlas.v1.Store`.
 
 mod calls;
 mod messages;
@@ -25,21 +25,20 @@ use crate::{AppendError, IndexWatch, IndexWriter, WatchError};
 /// Limits of a [`StoreService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreServiceSettings {
-    /// Largest append taken, in bytes on the wire. Give at least what the store takes
-    /// in bytes of [`crate::batch_weight`], which is never less than the wire size.
+    /// Largest append accepted, in bytes on the wire. Set it to at least the store's limit, which
+    /// counts [`crate::batch_weight`]; that weight is never less than the wire size.
     pub batch_bytes_max: usize,
     /// Concurrent appends. Each takes up to three times `batch_bytes_max` of memory.
     pub appends_max: usize,
     /// Appends that wait, unread, for a permit. One more is refused with
     /// `RESOURCE_EXHAUSTED`.
     pub appends_waiting_max: usize,
-    /// How long an append may take before its caller is told that the outcome is not
-    /// known. A shorter `grpc-timeout` counts.
+    /// How long an append may take before its caller gets an unknown outcome. A shorter
+    /// `grpc-timeout` takes precedence.
     pub append_deadline: Duration,
     /// Open watches. One more is refused with `RESOURCE_EXHAUSTED`.
     pub watches_max: usize,
-    /// A watch that takes nothing for this long, while there is something for it, is
-    /// cut off.
+    /// A watch that leaves pending messages unread for this long is cut off.
     pub slow_after: Duration,
 }
 
@@ -56,11 +55,10 @@ impl Default for StoreServiceSettings {
     }
 }
 
-/// A store as a service for tonic's router. Clones are the same service.
+/// A store as a service for tonic's router. Clones share one service.
 ///
-/// An append gets its permit before its bytes are read, so the memory that appends
-/// take is bounded. An append continues when its caller has gone: the deadline ends
-/// the answer, not the work.
+/// An append gets its permit before its bytes are read, which bounds the memory of appends. An
+/// append continues after its caller has disconnected or its deadline has passed.
 #[derive(Clone)]
 pub struct StoreService {
     server: StoreServer<Calls>,
@@ -108,13 +106,13 @@ impl StoreService {
         self.metrics.register(registry);
     }
 
-    /// Takes no more calls and ends all watches with `UNAVAILABLE`, so that clients go
-    /// to another node. Appends under way are still answered.
+    /// Refuses new calls and ends all watches with `UNAVAILABLE`, so that clients move to another
+    /// node. Appends in flight are still answered.
     pub fn drain(&self) {
         self.drain.cancel();
     }
 
-    /// Waits for a permit. The caller's deadline ends the wait by dropping it.
+    /// Waits for a permit. The caller's deadline cancels the wait by dropping the future.
     async fn admit_append(&self) -> Result<AppendPermit, StoreFailure> {
         let permit = match Arc::clone(&self.appends).try_acquire_owned() {
             Ok(permit) => Ok(permit),
@@ -139,7 +137,7 @@ impl StoreService {
     }
 }
 
-/// Not `Closed`: another node serves the client.
+/// Not `Closed`, because the client should retry at another node.
 fn draining() -> StoreFailure {
     StoreFailure::Unavailable {
         message: "this node is shutting down; use another".to_owned(),

@@ -1,7 +1,6 @@
-//! What is behind the lock: the state, the recent past, the pinned snapshot.
+//! The data behind a history's lock: the state, the ring of deltas, the pinned snapshot.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use indexer_state::State;
 use parking_lot::Mutex;
@@ -13,9 +12,10 @@ use super::History;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::HistorySettings;
+use crate::batch::now_ms;
 use crate::seam::Appended;
 
-/// The subject of the finding that a store holds as many blocks as it may.
+/// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
 
 /// Shared by a history, its writers and its watchers. The lock is never
@@ -23,7 +23,7 @@ pub const STORE_FULL: &str = "blocks of the store";
 #[derive(Debug)]
 pub(crate) struct SharedHistory {
     pub(crate) core: Mutex<Core>,
-    /// Tells watchers that there is something new. The value means nothing.
+    /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
     pub(crate) settings: HistorySettings,
 }
@@ -35,19 +35,19 @@ pub(crate) struct Core {
     /// The snapshot that watchers are reading, if any.
     pub(crate) pinned: Option<Arc<PinnedSnapshot>>,
     pub(crate) pinned_readers: usize,
-    /// Why nothing is taken any more.
+    /// Why batches are refused, once the history is closed.
     pub(crate) closed: Option<String>,
     pub(crate) batches: u64,
     pub(crate) watchers: usize,
     pub(crate) watchers_lagged: u64,
     pub(crate) snapshots: u64,
     pub(crate) compactions: u64,
-    /// While the state is at its limit of blocks.
+    /// Set while the state is at its block limit.
     full: Option<Diagnoses>,
 }
 
 impl Core {
-    /// Empty, at a revision beyond any earlier history's.
+    /// An empty state, at a revision above that of any earlier history.
     pub(crate) fn fresh(settings: &HistorySettings) -> Self {
         let state = State::new(settings.limits.clone());
         Self::at(state, History::fresh_revision(), settings)
@@ -73,7 +73,7 @@ impl Core {
         let mut deltas = Vec::new();
         let apply = |command| self.state.apply(command, &mut deltas);
         let outcomes = batch.commands.iter().map(apply).collect();
-        // The clock may be set back; what readers see of it is not.
+        // Keeps timestamps monotonic when the clock is set back.
         let applied_at_ms = now_ms().max(self.ring.last_applied_at_ms());
         let revision = self.ring.push(applied_at_ms, deltas);
         self.batches += 1;
@@ -82,7 +82,7 @@ impl Core {
             .as_ref()
             .is_some_and(|pinned| pinned.revision < self.ring.floor())
         {
-            // Its readers could not continue from it.
+            // The ring lacks the deltas after the snapshot, so its readers could not continue.
             self.pinned = None;
         }
         self.report_full();
@@ -118,7 +118,7 @@ impl Core {
         (old, self.pinned.take())
     }
 
-    /// The snapshot that others are reading already, or a new one.
+    /// The snapshot that other watchers are already reading, or a new one.
     pub(crate) fn pin(&mut self) -> Arc<PinnedSnapshot> {
         let new = || {
             Arc::new(PinnedSnapshot {
@@ -128,12 +128,4 @@ impl Core {
         };
         Arc::clone(self.pinned.get_or_insert_with(new))
     }
-}
-
-/// Milliseconds since the Unix epoch.
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! The recent past: deltas by revision, bounded in bytes.
+//! Recent deltas by revision, bounded in bytes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,16 +28,14 @@ pub(crate) struct Ring {
 /// What comes after a position in the history.
 #[derive(Debug)]
 pub(crate) enum After {
-    /// This.
     Next(Applied),
-    /// Nothing yet.
+    /// Nothing follows yet.
     AtHead,
-    /// It is not known any more, or never was.
+    /// The position is older than the ring, or ahead of it.
     Unknown,
 }
 
 impl Ring {
-    /// Empty, at `at`.
     pub(crate) fn new(at: Revision, bytes_max: usize) -> Self {
         Self {
             items: VecDeque::new(),
@@ -64,8 +62,8 @@ impl Ring {
         self.items.back().map_or(0, |item| item.applied_at_ms)
     }
 
-    /// Adds the next revision, and forgets old ones to stay in bounds; even the
-    /// new one, if it alone is too large.
+    /// Adds the next revision, and evicts the oldest ones to stay within `bytes_max`. A revision
+    /// that alone exceeds the limit is evicted at once.
     pub(crate) fn push(&mut self, applied_at_ms: u64, deltas: Vec<Delta>) -> Revision {
         let revision = Revision(self.head().0 + 1);
         let weigh = |delta| size_of::<Delta>() + delta_weight(delta);
@@ -87,7 +85,7 @@ impl Ring {
         revision
     }
 
-    /// Forgets everything and continues from `at`.
+    /// Empties the ring and continues from `at`.
     pub(crate) fn restart(&mut self, at: Revision) {
         self.items.clear();
         (self.floor, self.bytes) = (at, 0);

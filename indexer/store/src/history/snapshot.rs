@@ -11,7 +11,7 @@ const PIECE_KEYS: usize = 4096;
 /// Deltas after which a piece is closed.
 const PIECE_DELTAS: usize = 512;
 
-/// Shared by all watchers that begin while it is kept.
+/// Shared by all watchers that start while it is pinned.
 #[derive(Debug)]
 pub(crate) struct PinnedSnapshot {
     pub(crate) state: State,
@@ -30,7 +30,7 @@ impl PinnedSnapshot {
     /// The pieces that follow `after`: those of one large publisher, or one piece
     /// with many small ones.
     pub(crate) fn pieces(&self, after: Option<&Publisher>) -> Pieces {
-        let mut piece = Piece::default();
+        let mut piece = PieceBuilder::default();
         let mut last = after;
         while piece.done.is_empty() {
             let Some(publisher) = self.state.next_publisher(last) else {
@@ -53,13 +53,13 @@ impl PinnedSnapshot {
 }
 
 #[derive(Default)]
-struct Piece {
+struct PieceBuilder {
     open: Vec<Delta>,
     keys: usize,
     done: Vec<Arc<[Delta]>>,
 }
 
-impl Piece {
+impl PieceBuilder {
     fn push(&mut self, delta: Delta) {
         if let Delta::Stored { keys, .. } = &delta {
             self.keys += keys.len();

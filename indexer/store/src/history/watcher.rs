@@ -7,9 +7,10 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::{SharedHistory, now_ms};
+use super::core::SharedHistory;
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
+use crate::batch::now_ms;
 use crate::seam::{WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Revision>) -> WatchStream {
@@ -18,9 +19,9 @@ pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Revision>) -> Watc
         shared,
         changed,
         phase: WatchPhase::Start(after),
-        open: None,
+        guard: None,
     };
-    // Ends after an error, and drops the watcher before it is returned.
+    // The stream ends after an error, and drops the watcher before yielding that error.
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
         let item = watcher.next().await;
         item.map(|item| Some((item, watcher)))
@@ -31,17 +32,17 @@ struct HistoryWatcher {
     shared: Arc<SharedHistory>,
     changed: watch::Receiver<()>,
     phase: WatchPhase,
-    open: Option<Open>,
+    guard: Option<WatchGuard>,
 }
 
 enum WatchPhase {
     /// Nothing was read yet.
     Start(Option<Revision>),
     Snapshot(Snapshot),
-    /// Everything up to here was delivered. `quiet` until something was said.
+    /// Everything up to `at` was delivered.
     Live {
         at: Revision,
-        quiet: bool,
+        heartbeat_due: bool,
     },
 }
 
@@ -55,28 +56,28 @@ struct Snapshot {
     last: Option<Publisher>,
     pieces: VecDeque<Arc<[Delta]>>,
     complete: bool,
-    _reading: Reading,
+    _guard: SnapshotGuard,
 }
 
 /// Counts an open watch.
-struct Open(Arc<SharedHistory>);
+struct WatchGuard(Arc<SharedHistory>);
 
-impl Drop for Open {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.0.core.lock().watchers -= 1;
     }
 }
 
 /// Counts a reader of the pinned snapshot; the last one drops the snapshot.
-struct Reading(Arc<SharedHistory>);
+struct SnapshotGuard(Arc<SharedHistory>);
 
-impl Drop for Reading {
+impl Drop for SnapshotGuard {
     fn drop(&mut self) {
         let mut core = self.0.core.lock();
         core.pinned_readers -= 1;
         let last = core.pinned_readers == 0;
         let unread = core.pinned.take_if(|_| last);
-        // It may be large: give it back outside the lock.
+        // Freeing a large state takes time, so do it outside the lock.
         drop(core);
         drop(unread);
     }
@@ -112,11 +113,14 @@ impl HistoryWatcher {
             return Err(WatchError::Unavailable { reason });
         }
         core.watchers += 1;
-        self.open = Some(Open(Arc::clone(&self.shared)));
+        self.guard = Some(WatchGuard(Arc::clone(&self.shared)));
         if let Some(at) = after
             && !matches!(core.ring.after(at), After::Unknown)
         {
-            self.phase = WatchPhase::Live { at, quiet: true };
+            self.phase = WatchPhase::Live {
+                at,
+                heartbeat_due: true,
+            };
             return Ok(None);
         }
         let pinned = core.pin();
@@ -128,7 +132,7 @@ impl HistoryWatcher {
             last: None,
             pieces: VecDeque::new(),
             complete: false,
-            _reading: Reading(Arc::clone(&self.shared)),
+            _guard: SnapshotGuard(Arc::clone(&self.shared)),
         });
         Ok(Some(WatchItem::SnapshotBegin))
     }
@@ -142,7 +146,10 @@ impl HistoryWatcher {
         }
         let at = snapshot.revision;
         if snapshot.complete {
-            self.phase = WatchPhase::Live { at, quiet: false };
+            self.phase = WatchPhase::Live {
+                at,
+                heartbeat_due: false,
+            };
             return Ok(Some(WatchItem::SnapshotEnd(at)));
         }
         let Some(pinned) = snapshot.pinned.upgrade() else {
@@ -150,39 +157,39 @@ impl HistoryWatcher {
         };
         let last = snapshot.last.take();
         // Copying and sorting a large publisher's keys takes milliseconds.
-        let made = tokio::task::spawn_blocking(move || pinned.pieces(last.as_ref())).await;
-        let made = made.map_err(|error| WatchError::Unavailable {
+        let next = tokio::task::spawn_blocking(move || pinned.pieces(last.as_ref())).await;
+        let next = next.map_err(|error| WatchError::Unavailable {
             reason: error.to_string(),
         })?;
-        snapshot.pieces = made.pieces.into();
-        snapshot.complete = made.last.is_none();
-        snapshot.last = made.last;
+        snapshot.pieces = next.pieces.into();
+        snapshot.complete = next.last.is_none();
+        snapshot.last = next.last;
         Ok(None)
     }
 
     async fn next_of_ring(&mut self) -> Result<Option<WatchItem>, WatchError> {
-        let WatchPhase::Live { at, quiet } = &mut self.phase else {
+        let WatchPhase::Live { at, heartbeat_due } = &mut self.phase else {
             return Ok(None);
         };
         self.changed.mark_unchanged();
-        let said_nothing = std::mem::replace(quiet, false);
-        match look(&self.shared, *at) {
-            Look::Applied(item, revision) => {
+        let was_due = std::mem::replace(heartbeat_due, false);
+        match read_ring(&self.shared, *at) {
+            RingRead::Applied(item, revision) => {
                 *at = revision;
                 return Ok(Some(item));
             }
-            Look::Lagged => {
+            RingRead::Lagged => {
                 let at = *at;
                 return Err(self.lagged(at));
             }
-            Look::Closed(reason) => return Err(WatchError::Closed { reason }),
-            // A reader that resumes should know at once that it is up to date.
-            Look::Nothing(heartbeat) if said_nothing => return Ok(Some(heartbeat)),
-            Look::Nothing(_) => {}
+            RingRead::Closed(reason) => return Err(WatchError::Closed { reason }),
+            // A resumed or idle watch tells its reader that it is up to date.
+            RingRead::UpToDate(heartbeat) if was_due => return Ok(Some(heartbeat)),
+            RingRead::UpToDate(_) => {}
         }
         let waited = tokio::time::timeout(self.shared.settings.heartbeat, self.changed.changed());
         if waited.await.is_err() {
-            *quiet = true;
+            *heartbeat_due = true;
         }
         Ok(None)
     }
@@ -194,20 +201,20 @@ impl HistoryWatcher {
 }
 
 /// What the ring has for a watcher.
-enum Look {
+enum RingRead {
     Applied(WatchItem, Revision),
-    Nothing(WatchItem),
+    UpToDate(WatchItem),
     Lagged,
     Closed(String),
 }
 
-fn look(shared: &SharedHistory, at: Revision) -> Look {
+fn read_ring(shared: &SharedHistory, at: Revision) -> RingRead {
     let core = shared.core.lock();
     match core.ring.after(at) {
         After::Next(applied) => {
             let revision = applied.revision;
             let (applied_at_ms, deltas) = (applied.applied_at_ms, applied.deltas);
-            Look::Applied(
+            RingRead::Applied(
                 WatchItem::Deltas {
                     revision,
                     applied_at_ms,
@@ -216,12 +223,12 @@ fn look(shared: &SharedHistory, at: Revision) -> Look {
                 revision,
             )
         }
-        After::Unknown => Look::Lagged,
+        After::Unknown => RingRead::Lagged,
         After::AtHead => match &core.closed {
-            Some(reason) => Look::Closed(reason.clone()),
+            Some(reason) => RingRead::Closed(reason.clone()),
             None => {
                 let at_ms = now_ms().max(core.ring.last_applied_at_ms());
-                Look::Nothing(WatchItem::Heartbeat {
+                RingRead::UpToDate(WatchItem::Heartbeat {
                     revision: at,
                     at_ms,
                 })

@@ -143,7 +143,7 @@ fn empty_journal(revision: u64) -> Vec<u8> {
     bytes
 }
 
-/// A torn end is a crash's doing only in the last journal.
+/// A crash can tear only the last journal.
 #[tokio::test]
 async fn a_journal_with_a_successor_must_be_whole() {
     let directory = tempfile::tempdir().expect("a directory");

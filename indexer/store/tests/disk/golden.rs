@@ -62,7 +62,7 @@ async fn routes_are_not_added_to_a_journal_of_format_1() {
     }
 }
 
-/// Writes the golden directory of the format in force; run by hand, once.
+/// Writes the golden directory of the current format; run by hand, once.
 #[tokio::test]
 #[ignore = "writes testdata; for a new format only"]
 async fn write_format_2() {

@@ -1,4 +1,4 @@
-//! Batches that tell apart, and a store's content as text.
+//! Distinguishable batches, and a store's content as text.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ pub(crate) fn open_with(directory: &Path, journal_bytes: u64) -> Result<Embedded
     EmbeddedStore::open(directory, EmbeddedSettings::default(), disk)
 }
 
-/// What a new reader is told, one line per delta.
+/// A new reader's snapshot, one line per delta.
 pub(crate) async fn content(store: &EmbeddedStore) -> Vec<String> {
     let mut watch = store.watch(None);
     let mut lines = Vec::new();

@@ -131,7 +131,7 @@ async fn a_deadline_ends_the_answer_and_not_the_append() {
         gate.entered.load(Ordering::Relaxed) == 1
     })
     .await;
-    // Its place is taken until it is done.
+    // The append holds its permit until it is done.
     let status = append(&gate.client, 1)
         .await
         .expect("runs")

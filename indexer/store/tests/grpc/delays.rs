@@ -1,4 +1,4 @@
-//! Items that were held up on the way carry it, whatever the node's clock shows.
+//! An item's timestamp shows its delay in transit, whatever the node's clock skew.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! A store that has much to say, made of nothing.
+//! A mock store that generates large amounts of deltas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Bytes from anybody.
+//! Malformed requests.
 
 use bytes::Bytes;
 use indexer_store::IndexWriter;

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-/// After this a test is taken to hang. Never waited for when all is well.
+/// A test that waits this long is assumed to hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Ends with its last connection when it is dropped.
@@ -79,7 +79,7 @@ pub(crate) fn metric(registry: &Registry, name: &str) -> f64 {
     value.parse().expect("a number after the name")
 }
 
-/// A store in memory whose watches say often that they live.
+/// A store in memory with frequent heartbeats.
 pub(crate) fn embedded() -> Arc<EmbeddedStore> {
     let options = EmbeddedSettings {
         history: quick(),

@@ -71,7 +71,7 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
         .expect("its place is given up");
     other.step().await.expect("a heartbeat");
     until_cut_off(&node).await;
-    // When the slow one reads, it gets what was on its way, and is told.
+    // When the slow watcher reads, it gets the messages in flight and then the error.
     let ended = async {
         loop {
             match slow.message().await {

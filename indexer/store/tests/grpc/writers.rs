@@ -1,4 +1,4 @@
-//! Writers that do not do what they should.
+//! Misbehaving writers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +8,7 @@ use indexer_store::{AppendError, Appended, EmbeddedStore, IndexWriter};
 use proto_model::Batch;
 use tokio::sync::Semaphore;
 
-/// Says that somebody else leads.
+/// Redirects to another leader.
 pub(crate) struct Follower {
     pub(crate) leader: Option<String>,
     pub(crate) asked: Arc<AtomicUsize>,

@@ -1,4 +1,4 @@
-//! One append: to the leader, wherever it is.
+//! One append, retried across nodes until the leader accepts it.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
 use crate::{AppendError, Appended};
 
-/// Leader hints followed in a row. Nodes that name each other do not know the leader.
+/// Most leader hints followed in a row, because nodes without a leader may name each other.
 const HINTS_MAX: usize = 4;
 
-/// The answer to an append has some bytes per command.
+/// The response to an append takes a few bytes per command.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// An attempt with less time says nothing, and would hide why the one before failed.
-const LEAST_ATTEMPT: Duration = Duration::from_millis(10);
+/// A shorter attempt would only time out, and hide why the previous one failed.
+const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
-/// Sends the batch until it is taken, refused for good, or the deadline has passed.
+/// Sends the batch until it is accepted, refused permanently, or the deadline has passed.
 pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
     let begun = Instant::now();
     let attempts = Attempts {
@@ -87,16 +87,16 @@ impl Attempts<'_> {
             if self.tried + 1 >= nodes.len() || self.begun.elapsed() >= SLOW {
                 self.client.warnings.warn(&self.target, &failure);
             }
-            let pause = match self.judge(&failure) {
+            let pause = match self.next_step(&failure) {
                 Next::GiveUp(error) => return Err(error),
                 Next::Hint(address) => {
                     self.client.metrics.redirects.inc();
                     self.hints += 1;
-                    self.go_to(address);
+                    self.switch_to(address);
                     false
                 }
                 Next::OtherNode => {
-                    self.go_to(nodes.after(&self.target).to_owned());
+                    self.switch_to(nodes.after(&self.target).to_owned());
                     self.tried += 1;
                     self.tried >= nodes.len()
                 }
@@ -106,9 +106,9 @@ impl Attempts<'_> {
                 (self.tried, self.hints) = (0, 0);
                 pauses += 1;
                 let delay = self.client.settings.backoff.delay(pauses);
-                sleep(delay.min(self.left())).await;
+                sleep(delay.min(self.time_left())).await;
             }
-            if self.left() < LEAST_ATTEMPT {
+            if self.time_left() < ATTEMPT_MIN {
                 let waited = self.client.settings.append_deadline;
                 let reason = format!("not taken within {waited:?}; last: {failure}");
                 return Err(AppendError::Unavailable { reason });
@@ -121,8 +121,8 @@ impl Attempts<'_> {
         self.client.metrics.attempts.inc();
         let channel = nodes.connection(&self.target, settings);
         let channel = channel.map_err(unavailable)?;
-        let limit = settings.append_attempt.min(self.left());
-        let limit = limit.max(LEAST_ATTEMPT);
+        let limit = settings.append_attempt.min(self.time_left());
+        let limit = limit.max(ATTEMPT_MIN);
         let mut request = Request::new(self.request.clone());
         request.set_timeout(limit);
         inject_current(request.metadata_mut().as_mut());
@@ -137,7 +137,7 @@ impl Attempts<'_> {
         Ok(Appended { revision, outcomes })
     }
 
-    fn judge(&self, failure: &StoreFailure) -> Next {
+    fn next_step(&self, failure: &StoreFailure) -> Next {
         match failure {
             StoreFailure::NotLeader {
                 leader: Some(leader),
@@ -154,7 +154,7 @@ impl Attempts<'_> {
         }
     }
 
-    /// The server may leave sizes out; then the batch's own size is over the limit.
+    /// The server may omit the sizes; then the limit is taken to be just below the batch's size.
     fn too_large(&self, bytes: u64, limit: u64) -> AppendError {
         let known = |value| usize::try_from(value).ok().filter(|value| *value > 0);
         let bytes = known(bytes).unwrap_or_else(|| self.request.len());
@@ -162,12 +162,12 @@ impl Attempts<'_> {
         AppendError::TooLarge { bytes, limit }
     }
 
-    fn go_to(&mut self, address: String) {
+    fn switch_to(&mut self, address: String) {
         self.client.nodes.replace_leader(&self.target, &address);
         self.target = address;
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         let deadline = self.client.settings.append_deadline;
         deadline.saturating_sub(self.begun.elapsed())
     }

@@ -1,27 +1,26 @@
-//! Times of a node's clock, translated to this process's.
+//! Translates timestamps from a node's clock to this process's clock.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::WatchItem;
+use crate::batch::now_ms;
 
-/// The smallest offset is taken over this window and the one before it. Older ones
-/// are forgotten, because clocks drift and are set.
+/// The smallest offset is taken over the current window and the previous one. Older offsets are
+/// dropped, because clocks drift and get adjusted.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// One node's clock as seen over one watch of it.
+/// Estimates one node's clock from the items of one watch.
 ///
-/// The offset of an item is the local time when it was read, less the time that it
-/// carries. That is the difference of the clocks plus the time on the way. The
-/// smallest offset is taken for an item without delay, so whatever another item has
-/// beyond it is that item's delay. A delay that all items share cannot be told from
-/// a difference of the clocks.
+/// An item's offset is the local time of its arrival minus its timestamp: the clock skew plus the
+/// transit time. The item with the smallest offset is assumed to have no delay, so any larger
+/// offset is delay. A delay common to all items is indistinguishable from skew.
 #[derive(Debug)]
 pub(super) struct NodeClock {
     begin: Instant,
-    /// The smallest offset of the window before.
-    before: Option<i64>,
+    /// The smallest offset of the previous window.
+    previous: Option<i64>,
     current: Option<MinOffset>,
 }
 
@@ -35,13 +34,12 @@ impl NodeClock {
     pub(super) fn new() -> Self {
         Self {
             begin: Instant::now(),
-            before: None,
+            previous: None,
             current: None,
         }
     }
 
-    /// The item with the time that it carries as this process's clock would have
-    /// shown it, as nearly as can be known.
+    /// Rewrites the item's timestamp to the best estimate on this process's clock.
     pub(super) fn translate(&mut self, item: WatchItem) -> WatchItem {
         match item {
             WatchItem::Deltas {
@@ -50,52 +48,50 @@ impl NodeClock {
                 deltas,
             } => WatchItem::Deltas {
                 revision,
-                applied_at_ms: self.here(applied_at_ms),
+                applied_at_ms: self.local_ms(applied_at_ms),
                 deltas,
             },
             WatchItem::Heartbeat { revision, at_ms } => WatchItem::Heartbeat {
                 revision,
-                at_ms: self.here(at_ms),
+                at_ms: self.local_ms(at_ms),
             },
             other => other,
         }
     }
 
-    fn here(&mut self, at_ms: u64) -> u64 {
-        // Zero is "not known", and stays so.
+    fn local_ms(&mut self, at_ms: u64) -> u64 {
+        // Zero means unknown.
         if at_ms == 0 {
             return 0;
         }
         let delay = self.delay(Instant::now(), at_ms);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.map_or(0, |now| milliseconds(now).unsigned_abs());
-        now.saturating_sub(delay).max(1)
+        now_ms().saturating_sub(delay).max(1)
     }
 
-    /// How many milliseconds longer than the fastest an item was on the way that
-    /// was read at `now` and carries the node's `at_ms`.
+    /// The delay in milliseconds, relative to the fastest item, of an item that arrived at `now`
+    /// with the node's timestamp `at_ms`.
     fn delay(&mut self, now: Instant, at_ms: u64) -> u64 {
-        let here = milliseconds(now.saturating_duration_since(self.begin));
-        let offset = here.saturating_sub(i64::try_from(at_ms).unwrap_or(i64::MAX));
+        let local = milliseconds(now.saturating_duration_since(self.begin));
+        let offset = local.saturating_sub(i64::try_from(at_ms).unwrap_or(i64::MAX));
         let fresh = MinOffset { offset, since: now };
         let current = match self.current {
             None => fresh,
-            Some(least) => match now.saturating_duration_since(least.since) {
+            Some(smallest) => match now.saturating_duration_since(smallest.since) {
                 age if age < WINDOW => MinOffset {
-                    offset: least.offset.min(offset),
-                    since: least.since,
+                    offset: smallest.offset.min(offset),
+                    since: smallest.since,
                 },
                 age => {
-                    self.before = (age < 2 * WINDOW).then_some(least.offset);
+                    self.previous = (age < 2 * WINDOW).then_some(smallest.offset);
                     fresh
                 }
             },
         };
         self.current = Some(current);
-        let least = self
-            .before
-            .map_or(current.offset, |before| before.min(current.offset));
-        offset.saturating_sub(least).unsigned_abs()
+        let smallest = self
+            .previous
+            .map_or(current.offset, |previous| previous.min(current.offset));
+        offset.saturating_sub(smallest).unsigned_abs()
     }
 }
 
@@ -130,7 +126,7 @@ mod tests {
     #[test]
     fn a_delay_that_was_there_from_the_beginning_cannot_be_seen() {
         assert_eq!(delays([(3.0, 10_000), (4.0, 11_000)]), [0, 0]);
-        // But its end is, and from then on what it was.
+        // Once that delay has ended, a new one is visible.
         let items = [(3.0, 10_000), (4.0, 14_000), (8.0, 15_000)];
         assert_eq!(delays(items), [0, 0, 3000]);
     }
@@ -148,7 +144,7 @@ mod tests {
             (904.0, at(904) - hour),
         ];
         assert_eq!(delays(items), [0, hour, hour, hour, 0, 0]);
-        // Set forward, at once.
+        // A clock that is set forward is followed at once.
         let items = [(1.0, at(1)), (2.0, at(2) + hour), (3.0, at(3) + hour)];
         assert_eq!(delays(items), [0, 0, 0]);
     }

@@ -1,4 +1,4 @@
-//! Opens a watch at whichever node serves it.
+//! Opens a watch at the first node that serves it.
 
 use proto_api::v1::store_client::StoreClient;
 use proto_api::v1::watch_response::Item;
@@ -11,7 +11,7 @@ use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
 use crate::WatchError;
 
-/// The server divides messages far below this.
+/// The server splits messages far below this size.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// A watch at one node that has sent its first item.
@@ -21,7 +21,7 @@ pub(super) struct NodeWatch {
     pub(super) stream: Streaming<v1::WatchResponse>,
 }
 
-/// Opens a watch after `after`, for as long as the settings allow.
+/// Opens a watch after `after`, retrying for up to `watch_patience`.
 ///
 /// A node that continues from `after` is preferred to one that begins with a
 /// snapshot: the latter may have lost its data. Its snapshot is taken only if no
@@ -37,7 +37,7 @@ pub(super) async fn open(
         let (mut last, mut failed_at) = (unavailable("no node was tried"), String::new());
         let mut snapshot = None;
         for address in client.nodes.in_order() {
-            if snapshot.is_some() && client.nodes.failed_lately(&address) {
+            if snapshot.is_some() && client.nodes.failed_recently(&address) {
                 continue;
             }
             match open_at(client, &address, after).await {

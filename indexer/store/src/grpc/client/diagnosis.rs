@@ -1,4 +1,4 @@
-//! Connection errors in words that help, logged at bounded intervals.
+//! Explains connection errors, and rate-limits warnings about them.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use services_edge::tls::TlsSettingNames;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Between two warnings.
+/// Minimum time between two warnings.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// An attempt that takes this long is worth a warning before all nodes were tried.
@@ -47,7 +47,7 @@ pub(super) fn unavailable(error: impl ToString) -> StoreFailure {
     }
 }
 
-/// A status as a failure. A status of the transport's own has a source.
+/// Only a status that the transport created has a source; any other comes from the server.
 pub(super) fn failure(status: &Status, tls: bool) -> StoreFailure {
     match status.source() {
         Some(_) => unavailable(call_failure(status, tls)),
@@ -58,13 +58,13 @@ pub(super) fn failure(status: &Status, tls: bool) -> StoreFailure {
 /// Why a call to a node failed, and what to do if TLS is the reason.
 #[must_use]
 pub fn call_failure(status: &Status, tls: bool) -> String {
-    let said = status.message();
+    let message = status.message();
     let Some(source) = status.source() else {
-        return said.to_owned();
+        return message.to_owned();
     };
     let mut text = with_causes(source);
-    if !text.contains(said) {
-        text = format!("{said}: {text}");
+    if !text.contains(message) {
+        text = format!("{message}: {text}");
     }
     TLS_SETTINGS.explain(&text, tls)
 }

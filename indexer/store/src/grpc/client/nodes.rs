@@ -1,4 +1,4 @@
-//! The store's nodes: who is tried next, who is believed to lead, and connections.
+//! The store's nodes: the order to try them in, the presumed leader, and connections.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -51,28 +51,27 @@ impl Nodes {
         self.addresses.len()
     }
 
-    /// The node after this one; the first, after one that is not in the list.
+    /// The next node in the list; the first one if `address` is not in the list.
     pub(super) fn after(&self, address: &str) -> &str {
         let at = self.addresses.iter().position(|other| other == address);
         let next = at.map_or(0, |at| (at + 1) % self.addresses.len());
         &self.addresses[next]
     }
 
-    /// All nodes: the one that served last, then the others, those that failed
-    /// lately at the end.
+    /// All nodes: first the one that served last, and at the end those that failed recently.
     pub(super) fn in_order(&self) -> Vec<String> {
         let health = self.health.lock();
         let mut ordered = self.addresses.clone();
         // Stable, so that this client's own order is kept within each group.
         ordered.sort_by_key(|address| {
             let served_last = health.served_last.as_ref() == Some(address);
-            (health.failed_lately(address), !served_last)
+            (health.failed_recently(address), !served_last)
         });
         ordered
     }
 
-    pub(super) fn failed_lately(&self, address: &str) -> bool {
-        self.health.lock().failed_lately(address)
+    pub(super) fn failed_recently(&self, address: &str) -> bool {
+        self.health.lock().failed_recently(address)
     }
 
     pub(super) fn served(&self, address: &str) {
@@ -102,7 +101,7 @@ impl Nodes {
         }
     }
 
-    /// A connection for appends. It is made when it is first used.
+    /// A connection for appends. It connects on first use.
     pub(super) fn connection(
         &self,
         address: &str,
@@ -128,7 +127,7 @@ impl Nodes {
 }
 
 impl Health {
-    fn failed_lately(&self, address: &str) -> bool {
+    fn failed_recently(&self, address: &str) -> bool {
         let failed = self.failed.get(address);
         failed.is_some_and(|since| since.elapsed() < AVOIDED_FOR)
     }

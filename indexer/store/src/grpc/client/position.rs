@@ -1,4 +1,4 @@
-//! Where a reader stands, and what it may be given next.
+//! A reader's position, and which messages may be delivered next.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use proto_model::{Delta, Revision};
 use super::watch::NodeFault;
 use crate::WatchItem;
 
-/// The guard between nodes and a reader: lets nothing pass that lies before the
-/// reader's position, that was delivered before, or that follows a hole.
+/// Validates what nodes send. Rejects anything that precedes the reader's position, was already
+/// delivered, or follows a gap.
 pub(super) struct ResumePosition {
-    /// What the reader came with, then what was delivered.
+    /// The revision that the reader resumed from, then the last one delivered.
     at: Option<Revision>,
     /// Whether this watch has delivered anything.
     begun: bool,
@@ -21,7 +21,6 @@ pub(super) struct ResumePosition {
     revision_bytes_max: usize,
 }
 
-/// What becomes of a message.
 #[derive(Debug)]
 pub(super) enum MessageAction {
     Deliver(WatchItem),
@@ -50,29 +49,29 @@ impl ResumePosition {
         self.within_snapshot
     }
 
-    /// Another node sends the revision from its beginning.
+    /// The next node sends the revision again from its first part.
     pub(super) fn drop_partial(&mut self) {
         self.partial = PartialRevision::default();
     }
 
     pub(super) fn take(&mut self, item: Item, bytes: usize) -> Result<MessageAction, NodeFault> {
-        let step = match item {
+        let action = match item {
             Item::SnapshotBegin(_) => self.snapshot_begin()?,
             Item::Snapshot(piece) if self.within_snapshot => {
                 MessageAction::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
             }
-            Item::Snapshot(_) => return Err(NodeFault::OutOfPlace("a snapshot piece")),
+            Item::Snapshot(_) => return Err(NodeFault::Unexpected("a snapshot piece")),
             Item::SnapshotEnd(end) => self.snapshot_end(Revision(end.revision))?,
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
         };
-        self.begun |= matches!(step, MessageAction::Deliver(_));
-        Ok(step)
+        self.begun |= matches!(action, MessageAction::Deliver(_));
+        Ok(action)
     }
 
     fn snapshot_begin(&mut self) -> Result<MessageAction, NodeFault> {
         if self.within_snapshot || self.partial.is_open() {
-            return Err(NodeFault::OutOfPlace("the beginning of a snapshot"));
+            return Err(NodeFault::Unexpected("the beginning of a snapshot"));
         }
         match self.at {
             Some(at) if self.begun => Ok(MessageAction::NeedsSnapshot(at)),
@@ -85,7 +84,7 @@ impl ResumePosition {
 
     fn snapshot_end(&mut self, revision: Revision) -> Result<MessageAction, NodeFault> {
         if !self.within_snapshot {
-            return Err(NodeFault::OutOfPlace("the end of a snapshot"));
+            return Err(NodeFault::Unexpected("the end of a snapshot"));
         }
         // The node is behind, or has another history. `within_snapshot` stays set, so
         // that the watch ends and the reader keeps what it had.
@@ -93,7 +92,7 @@ impl ResumePosition {
             && revision < at
         {
             let (found, at) = (revision.0, at.0);
-            return Err(NodeFault::Elsewhere { found, at });
+            return Err(NodeFault::WrongRevision { found, at });
         }
         (self.at, self.within_snapshot) = (Some(revision), false);
         Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(revision)))
@@ -101,11 +100,11 @@ impl ResumePosition {
 
     fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
         let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
-            return Err(NodeFault::OutOfPlace("a change"));
+            return Err(NodeFault::Unexpected("a change"));
         };
         if changes.revision <= at.0 {
             let (found, at) = (changes.revision, at.0);
-            return Err(NodeFault::Elsewhere { found, at });
+            return Err(NodeFault::WrongRevision { found, at });
         }
         let revision = Revision(changes.revision);
         let complete = self.partial.add(changes, bytes, self.revision_bytes_max)?;
@@ -120,12 +119,12 @@ impl ResumePosition {
 
     fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, NodeFault> {
         let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
-            return Err(NodeFault::OutOfPlace("a heartbeat"));
+            return Err(NodeFault::Unexpected("a heartbeat"));
         };
-        // Before `at`, the node is behind. After it, a change was lost on the way.
+        // Below `at`, the node is behind. Above it, a change was lost.
         if heartbeat.revision != at.0 || self.partial.is_open() {
             let (found, at) = (heartbeat.revision, at.0);
-            return Err(NodeFault::Elsewhere { found, at });
+            return Err(NodeFault::WrongRevision { found, at });
         }
         Ok(MessageAction::Deliver(WatchItem::Heartbeat {
             revision: at,
@@ -134,7 +133,7 @@ impl ResumePosition {
     }
 }
 
-/// The parts of one revision that have come so far.
+/// The parts of one revision received so far.
 #[derive(Debug, Default)]
 struct PartialRevision {
     revision: u64,
@@ -164,7 +163,7 @@ impl PartialRevision {
             return Ok(Some(complete(deltas(changes.deltas)?)));
         }
         if self.is_open() && self.revision != revision {
-            return Err(NodeFault::OutOfPlace("a part of another revision"));
+            return Err(NodeFault::Unexpected("a part of another revision"));
         }
         self.bytes = self.bytes.saturating_add(bytes.max(1));
         if self.bytes > bytes_max {
@@ -230,7 +229,7 @@ mod tests {
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 10, 100).expect("in order");
         let error = parts.add(part(8, false), 10, 100).expect_err("between");
-        assert!(matches!(error, NodeFault::OutOfPlace(_)), "{error}");
+        assert!(matches!(error, NodeFault::Unexpected(_)), "{error}");
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 60, 100).expect("in bounds");
         let error = parts.add(part(7, true), 60, 100).expect_err("too much");

@@ -13,14 +13,14 @@ use crate::{Backoff, InvalidSettings};
 pub struct RemoteSettings {
     /// The store's nodes, `host:port` each. Names are resolved for every connection.
     pub addresses: Vec<String>,
-    /// The certificate must name the host as it stands in the address.
+    /// The certificate must name the host exactly as the address does.
     pub tls: Option<TlsClient>,
     pub connect_timeout: Duration,
     /// How long one node may take to answer an append before another is tried.
     pub append_attempt: Duration,
     /// How long an append may take with all attempts; then `Unavailable`.
     pub append_deadline: Duration,
-    /// Largest batch sent, in bytes as [`crate::batch_weight`] counts.
+    /// Largest batch sent, in bytes as [`crate::batch_weight`] counts them.
     pub batch_bytes_max: usize,
     /// How long a node may take to send the first item of a watch.
     pub watch_first: Duration,
@@ -28,7 +28,7 @@ pub struct RemoteSettings {
     pub watch_silent: Duration,
     /// How long nodes are tried before a watch ends with `Unavailable`.
     pub watch_patience: Duration,
-    /// The largest revision that is put together from its parts, in bytes.
+    /// The largest revision that is reassembled from parts, in bytes.
     pub revision_bytes_max: usize,
     /// A connection that is silent for this long is pinged, and closed if no answer
     /// comes for as long again.
@@ -92,7 +92,10 @@ impl RemoteSettings {
                 "backoff.min ({min:?}) is more than backoff.max ({max:?})"
             ));
         }
-        InvalidSettings::unless_none(mistakes)
+        if mistakes.is_empty() {
+            return Ok(());
+        }
+        Err(InvalidSettings { mistakes })
     }
 
     pub(super) fn channel(&self, address: &str) -> Result<Channel, String> {

@@ -1,4 +1,4 @@
-//! One watch of a reader, over as many nodes as it takes.
+//! One reader's watch, which fails over from node to node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,9 @@ pub(super) enum NodeFault {
     #[error("the watch ended without a word")]
     Finished,
     #[error("{0} came where none can be")]
-    OutOfPlace(&'static str),
+    Unexpected(&'static str),
     #[error("the node stands at {found}, behind or beside the reader at {at}")]
-    Elsewhere { found: u64, at: u64 },
+    WrongRevision { found: u64, at: u64 },
     #[error("a revision of more than {limit} bytes (revision_bytes_max)")]
     RevisionTooLarge { limit: usize },
     #[error(transparent)]
@@ -41,7 +41,7 @@ pub(super) fn watch(client: Arc<ClientState>, after: Option<Revision>) -> WatchS
         clock: NodeClock::new(),
         failing: None,
     };
-    // Ends after an error, and drops the watcher before it is returned.
+    // The stream ends after an error, and drops the watcher before yielding that error.
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
         let item = watcher.next().await;
         item.map(|item| Some((item, watcher)))
@@ -83,7 +83,7 @@ impl RemoteWatcher {
                 Ok(MessageAction::Incomplete) => self.node = Some(node),
                 Ok(MessageAction::NeedsSnapshot(at)) => return Err(WatchError::Lagged { at }),
                 Err(fault) => {
-                    self.leave(&node.address, &fault)?;
+                    self.record_fault(&node.address, &fault)?;
                     drop(node);
                     self.back_off(&fault).await?;
                 }
@@ -104,16 +104,16 @@ impl RemoteWatcher {
         let bytes = message.wire_len();
         self.client.metrics.watch_bytes.inc_by(bytes as u64);
         let item = message.item.ok_or(InvalidResponse::Missing("item"))?;
-        let step = self.position.take(item, bytes)?;
-        if matches!(step, MessageAction::Deliver(WatchItem::SnapshotBegin)) {
+        let action = self.position.take(item, bytes)?;
+        if matches!(action, MessageAction::Deliver(WatchItem::SnapshotBegin)) {
             self.client.metrics.snapshots.inc();
         }
-        Ok(step)
+        Ok(action)
     }
 
-    /// Leaves a node. Within a snapshot the watch ends, because another node cannot
-    /// continue it.
-    fn leave(&mut self, address: &str, fault: &NodeFault) -> Result<(), WatchError> {
+    /// Records a node's fault. Within a snapshot the watch ends, because another node cannot
+    /// continue the snapshot.
+    fn record_fault(&mut self, address: &str, fault: &NodeFault) -> Result<(), WatchError> {
         if let NodeFault::Failed(StoreFailure::Lagged { .. }) = fault {
             self.client.metrics.lagged.inc();
         } else {

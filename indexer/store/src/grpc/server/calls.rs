@@ -54,7 +54,7 @@ impl Calls {
     }
 }
 
-/// Holds its permit to the end, even when the caller has gone.
+/// Holds the permit until the append ends, even if the caller has disconnected.
 async fn append(
     writer: Arc<dyn IndexWriter>,
     batch: Batch,

@@ -1,4 +1,4 @@
-//! Messages of a watch: small revisions together, large ones divided.
+//! Builds a watch's messages: small revisions are merged, large ones are split.
 
 use std::sync::Arc;
 
@@ -9,30 +9,29 @@ use proto_model::{Delta, Revision};
 use crate::WatchItem;
 use crate::batch::delta_weight;
 
-/// Revisions after which a message is closed however small they are, so that
-/// building one never takes long.
+/// Most revisions in one message, so that building a message never takes long.
 const REVISIONS_MAX: usize = 256;
 
 /// A message, and its approximate size in bytes.
 pub(super) type SizedMessage = (v1::WatchResponse, usize);
 
-/// Takes items and gives messages in the same order.
+/// Turns items into messages, in order.
 ///
 /// A message has several whole revisions, or a part of one (`more` is set). After a
 /// message without `more`, a reader has the whole revision that it names.
 pub(super) struct MessageBuilder {
     bytes_max: usize,
-    /// Whole revisions that wait for more of them.
+    /// Whole revisions collected for the next message.
     gathered: Option<v1::Changes>,
     gathered_bytes: usize,
     revisions: usize,
     /// A revision that is sent in parts.
-    divided: Option<Divided>,
-    /// An item of another kind, sent after those.
+    split: Option<SplitRevision>,
+    /// A heartbeat or snapshot item, sent after `gathered` and `split`.
     last: Option<SizedMessage>,
 }
 
-struct Divided {
+struct SplitRevision {
     revision: Revision,
     applied_at_ms: u64,
     deltas: Arc<[Delta]>,
@@ -46,20 +45,20 @@ impl MessageBuilder {
             gathered: None,
             gathered_bytes: 0,
             revisions: 0,
-            divided: None,
+            split: None,
             last: None,
         }
     }
 
     /// Whether another item may be pushed before the next message is taken.
     pub(super) fn has_room(&self) -> bool {
-        self.divided.is_none()
+        self.split.is_none()
             && self.last.is_none()
             && self.revisions < REVISIONS_MAX
             && self.gathered_bytes < self.bytes_max
     }
 
-    /// Adds the next item. Only where there is room.
+    /// Call only if [`has_room`](Self::has_room).
     pub(super) fn push(&mut self, item: WatchItem) {
         let (item, bytes) = match item {
             WatchItem::Deltas {
@@ -87,7 +86,7 @@ impl MessageBuilder {
     fn push_revision(&mut self, revision: Revision, applied_at_ms: u64, deltas: Arc<[Delta]>) {
         let bytes = deltas.iter().map(wire_weight).sum::<usize>();
         if self.gathered_bytes + bytes > self.bytes_max {
-            self.divided = Some(Divided {
+            self.split = Some(SplitRevision {
                 revision,
                 applied_at_ms,
                 deltas,
@@ -109,10 +108,10 @@ impl MessageBuilder {
             self.revisions = 0;
             return Some((message(Item::Changes(changes)), bytes));
         }
-        if let Some(divided) = &mut self.divided {
-            let part = divided.next_part(self.bytes_max);
-            if divided.sent == divided.deltas.len() {
-                self.divided = None;
+        if let Some(split) = &mut self.split {
+            let part = split.next_part(self.bytes_max);
+            if split.sent == split.deltas.len() {
+                self.split = None;
             }
             return Some(part);
         }
@@ -120,7 +119,7 @@ impl MessageBuilder {
     }
 }
 
-impl Divided {
+impl SplitRevision {
     fn next_part(&mut self, bytes_max: usize) -> SizedMessage {
         let rest = &self.deltas[self.sent..];
         let mut bytes = 0;
@@ -147,7 +146,7 @@ fn message(item: Item) -> v1::WatchResponse {
 
 /// Approximate size of a delta on the wire, in bytes.
 fn wire_weight(delta: &Delta) -> usize {
-    /// More than all numbers, tags and lengths of a delta without names.
+    /// Upper bound of a delta's numbers, tags and lengths.
     const FIXED: usize = 64;
     FIXED + delta_weight(delta)
 }

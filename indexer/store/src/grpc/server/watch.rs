@@ -1,9 +1,8 @@
-//! One watch on its way out.
+//! The server's side of one watch.
 //!
-//! The connection pulls: nothing is read from the store while the connection has no
-//! room, so a slow watcher has no queue that could grow. A watcher that takes nothing
-//! for `slow_after` is cut off. That frees its position in the history and any
-//! snapshot kept for it.
+//! The connection pulls: nothing is read from the store while the connection applies back-pressure,
+//! so a slow watcher has no queue that could grow. A watcher that reads nothing for `slow_after` is
+//! cut off. That frees its position in the history and any snapshot kept for it.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
