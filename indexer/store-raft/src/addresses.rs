@@ -1,14 +1,14 @@
-//! Nodes that are not reached where the membership says.
+//! Tracks nodes whose address differs from the one in the membership.
 //!
-//! A node that returns under another address asks the others while it hears no leader. Every
-//! message carries its sender's address, and every report those that the reporting node uses. An
-//! address is taken once the old one no longer leads to the node and the new one does. The leader
-//! then writes it into the membership, so that every node has it on disk. If no node is where
-//! another one looks for it, `kvatlas store update` names one address by hand.
+//! A node that returns under a new address contacts the others while it hears no leader. Every
+//! message carries its sender's address, and every status report the addresses that the reporting
+//! node uses. A new address is adopted once the node answers there and not at the old one. The
+//! leader then writes it into the membership, so that every node has it on disk. If all nodes have
+//! moved, `kvatlas store update` supplies one address by hand.
 //!
-//! During a rolling upgrade, older nodes neither send nor read these addresses. They get them with
-//! the membership, whose form is the same; so a new leader makes a moved node known to all, and an
-//! older leader does not find it until one of the new nodes leads.
+//! During a rolling upgrade, older nodes neither send nor read these addresses. They learn them
+//! from the membership, whose format is the same. So a moved node is found only while an upgraded
+//! node leads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::types::RaftNode;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long the membership may take to be committed before it is tried again.
+/// How long a membership change may take to commit before it is retried.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Finds nodes that have moved, this one included, until the node stops.
@@ -51,14 +51,14 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
     }
 }
 
-/// Tells the others where this node is, and asks where the members are.
+/// Sends this node's address to the other members, and collects the addresses that they use.
 async fn ask_others(cluster: &Cluster) {
     let others = cluster.others();
     let asked = others.iter().map(|other| cluster.peers.inspect(other));
     for report in join_all(asked).await.into_iter().flatten() {
         for other in &others {
             let address = report.addresses.get(&other.id);
-            // An older address must not hide one that the node itself has named.
+            // The membership's stale address must not overwrite a newer claim.
             if let Some(address) = address.filter(|address| **address != other.address) {
                 cluster.peers.addresses.claim(other.id, address);
             }
@@ -84,8 +84,8 @@ async fn check_claim(cluster: &Cluster, member: &Peer) {
     addresses.relocate(member, claimed);
 }
 
-/// Writes the addresses in use into the membership. Directories and votes stay, so no other node
-/// can take a member's part.
+/// Writes the addresses in use into the membership. Directory ids and voters do not change, so no
+/// other node can take over a member's identity.
 async fn record(cluster: &Cluster) {
     let addresses = &cluster.peers.addresses;
     let moved = cluster.members().into_iter().filter_map(|member| {

@@ -28,7 +28,7 @@ pub use proto_api::v1::StoreRefusalReason as RefusalReason;
 /// How long one call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Leaders asked one after the other, while they change.
+/// Most nodes tried for one call while following leader hints.
 const HOPS_MAX: usize = 8;
 
 /// The wait when no leader is known.
@@ -54,15 +54,14 @@ pub enum AdminError {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClusterStatus {
-    /// The cluster's number, as hexadecimal digits; `None` before its history has
-    /// begun.
+    /// The cluster id in hexadecimal; `None` before the history has begun.
     pub cluster: Option<String>,
-    /// The leader, as the node that was asked knows it.
+    /// The leader according to the queried node.
     pub leader_id: Option<NodeId>,
     pub nodes: Vec<MemberStatus>,
 }
 
-/// A node, as another node knows it, with its own report.
+/// A member as the queried node sees it, with the member's own report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberStatus {
     pub node_id: NodeId,
@@ -71,13 +70,13 @@ pub struct MemberStatus {
     /// The node's own report; `None` if it did not answer.
     pub node: Option<NodeStatus>,
     pub unreachable: Option<String>,
-    /// Log entries that it has not acknowledged to the leader; `None` if the node
-    /// that was asked does not lead.
+    /// Log entries that the member has not acknowledged; `None` unless the queried node is the
+    /// leader.
     pub lag: Option<u64>,
 }
 
 impl AdminClient {
-    /// A client that begins at the node at `address` (`host:port`).
+    /// A client that first contacts the node at `address` (`host:port`).
     #[must_use]
     pub fn new(address: impl Into<String>, tls: Option<TlsClient>) -> Self {
         Self {
@@ -86,8 +85,8 @@ impl AdminClient {
         }
     }
 
-    /// Makes a new cluster of `members`, or of the node alone if there are none.
-    /// The node must be one of them. All must be up and have never been in one.
+    /// Creates a cluster of `members`, or of the contacted node alone if the list is empty. That
+    /// node must be a member. All members must be up and must never have been in a cluster.
     ///
     /// # Errors
     /// If the node cannot be reached or refuses.
@@ -96,10 +95,10 @@ impl AdminClient {
             members: members.iter().map(member).collect(),
         };
         let mut client = self.client(&self.address)?;
-        self.done(&self.address, client.initialise(request).await)
+        self.outcome(&self.address, client.initialise(request).await)
     }
 
-    /// Adds a node without a vote; it follows from now on.
+    /// Adds a node as a learner.
     ///
     /// # Errors
     /// If no leader can be reached, or it refuses.
@@ -114,7 +113,7 @@ impl AdminClient {
         .await
     }
 
-    /// Tells the node that this client begins at where a member is reached now.
+    /// Gives the contacted node a member's new address.
     ///
     /// # Errors
     /// If the node cannot be reached, or the member does not answer there.
@@ -123,10 +122,10 @@ impl AdminClient {
             member: Some(member(&(id, address.to_owned()))),
         };
         let mut client = self.client(&self.address)?;
-        self.done(&self.address, client.update(request).await)
+        self.outcome(&self.address, client.update(request).await)
     }
 
-    /// Gives a joined node that has caught up a vote.
+    /// Promotes a learner that has caught up to a voter.
     ///
     /// # Errors
     /// If no leader can be reached, or it refuses.
@@ -136,7 +135,7 @@ impl AdminClient {
             .await
     }
 
-    /// Removes a node. If it leads, it hands over first.
+    /// Removes a node. A leader first transfers its leadership.
     ///
     /// # Errors
     /// If no leader can be reached, or it refuses.
@@ -146,7 +145,7 @@ impl AdminClient {
             .await
     }
 
-    /// All nodes, as the leader knows them if it can be reached.
+    /// The status of all nodes, from the leader if it is reachable, else from the contacted node.
     ///
     /// # Errors
     /// If the first node cannot be reached.
@@ -190,10 +189,10 @@ impl AdminClient {
                 .as_ref()
                 .ok()
                 .and_then(|reply| reply.get_ref().refusal.as_ref());
-            let elsewhere =
+            let not_leader =
                 refusal.is_some_and(|refusal| refusal.reason() == RefusalReason::NotLeader);
-            if !elsewhere || hops == HOPS_MAX {
-                return self.done(&address, reply);
+            if !not_leader || hops == HOPS_MAX {
+                return self.outcome(&address, reply);
             }
             match refusal.map(|refusal| refusal.leader.clone()) {
                 Some(leader) if !leader.is_empty() && leader != address => address = leader,
@@ -212,7 +211,7 @@ impl AdminClient {
         )))
     }
 
-    fn done(
+    fn outcome(
         &self,
         address: &str,
         reply: Result<Response<StoreAdminReply>, Status>,
@@ -273,7 +272,7 @@ fn reply(changed: Changed) -> Response<StoreAdminReply> {
     })
 }
 
-/// Answers, and writes the change to the audit log. A node that does not lead only says who does.
+/// Replies, and writes the change to the audit log. A redirect to the leader is not audited.
 fn audited(caller: &Caller, change: &str, changed: Changed) -> Response<StoreAdminReply> {
     let reason = changed.as_ref().err().map(|refusal| refusal.reason());
     if reason != Some(RefusalReason::NotLeader) {
@@ -292,7 +291,8 @@ impl StoreAdmin for AdminService {
         let members = request.into_inner().members;
         let change = format!("store: initialise {} nodes", members.len().max(1));
         let changed = self.node.membership.initialise(members).await;
-        // With `store.bootstrap` a node asks itself every second until all others are up.
+        // Refusals are not audited: with `store.bootstrap` a node calls this every second until all
+        // others are up.
         if changed.is_ok() {
             caller.audit(&change, true);
         }

@@ -1,10 +1,9 @@
-//! Admission of calls between nodes, before anything of a message is read.
+//! Admission control for calls between nodes, before the message body is read.
 //!
-//! An append may have tens of megabytes, and who sent it is known only after it was read.
-//! So every message carries the number of the receiver's directory, which only members
-//! know, in its metadata. A call without it is refused unread. At most [`LARGE_MAX`]
-//! appends and snapshots are read at a time, and [`SMALL_MAX`] other calls of up to
-//! [`SMALL_BYTES`].
+//! An append may have tens of megabytes, and its sender is known only after it was read. So every
+//! call carries the receiver's directory id, which only members know, in its metadata. A call
+//! without it is refused unread. At most [`LARGE_MAX`] appends and snapshots are read at a time,
+//! and [`SMALL_MAX`] other calls of up to [`SMALL_BYTES`].
 //!
 //! So outsiders can make a node hold 1 MiB with these calls, and members 320 MiB. The
 //! number of connections is not limited here.
@@ -29,11 +28,11 @@ use crate::service::RaftService;
 use crate::types::ClusterId;
 use crate::wire::MESSAGE_BYTES_MAX;
 
-/// Appends and snapshots at a time. A leader sends one of each; with a change of
-/// leaders and of connections there are a few more.
+/// Concurrent appends and snapshots. A leader sends one of each; a change of leader or connection
+/// adds a few.
 const LARGE_MAX: usize = 8;
 
-/// Other calls of members at a time, and as many status requests from anybody.
+/// Concurrent other calls of members. Status requests have a separate limit of the same size.
 const SMALL_MAX: usize = 64;
 
 /// The largest other message. A vote and a log position are far smaller.
@@ -50,7 +49,7 @@ pub(crate) struct AdmittedService {
     large: CallClass,
     /// Other calls of members.
     small: CallClass,
-    /// Calls that need no directory number.
+    /// Calls that need no directory id.
     public: CallClass,
 }
 
@@ -78,8 +77,8 @@ impl AdmittedService {
         }
     }
 
-    /// Whether the caller knows the number of this node's directory. A new node admits
-    /// everybody: the others may have to tell it that its directory is not the member's.
+    /// Whether the caller knows this node's directory id. A new node admits every caller, because
+    /// that is how it learns that the cluster knows it under another directory.
     fn admits(&self, request: &http::Request<Body>) -> bool {
         let named = number(request, DIRECTORY);
         named == Some(self.node.machine.disk.identity().0) || self.node.is_new()
@@ -128,7 +127,7 @@ impl Service<http::Request<Body>> for AdmittedService {
         let (class, limit) = match method {
             "Inspect" => (&self.public, Some(CALL_TIMEOUT)),
             "AppendEntries" => (&self.large, Some(CALL_TIMEOUT)),
-            // It may take long; the connection ends when the sender does not answer any more.
+            // No time limit: a snapshot may take long, and keep-alives detect a dead sender.
             "InstallSnapshot" => (&self.large, None),
             _ => (&self.small, Some(CALL_TIMEOUT)),
         };

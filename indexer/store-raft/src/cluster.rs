@@ -1,4 +1,4 @@
-//! The cluster as this node knows it: its members, and who leads.
+//! This node's view of the cluster: its members and its leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use proto_api::v1::RaftHeader;
 use crate::health::NodeHealth;
 use crate::peers::{Peer, Peers};
 use crate::settings::RaftSettings;
-use crate::types::{DirectoryId, NodeId, RaftNode, TypeConfig};
+use crate::types::{NodeId, RaftNode, TypeConfig};
 
-/// Clones are the same.
+/// Clones share one cluster view.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) settings: Arc<RaftSettings>,
@@ -38,13 +38,13 @@ impl Cluster {
     pub(crate) fn members(&self) -> Vec<Peer> {
         let membership = self.membership();
         let nodes = membership.membership().nodes();
-        nodes.map(|(id, node)| peer(*id, node)).collect()
+        nodes.map(|(id, node)| Peer::member(*id, node)).collect()
     }
 
     pub(crate) fn member(&self, id: NodeId) -> Option<Peer> {
         let membership = self.membership();
         let node = membership.membership().get_node(&id)?;
-        Some(peer(id, node))
+        Some(Peer::member(id, node))
     }
 
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
@@ -64,8 +64,8 @@ impl Cluster {
         others
     }
 
-    /// Notes where a member says that it is reached. Only members know this node's directory.
-    pub(crate) fn hear_address(&self, header: &RaftHeader) {
+    /// Records the address that the sender claims, if both directory ids prove it to be a member.
+    pub(crate) fn record_address(&self, header: &RaftHeader) {
         let known = self.member(header.from);
         let member = known.is_some_and(|known| known.directory.0 == header.from_directory);
         if member && header.to_directory == self.peers.disk.identity().0 {
@@ -97,27 +97,14 @@ impl Cluster {
         lags.map(|(id, matching)| (id, lag(matching))).collect()
     }
 
-    /// Whether this member answers at the address. Another node may have got it.
+    /// Whether this member, and not some other node, answers at the address.
     pub(crate) async fn is_at(&self, member: &Peer, address: &str) -> bool {
-        let there = Peer {
-            id: member.id,
-            address: address.to_owned(),
-            directory: DirectoryId::default(),
-        };
-        let report = self.peers.inspect(&there).await;
-        // A restarted node may not know its cluster's number before a leader is heard.
+        let report = self.peers.inspect(&Peer::at(member.id, address)).await;
+        // A restarted node may not know its cluster id until it hears from a leader.
         let mine = self.health.cluster().map(|cluster| cluster.0);
         report.is_ok_and(|report| {
             let known = mine.zip(report.cluster);
             report.node_id == member.id && known.is_none_or(|(mine, theirs)| mine == theirs)
         })
-    }
-}
-
-fn peer(id: NodeId, node: &RaftNode) -> Peer {
-    Peer {
-        id,
-        address: node.addr.clone(),
-        directory: node.directory,
     }
 }

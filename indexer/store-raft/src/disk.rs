@@ -1,17 +1,16 @@
-//! What a node keeps on disk: log, vote, membership and snapshot, in one sled
-//! database, and a small file that records how much must be there.
+//! A node's storage: log, vote, membership and snapshot in one sled database, and a marker file
+//! that detects lost writes.
 //!
 //! ```text
 //!  directory/
-//!    marker      whose directory this is; the last write that was acknowledged
+//!    marker      the owning node; the last acknowledged write
 //!    sled/       the database
 //!      node      one record, the head: vote, log ends, cluster, snapshot pointer
-//!      log       slot -> piece of an entry; slots are used again and again
-//!      snapshot-0, snapshot-1    chunk number -> chunk; the head says which counts
+//!      log       slot -> piece of an entry; slots are reused
+//!      snapshot-0, snapshot-1    chunk number -> chunk; the head names the active tree
 //! ```
 //!
-//! Everything that must survive goes through one writer, in order. All stored formats are
-//! listed in `docs/state.md`.
+//! All durable changes go through one writer, in order. `docs/state.md` lists the stored formats.
 
 mod error;
 mod head;
@@ -42,19 +41,18 @@ use crate::types::{ClusterId, DirectoryId, NodeId};
 
 #[derive(Debug, Clone)]
 pub struct DiskSettings {
-    /// Bytes of recent entries kept in memory, so that replication does not read
-    /// the disk. What is not durable yet is always kept.
+    /// Bytes of recent entries kept in memory, so that replication does not read the disk. Entries
+    /// that are not yet durable are always kept.
     pub tail_bytes: usize,
     /// Bytes of the database's pages kept in memory.
     pub cache_bytes: u64,
-    /// How fast a snapshot is written, in bytes per second. Faster ones end
-    /// sooner and make appends wait longer.
+    /// Rate limit for writing a snapshot. A higher rate delays appends more.
     pub snapshot_bytes_per_second: u64,
-    /// How long opening waits for a process that is just leaving the directory.
+    /// How long opening waits for another process to release the directory's lock.
     pub lock_wait: Duration,
     /// Limits of the state in a snapshot. The same on every node.
     pub limits: StateLimits,
-    /// Counts what the start has read.
+    /// Counts the bytes read at start-up.
     pub progress: LoadProgress,
 }
 
@@ -80,8 +78,8 @@ pub struct DiskStats {
     pub snapshot_bytes: u64,
 }
 
-/// The storage of one node: openraft's log store, and the snapshot. Clones are the same
-/// storage; when the last of them is gone, the database is closed.
+/// The storage of one node: openraft's log store, and the snapshot. Clones share one database,
+/// which is closed when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Disk {
     storage: Arc<Storage>,
@@ -115,25 +113,24 @@ impl Trees {
     }
 }
 
-/// How the id of a recovered node's first snapshot begins. The number of the old cluster follows.
-/// Ids of later snapshots end with both.
+/// Prefix of the id of a recovered node's first snapshot; the old cluster's id follows. Ids of
+/// later snapshots end with both.
 pub(crate) const RECOVERED_FROM: &str = "recovered-from-";
 
 impl Disk {
-    /// The number of the cluster that this node's cluster was recovered from.
+    /// The id of the cluster that this node's cluster was recovered from.
     pub(crate) fn recovered_from(&self) -> Option<String> {
         let saved = self.snapshot()?;
         let (_, cluster) = saved.meta.snapshot_id.rsplit_once(RECOVERED_FROM)?;
         Some(cluster.to_owned())
     }
 
-    /// Opens or makes the storage of node `node` in `directory`. Blocks: reads and
-    /// checks the whole log, and waits up to `settings.lock_wait` for a process
-    /// that is just leaving.
+    /// Opens or creates the storage of `node` in `directory`. Blocks while it reads and checks the
+    /// whole log, and up to `settings.lock_wait` for the lock.
     ///
     /// # Errors
-    /// If the directory cannot be used, is not this node's, is in use, or is not
-    /// as it was acknowledged to be. Nothing is repaired.
+    /// If the directory is unusable, belongs to another node, is in use, or lacks acknowledged
+    /// data. Nothing is repaired.
     pub fn open(directory: &Path, settings: DiskSettings, node: NodeId) -> Result<Self, OpenError> {
         let storage = Arc::new(open::open(directory, settings, node)?);
         Ok(Self { storage })
@@ -157,17 +154,16 @@ impl Disk {
         self.storage.memory.lock().head.cluster
     }
 
-    /// How often something was written to the directory. It never falls, unless an older copy is
-    /// put back or the disk loses writes.
+    /// The number of writes to the directory. It decreases only if an older copy is restored or the
+    /// disk loses writes.
     pub(crate) fn writes(&self) -> u64 {
         self.storage.memory.lock().head.write
     }
 
-    /// Says which cluster the directory belongs to; durable when this returns.
-    /// Saying it again changes nothing. Blocks.
+    /// Durably records the directory's cluster. Idempotent. Blocks.
     ///
     /// # Errors
-    /// If it belongs to another, or the disk has failed.
+    /// If the directory belongs to another cluster, or the disk has failed.
     pub fn set_cluster(&self, cluster: ClusterId) -> Result<(), DiskError> {
         match self.cluster() {
             Some(mine) if mine == cluster => Ok(()),
@@ -182,8 +178,7 @@ impl Disk {
         }
     }
 
-    /// Returns what went wrong once the disk has failed. From then on nothing is
-    /// acknowledged.
+    /// Waits until the disk fails, and returns the reason. From then on nothing is acknowledged.
     pub async fn failed(&self) -> String {
         let mut failed = self.storage.failed.subscribe();
         // The sender lives as long as `self`, so waiting cannot fail.

@@ -1,18 +1,17 @@
 //! When this node campaigns for leadership, and the pre-vote before it.
 //!
-//! openraft 0.9 has no pre-vote: a node that was frozen or cut off would unseat a leader
-//! that everybody else still hears. So openraft's own timer is off. A node that has not
-//! heard a leader for a random time between `timeout_min` and `timeout_max` first asks the
-//! other voters, and campaigns only if a majority would vote for it.
+//! openraft 0.9 has no pre-vote: a node that was frozen or partitioned would unseat a leader that
+//! the other nodes still hear. So openraft's own timer is off. A node that has not heard from a
+//! leader for a random time between `timeout_min` and `timeout_max` first asks the other voters,
+//! and campaigns only if a majority would vote for it.
 //!
 //! openraft 0.10.2 has pre-votes, but campaigns only after the voters' lease and one more timeout
 //! (`Engine::election_deadline`). With the lease of 800 ms that the defaults ask for, that is 1.0 to
 //! 1.6 s after a leader's last message, instead of 0.8 to 1.5 s.
 //!
-//! Voters refuse while they hear a leader, and if their log is longer. After the last
-//! message of a leader they refuse other candidates for `timeout_min`, so a lost leader is
-//! replaced within `timeout_max` and the time of the election. A node whose own sleep took
-//! much longer than asked was not running, and waits again.
+//! Voters refuse if their log is longer, and for `timeout_min` after a leader's last message. So a
+//! lost leader is replaced within `timeout_max` plus the time of the election. A node that
+//! oversleeps its timer by much was suspended, and waits again.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -35,7 +34,7 @@ pub(crate) enum PreVote {
     LeaderHeard,
     /// The candidate's log is shorter than the voter's.
     LogBehind,
-    /// The candidate is no voter, as far as the asked node knows.
+    /// The candidate is not a voter in the responder's membership.
     NoVoter,
 }
 
@@ -43,7 +42,7 @@ pub(crate) enum PreVote {
 pub(crate) async fn campaign(cluster: Cluster) {
     let settings = &cluster.settings.elections;
     let spread = settings.timeout_max - settings.timeout_min;
-    // The start counts as a leader's message, so that a restart disturbs nobody.
+    // The start counts as a leader's message, so that a restart triggers no election.
     let mut since = Instant::now();
     loop {
         let wait = settings.timeout_min + spread.mul_f64(rand::random_range(0.0..=1.0));
@@ -82,7 +81,7 @@ fn can_campaign(cluster: &Cluster) -> bool {
         && cluster.voters().contains(&cluster.settings.node_id)
 }
 
-/// What this node answers a candidate whose log ends at `last`.
+/// The answer to a candidate whose log ends at `last`.
 pub(crate) fn answer_pre_vote(
     cluster: &Cluster,
     from: NodeId,
@@ -129,12 +128,12 @@ async fn ask(
     let limit = cluster.settings.elections.timeout_min / 2;
     let (mut client, call) = cluster.peers.call(voter, wire::encode(&last))?;
     let reply = within(limit, client.canvass(call)).await;
-    let reply = reply.inspect_err(|status| cluster.peers.hear_refusal(status))?;
+    let reply = reply.inspect_err(|status| cluster.peers.end_if_replaced(status))?;
     wire::decode(&reply.payload)
 }
 
-/// The leader transfers its leadership to this node: campaigns as soon as the log is
-/// as long as the leader's.
+/// The receiving side of a leadership transfer: campaigns as soon as this node's log is as long as
+/// the leader's.
 pub(crate) async fn take_over(
     cluster: &Cluster,
     from: NodeId,

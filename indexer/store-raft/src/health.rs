@@ -1,5 +1,5 @@
-//! The health of this node: whether it has a history, how current its state is, whether
-//! it takes appends, and why it ended.
+//! A node's health: whether its history has begun, how current its state is, whether it accepts
+//! appends, and why it ended.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ pub(crate) struct NodeHealth {
 
 #[derive(Debug, Default)]
 struct HealthState {
-    /// `None` before the history has begun here.
+    /// `None` before the history has begun on this node.
     cluster: Option<ClusterId>,
     /// The last log index in the state.
     applied: Option<u64>,
@@ -26,7 +26,7 @@ struct HealthState {
     committed: Option<u64>,
     /// When the state last had everything that a confirmed leader had committed.
     caught_up_at: Option<Instant>,
-    /// The state will have been caught up at this time, once it has this index.
+    /// A log index, and the value for `caught_up_at` once that index is applied.
     catching_up: Option<(u64, Instant)>,
     /// When a leader was last heard, or confirmed by its quorum if it is this node.
     leader_heard_at: Option<Instant>,
@@ -36,7 +36,7 @@ struct HealthState {
     quorum_at: Option<Instant>,
     leading_since: Option<Instant>,
     removed: bool,
-    /// How many pause appends now. A node that drains does so for good.
+    /// The number of active pauses of appends. A draining node never ends its pause.
     pauses: u32,
     /// During a leadership transfer: the address of the next leader.
     successor: Option<String>,
@@ -45,11 +45,11 @@ struct HealthState {
 #[derive(Debug)]
 struct NodeEnd {
     reason: String,
-    /// Whether the node could not continue.
+    /// Whether the node ended by a failure rather than a shutdown.
     failed: bool,
 }
 
-/// So long ago, or now if the machine has not run for so long.
+/// The instant `age` ago; now if that is not representable.
 fn ago(age: Duration) -> Instant {
     let now = Instant::now();
     now.checked_sub(age).unwrap_or(now)
@@ -98,7 +98,8 @@ impl NodeHealth {
         state.committed.max(state.applied)
     }
 
-    /// A leader was heard. A quorum confirmed it `quorum_age` ago, if one has yet.
+    /// Records a leader's message. `quorum_age` is the time since a quorum last confirmed that
+    /// leader, if one has.
     pub(crate) fn hear_leader(&self, quorum_age: Option<Duration>) {
         self.state.lock().leader_heard_at = Some(Instant::now());
         if let Some(age) = quorum_age {
@@ -110,22 +111,21 @@ impl NodeHealth {
         self.state.lock().leader_heard_at
     }
 
-    /// A leader that a quorum confirmed `quorum_age` ago was heard.
+    /// Records that a quorum confirmed a leader `quorum_age` ago.
     pub(crate) fn hear_majority(&self, quorum_age: Duration) {
         let at = Instant::now().checked_sub(quorum_age);
         let mut state = self.state.lock();
         state.majority_at = state.majority_at.max(at);
     }
 
-    /// How long no majority of the nodes has answered, as far as this node knows, if that is
-    /// longer than `limit`.
+    /// The time since a majority was last known to answer, if it exceeds `limit`.
     pub(crate) fn majority_lost(&self, limit: Duration) -> Option<Duration> {
         let last = self.state.lock().majority_at;
         let silent = last.unwrap_or(self.started).elapsed();
         (silent > limit).then_some(silent)
     }
 
-    /// This node leads, and a quorum confirmed it `quorum_age` ago; or it does not lead.
+    /// Records the time since a quorum confirmed this node as leader; `None` if it does not lead.
     pub(crate) fn set_leading(&self, quorum_age: Option<Duration>) {
         let now = Instant::now();
         let at = quorum_age.and_then(|age| now.checked_sub(age));
@@ -155,14 +155,14 @@ impl NodeHealth {
         if committed <= state.applied {
             state.caught_up_at = state.caught_up_at.max(Some(ago(age)));
         } else if state.catching_up.is_none() {
-            // The first one is kept until it is reached. Under load there is always a
-            // newer one.
+            // Keep the oldest target until it is reached. Under load, a target that is always
+            // replaced would never be reached.
             state.catching_up = committed.map(|index| (index, ago(age)));
         }
     }
 
-    /// Since when something may be missing from the state. `None` if it has not caught up since
-    /// the start.
+    /// The time since the state was last known to be complete; `None` if it has not been since the
+    /// start.
     pub(crate) fn caught_up_age(&self) -> Option<Duration> {
         let last = self.state.lock().caught_up_at?;
         Some(last.elapsed())
@@ -172,7 +172,7 @@ impl NodeHealth {
         self.state.lock().removed
     }
 
-    /// Whether this node was removed from the cluster. Returns the old value.
+    /// Returns the previous value.
     pub(crate) fn set_removed(&self, removed: bool) -> bool {
         std::mem::replace(&mut self.state.lock().removed, removed)
     }
@@ -198,8 +198,7 @@ impl NodeHealth {
         self.state.lock().successor = address;
     }
 
-    /// The node has ended, or must. Only the first reason is kept; returns whether this
-    /// is the first.
+    /// Marks the node as ended. Only the first reason is kept; returns whether this is the first.
     pub(crate) fn end(&self, reason: &str, failed: bool) -> bool {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
@@ -216,7 +215,7 @@ impl NodeHealth {
         ended.as_ref().map(|ended| ended.reason.clone())
     }
 
-    /// Returns the reason once the node cannot continue.
+    /// Waits until the node fails, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
         let mut ended = self.ended.subscribe();
         let failed = |ended: &Option<NodeEnd>| ended.as_ref().is_some_and(|ended| ended.failed);
@@ -254,7 +253,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What is wrong when no majority has answered for this long, and what to do.
+/// The error text for a lost majority, with advice.
 pub(crate) fn majority_lost(silent: Duration) -> String {
     format!(
         "no majority of the store's nodes has answered for {} s, so nothing is appended; start the \

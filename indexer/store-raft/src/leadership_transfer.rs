@@ -5,9 +5,9 @@
 //!  to campaign ─▶ vote for it, and follow
 //! ```
 //!
-//! For `timeout_min` after a leader's message a follower votes for nobody else. The old
-//! leader may vote at once, so with up to three voters the successor has its majority
-//! immediately. With more voters, heartbeats stop first and `timeout_min` passes.
+//! For `timeout_min` after a leader's message, a follower refuses other candidates. The old leader
+//! may vote at once, so with up to three voters the successor has its majority immediately. With
+//! more voters, the leader first stops its heartbeats for `timeout_min`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl LeadershipTransfer {
         transferred.is_ok() && !self.cluster.leads()
     }
 
-    /// Returns when this node does not lead, or when no other node could.
+    /// Returns when this node does not lead, or when there is no other voter.
     async fn transfer(&self) {
         let _attempt = Attempt::begin(self);
         self.proposals.idle().await;
@@ -49,7 +49,7 @@ impl LeadershipTransfer {
             return;
         }
         let timeout = self.cluster.settings.elections.timeout_min;
-        // A new leader votes for nobody else either.
+        // A new leader also refuses other candidates for `timeout_min`.
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
         let mut round = 0_usize;
@@ -62,7 +62,7 @@ impl LeadershipTransfer {
                 self.cluster.raft.runtime_config().heartbeat(false);
                 tokio::time::sleep(timeout).await;
             }
-            // The second best, and so on, if the best does not answer.
+            // Each round tries the next best successor.
             let successor = &successors[round % successors.len()];
             let address = successor.address.clone();
             self.cluster.health.set_successor(Some(address));
@@ -100,12 +100,12 @@ impl LeadershipTransfer {
             metrics.state != ServerState::Leader
                 && metrics.current_leader.is_some_and(|leader| leader != id)
         });
-        // The caller checks who leads.
+        // The caller checks whether the transfer succeeded.
         let _ = tokio::time::timeout(limit, other_leads).await;
     }
 }
 
-/// Appends are refused during an attempt. Its end, however it comes, undoes the preparations.
+/// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.
 struct Attempt<'a>(&'a Cluster);
 
 impl<'a> Attempt<'a> {

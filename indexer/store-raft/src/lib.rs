@@ -1,14 +1,13 @@
 //! The replicated store: openraft on sled.
 //!
-//! [`RaftStore`] is a node. It keeps the seams of `indexer-store`: appends go to the
-//! leader, watches to any node. Nodes talk to each other over the services of
-//! [`RaftStore::services`]; [`AdminClient`] forms and changes their cluster. Modules, from
-//! the lowest:
+//! [`RaftStore`] is a node. It implements the traits of `indexer-store`: appends go to the leader,
+//! watches to any node. Nodes talk to each other over [`RaftStore::services`]; [`AdminClient`]
+//! forms and changes their cluster. Modules, from the lowest layer:
 //!
 //! ```text
 //!  types ─ disk ─ health ─ peers ─ network, state_machine                    what openraft needs
 //!  cluster ─ proposals, elections, leadership_transfer, membership, watch    what a node does
-//!  node ─ tasks, addresses, service, admission, admin ─ store                joined and served
+//!  node ─ tasks, addresses, service, admission, admin ─ store                wiring and gRPC
 //!  recovery                                                                  one node, a new cluster
 //! ```
 //!

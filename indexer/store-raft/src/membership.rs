@@ -18,13 +18,13 @@ use crate::types::{DirectoryId, NodeId, RaftNode};
 /// How long a change may take to be committed.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long telling a removed node may take.
-const TELL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long notifying a removed node may take.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A learner that lacks more log entries than this gets no vote yet.
+/// A learner that lags by more log entries is not promoted.
 const LAG_MAX: u64 = 256;
 
-/// More nodes make nothing safer, only slower.
+/// A larger cluster is slower without being safer.
 const NODES_MAX: usize = 16;
 
 /// The outcome of a change; an error is sent to the operator.
@@ -48,8 +48,7 @@ pub(crate) struct MembershipChanges {
 }
 
 impl MembershipChanges {
-    /// Makes a cluster of this node and `members`, none of which has ever been in
-    /// one.
+    /// Creates a cluster of this node and `members`, none of which may have been in a cluster.
     pub(crate) async fn initialise(&self, members: Vec<StoreMember>) -> Changed {
         const IN_A_CLUSTER: &str = "this node is in a cluster already; add others with join";
         use StoreRefusalReason::{AlreadyInitialised, Invalid};
@@ -62,7 +61,7 @@ impl MembershipChanges {
                 self.cluster.peers.disk.identity()
             } else {
                 let advice = "join this node to that one";
-                self.newcomer(*id, &node.addr, advice).await?
+                self.check_new_member(*id, &node.addr, advice).await?
             };
         }
         match Box::pin(self.cluster.raft.initialize(members)).await {
@@ -114,7 +113,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Adds a node without a vote.
+    /// Adds a node as a learner.
     pub(crate) async fn join(&self, member: StoreMember) -> Changed {
         use StoreRefusalReason::{Invalid, Taken};
         check_member(&member)?;
@@ -143,15 +142,15 @@ impl MembershipChanges {
         }
         let advice = "give it an empty directory";
         let node = RaftNode {
-            directory: self.newcomer(node_id, &address, advice).await?,
+            directory: self.check_new_member(node_id, &address, advice).await?,
             addr: address,
         };
         self.changed(self.cluster.raft.add_learner(node_id, node, false))
             .await
     }
 
-    /// Reaches a member at another address from now on, and tells it where this node is. The
-    /// nodes do the rest: see `addresses`.
+    /// Switches to a member's new address, and sends it this node's address. The module `addresses`
+    /// spreads the change.
     pub(crate) async fn update(&self, member: StoreMember) -> Changed {
         check_member(&member)?;
         let StoreMember { node_id, address } = member;
@@ -169,12 +168,12 @@ impl MembershipChanges {
             "told by hand that a node has moved"
         );
         self.cluster.peers.addresses.relocate(&known, address);
-        // It learns this node's address from the question.
+        // The member learns this node's address from the request's header.
         let _ = self.cluster.peers.inspect(&known).await;
         Ok(())
     }
 
-    /// Gives a node that has caught up a vote.
+    /// Promotes a learner that has caught up to a voter.
     pub(crate) async fn promote(&self, id: NodeId) -> Changed {
         self.must_lead()?;
         self.must_know(id)?;
@@ -194,8 +193,8 @@ impl MembershipChanges {
             .await
     }
 
-    /// Removes a node. A leader that is to go hands over first, and names its
-    /// successor.
+    /// Removes a node. A leader that is to remove itself transfers its leadership, and redirects
+    /// the caller to its successor.
     pub(crate) async fn remove(&self, id: NodeId) -> Changed {
         self.must_lead()?;
         let member = self.must_know(id)?;
@@ -228,21 +227,16 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// The directory of a node that is to become a member. `advice` is what to do if the node is in
-    /// another cluster.
-    async fn newcomer(
+    /// Checks that a node may become a member, and returns its directory id. `advice` completes the
+    /// error for a node of another cluster.
+    async fn check_new_member(
         &self,
         id: NodeId,
         address: &str,
         advice: &str,
     ) -> Result<DirectoryId, StoreRefusal> {
         use StoreRefusalReason::{AlreadyInitialised, BadNode};
-        let node = Peer {
-            id,
-            address: address.to_owned(),
-            directory: DirectoryId::default(),
-        };
-        let report = self.cluster.peers.inspect(&node).await;
+        let report = self.cluster.peers.inspect(&Peer::at(id, address)).await;
         let report = report.map_err(|seen| {
             let message = format!("node {id} at {address} does not answer: {seen}");
             refusal(BadNode, message)
@@ -259,7 +253,7 @@ impl MembershipChanges {
             Some(theirs) => Some(theirs) == mine,
             None => report.last_log.is_none(),
         };
-        // Members do not tell it.
+        // Only new and removed nodes report their directory id.
         match report
             .directory
             .filter(|directory| may_join && *directory != 0)
@@ -272,11 +266,11 @@ impl MembershipChanges {
         }
     }
 
-    /// The node may be away. Then it asks when it is back.
+    /// Best effort: a node that is down asks for its membership when it returns.
     async fn tell_removed(&self, node: &Peer) {
         let told = async {
             let (mut client, call) = self.cluster.peers.call(node, Bytes::new())?;
-            within(TELL_TIMEOUT, client.tell_removed(call)).await
+            within(NOTIFY_TIMEOUT, client.tell_removed(call)).await
         };
         if let Err(status) = told.await {
             let reason = status.message();
@@ -349,7 +343,7 @@ impl MembershipChanges {
     }
 }
 
-/// A member whose directory is still to be asked for.
+/// A member whose directory id is not yet known.
 fn without_directory(addr: String) -> RaftNode {
     RaftNode {
         addr,

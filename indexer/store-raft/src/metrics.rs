@@ -67,7 +67,7 @@ impl NodeMetrics {
         }
     }
 
-    /// A log entry of so many batches is on its way.
+    /// Records the proposal of a log entry.
     pub(crate) fn proposed(&self, batches: usize, bytes: usize) {
         #[allow(clippy::cast_precision_loss, reason = "far below 2^52")]
         let (batches, bytes) = (batches as f64, bytes as f64);

@@ -1,7 +1,7 @@
 //! Sends openraft's messages to other nodes.
 //!
-//! A message has at most 4 MiB and 256 entries; one entry alone may be larger. A link that does not
-//! answer within a heartbeat gets half as much, down to 64 KiB, until it answers.
+//! A message has at most 4 MiB and 256 entries; a single entry may be larger. Each time a node does
+//! not answer within a heartbeat, the limit for it is halved, down to 64 KiB.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +24,16 @@ use crate::peers::{Lane, Peer, Peers, within};
 use crate::types::{NodeId, RaftNode, TypeConfig};
 use crate::wire::{self, SnapshotHead};
 
-/// The least that a slow link is sent at a time, in bytes.
+/// The lowest size limit of a slow link, in bytes.
 const BYTES_MIN: usize = 64 << 10;
 
-/// Soon at first: a restarted node is back within a moment.
+/// Short delays, because a restarted node is back quickly.
 const RETRY: indexer_store::Backoff = indexer_store::Backoff {
     min: Duration::from_millis(50),
     max: Duration::from_millis(300),
 };
 
-type Failed = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
+type RpcError = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
 
 /// What all links of a node share.
 #[derive(Clone)]
@@ -42,11 +42,10 @@ pub(crate) struct Links {
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
-/// One link to one node.
 pub(crate) struct Link {
     links: Links,
     peer: Peer,
-    /// Bytes of entries in one message, for now.
+    /// The current limit on the bytes of entries in one message.
     bytes: usize,
     /// Whether a refusal by the other node was logged.
     warned: bool,
@@ -58,11 +57,7 @@ impl RaftNetworkFactory<TypeConfig> for Links {
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> Link {
         Link {
             links: self.clone(),
-            peer: Peer {
-                id: target,
-                address: node.addr.clone(),
-                directory: node.directory,
-            },
+            peer: Peer::member(target, node),
             bytes: wire::APPEND_BYTES,
             warned: false,
         }
@@ -70,18 +65,18 @@ impl RaftNetworkFactory<TypeConfig> for Links {
 }
 
 impl Link {
-    /// Slow links get less at a time, so that what is sent arrives in time.
-    fn slower(&mut self) {
+    /// A slow link gets smaller messages, so that they arrive in time.
+    fn shrink_messages(&mut self) {
         self.bytes = (self.bytes / 2).max(BYTES_MIN);
     }
 
-    fn faster(&mut self) {
+    fn grow_messages(&mut self) {
         self.bytes = (self.bytes * 2).min(wire::APPEND_BYTES);
     }
 
-    fn failed(&mut self, rpc: &'static str, status: &Status) -> Failed {
+    fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
-        self.links.peers.hear_refusal(status);
+        self.links.peers.end_if_replaced(status);
         if status.code() == Code::FailedPrecondition && !std::mem::replace(&mut self.warned, true) {
             // Wrong cluster, node or version: an operator must act.
             tracing::warn!(
@@ -103,7 +98,7 @@ impl RaftNetwork<TypeConfig> for Link {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, Failed> {
+    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
         let last = request.entries.last().map(|entry| entry.log_id);
         let quorum_age_ms = self.links.peers.health.quorum_age_ms();
         let (message, cut) = wire::append_request(
@@ -118,23 +113,23 @@ impl RaftNetwork<TypeConfig> for Link {
             .peers
             .client(&self.peer, Lane::Log)
             .map_err(|status| self.failed("Append", &status))?;
-        // Sooner than openraft gives up, so that the link learns of it.
+        // Time out before openraft does, so that the link can shrink its messages.
         let sent = within(option.hard_ttl() * 9 / 10, client.append_entries(message)).await;
         let reply = match sent {
             Ok(reply) => reply,
             Err(status) => {
                 if last.is_some() && status.code() == Code::DeadlineExceeded {
-                    self.slower();
+                    self.shrink_messages();
                 }
                 return Err(self.failed("Append", &status));
             }
         };
         let peers = &self.links.peers;
-        peers.hear_writes(self.peer.directory, reply.writes);
+        peers.record_writes(self.peer.directory, reply.writes);
         let response =
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
         if last.is_some() {
-            self.faster();
+            self.grow_messages();
         }
         Ok(match (response, cut) {
             (AppendEntriesResponse::Success, Some(cut)) => {
@@ -148,12 +143,12 @@ impl RaftNetwork<TypeConfig> for Link {
         &mut self,
         request: VoteRequest<NodeId>,
         option: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, Failed> {
+    ) -> Result<VoteResponse<NodeId>, RpcError> {
         let voted = async {
             let peers = &self.links.peers;
             let (mut client, call) = peers.call(&self.peer, wire::encode(&request))?;
             let reply = within(option.hard_ttl(), client.vote(call)).await?;
-            peers.hear_writes(self.peer.directory, reply.writes);
+            peers.record_writes(self.peer.directory, reply.writes);
             wire::decode(&reply.payload)
         };
         let voted = voted.await;
@@ -183,12 +178,12 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 }
 
-/// Pieces made ahead of the connection. A piece is some hundred kilobytes.
+/// Pieces encoded ahead of the connection. A piece has a few hundred kilobytes.
 const PIECES_AHEAD: usize = 4;
 
 impl Link {
-    /// Sends all of it and waits until it is installed. The connection ends when the other node does
-    /// not answer any more.
+    /// Sends the snapshot and waits until it is installed. There is no time limit; keep-alives
+    /// detect a dead receiver.
     async fn send_snapshot(
         &self,
         vote: Vote<NodeId>,

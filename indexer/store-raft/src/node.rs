@@ -1,4 +1,4 @@
-//! A node: joins its parts, and reports its status.
+//! A node: holds its parts, and reports its status.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,14 +27,14 @@ pub(crate) struct Node {
     pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) membership: MembershipChanges,
     /// Notified when another node says that this one was removed.
-    pub(crate) told_removed: Notify,
+    pub(crate) removal_notice: Notify,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
 impl Node {
-    /// How long no majority of this node's cluster has answered, if for too long.
+    /// The time since a majority last answered, if it exceeds `contact_max` and this is a member.
     fn majority_lost(&self) -> Option<Duration> {
         let health = &self.cluster.health;
         let lost = health.majority_lost(self.cluster.settings.contact_max);
@@ -61,7 +61,7 @@ impl Node {
         Some(self.majority_lost().map_or(reason, majority_lost))
     }
 
-    /// This node as it sees itself.
+    /// This node's own status.
     pub(crate) fn report(&self) -> StoreNode {
         let metrics = self.cluster.raft.metrics().borrow().clone();
         let health = &self.cluster.health;
@@ -137,7 +137,7 @@ impl Node {
         self.machine.history.close(reason);
     }
 
-    /// This node is no longer a member.
+    /// Records that this node was removed from the cluster.
     pub(crate) fn note_removed(&self) {
         if !self.cluster.health.set_removed(true) {
             tracing::warn!(

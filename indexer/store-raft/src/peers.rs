@@ -1,4 +1,4 @@
-//! This node towards the other nodes: who it is to them, and its connections.
+//! Calls to other nodes: message headers, addresses and connections.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use crate::disk::Disk;
 use crate::health::NodeHealth;
 use crate::settings::RaftSettings;
-use crate::types::{ClusterId, DirectoryId, NodeId};
+use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
 use crate::wire::{self, MESSAGE_BYTES_MAX};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,8 +42,27 @@ const STREAMS_MAX: u32 = 128;
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
     pub(crate) address: String,
-    /// The directory that the member was added with; 0 if it is no member.
+    /// The directory that the member was added with; 0 if the node is not a member.
     pub(crate) directory: DirectoryId,
+}
+
+impl Peer {
+    pub(crate) fn member(id: NodeId, node: &RaftNode) -> Self {
+        Self {
+            id,
+            address: node.addr.clone(),
+            directory: node.directory,
+        }
+    }
+
+    /// A node that is called at exactly this address, without a directory id.
+    pub(crate) fn at(id: NodeId, address: &str) -> Self {
+        Self {
+            id,
+            address: address.to_owned(),
+            directory: DirectoryId::default(),
+        }
+    }
 }
 
 /// What a connection is for. Snapshots must not delay heartbeats.
@@ -58,7 +77,7 @@ pub(crate) struct Peers {
     pub(crate) disk: Disk,
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) addresses: AddressBook,
-    /// The most writes that each member's directory was heard to have.
+    /// The highest write count seen from each member's directory.
     writes: Mutex<HashMap<DirectoryId, u64>>,
     connections: Mutex<HashMap<(String, Lane), Channel>>,
 }
@@ -77,20 +96,20 @@ impl Peers {
         }
     }
 
-    /// A member's directory has so many writes on disk; 0 if its release does not say. Returns
-    /// whether it had more.
+    /// Records a member's write count, which is 0 if its release sends none. Returns whether the
+    /// count went down.
     ///
-    /// Call it with appends, votes and their answers only: they come in order, so no message that
-    /// was overtaken looks like one from an older copy.
-    pub(crate) fn hear_writes(&self, directory: DirectoryId, writes: u64) -> bool {
+    /// Call it only for appends, votes and their responses. These arrive in order, so a delayed
+    /// message cannot look like a rolled-back directory.
+    pub(crate) fn record_writes(&self, directory: DirectoryId, writes: u64) -> bool {
         let mut heard = self.writes.lock();
         let most = heard.entry(directory).or_default();
         *most = writes.max(*most);
         writes > 0 && writes < *most
     }
 
-    /// Ends this node if another one says that the store goes on without it.
-    pub(crate) fn hear_refusal(&self, status: &Status) {
+    /// Ends this node if the refusal says that its cluster was replaced by a recovered one.
+    pub(crate) fn end_if_replaced(&self, status: &Status) {
         let replaced = status.metadata().contains_key(REPLACED);
         if replaced && self.health.end(status.message(), true) {
             tracing::error!("the store has ended: {}", status.message());
@@ -125,7 +144,7 @@ impl Peers {
         Ok((self.client(to, Lane::Log)?, self.addressed(call, to)))
     }
 
-    /// Puts the numbers of the receiver's directory and of the cluster ahead of the message.
+    /// Wraps the message, with the receiver's directory id and the cluster id as metadata.
     pub(crate) fn addressed<T>(&self, message: T, to: &Peer) -> Request<T> {
         let mut request = Request::new(message);
         let cluster = self.health.cluster().map(|cluster| cluster.0);
@@ -138,7 +157,7 @@ impl Peers {
         request
     }
 
-    /// What a leader that a quorum confirms has committed; other nodes refuse.
+    /// Asks for the committed revision. Only a leader that a quorum confirms answers.
     pub(crate) async fn committed(&self, leader: &Peer) -> Result<RaftCommitted, Status> {
         let (mut client, call) = self.call(leader, Bytes::new())?;
         within(COMMITTED_TIMEOUT, client.committed(call)).await
@@ -152,7 +171,7 @@ impl Peers {
         answer.map_err(reason)
     }
 
-    /// Connects when it is used.
+    /// Connects on first use.
     pub(crate) fn client(&self, to: &Peer, lane: Lane) -> Result<StoreRaftClient<Channel>, Status> {
         let channel = self.channel(&self.addresses.current(to), lane)?;
         Ok(StoreRaftClient::new(channel)
@@ -169,7 +188,7 @@ impl Peers {
         let endpoint = endpoint(address)?.local_address(self.settings.local_address);
         let channel = connect_lazy(&endpoint, self.settings.tls.as_ref());
         if connections.len() >= CONNECTIONS_MAX {
-            // Those in use stay open; the others are made again.
+            // Channels in use stay open; the others reconnect when needed.
             connections.clear();
         }
         connections.insert(key, channel.clone());
@@ -177,7 +196,7 @@ impl Peers {
     }
 }
 
-/// How any node's gRPC port is connected to.
+/// The connection settings for a node's gRPC port.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Status> {
     let endpoint = indexer_store::grpc::endpoint(address).map_err(|error| {
         Status::invalid_argument(format!(
@@ -192,8 +211,8 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Status> {
         .keep_alive_timeout(Duration::from_secs(5)))
 }
 
-/// A server with flow-control windows for whole messages. Whoever serves a node's routes
-/// begins with this, and adds TLS if there is to be any.
+/// A server with flow-control windows for whole messages. Serve a node's routes with it, adding TLS
+/// if needed.
 #[must_use]
 pub fn server() -> tonic::transport::Server {
     tonic::transport::Server::builder()
@@ -205,10 +224,10 @@ pub fn server() -> tonic::transport::Server {
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
 }
 
-/// The metadata key with the number of the receiver's directory.
+/// The metadata key of the receiver's directory id.
 pub(crate) const DIRECTORY: &str = "kvatlas-directory";
 
-/// The metadata key with the number of the sender's cluster.
+/// The metadata key of the sender's cluster id.
 pub(crate) const CLUSTER: &str = "kvatlas-cluster";
 
 /// The answer, or `DeadlineExceeded`.
@@ -225,10 +244,10 @@ pub(crate) async fn within<T>(
     }
 }
 
-/// The metadata key of refusals that end the caller.
+/// The metadata key of a refusal that makes the calling node end.
 const REPLACED: &str = "kvatlas-replaced";
 
-/// Refuses a node of the cluster that this one goes on from.
+/// The refusal for a node of the cluster that this one was recovered from.
 pub(crate) fn replaced(old: ClusterId, new: ClusterId, id: NodeId) -> Status {
     let reason = format!(
         "the store of cluster {old} goes on as cluster {new}, recovered from node {id} or with it; \
@@ -240,7 +259,7 @@ pub(crate) fn replaced(old: ClusterId, new: ClusterId, id: NodeId) -> Status {
     status
 }
 
-/// What to do about a directory that is not the member's.
+/// The error text for a directory that is not the member's.
 pub(crate) fn other_directory(id: NodeId) -> String {
     format!(
         "this directory is not the one that node {id} was added with, so it lacks what node {id} \
@@ -249,7 +268,7 @@ pub(crate) fn other_directory(id: NodeId) -> String {
     )
 }
 
-/// What to do about a directory with fewer writes than it had.
+/// The error text for a directory whose write count went down.
 pub(crate) fn older_directory(id: NodeId) -> String {
     format!(
         "the directory of node {id} ends before what node {id} has acknowledged: an older copy \
@@ -258,24 +277,24 @@ pub(crate) fn older_directory(id: NodeId) -> String {
     )
 }
 
-/// Addresses of members beside those of the membership. Only members are entered.
+/// Addresses that differ from those in the membership. Holds members only.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
-    /// Where nodes say that they, or others, are reached.
+    /// Unverified addresses, reported by the node itself or by others.
     claims: Mutex<HashMap<NodeId, String>>,
-    /// Nodes that were found elsewhere.
+    /// Verified new addresses.
     moves: Mutex<HashMap<NodeId, Move>>,
 }
 
 #[derive(Debug)]
 struct Move {
-    /// The address in the membership. With another one there, the move is out of date.
+    /// The address in the membership. The move is obsolete once that address changes.
     from: String,
     to: String,
 }
 
 impl AddressBook {
-    /// A node is said to be reached at this address.
+    /// Records an unverified address.
     pub(crate) fn claim(&self, id: NodeId, address: &str) {
         let mut claims = self.claims.lock();
         let known = claims.get(&id).is_some_and(|known| known == address);
@@ -284,7 +303,7 @@ impl AddressBook {
         }
     }
 
-    /// Where the node is reached, as far as is known.
+    /// The address at which the node is called.
     pub(crate) fn current(&self, node: &Peer) -> String {
         let moves = self.moves.lock();
         let moved = moves.get(&node.id).filter(|moved| {
@@ -300,18 +319,18 @@ impl AddressBook {
         self.moves.lock().insert(member.id, Move { from, to });
     }
 
-    /// An address that the member is said to have and that is not in use.
+    /// The member's claimed address, if it differs from the current one.
     pub(crate) fn claimed(&self, member: &Peer) -> Option<String> {
         let claim = self.claims.lock().get(&member.id).cloned();
         claim.filter(|claim| *claim != self.current(member))
     }
 
-    /// Forgets the moves that the membership has, or has left behind.
+    /// Drops the moves that the membership has made obsolete.
     pub(crate) fn retain(&self, members: &[Peer]) {
-        let in_force = |id: &NodeId, moved: &mut Move| {
+        let still_valid = |id: &NodeId, moved: &mut Move| {
             let mut members = members.iter();
             members.any(|member| member.id == *id && member.address == moved.from)
         };
-        self.moves.lock().retain(in_force);
+        self.moves.lock().retain(still_valid);
     }
 }

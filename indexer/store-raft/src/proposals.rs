@@ -1,5 +1,5 @@
-//! Appends at the leader, with group commit: all batches that wait go into one log entry,
-//! and several entries are in flight at a time.
+//! Appends at the leader, with group commit: all queued batches go into one log entry, and several
+//! entries are in flight at a time.
 //!
 //! ```text
 //!  append ──▶ [bounded queue] ──▶ group ──▶ raft: flush, replicate, apply ──▶ answers
@@ -24,10 +24,10 @@ use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
 use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
 
-/// Largest batch taken, in bytes as [`batch_weight`] counts them.
+/// Largest batch accepted, in bytes as [`batch_weight`] counts them.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Bytes of batches, encoded, after which no further one is gathered into a log entry.
+/// Encoded bytes after which a log entry takes no further batch.
 const GROUP_BYTES: usize = 1 << 20;
 
 const GROUP_BATCHES: usize = 1024;
@@ -40,23 +40,23 @@ const QUEUE_BYTES: u32 = 32 << 20;
 /// Appends that may wait, whatever their size.
 const WAITING_MAX: usize = 4096;
 
-/// Takes appends while this node leads.
+/// Accepts appends while this node leads.
 pub(crate) struct Proposals {
     cluster: Cluster,
     metrics: Arc<NodeMetrics>,
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
-    room: Arc<Semaphore>,
+    queue_permits: Arc<Semaphore>,
 }
 
 struct QueuedProposal {
     batch: Bytes,
     answer: oneshot::Sender<Result<Appended, AppendError>>,
-    _room: OwnedSemaphorePermit,
+    _permits: OwnedSemaphorePermit,
 }
 
 impl Proposals {
-    /// Run the future for as long as appends are to be taken.
+    /// The caller must run the returned future, which proposes the queued batches.
     pub(crate) fn new(
         cluster: Cluster,
         metrics: Arc<NodeMetrics>,
@@ -71,7 +71,7 @@ impl Proposals {
             cluster,
             metrics,
             queue,
-            room: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
+            queue_permits: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
         };
         (proposals, proposer.run(waiting))
     }
@@ -112,7 +112,7 @@ impl Proposals {
             let leader = self.cluster.health.successor().or_else(other_leader);
             return Err(AppendError::NotLeader { leader });
         }
-        // Before any leader is named: the last one that was known may be lost.
+        // Check this before naming a leader, because the last known leader may be lost.
         let contact_max = self.cluster.settings.contact_max;
         let lost = self.cluster.health.majority_lost(contact_max);
         if let Some(silent) = lost.filter(|_| self.cluster.health.cluster().is_some()) {
@@ -129,21 +129,23 @@ impl Proposals {
     async fn propose(&self, batch: Bytes) -> Result<Appended, AppendError> {
         let bytes = u32::try_from(batch.len()).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(1, QUEUE_BYTES);
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes).await;
+        let queue_permits = Arc::clone(&self.queue_permits)
+            .acquire_many_owned(bytes)
+            .await;
         let (answer, answered) = oneshot::channel();
         let waiting = QueuedProposal {
             batch,
             answer,
-            _room: room.map_err(|_| stopped())?,
+            _permits: queue_permits.map_err(|_| stopped())?,
         };
         self.queue.send(waiting).await.map_err(|_| stopped())?;
         answered.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// Returns when no append waits or is in flight. New ones must be refused meanwhile.
+    /// Waits until no append is queued or in flight. The caller must pause appends first.
     pub(crate) async fn idle(&self) {
         // The semaphore is never closed.
-        let _ = self.room.acquire_many(QUEUE_BYTES).await;
+        let _ = self.queue_permits.acquire_many(QUEUE_BYTES).await;
     }
 }
 
@@ -168,13 +170,13 @@ async fn leadership_lost(
     let lost = |seen: &RaftServerMetrics<NodeId, RaftNode>| {
         seen.state != ServerState::Leader || seen.vote.leader_id().term != term
     };
-    // The channel closes with the node, and then the answer's does too.
+    // If the channel is closed, the node has stopped, and the proposal fails by itself.
     if metrics.wait_for(lost).await.is_err() {
         std::future::pending().await
     }
 }
 
-/// Proposes the batches that wait, in groups.
+/// Proposes queued batches in groups.
 struct Proposer {
     raft: Raft<TypeConfig>,
     deadline: Duration,
@@ -182,7 +184,7 @@ struct Proposer {
 }
 
 impl Proposer {
-    /// Until the queue is dropped.
+    /// Runs until the queue's sender is dropped.
     async fn run(self, waiting: mpsc::Receiver<QueuedProposal>) {
         let groups = stream::unfold(waiting, |mut waiting| async move {
             let first = waiting.recv().await?;
@@ -203,8 +205,8 @@ impl Proposer {
         let begun = Instant::now();
         let lost = leadership_lost(self.raft.server_metrics());
         let applied = match self.raft.client_write_ff(Proposal::Batches(batches)).await {
-            // openraft answers when the entry is applied or cut off. It does
-            // neither if a snapshot of the next leader covers the entry.
+            // openraft answers when the entry is applied or truncated. Neither happens if a
+            // snapshot of the next leader covers the entry.
             Ok(answered) => tokio::select! {
                 biased;
                 answered = answered => answered.map_err(|_| stopped()).and_then(applied),
@@ -224,13 +226,13 @@ impl Proposer {
                 Ok(applied) => applied.next().ok_or_else(stopped),
                 Err(error) => Err(error.clone()),
             };
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             let _ = waiting.answer.send(answer);
         }
     }
 }
 
-/// The batches that wait and whose callers are still there, up to the limits.
+/// Takes queued batches up to the group limits, and drops those whose callers gave up.
 fn group(
     first: QueuedProposal,
     waiting: &mut mpsc::Receiver<QueuedProposal>,

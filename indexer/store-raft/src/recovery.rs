@@ -1,14 +1,13 @@
-//! A new cluster of one node, from what is left: one node of a lost majority, the directory of a
-//! standalone, or a backup.
+//! Creates a cluster of one node from surviving data: a node that lost its majority, the directory
+//! of a standalone, or a backup.
 //!
-//! The node's data becomes a new cluster of this node alone, in another directory. It has another
-//! number, and its directory as well, so the nodes that were given up can neither join it nor
-//! change it if they come back. They end as soon as one of them reaches a node of the new cluster:
-//! two stores would each take a part of the events. The old directory stays as it is.
+//! The data is copied to a new directory; the old one is left as it is. Cluster id and directory id
+//! are new, so abandoned nodes that return can neither join nor change the new cluster. They end as
+//! soon as they reach one of its nodes, because two stores would each get a part of the events.
 //!
-//! All entries of the node's log are taken, also those that it does not know to be committed: the
-//! others may have acknowledged them. What they acknowledged and this node never got is lost.
-//! Revisions begin anew above those of the old cluster, so readers load everything once.
+//! All entries of the node's log are applied, even those not known to be committed, because the
+//! other nodes may have acknowledged them. Acknowledged entries that this node never received are
+//! lost. Revisions restart above those of the old cluster, so readers load a snapshot once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,18 +23,18 @@ use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
 use crate::types::{ClusterId, NodeId, RaftNode, SnapshotImage, next_index, random_id};
 
-/// What was taken over.
+/// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
-    /// The number of the new cluster, as hexadecimal digits.
+    /// The new cluster's id in hexadecimal.
     pub cluster: String,
     /// Publishers in the index.
     pub publishers: u64,
 }
 
-/// Makes a cluster of one node in the empty directory `settings.data`. `from` is what the node with
-/// `settings.node_id` has left, or the directory of a standalone, or a backup. Start the node with
-/// the same settings. Neither directory may be in use.
+/// Creates a cluster of one node in the empty directory `settings.data`. `from` is the old
+/// directory of node `settings.node_id`, the directory of a standalone, or a backup. Neither
+/// directory may be in use. Afterwards start the node with the same settings.
 ///
 /// # Errors
 /// If `from` cannot be read, has no index, or `settings.data` is not empty.
@@ -84,7 +83,7 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     })
 }
 
-/// The history in the directory of a standalone; `None` if it is none.
+/// The history in a standalone's directory; `None` if `from` is not such a directory.
 async fn standalone(from: &Path, settings: &RaftSettings) -> Result<Option<History>, StartError> {
     let (from, history) = (from.to_owned(), settings.history.clone());
     let read = tokio::task::spawn_blocking(move || read_directory(&from, &history));
@@ -127,7 +126,7 @@ fn first_snapshot(
     };
     let voters = vec![BTreeSet::from([settings.node_id])];
     let membership = Membership::new(voters, BTreeMap::from([(settings.node_id, node)]));
-    // Of term 0: any election comes later.
+    // Term 0, so that any election has a higher term.
     let first = Some(LogId::default());
     SnapshotMeta {
         last_log_id: first,

@@ -1,4 +1,4 @@
-//! The service between nodes: checks who sent a message, and hands it to openraft.
+//! The service between nodes: checks a message's sender, and passes the message to openraft.
 //!
 //! A message names the directories of its sender and its receiver, and is refused if either is
 //! not the member's. A vote must be the sender's own. Appends and snapshots need a leader's vote.
@@ -25,7 +25,7 @@ use crate::peers::{older_directory, other_directory};
 use crate::types::{DirectoryId, NodeId, SnapshotImage};
 use crate::wire::{self, SnapshotHead};
 
-/// How far a vote's term may be ahead of the last known one. So many elections take days.
+/// How far a vote's term may be ahead of the last known one. That many elections take days.
 const TERMS_MAX: u64 = 1_000_000;
 
 /// Serves [`StoreRaft`].
@@ -45,9 +45,9 @@ impl RaftService {
 
     /// Refuses messages for other nodes, and senders whose directory is not the member's.
     ///
-    /// A sender that is missing from the membership known here is not refused: this node
-    /// may have been away while the sender was added. The sender knows the number of this
-    /// node's directory, which it can have only from the membership.
+    /// A sender that is missing from this node's membership is not refused, because this node may
+    /// have been down while the sender was added. The sender knows this node's directory id, which
+    /// it can have only from the membership.
     fn check<'a>(&self, header: Option<&'a RaftHeader>) -> Result<&'a RaftHeader, Status> {
         let header = version_checked(header)?;
         if let Some(reason) = self.node.cluster.health.ended() {
@@ -63,7 +63,7 @@ impl RaftService {
         if DirectoryId(header.to_directory) != self.node.machine.disk.identity() {
             let wrong = other_directory(node_id);
             if self.node.is_new() && header.to_directory != 0 {
-                // The others have a node of this number, and its data is gone.
+                // The cluster has a member with this node id, and that member's data is lost.
                 self.node.fail(&wrong);
             }
             return Err(Status::failed_precondition(wrong));
@@ -92,7 +92,7 @@ impl RaftService {
                 header.from
             )));
         }
-        self.node.cluster.hear_address(header);
+        self.node.cluster.record_address(header);
         Ok(header)
     }
 
@@ -158,11 +158,11 @@ impl StoreRaft for RaftService {
         let header = self.check(message.header.as_ref())?;
         let request = wire::append_entries(&message.payload, message.batches)?;
         self.check_leader(header.from, &request.vote)?;
-        // openraft 0.9 leads again in its last term after a restart. With an older copy of its
-        // directory it would give log ids that are in use to other entries. The copy's node ends
-        // when this one, which hears no leader then, asks it for a pre-vote.
+        // After a restart, openraft 0.9 resumes leading in its last term. A leader with a
+        // rolled-back directory would reuse log ids for other entries, so it is refused. This node
+        // then hears no leader and asks for a pre-vote, which ends that leader.
         let peers = &self.node.cluster.peers;
-        if peers.hear_writes(DirectoryId(header.from_directory), header.from_writes) {
+        if peers.record_writes(DirectoryId(header.from_directory), header.from_writes) {
             let wrong = older_directory(header.from);
             return Err(Status::failed_precondition(wrong));
         }
@@ -233,8 +233,8 @@ impl StoreRaft for RaftService {
     ) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         self.check(call.header.as_ref())?;
-        // Not taken on trust: this node asks the leader.
-        self.node.told_removed.notify_one();
+        // The notice is not trusted: this node verifies it with the leader.
+        self.node.removal_notice.notify_one();
         Ok(self.reply(&()))
     }
 
@@ -255,7 +255,7 @@ impl StoreRaft for RaftService {
     async fn inspect(&self, request: Request<RaftCall>) -> Result<Response<StoreNode>, Status> {
         let call = request.into_inner();
         let header = version_checked(call.header.as_ref())?;
-        self.node.cluster.hear_address(header);
+        self.node.cluster.record_address(header);
         let may_join = self.node.is_new() || self.node.cluster.health.removed();
         let node = StoreNode {
             directory: may_join.then(|| self.node.machine.disk.identity().0),
@@ -266,11 +266,11 @@ impl StoreRaft for RaftService {
     }
 }
 
-/// Pieces received ahead of being put together.
+/// Pieces received ahead of the restorer.
 const PIECES_AHEAD: usize = 4;
 
 impl RaftService {
-    /// Puts a snapshot together and installs it. A newer one interrupts an older one.
+    /// Reassembles and installs a snapshot. A newer snapshot cancels an older one.
     async fn receive_snapshot(
         &self,
         head: SnapshotHead,
@@ -322,7 +322,7 @@ async fn restore(
     });
     while let Some(piece) = pieces.message().await? {
         if sender.send(piece).await.is_err() {
-            // It ended with an error, which is what it returns.
+            // The restorer failed; its error is returned below.
             break;
         }
     }

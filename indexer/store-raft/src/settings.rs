@@ -1,4 +1,4 @@
-//! Settings of a node. Whoever reads them from a user checks them.
+//! Settings of a node. The caller validates them.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,18 +13,18 @@ use crate::types::NodeId;
 /// Settings of a node. [`RaftSettings::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct RaftSettings {
-    /// The node's number. No other member has it.
+    /// Unique among the members.
     pub node_id: NodeId,
     /// `host:port` where other nodes and clients reach this node's gRPC port.
     pub advertise: String,
     /// The directory that the node keeps its log and snapshots in.
     pub data: PathBuf,
-    /// How the directory is used. Its limits are those of `history`.
+    /// Its `limits` are replaced by those of `history`.
     pub disk: DiskSettings,
     /// The state and its watchers. All nodes must use the same limits.
     pub history: HistorySettings,
-    /// For connections to other nodes; `None` is plain text. The server's side is
-    /// whoever serves [`services`](crate::RaftStore::services).
+    /// For connections to other nodes; `None` is plain text. The caller that serves
+    /// [`services`](crate::RaftStore::services) configures the server's TLS.
     pub tls: Option<TlsClient>,
     /// The address that plain connections to other nodes come from, on a machine that
     /// has several; `None` leaves it to the system.
@@ -32,23 +32,22 @@ pub struct RaftSettings {
     pub elections: ElectionSettings,
     /// An append that takes longer ends with `Unavailable`.
     pub append_deadline: Duration,
-    /// A node that has not been caught up for this long sends its readers away.
+    /// A node that has not been caught up for this long refuses watches.
     pub contact_max: Duration,
-    /// The log is cut off behind a snapshot when it has grown by this much since
-    /// the last one, in bytes. Longer means less writing and a slower start.
+    /// Bytes of log growth after which a snapshot is taken and the log is purged. More means less
+    /// writing and a slower start.
     pub log_bytes: u64,
-    /// But not before the log is as long as this share of the snapshot, in
-    /// percent, so that a large state is not written over and over.
+    /// The log must also have grown by this percentage of the snapshot's size, so that a large
+    /// state is not rewritten too often.
     pub log_share_percent: u64,
-    /// Log entries kept behind a snapshot, for nodes that are a little late.
+    /// Log entries kept behind a snapshot, for followers that lag a little.
     pub log_keep_entries: u64,
 }
 
 /// Elections and heartbeats. The same on all nodes.
 #[derive(Debug, Clone)]
 pub struct ElectionSettings {
-    /// Silence after which a leader counts as lost. Until then a node votes for nobody
-    /// else.
+    /// Silence after which a leader counts as lost. Until then a node refuses other candidates.
     pub timeout_min: Duration,
     /// A node campaigns at a random time between `timeout_min` and this, counted from
     /// the leader's last message.
@@ -59,7 +58,6 @@ pub struct ElectionSettings {
 }
 
 impl RaftSettings {
-    /// The defaults, for this node.
     #[must_use]
     pub fn new(node_id: NodeId, advertise: impl Into<String>, data: impl Into<PathBuf>) -> Self {
         Self {

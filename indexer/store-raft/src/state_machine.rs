@@ -40,8 +40,8 @@ pub(crate) struct MachineShared {
     pub(crate) disk: Disk,
     /// Changed only by the one task that applies.
     at: Mutex<LogPosition>,
-    /// Set once the node runs. Until then openraft gets the saved snapshot, because it
-    /// purges the log up to it.
+    /// Set when start-up is over. Until then openraft gets the saved snapshot, because it purges
+    /// the log up to that snapshot.
     running: AtomicBool,
     /// Bytes of entries applied since the last snapshot was begun.
     pub(crate) bytes_since_snapshot: AtomicU64,
@@ -66,7 +66,7 @@ impl From<SnapshotMeta<NodeId, RaftNode>> for LogPosition {
 }
 
 impl StateMachine {
-    /// Continues from the snapshot on the disk, which `history` has, or from nothing.
+    /// `history` must hold the disk's snapshot, or be empty if there is none.
     pub(crate) fn new(history: History, health: Arc<NodeHealth>, disk: Disk) -> Self {
         let saved = disk.snapshot().map(|saved| saved.meta);
         Self {
@@ -84,7 +84,7 @@ impl StateMachine {
 }
 
 impl MachineShared {
-    /// Ends the start. From now on snapshots are of the current state.
+    /// Ends start-up. From then on openraft gets snapshots of the current state.
     pub(crate) fn run(&self) {
         self.running.store(true, Ordering::Release);
     }
@@ -111,8 +111,8 @@ impl MachineShared {
                     self.begin_history(cluster, revision)?;
                 }
                 EntryPayload::Normal(Proposal::Batches(batches)) => {
-                    // No leader proposes batches before the beginning. If one did, every node
-                    // must ignore them.
+                    // No leader proposes batches before `Begin`. If one did, every node must ignore
+                    // them.
                     if self.health.cluster().is_some() {
                         applied.batches = self.apply_batches(&batches)?;
                     }
@@ -141,7 +141,7 @@ impl MachineShared {
         batches.iter().map(apply).collect()
     }
 
-    /// Only the first beginning counts: leaders may have proposed several.
+    /// Only the first `Begin` takes effect; leaders may have proposed several.
     fn begin_history(&self, cluster: ClusterId, revision: Revision) -> Result<(), AnyError> {
         if self.health.cluster().is_some() {
             return Ok(());
@@ -155,7 +155,7 @@ impl MachineShared {
         Ok(())
     }
 
-    /// The current state. Call it only where nothing is applied meanwhile.
+    /// The current state. Do not call it concurrently with `apply`.
     fn snapshot(&self) -> Snapshot<TypeConfig> {
         let at = self.at.lock().clone();
         let (revision, state) = self.history.state();
@@ -236,7 +236,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn begin_receiving_snapshot(
         &mut self,
     ) -> Result<Box<SnapshotImage>, StorageError<NodeId>> {
-        // Whole snapshots are handed over; nothing is received into this.
+        // Snapshots arrive whole, so openraft never writes to this one.
         Ok(self.shared.snapshot().snapshot)
     }
 
@@ -252,8 +252,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<NodeId>> {
-        // A node far behind is sent the state as it is now: it is committed, and the log that
-        // must follow is shorter.
+        // A node far behind gets the current state, not the saved snapshot. That state is
+        // committed, and fewer entries must follow it.
         let mut snapshot = self.shared.snapshot();
         if !self.shared.running.load(Ordering::Acquire) {
             let Some(saved) = self.shared.disk.snapshot() else {

@@ -1,4 +1,4 @@
-//! What a node reports of itself to operators.
+//! A node's status, for operators.
 
 use proto_api::v1;
 pub use proto_api::v1::StoreRole as Role;
@@ -6,39 +6,37 @@ use serde::{Serialize, Serializer};
 
 use crate::types::NodeId;
 
-/// A node, as it says itself. Numbers of log entries are indexes.
+/// A node's own report. Log entries are given by index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeStatus {
     pub node_id: NodeId,
-    /// Where it says that it is reached.
+    /// The address that the node advertises.
     pub address: String,
-    /// Its cluster's number, as hexadecimal digits; `None` before its history
-    /// has begun.
+    /// The cluster id in hexadecimal; `None` before the history has begun.
     pub cluster: Option<String>,
     #[serde(serialize_with = "serialize_role")]
     pub role: Role,
     pub term: u64,
-    /// The leader that it follows; `None` also if no majority confirms it.
+    /// `None` also if no majority confirms the leader.
     pub leader_id: Option<NodeId>,
-    /// The last entry in its log.
+    /// The last entry in the log.
     pub last_log: Option<u64>,
-    /// The last entry that it knows to be committed.
+    /// The last entry known to be committed.
     pub committed: Option<u64>,
-    /// The last entry in its state.
+    /// The last entry applied to the state.
     pub applied: Option<u64>,
-    /// The position of its state.
     pub revision: Option<u64>,
-    /// The last entry in its snapshot.
+    /// The last entry in the snapshot.
     pub snapshot: Option<u64>,
-    /// The last entry that its log no longer has.
+    /// The last entry purged from the log.
     pub purged: Option<u64>,
     pub log_bytes: u64,
     pub disk_bytes: u64,
-    /// Whether it serves readers now.
+    /// Whether the node serves readers.
     pub ready: bool,
-    /// Why not, if it does not.
+    /// Why the node is not ready.
     pub reason: String,
-    /// Milliseconds since it is known to have stood at the cluster's head.
+    /// Milliseconds since the node was last known to be caught up.
     pub age_ms: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! The replicated store: starts a node, and is the two seams on it.
+//! The replicated store: starts a node, and implements the store traits on it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,17 +42,17 @@ use crate::watch::Watches;
 
 /// A node of a replicated store.
 ///
-/// It takes part in its cluster only while somebody serves
-/// [`services`](Self::services) at the address that it advertises.
+/// The node takes part in its cluster only while the caller serves [`services`](Self::services) at
+/// the advertised address.
 pub struct RaftStore {
     node: Arc<Node>,
-    /// Ended when the store is dropped.
+    /// Aborted when the store is dropped.
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl RaftStore {
-    /// The services for other nodes and operators. Serve them at the advertised address,
-    /// best by [`server`](crate::server). TLS, if any, is the server's.
+    /// The services for other nodes and operators. Serve them at the advertised address, preferably
+    /// with [`server`](crate::server). The server provides TLS, if any.
     #[must_use]
     pub fn services(&self) -> Routes {
         let raft = AdmittedService::new(&self.node);
@@ -72,14 +72,14 @@ impl RaftStore {
         self.node.cluster_status().await.into()
     }
 
-    /// Why readers should go elsewhere; `None` if they are served here.
+    /// Why readers should use another node; `None` if they are served here.
     #[must_use]
     pub fn unready(&self) -> Option<String> {
         self.node.unready()
     }
 
-    /// Returns the reason once the node cannot continue: its disk failed, or openraft
-    /// stopped. The process should end then.
+    /// Waits until the node fails, because its disk failed or openraft stopped, and returns the
+    /// reason. The process should then exit.
     pub fn failed(&self) -> impl Future<Output = String> + Send + 'static {
         let health = Arc::clone(&self.node.cluster.health);
         async move { health.failure().await }
@@ -107,13 +107,13 @@ impl RaftStore {
         self.node.metrics.register(registry, status);
     }
 
-    /// Where a publisher stands; `None` if it is not known.
+    /// A publisher's cursor; `None` if the publisher is not known.
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
         self.node.machine.history.cursor(publisher)
     }
 
-    /// A copy of everything that this node has, which costs little while it is taken.
+    /// A copy-on-write copy of this node's state.
     #[must_use]
     pub fn backup(&self) -> Backup {
         Backup::of(&self.node.machine.history)
@@ -130,7 +130,7 @@ impl RaftStore {
         self.node.cluster.leads()
     }
 
-    /// Where the leader is reached, as far as this node knows; `None` if no majority confirms it.
+    /// The leader's address, as far as this node knows; `None` if no majority confirms the leader.
     #[must_use]
     pub fn leader(&self) -> Option<String> {
         let leader = self.node.cluster.member(self.node.leader_id()?)?;
@@ -237,7 +237,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         machine: shared,
         transfer,
         membership,
-        told_removed: Notify::new(),
+        removal_notice: Notify::new(),
         proposals,
         watches,
         metrics,
@@ -250,7 +250,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     running.spawn(tasks::begin_history(Arc::clone(&node)));
     running.spawn(tasks::take_snapshots(Arc::clone(&node)));
     running.spawn(tasks::measure_disk(Arc::clone(&node)));
-    running.spawn(tasks::find_removed(Arc::clone(&node)));
+    running.spawn(tasks::detect_removal(Arc::clone(&node)));
     running.spawn(follow_addresses(Arc::clone(&node)));
     Ok(Arc::new(RaftStore {
         node,
@@ -282,7 +282,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
         }
     };
     let history = History::new(state, revision, settings.history.clone());
-    // Without a snapshot of it the history has not begun, whatever the directory says.
+    // Without a snapshot the history has not begun, even if the head names a cluster.
     let begun = disk.cluster().filter(|_| revision > Revision(0));
     let health = Arc::new(NodeHealth::new(begun, applied));
     Ok(StateMachine::new(history, health, disk))

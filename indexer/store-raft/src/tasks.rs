@@ -1,5 +1,5 @@
-//! Background tasks of a node: following openraft and the disk, beginning the history,
-//! snapshots, and finding out that the node was removed.
+//! A node's background tasks: monitoring openraft and the disk, beginning the history, taking
+//! snapshots, and detecting the node's removal.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,7 +74,7 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
         if node.cluster.raft.trigger().snapshot().await.is_err() {
             return;
         }
-        // One at a time: the next counts from where this one was taken.
+        // Wait for this snapshot, so that only one is written at a time.
         let mut metrics = node.cluster.raft.data_metrics();
         let written =
             metrics.wait_for(|metrics| metrics.snapshot.map(|snapshot| snapshot.index) > before);
@@ -100,16 +100,16 @@ pub(crate) async fn follow_disk(node: Arc<Node>) {
     node.fail(&format!("the disk failed: {reason}"));
 }
 
-/// Asks the leader whether this node is a member, when somebody says that it was removed, and while
-/// no leader is heard: the node may have been away when it was removed.
-pub(crate) async fn find_removed(node: Arc<Node>) {
+/// Asks the leader whether this node is still a member. It asks after a removal notice, and while
+/// no leader is heard, because the node may have been down when it was removed.
+pub(crate) async fn detect_removal(node: Arc<Node>) {
     let cluster = &node.cluster;
     let silence = cluster.settings.elections.timeout_max * 2;
     loop {
-        let told = tokio::time::timeout(ASK_EVERY, node.told_removed.notified()).await;
+        let notified = tokio::time::timeout(ASK_EVERY, node.removal_notice.notified()).await;
         let heard = cluster.health.leader_heard_at();
         let silent = heard.is_none_or(|at| at.elapsed() > silence);
-        let asks = told.is_ok() || silent;
+        let asks = notified.is_ok() || silent;
         if !asks || cluster.health.cluster().is_none() || cluster.health.removed() {
             continue;
         }

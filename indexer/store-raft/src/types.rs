@@ -9,29 +9,29 @@ use openraft::{Entry, EntryPayload, LogId};
 use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
-/// The number of a store node, chosen by the operator. A removed node's number may be used again:
-/// members are told apart by their directories too.
+/// The id of a store node, chosen by the operator. A removed node's id may be reused, because
+/// members are also distinguished by their directory ids.
 pub type NodeId = u64;
 
-/// A member: where it is reached, and which directory is its.
+/// A member's address and directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftNode {
     /// `host:port` of its gRPC service.
     pub addr: String,
-    /// The directory that it was added with. With any other one, even under the
-    /// same number, it is another node: what the member acknowledged is missing.
+    /// The directory that the member was added with. A node with the same node id and another
+    /// directory is another node: it lacks what the member acknowledged.
     pub directory: DirectoryId,
 }
 
-/// A random number that a data directory gets when it is made. Members know each
-/// other's numbers, so a message that names the receiver's comes from a member. Without
-/// TLS the numbers can be overheard.
+/// A random number that a data directory gets when it is created. Only members know each other's
+/// ids, so a message that names the receiver's id comes from a member. Without TLS the ids can be
+/// sniffed.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DirectoryId(pub u64);
 
 impl fmt::Debug for DirectoryId {
-    /// Not the number: logs are read by many.
+    /// Keeps the id, which acts as a secret, out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("DirectoryId")
     }
@@ -64,25 +64,23 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotImage,
 );
 
-/// What is agreed on, one per log entry.
+/// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposal {
-    /// The history begins. Only the first counts: it gives the cluster its number
-    /// and the first revision, so that no node has to ask its own clock.
+    /// Begins the history. Only the first one takes effect. It sets the cluster id and the first
+    /// revision, so that no node uses its own clock.
     Begin {
         cluster: ClusterId,
         revision: Revision,
     },
-    /// Batches of one group commit, each as postcard writes it, in order. Every
-    /// batch has a revision of its own.
+    /// The postcard-encoded batches of one group commit, in order. Each gets its own revision.
     Batches(Vec<Bytes>),
 }
 
-/// What became of an entry. Stays in this process.
+/// The result of applying an entry. Never leaves this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// One per batch, in order. Empty if the entry has none, or if none counts because the history
-    /// has not begun.
+    /// One per batch, in order. Empty if the entry has no batches or the history has not begun.
     #[serde(skip)]
     pub batches: Vec<Appended>,
 }
@@ -99,7 +97,7 @@ pub struct SnapshotImage {
     pub state: State,
 }
 
-/// What an entry costs beside its batches, in memory, on disk and on the wire, in bytes.
+/// An entry's approximate size without its batches, in bytes: in memory, on disk and on the wire.
 pub(crate) const ENTRY_OVERHEAD: usize = 256;
 
 /// Approximate size of an entry, in bytes.

@@ -1,4 +1,4 @@
-//! Watches. Any node serves them, and none takes a reader back in time.
+//! Watches. Any node serves them, and a reader's revision never goes back.
 //!
 //! ```text
 //!  after ≤ own revision ─────────────────────────▶ the history
@@ -7,8 +7,8 @@
 //!                              │ no answer ─▶ Unavailable: try another node
 //! ```
 //!
-//! Heartbeats tell readers how fresh they are, so they pass only while this node knows
-//! that it is caught up.
+//! Heartbeats tell readers how fresh their replicas are, so they are sent only while this node
+//! knows that it is caught up.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::health::millis;
 /// How long a quorum may take to confirm the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a reader that is ahead of this node waits for it to follow.
+/// How long a reader that is ahead of this node waits for the node to catch up.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) struct Watches {
@@ -38,7 +38,7 @@ impl Watches {
         let begun = async move {
             watches.admit(after).await?;
             let items = watches.history.watch(after);
-            Ok(items.try_filter_map(move |item| ready(watches.checked(item))))
+            Ok(items.try_filter_map(move |item| ready(watches.backdate(item))))
         };
         // Nothing comes after an error.
         let mut ended = false;
@@ -50,7 +50,7 @@ impl Watches {
 
     /// Returns when a watch after `after` can begin here.
     async fn admit(&self, after: Option<Revision>) -> Result<(), WatchError> {
-        self.serving()?;
+        self.check_ready()?;
         let Some(after) = after else {
             return Ok(());
         };
@@ -77,7 +77,7 @@ impl Watches {
         Ok(())
     }
 
-    fn serving(&self) -> Result<(), WatchError> {
+    fn check_ready(&self) -> Result<(), WatchError> {
         let contact_max = self.cluster.settings.contact_max;
         match self.cluster.health.unready(contact_max) {
             None => Ok(()),
@@ -85,13 +85,13 @@ impl Watches {
         }
     }
 
-    /// An item of the history. Heartbeats get the time at which the state was caught up, and are
-    /// left out if that was too long ago.
-    fn checked(&self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
+    /// Backdates a heartbeat to when the state was last caught up, or drops it if that was too long
+    /// ago. Other items pass unchanged.
+    fn backdate(&self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
         let WatchItem::Heartbeat { revision, at_ms } = item else {
             return Ok(Some(item));
         };
-        self.serving()?;
+        self.check_ready()?;
         let settings = &self.cluster.settings;
         let fresh = settings
             .history

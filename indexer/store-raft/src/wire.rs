@@ -1,7 +1,7 @@
-//! Messages between nodes, to and from bytes.
+//! Encodes and decodes messages between nodes.
 //!
-//! Batches travel as they lie in the log; everything else is postcard of
-//! openraft's types, which is why the version is part of every message.
+//! Batches are sent in their log encoding. Everything else is openraft's types in postcard, which
+//! is why every message carries a version.
 
 use bytes::Bytes;
 use openraft::raft::AppendEntriesRequest;
@@ -14,15 +14,11 @@ use tonic::Status;
 
 use crate::types::{ClusterId, NodeId, Proposal, RaftNode, TypeConfig, entry_weight};
 
-/// Of everything that is postcard here. Nodes of different versions refuse each
-/// other.
+/// The version of all postcard payloads. Nodes of different versions refuse each other.
 pub(crate) const VERSION: u32 = 3;
 
-/// The largest message taken: a largest batch, and room for the rest.
-pub(crate) const MESSAGE_BYTES_MAX: usize = BATCH_BYTES_MAX + (8 << 20);
-
-/// The largest batch that may be allowed.
-pub(crate) const BATCH_BYTES_MAX: usize = 32 << 20;
+/// The largest message accepted; well above an entry with the largest batch.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 40 << 20;
 
 /// Bytes of entries in one message, unless one entry alone is larger.
 pub(crate) const APPEND_BYTES: usize = 4 << 20;
@@ -50,11 +46,11 @@ enum EntryKind {
         cluster: ClusterId,
         revision: Revision,
     },
-    /// As many of the message's batches as this.
+    /// The entry takes this many of the message's batches.
     Batches(u32),
 }
 
-/// Which snapshot it is whose pieces follow.
+/// The first message of a snapshot; the pieces follow.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: Vote<NodeId>,
@@ -63,8 +59,8 @@ pub(crate) struct SnapshotHead {
     pub(crate) revision: Revision,
 }
 
-/// An append request as a message, with as many entries as fit into `bytes` and
-/// at least one. Also the last entry that did, if not all did.
+/// Encodes an append request with as many entries as fit into `bytes`, but at least one. If entries
+/// were left out, also returns the id of the last one included.
 pub(crate) fn append_request(
     header: v1::RaftHeader,
     request: AppendEntriesRequest<TypeConfig>,
@@ -114,7 +110,7 @@ pub(crate) fn append_request(
     (message, cut)
 }
 
-/// The request in a message.
+/// Decodes an append request.
 pub(crate) fn append_entries(
     payload: &[u8],
     batches: Vec<Bytes>,
@@ -154,7 +150,7 @@ pub(crate) fn append_entries(
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
-    // Types of our own and openraft's, all of known length: postcard cannot fail.
+    // Plain data of known length: postcard cannot fail.
     let bytes = postcard::to_allocvec(value).expect("plain data encodes");
     Bytes::from(bytes)
 }

@@ -1,4 +1,4 @@
-//! What can go wrong with a directory.
+//! Errors of a node's storage.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,8 +8,7 @@ use indexer_state::RestoreError;
 
 use crate::types::{ClusterId, NodeId};
 
-/// Why a directory cannot be a node's storage. Opening it again gives the same:
-/// nothing is repaired.
+/// Why a directory cannot be a node's storage. Nothing is repaired, so a retry fails the same way.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot {what} {path}")]
@@ -70,8 +69,8 @@ pub enum OpenError {
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
-    /// The disk failed. What waited is not acknowledged and nothing more will be;
-    /// the process must be started again.
+    /// The disk failed. Neither pending nor later writes are acknowledged; the process must be
+    /// restarted.
     #[error("the disk failed: {reason}")]
     Failed { reason: String },
     #[error(

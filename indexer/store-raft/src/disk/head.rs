@@ -1,8 +1,7 @@
-//! The head: the one record from which everything else in the database is reached.
+//! The head: the root record, which refers to everything else in the database.
 //!
-//! The head is written last in every write, so everything that it refers to is there.
-//! Whatever else the database holds was never acknowledged. [`Memory`] is what readers
-//! see of it.
+//! The head is the last record of every write, so everything that it refers to exists. Anything
+//! else in the database was never acknowledged. [`Memory`] is the readers' view.
 
 use openraft::{LogId, SnapshotMeta, Vote};
 use proto_model::Revision;
@@ -25,7 +24,7 @@ pub(super) struct Head {
     /// Counts the writes. The marker has the last one acknowledged.
     pub(super) write: u64,
     pub(super) vote: Option<Vote<NodeId>>,
-    /// The last entry removed because a snapshot has it.
+    /// The last entry purged because a snapshot covers it.
     pub(super) purged: Option<LogId<NodeId>>,
     /// The index of the first entry, if there are any.
     pub(super) first: u64,
@@ -36,7 +35,7 @@ pub(super) struct Head {
     pub(super) snapshot: Option<StoredSnapshot>,
 }
 
-/// The snapshot on disk that counts.
+/// The active snapshot on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredSnapshot {
     /// The log entry that the snapshot follows, and the members at that entry.
@@ -44,7 +43,7 @@ pub struct StoredSnapshot {
     pub(super) cluster: Option<ClusterId>,
     pub(super) revision: Revision,
     pub(super) bytes: u64,
-    /// Counts snapshots; its chunks carry it. The lowest bit names the tree.
+    /// Increases with each snapshot and is stored in its chunks. The lowest bit selects the tree.
     pub(super) generation: u64,
     pub(super) chunks: u32,
 }
@@ -75,7 +74,7 @@ impl Head {
     }
 }
 
-/// What readers see: everything that is durable.
+/// The readers' view of the durable data.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub(super) head: Head,

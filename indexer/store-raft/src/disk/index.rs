@@ -1,9 +1,9 @@
-//! Where log entries are: in which slots on disk, and the last ones in memory.
+//! The location of log entries: their slots on disk, and a cache of the newest ones.
 //!
-//! Entries come and go in order. With a new key per piece, sled would split and merge
-//! pages all the time. With the same keys again it overwrites: half the bytes written,
-//! and no more keys than the log ever had pieces at one time. Measured with sled alone
-//! (28 kB values, 2 MiB segments, 200 MB live, one flush per 56 kB): 177 MB/s against 74.
+//! Entries are added and removed in order. With a new key per piece, sled would constantly split
+//! and merge pages. With reused keys (slots) it overwrites, which halves the bytes written and
+//! bounds the number of keys by the log's peak size. Measured with sled alone (28 kB values, 2 MiB
+//! segments, 200 MB live, one flush per 56 kB): 177 MB/s against 74.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,15 +13,14 @@ use smallvec::SmallVec;
 use crate::types::{ENTRY_OVERHEAD, TypeConfig, entry_weight};
 
 /// The slots of one entry, in order.
-pub(super) type SlotsOf = SmallVec<[u32; 2]>;
+pub(super) type EntrySlots = SmallVec<[u32; 2]>;
 
-/// An entry of the log.
 #[derive(Debug)]
 pub(super) struct Indexed {
-    pub(super) slots: SlotsOf,
+    pub(super) slots: EntrySlots,
     /// Size as stored, with a fixed overhead.
     bytes: u32,
-    /// Kept of the last entries.
+    /// Cached for the newest entries only.
     pub(super) entry: Option<Box<Entry<TypeConfig>>>,
 }
 
@@ -30,7 +29,7 @@ pub(super) struct Index {
     first: u64,
     entries: VecDeque<Indexed>,
     bytes: u64,
-    /// How many entries, up to the last one, are in memory, and their weight.
+    /// The number and the weight of the cached entries, which are the newest ones.
     in_memory: usize,
     weight_in_memory: usize,
 }
@@ -54,7 +53,7 @@ impl Index {
     pub(super) fn push(
         &mut self,
         index: u64,
-        slots: SlotsOf,
+        slots: EntrySlots,
         length: usize,
         entry: Option<Entry<TypeConfig>>,
     ) {
@@ -87,23 +86,23 @@ impl Index {
             let mut slots = Vec::new();
             for removed in removed {
                 self.bytes -= u64::from(removed.bytes);
-                self.forget(removed.entry);
+                self.uncache(removed.entry);
                 slots.extend(removed.slots);
             }
             slots
         })
     }
 
-    /// Keeps at most so much of the last entries in memory.
+    /// Evicts the oldest cached entries until their weight is at most `weight`.
     pub(super) fn shrink(&mut self, weight: usize) {
         while self.in_memory > 0 && self.weight_in_memory > weight {
             let oldest = self.entries.len() - self.in_memory;
             let entry = self.entries[oldest].entry.take();
-            self.forget(entry);
+            self.uncache(entry);
         }
     }
 
-    fn forget(&mut self, entry: Option<Box<Entry<TypeConfig>>>) {
+    fn uncache(&mut self, entry: Option<Box<Entry<TypeConfig>>>) {
         if let Some(entry) = entry {
             self.in_memory -= 1;
             self.weight_in_memory -= entry_weight(&entry);
@@ -111,23 +110,24 @@ impl Index {
     }
 }
 
-/// Slots removed at most at one purge, so that it stays short.
-const TRIM: usize = 1024;
+/// Most slots removed by one purge, to keep it short.
+const TRIM_MAX: usize = 1024;
 
-/// Slots never given back: about 24 MiB.
-const KEPT: u32 = 1024;
+/// Slots that are never removed: about 24 MiB.
+const SLOTS_MIN: u32 = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     free: BTreeSet<u32>,
-    /// Slots from here on have never been used, or were given back.
+    /// Slots from this number on do not exist in the database.
     end: u32,
     /// Slots in use at the last two purges.
     peaks: [u32; 2],
 }
 
 impl Slots {
-    /// With `used` in use, and every other that is `present` free.
+    /// `present` lists the existing slots, ascending. Every slot up to the last of them is free
+    /// unless it is in `used`.
     pub(super) fn new(present: impl Iterator<Item = u32>, used: &BTreeSet<u32>) -> Self {
         let mut end = 0;
         let mut free = BTreeSet::new();
@@ -155,22 +155,22 @@ impl Slots {
         })
     }
 
-    pub(super) fn give(&mut self, slot: u32) {
+    pub(super) fn release(&mut self, slot: u32) {
         self.free.insert(slot);
     }
 
-    /// Remembers how many are in use, before a purge.
+    /// Records how many slots are in use. Call it before a purge.
     pub(super) fn note_peak(&mut self) {
         let used = self.end - u32::try_from(self.free.len()).unwrap_or(self.end);
         self.peaks = [used, self.peaks[0]];
     }
 
-    /// Gives back slots at the end that the log has not needed lately.
+    /// Takes trailing free slots that exceed the recent peaks, for removal from the database.
     pub(super) fn trim(&mut self) -> Vec<u32> {
         let peak = self.peaks[0].max(self.peaks[1]);
-        let keep = KEPT.max(peak + peak / 4);
+        let keep = SLOTS_MIN.max(peak + peak / 4);
         let mut removed = Vec::new();
-        while self.end > keep && removed.len() < TRIM && self.free.remove(&(self.end - 1)) {
+        while self.end > keep && removed.len() < TRIM_MAX && self.free.remove(&(self.end - 1)) {
             self.end -= 1;
             removed.push(self.end);
         }
@@ -187,7 +187,7 @@ mod tests {
         let mut slots = Slots::new([0, 1, 2, 5].into_iter(), &BTreeSet::from([1, 5]));
         let taken: Vec<u32> = (0..6).map(|_| slots.take()).collect();
         assert_eq!(taken, [0, 2, 3, 4, 6, 7]);
-        slots.give(3);
+        slots.release(3);
         assert_eq!(slots.take(), 3);
     }
 
@@ -196,23 +196,23 @@ mod tests {
         let mut slots = Slots::default();
         let burst: Vec<u32> = (0..5000).map(|_| slots.take()).collect();
         slots.note_peak();
-        burst.iter().for_each(|slot| slots.give(*slot));
+        burst.iter().for_each(|slot| slots.release(*slot));
         assert_eq!(slots.trim(), Vec::<u32>::new(), "the peak is still recent");
         for _ in 0..2 {
             let small: Vec<u32> = (0..100).map(|_| slots.take()).collect();
             slots.note_peak();
-            small.iter().for_each(|slot| slots.give(*slot));
+            small.iter().for_each(|slot| slots.release(*slot));
         }
         let mut removed = 0;
         loop {
             let trimmed = slots.trim();
-            assert!(trimmed.len() <= TRIM);
+            assert!(trimmed.len() <= TRIM_MAX);
             if trimmed.is_empty() {
                 break;
             }
             removed += trimmed.len();
         }
-        assert_eq!(removed, 5000 - KEPT as usize);
+        assert_eq!(removed, 5000 - SLOTS_MIN as usize);
         assert_eq!(slots.take(), 0);
     }
 }

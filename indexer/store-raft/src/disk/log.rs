@@ -1,4 +1,4 @@
-//! The Raft log, as openraft wants it.
+//! openraft's log storage traits, implemented for [`Disk`].
 //!
 //! Recent entries stay in memory; older ones are read from the disk.
 
@@ -18,7 +18,7 @@ use super::record::{Piece, decode};
 use super::writer::DiskWriter;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
 
-/// Bytes of entries that one read for replication gives at most.
+/// Most bytes of entries that one read for replication returns.
 const READ_BYTES: usize = 1 << 20;
 
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
@@ -79,8 +79,7 @@ impl RaftLogStorage<TypeConfig> for Disk {
         Ok(self.storage.memory.lock().head.vote)
     }
 
-    /// Kept in memory and written with the next change: it only spares time at the
-    /// next start.
+    /// Kept in memory and written with the next change, because it only speeds up the next start.
     async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> StorageResult<()> {
         self.storage.memory.lock().committed = committed;
         Ok(())
@@ -139,7 +138,7 @@ impl Disk {
         }
     }
 
-    /// Entries of the range, as many as are there; after the first no more than `bytes`.
+    /// The existing entries of the range, up to `bytes`; the first entry is returned regardless.
     async fn entries(
         &self,
         range: Range<u64>,
@@ -164,8 +163,8 @@ impl Disk {
         })
     }
 
-    /// As [`entries`](Self::entries), from memory or else from the disk, which blocks. An entry may
-    /// leave memory at any moment.
+    /// As [`entries`](Self::entries), but blocks if an entry is not cached. An entry may be evicted
+    /// from the cache at any moment.
     fn read(&self, range: Range<u64>, bytes: usize) -> Result<Vec<Entry<TypeConfig>>, DiskError> {
         let (mut found, mut taken) = (Vec::new(), 0_usize);
         for index in range {
@@ -185,7 +184,7 @@ impl Disk {
         Ok(found)
     }
 
-    /// `None` if the entry is not, or no longer, in the log.
+    /// `None` if the entry is not in the log.
     fn read_one(&self, index: u64) -> Result<Option<Entry<TypeConfig>>, DiskError> {
         let slots_of = || {
             let memory = self.storage.memory.lock();
@@ -200,7 +199,7 @@ impl Disk {
         };
         match read_slots(&self.storage.trees.log, index, &slots) {
             Ok(entry) => Ok(Some(entry)),
-            // Its slots may have been given to another entry meanwhile.
+            // Another entry may have reused the slots meanwhile.
             Err(_) if slots_of().as_ref() != Some(&slots) => Ok(None),
             Err(what) => Err(DiskError::Damaged {
                 what: format!("log entry {index}: {what}"),
@@ -209,7 +208,7 @@ impl Disk {
     }
 }
 
-/// Puts an entry together from its slots.
+/// Reassembles an entry from its slots.
 pub(super) fn read_slots(
     log: &sled::Tree,
     index: u64,
@@ -222,7 +221,7 @@ pub(super) fn read_slots(
         let value = value.ok_or_else(|| format!("slot {slot} is empty"))?;
         let piece =
             Piece::read(&value).ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
-        if (piece.index, piece.number) != (index, number) || piece.of as usize != slots.len() {
+        if (piece.index, piece.number) != (index, number) || piece.count as usize != slots.len() {
             return Err(format!(
                 "slot {slot} holds piece {} of entry {}",
                 piece.number, piece.index

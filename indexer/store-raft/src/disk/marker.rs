@@ -1,15 +1,14 @@
-//! The marker: whose directory this is, and how much of it was acknowledged.
+//! The marker file: the directory's owner, and its last acknowledged write.
 //!
-//! sled silently cuts off a damaged end of its log. The marker has the number of the
-//! last write that was acknowledged, which shows that the database ends too early. The
-//! number is written after the write is durable and before it is acknowledged,
-//! without waiting for the disk. A crash of the process loses nothing; after a loss of
-//! power the number may be too old, never too new.
+//! sled silently cuts off a damaged end of its log. The marker holds the number of the last
+//! acknowledged write, which reveals such a loss. The number is written, without a sync, after the
+//! write is durable and before it is acknowledged. A process crash loses nothing; after a power
+//! loss the number may be too old, but never too new.
 //!
 //! ```text
 //!  0     magic (8) | format LE (4) | node LE (8) | check LE (8)
-//!  4096  check LE (8) | write LE (8)      written in turn; the greater counts
-//!  8192  check LE (8) | write LE (8)      both zero: the database is being made
+//!  4096  check LE (8) | write LE (8)      written alternately; the greater one is valid
+//!  8192  check LE (8) | write LE (8)      both zero: the database is being created
 //! ```
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -19,11 +18,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::error::{OpenError, io_error};
-use super::record::{CHECK, check_of, checked, record};
+use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
-/// The format that is written. Format 2 is the same without routes: it is read,
-/// and becomes format 3 at once, for what is written from then on may have some.
+/// The format that is written. Format 2 is the same without routes. It is upgraded to format 3 on
+/// opening, because later writes may contain routes.
 pub const FORMAT: u32 = 3;
 const FORMAT_WITHOUT_ROUTES: u32 = 2;
 const MAGIC: &[u8; 8] = b"KVARAFT\n";
@@ -34,7 +33,7 @@ const SLOTS: [usize; 2] = [4096, 8192];
 const SLOT: usize = 16;
 const LENGTH: usize = 12_288;
 
-/// How often a lock is tried.
+/// The pause between attempts to take a lock.
 pub(super) const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 pub(super) const NAME: &str = "marker";
@@ -48,12 +47,12 @@ pub(super) struct Marker {
 }
 
 impl Marker {
-    /// Makes the marker of a directory whose database is still to be made.
+    /// Creates the marker of a directory that has no database yet.
     pub(super) fn create(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
         let path = directory.join(NAME);
         let mut bytes = vec![0; LENGTH];
         bytes[..HEADER].copy_from_slice(&header(FORMAT, node));
-        // A name of its own first: a marker is there whole or not at all.
+        // Write under a temporary name and rename, so that a marker is never partial.
         let unfinished = directory.join("marker.new");
         std::fs::write(&unfinished, &bytes).map_err(io_error("write", &unfinished))?;
         File::open(&unfinished)
@@ -64,7 +63,7 @@ impl Marker {
         Self::open(directory, node)
     }
 
-    /// Opens the marker without looking at it.
+    /// Opens the marker without validating it.
     pub(super) fn open(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
         let path = directory.join(NAME);
         let file = OpenOptions::new()
@@ -75,7 +74,7 @@ impl Marker {
         Ok(Self { file, path, node })
     }
 
-    /// Takes the directory for this process.
+    /// Locks the directory, waiting up to `wait`.
     pub(super) fn lock(&self, directory: &Path, wait: Duration) -> Result<(), OpenError> {
         let begin = Instant::now();
         loop {
@@ -139,7 +138,7 @@ impl Marker {
 
     fn check_owner(&self, bytes: &[u8], format: u32) -> Result<(), OpenError> {
         let (checked, check) = bytes[..HEADER].split_at(HEADER - CHECK);
-        if check != check_of(HEADER_SEED, checked) {
+        if check != checksum(HEADER_SEED, checked) {
             return Err(self.damaged("the check of its header is wrong".to_owned()));
         }
         if bytes[..HEADER] == header(format, self.node) {
@@ -153,8 +152,8 @@ impl Marker {
         })
     }
 
-    /// Says that the directory is of this version's format from now on. The header
-    /// lies within one sector, which a disk writes whole or not at all.
+    /// Upgrades the header to the current format. The header lies within one sector, which a disk
+    /// writes atomically.
     fn raise_format(&self) -> Result<(), OpenError> {
         let written = self.file.write_all_at(&header(FORMAT, self.node), 0);
         written
@@ -162,6 +161,7 @@ impl Marker {
             .map_err(io_error("write", &self.path))
     }
 
+    /// Records that the database has been created.
     pub(super) fn finish(&self) -> Result<(), OpenError> {
         let write = || -> io::Result<()> {
             self.write_slot(0, 0)?;
@@ -171,7 +171,7 @@ impl Marker {
         write().map_err(io_error("write", &self.path))
     }
 
-    /// Says that `write` is durable. Does not wait for the disk.
+    /// Records that `write` is durable. Does not sync.
     pub(super) fn advance(&self, write: u64) -> io::Result<()> {
         self.write_slot((write % 2) as usize, write)
     }
@@ -195,12 +195,12 @@ fn header(format: u32, node: NodeId) -> [u8; HEADER] {
     bytes[..8].copy_from_slice(MAGIC);
     bytes[8..12].copy_from_slice(&format.to_le_bytes());
     bytes[12..20].copy_from_slice(&node.to_le_bytes());
-    let check = check_of(HEADER_SEED, &bytes[..20]);
+    let check = checksum(HEADER_SEED, &bytes[..20]);
     bytes[20..].copy_from_slice(&check);
     bytes
 }
 
-/// Makes names in the directory durable.
+/// Makes file creations and renames in the directory durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<(), OpenError> {
     File::open(directory)
         .and_then(|file| file.sync_all())

@@ -1,4 +1,4 @@
-//! Opens a directory: whose it is, and whether all of it is there.
+//! Opens a directory, and checks its owner and its completeness.
 //!
 //! The whole log is read and checked at every start, the snapshot when it is loaded. Pieces
 //! after the last entry of the head were never acknowledged and are removed. A damaged
@@ -59,7 +59,7 @@ struct Opening<'a> {
 }
 
 impl Opening<'_> {
-    /// Finds or makes the marker, and takes the directory.
+    /// Opens or creates the marker, and locks the directory.
     fn marker(&self) -> Result<(Marker, Option<u64>), OpenError> {
         let directory = self.directory;
         fs::create_dir_all(directory).map_err(io_error("create", directory))?;
@@ -69,7 +69,7 @@ impl Opening<'_> {
             found.push(entry.file_name().to_string_lossy().into_owned());
         }
         if !found.iter().any(|name| name == marker::NAME) {
-            // A disk's root has `lost+found`; a start that was cut short `marker.new`.
+            // A file system's root has `lost+found`; an interrupted start leaves `marker.new`.
             found.retain(|name| name != "lost+found" && name != "marker.new");
             if let Some(name) = found.first() {
                 return Err(OpenError::Foreign {
@@ -85,7 +85,7 @@ impl Opening<'_> {
         Ok((marker, acknowledged))
     }
 
-    /// Makes the database. What an earlier attempt left was never used.
+    /// Creates the database. Remains of an earlier attempt were never used and are removed.
     fn fresh(&self, marker: &Marker) -> Result<Trees, OpenError> {
         if self.database.exists() {
             fs::remove_dir_all(&self.database).map_err(io_error("remove", &self.database))?;
@@ -95,7 +95,7 @@ impl Opening<'_> {
         let head = head.map_err(|error| self.damaged(error))?;
         let written = trees.node.insert(head::KEY, head);
         let flushed = written.and_then(|_| trees.db.flush());
-        flushed.map_err(|error| self.refused(&error))?;
+        flushed.map_err(|error| self.sled_error(&error))?;
         for name in ["conf", "db"] {
             let path = self.database.join(name);
             let synced = fs::File::open(&path).and_then(|file| file.sync_all());
@@ -109,7 +109,7 @@ impl Opening<'_> {
 
     fn existing(&self) -> Result<Trees, OpenError> {
         for name in ["conf", "db"] {
-            // sled would make it anew.
+            // sled would silently recreate a missing file.
             let length = fs::metadata(self.database.join(name)).map(|found| found.len());
             if length.unwrap_or(0) == 0 {
                 return Err(self.damaged(format!("the file {name} is missing or empty")));
@@ -135,9 +135,9 @@ impl Opening<'_> {
             })
         };
         loop {
-            match self.guarded(open)? {
+            match self.catching_panics(open)? {
                 Ok(trees) => return Ok(trees),
-                // Threads of a database that was just closed may still hold it.
+                // Threads of a database that was just closed may still hold its lock.
                 Err(sled::Error::Io(error)) if is_lock(&error) => {
                     if begin.elapsed() > self.settings.lock_wait {
                         return Err(OpenError::Locked {
@@ -147,20 +147,20 @@ impl Opening<'_> {
                     }
                     std::thread::sleep(marker::LOCK_RETRY);
                 }
-                Err(error) => return Err(self.refused(&error)),
+                Err(error) => return Err(self.sled_error(&error)),
             }
         }
     }
 
     /// sled reports some kinds of damage by panicking.
-    fn guarded<T>(&self, read: impl FnOnce() -> T) -> Result<T, OpenError> {
+    fn catching_panics<T>(&self, read: impl FnOnce() -> T) -> Result<T, OpenError> {
         catch_unwind(AssertUnwindSafe(read))
             .map_err(|_| self.damaged("the database cannot be read"))
     }
 
     fn head(&self, trees: &Trees, acknowledged: u64) -> Result<Head, OpenError> {
-        let read = self.guarded(|| trees.node.get(head::KEY))?;
-        let bytes = read.map_err(|error| self.refused(&error))?;
+        let read = self.catching_panics(|| trees.node.get(head::KEY))?;
+        let bytes = read.map_err(|error| self.sled_error(&error))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
         let head =
             Head::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
@@ -179,7 +179,7 @@ impl Opening<'_> {
                 node: self.node,
             });
         }
-        // What is no longer in the log must be in the snapshot.
+        // The snapshot must cover all purged entries.
         let (purged, snapshot) = (head.purged, head.snapshot.as_ref());
         let snapshot = snapshot.and_then(|stored| stored.meta.last_log_id);
         if purged > snapshot {
@@ -191,11 +191,11 @@ impl Opening<'_> {
     }
 
     fn log(&self, trees: &Trees, head: &Head) -> Result<(Index, Slots), OpenError> {
-        let scan = self.guarded(|| LogScan::read(&trees.log, head))?;
+        let scan = self.catching_panics(|| LogScan::read(&trees.log, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
         for slot in &scan.unacknowledged {
             let removed = trees.log.remove(slot.to_be_bytes());
-            removed.map_err(|error| self.refused(&error))?;
+            removed.map_err(|error| self.sled_error(&error))?;
         }
         if !scan.unacknowledged.is_empty() {
             tracing::info!(
@@ -243,7 +243,7 @@ impl Opening<'_> {
         })
     }
 
-    fn refused(&self, error: &sled::Error) -> OpenError {
+    fn sled_error(&self, error: &sled::Error) -> OpenError {
         if is_full(error) {
             let path = self.directory.to_owned();
             return OpenError::Full { path };
@@ -260,7 +260,7 @@ impl Opening<'_> {
     }
 }
 
-/// sled wraps some of the system's errors, and keeps their text.
+/// sled wraps some OS errors and keeps only their text.
 fn is_full(error: &sled::Error) -> bool {
     match error {
         sled::Error::Io(error) => {

@@ -1,13 +1,13 @@
-//! Records: how log entries and snapshots lie in values of the database.
+//! The encoding of log entries and snapshots as database values.
 //!
 //! ```text
 //!  piece of a log entry  check LE (8) | write LE (8) | index LE (8) | number LE (4) | of LE (4) | bytes
 //!  chunk of a snapshot   check LE (8) | generation LE (8) | number LE (4) | bytes
 //! ```
 //!
-//! sled keeps up to about twenty values in one page, and moves a page that is
-//! larger than a quarter of a segment into a file that it never makes durable. So a
-//! record is small enough for twenty of them to stay below that.
+//! sled keeps up to about twenty values in one page. It moves a page larger than a quarter of a
+//! segment into a file that it never syncs. So records are small enough that twenty of them stay
+//! below that size.
 
 use openraft::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -19,18 +19,18 @@ const RECORD: usize = 24 * 1024;
 
 pub(super) const CHECK: usize = 8;
 
-/// A checksum. Every kind of record has its own seed, so that none is taken for another.
-pub(super) fn check_of(seed: u64, bytes: &[u8]) -> [u8; CHECK] {
+/// A checksum. Every kind of record has its own seed, so that kinds cannot be confused.
+pub(super) fn checksum(seed: u64, bytes: &[u8]) -> [u8; CHECK] {
     xxh3_64_with_seed(bytes, seed).to_le_bytes()
 }
 
-/// The bytes after the check, if they are undamaged.
+/// The bytes after the checksum, if they match it.
 pub(super) fn checked(seed: u64, bytes: &[u8]) -> Option<&[u8]> {
     let (check, rest) = bytes.split_first_chunk::<CHECK>()?;
-    (*check == check_of(seed, rest)).then_some(rest)
+    (*check == checksum(seed, rest)).then_some(rest)
 }
 
-/// These parts with a check in front.
+/// Concatenates the parts and prepends their checksum.
 pub(super) fn record(seed: u64, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut bytes = Vec::with_capacity(CHECK + length);
@@ -38,7 +38,7 @@ pub(super) fn record(seed: u64, parts: &[&[u8]]) -> Vec<u8> {
     for part in parts {
         bytes.extend_from_slice(part);
     }
-    let check = check_of(seed, &bytes[CHECK..]);
+    let check = checksum(seed, &bytes[CHECK..]);
     bytes[..CHECK].copy_from_slice(&check);
     bytes
 }
@@ -53,9 +53,9 @@ const ENTRY_MAX: usize = 1 << 30;
 pub(super) struct Piece<'a> {
     pub(super) write: u64,
     pub(super) index: u64,
-    /// Which piece of the entry, from 0.
+    /// The piece's position in its entry, from 0.
     pub(super) number: u32,
-    pub(super) of: u32,
+    pub(super) count: u32,
     pub(super) bytes: &'a [u8],
 }
 
@@ -66,12 +66,12 @@ impl<'a> Piece<'a> {
         let (write, rest) = rest.split_first_chunk()?;
         let (index, rest) = rest.split_first_chunk()?;
         let (number, rest) = rest.split_first_chunk()?;
-        let (of, bytes) = rest.split_first_chunk()?;
+        let (count, bytes) = rest.split_first_chunk()?;
         Some(Self {
             write: u64::from_le_bytes(*write),
             index: u64::from_le_bytes(*index),
             number: u32::from_le_bytes(*number),
-            of: u32::from_le_bytes(*of),
+            count: u32::from_le_bytes(*count),
             bytes,
         })
     }
@@ -97,11 +97,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Entry<TypeConfig>, String> {
 pub(super) fn pieces(write: u64, index: u64, entry: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let chunks = entry.chunks(RECORD - PIECE_HEADER);
     // No entry is empty, and `encode` bounds it: the count fits.
-    let of = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
+    let count = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
     let (write, index) = (write.to_le_bytes(), index.to_le_bytes());
-    chunks.zip(0..of).map(move |(bytes, number)| {
-        let (number, of) = (number.to_le_bytes(), of.to_le_bytes());
-        record(PIECE_SEED, &[&write, &index, &number, &of, bytes])
+    chunks.zip(0..count).map(move |(bytes, number)| {
+        let (number, count) = (number.to_le_bytes(), count.to_le_bytes());
+        record(PIECE_SEED, &[&write, &index, &number, &count, bytes])
     })
 }
 
@@ -116,7 +116,7 @@ pub(super) fn chunk(generation: u64, number: u32, bytes: &[u8]) -> Vec<u8> {
     record(CHUNK_SEED, &[&generation, &number, bytes])
 }
 
-/// The bytes in a chunk; `None` if it is damaged or another one.
+/// The bytes in a chunk; `None` if it is damaged or not the expected chunk.
 pub(super) fn read_chunk(chunk: &[u8], generation: u64, number: u32) -> Option<&[u8]> {
     let rest = checked(CHUNK_SEED, chunk)?;
     let rest = rest.strip_prefix(&generation.to_le_bytes())?;
@@ -147,7 +147,7 @@ mod tests {
         let entry: Vec<u8> = (0..=255).collect();
         let piece = pieces(7, 9, &entry).next().expect("one piece");
         let read = Piece::read(&piece).expect("it is whole");
-        let seen = (read.write, read.index, read.number, read.of, read.bytes);
+        let seen = (read.write, read.index, read.number, read.count, read.bytes);
         assert_eq!(seen, (7, 9, 0, 1, entry.as_slice()));
         for bit in 0..piece.len() * 8 {
             let mut damaged = piece.clone();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::head::Head;
-use super::index::{Index, SlotsOf};
+use super::index::{EntrySlots, Index};
 use super::log::read_slots;
 use super::record::Piece;
 use crate::types::next_index;
@@ -14,24 +14,23 @@ pub(super) struct LogScan {
     pub(super) index: Index,
     /// Slots of entries in the log.
     pub(super) used: BTreeSet<u32>,
-    /// Every slot that has something, ascending.
+    /// Occupied slots, ascending, except the unacknowledged ones.
     pub(super) present: Vec<u32>,
-    /// Slots of entries after the last one that the head knows of.
+    /// Slots of entries after the head's last entry.
     pub(super) unacknowledged: Vec<u32>,
 }
 
 /// The pieces of one entry, as found.
 #[derive(Default)]
-struct Found {
+struct FoundEntry {
     slots: BTreeMap<u32, u32>,
-    of: u32,
+    count: u32,
     write: u64,
     length: usize,
 }
 
 impl LogScan {
-    /// Reads every slot, and checks that every entry from the head's first to its
-    /// last is there, whole.
+    /// Reads every slot, and checks that every entry from the head's first to its last is complete.
     pub(super) fn read(log: &sled::Tree, head: &Head) -> Result<Self, String> {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
@@ -51,7 +50,7 @@ impl LogScan {
                 scan.used.insert(slot);
                 entries
                     .entry(piece.index)
-                    .or_insert_with(Found::default)
+                    .or_insert_with(FoundEntry::default)
                     .add(slot, &piece)?;
             }
         }
@@ -61,31 +60,31 @@ impl LogScan {
     }
 }
 
-impl Found {
+impl FoundEntry {
     fn add(&mut self, slot: u32, piece: &Piece<'_>) -> Result<(), String> {
         let first = self.slots.is_empty();
-        let agrees = (self.of, self.write) == (piece.of, piece.write);
+        let agrees = (self.count, self.write) == (piece.count, piece.write);
         let twice = self.slots.insert(piece.number, slot).is_some();
         if twice || (!first && !agrees) {
             return Err(format!("log entry {} is there twice", piece.index));
         }
-        (self.of, self.write) = (piece.of, piece.write);
+        (self.count, self.write) = (piece.count, piece.write);
         self.length += piece.bytes.len();
         Ok(())
     }
 }
 
-fn index_of(entries: BTreeMap<u64, Found>, head: &Head) -> Result<Index, String> {
+fn index_of(entries: BTreeMap<u64, FoundEntry>, head: &Head) -> Result<Index, String> {
     let mut index = Index::default();
     let mut next = head.first;
     for (at, found) in entries {
         if at != next {
             break;
         }
-        if !found.slots.keys().copied().eq(0..found.of) {
+        if !found.slots.keys().copied().eq(0..found.count) {
             return Err(format!("log entry {at} is incomplete"));
         }
-        let slots: SlotsOf = found.slots.into_values().collect();
+        let slots: EntrySlots = found.slots.into_values().collect();
         index.push(at, slots, found.length, None);
         next += 1;
     }
@@ -95,7 +94,7 @@ fn index_of(entries: BTreeMap<u64, Found>, head: &Head) -> Result<Index, String>
     Ok(index)
 }
 
-/// The last entry must be the very one that the head names.
+/// Checks that the last entry has the log id that the head names.
 fn check_last(log: &sled::Tree, index: &Index, head: &Head) -> Result<(), String> {
     let Some(last) = head.last else {
         return Ok(());

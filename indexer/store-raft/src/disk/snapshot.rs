@@ -1,13 +1,13 @@
-//! The state at one position of the log, in memory and on disk.
+//! Saves and loads snapshots: the state at one position of the log.
 //!
 //! ```text
 //!  image piece ──▶ length | postcard ──▶ cut into chunks ──▶ the tree not in use
-//!                                                               │ all there
+//!                                                               │ complete
 //!                     head: points to that tree ◀── durable ◀───┘
 //! ```
 //!
-//! Two trees take turns. The one in use is not touched until another snapshot
-//! counts, so a crash at any point leaves the old or the new one.
+//! Snapshots alternate between two trees. The active tree is not touched until the other one is
+//! active, so a crash at any point leaves the old or the new snapshot.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -22,20 +22,20 @@ use super::{Disk, DiskSettings};
 use crate::types::{SnapshotImage, TypeConfig};
 
 impl Disk {
-    /// The snapshot that counts, without its state.
+    /// The active snapshot's metadata.
     #[must_use]
     pub fn snapshot(&self) -> Option<StoredSnapshot> {
         self.storage.memory.lock().head.snapshot.clone()
     }
 
-    /// Reads the snapshot that counts; `None` if there is none yet. Blocks; holds
-    /// one piece at a time in addition to the state.
+    /// Reads the active snapshot; `None` if there is none yet. Blocks. Holds one piece at a time in
+    /// addition to the state.
     ///
     /// # Errors
-    /// If any of it is not as it was written. Loading it again cannot succeed.
+    /// If the snapshot is damaged. A retry cannot succeed.
     pub fn load_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, OpenError> {
-        // No other may take its tree meanwhile.
-        let _none_is_saved = self.storage.snapshot_lock.lock();
+        // Keeps a new snapshot from overwriting the tree meanwhile.
+        let _lock = self.storage.snapshot_lock.lock();
         let Some(stored) = self.snapshot() else {
             return Ok(None);
         };
@@ -67,11 +67,11 @@ impl Disk {
             progress.add(bytes.len() as u64);
             unread.extend_from_slice(bytes);
             let mut rest = unread.as_slice();
-            while let Some((piece, behind)) = split_piece(rest) {
+            while let Some((piece, tail)) = split_piece(rest) {
                 let piece: ImagePiece =
                     postcard::from_bytes(piece).map_err(|error| self.damaged(error))?;
                 restorer.push(piece).map_err(OpenError::Restore)?;
-                rest = behind;
+                rest = tail;
             }
             unread.drain(..unread.len() - rest.len());
         }
@@ -92,19 +92,9 @@ impl Disk {
             node: self.node(),
         }
     }
-}
 
-/// The first piece, and what follows it; `None` if the piece is not complete.
-fn split_piece(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-}
-
-impl Disk {
-    /// Writes the snapshot and makes it the one that counts; durable when this
-    /// returns. Takes its time, see
-    /// [`DiskSettings::snapshot_bytes_per_second`]. One
-    /// that is older than the one that counts is not written: that one covers it.
+    /// Durably writes the snapshot, at the rate of [`DiskSettings::snapshot_bytes_per_second`], and
+    /// activates it. A snapshot older than the active one is skipped.
     ///
     /// # Errors
     /// If the disk has failed, or the image is of another cluster.
@@ -116,7 +106,7 @@ impl Disk {
 
     fn write_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
         let (meta, image) = (snapshot.meta, snapshot.snapshot);
-        let _one_at_a_time = self.storage.snapshot_lock.lock();
+        let _lock = self.storage.snapshot_lock.lock();
         if let (Some(mine), Some(other)) = (self.cluster(), image.cluster)
             && mine != other
         {
@@ -144,8 +134,8 @@ impl Disk {
         })
     }
 
-    /// Writes the chunks of a state, and removes what an earlier, longer snapshot had beyond them.
-    /// Returns their number, and the bytes in them.
+    /// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot.
+    /// Returns the number of chunks and their bytes.
     fn write_chunks(&self, generation: u64, state: &State) -> Result<(u32, u64), DiskError> {
         let tree = self.storage.trees.snapshot(generation);
         let per_second = self.storage.settings.snapshot_bytes_per_second.max(1);
@@ -155,7 +145,7 @@ impl Disk {
             put.map_err(failed)?;
             chunks = chunks.checked_add(1).ok_or_else(|| failed("too large"))?;
             written += bytes.len() as u64;
-            // Appends share the disk, and make durable what was written here meanwhile.
+            // Throttle, because every append's flush also has to sync these chunks.
             let due = Duration::try_from_secs_f64(written as f64 / per_second as f64);
             let early = due.unwrap_or_default().saturating_sub(begin.elapsed());
             if early > Duration::from_millis(1) {
@@ -182,6 +172,12 @@ impl Disk {
         }
         Ok((chunks, written))
     }
+}
+
+/// The first piece, and what follows it; `None` if the piece is not complete.
+fn split_piece(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }
 
 fn failed(error: impl std::fmt::Display) -> DiskError {

@@ -1,7 +1,7 @@
-//! The writer: everything durable is changed here, one change after the other.
+//! The writer: makes all durable changes, one at a time.
 //!
 //! ```text
-//!  write pieces ──▶ write the head ──▶ flush ──▶ fdatasync ──▶ marker ──▶ show it to readers
+//!  write pieces ──▶ write the head ──▶ flush ──▶ fdatasync ──▶ marker ──▶ publish to readers
 //! ```
 //!
 //! After the first error nothing more is written or acknowledged. What the disk holds
@@ -12,7 +12,7 @@
 //! sled reuses space before this `fdatasync`, so a device with a volatile cache that reorders
 //! writes can damage pages that were durable. `open` refuses such a database.
 //!
-//! The head is written after what it refers to, and before anything that it gives up is removed:
+//! The head is written after the data that it refers to, and before obsolete data is removed:
 //!
 //! | crash while | afterwards |
 //! |---|---|
@@ -20,7 +20,7 @@
 //! | truncating, purging | before or after, never a part; free slots are found again |
 //! | writing a snapshot | the old one; the next snapshot overwrites the unfinished chunks |
 //! | switching snapshots | the old or the new one |
-//! | making the directory | it is made anew |
+//! | creating the directory | it is created again |
 
 use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 
 use super::error::DiskError;
 use super::head::{self, Head, Memory};
-use super::index::{Slots, SlotsOf};
+use super::index::{EntrySlots, Slots};
 use super::marker::Marker;
 use super::record::{encode, pieces};
 use super::{Disk, Trees};
@@ -40,8 +40,8 @@ use crate::types::{NodeId, TypeConfig, next_index};
 #[derive(Debug)]
 pub(super) struct DiskWriter {
     pub(super) trees: Trees,
-    /// The database's file. sled's flush hands its bytes to the device but does not
-    /// make the device, or the file's length, durable.
+    /// The database's file, for `fdatasync`. sled's flush syncs neither the device's cache nor the
+    /// file's length.
     pub(super) file: File,
     pub(super) marker: Marker,
     pub(super) head: Head,
@@ -51,7 +51,7 @@ pub(super) struct DiskWriter {
 }
 
 impl Disk {
-    /// As [`write_now`](Self::write_now), for tasks.
+    /// As [`write_now`](Self::write_now), on a blocking thread.
     pub(super) async fn write(
         &self,
         change: impl FnOnce(&mut DiskWriter) -> Result<(), String> + Send + 'static,
@@ -111,7 +111,7 @@ impl DiskWriter {
         for entry in entries {
             let id = entry.log_id;
             if id.index < next_index(self.head.purged.as_ref()) {
-                // What a snapshot has is committed, and needs no place in the log.
+                // The snapshot already covers this entry.
                 continue;
             }
             // Only the very first entry may have any index.
@@ -121,7 +121,7 @@ impl DiskWriter {
                 return Err(format!("entry {id} after {:?}", self.head.last));
             }
             let bytes = encode(&entry)?;
-            let mut used = SlotsOf::new();
+            let mut used = EntrySlots::new();
             for piece in pieces(self.head.write, id.index, &bytes) {
                 let slot = self.slots.take();
                 let written = self.trees.log.insert(slot.to_be_bytes(), piece);
@@ -151,7 +151,7 @@ impl DiskWriter {
         let end = next_index(Some(&upto));
         head.purged = Some(upto);
         if head.last <= head.purged {
-            // Even entries with higher indices: their term is earlier.
+            // Entries with higher indices go too, because their term is earlier.
             (head.first, head.last) = (end, head.purged);
         } else {
             head.first = head.first.max(end);
@@ -159,18 +159,18 @@ impl DiskWriter {
         self.cut()
     }
 
-    /// Removes what is not between the ends of the log any more. The head is written first: after a
-    /// crash it must not refer to entries that are being removed.
+    /// Removes the entries outside the head's range. The head is written first, so that after a
+    /// crash it never refers to removed entries.
     fn cut(&mut self) -> Result<(), String> {
         self.write_head()?;
         self.slots.note_peak();
         let (first, end) = (self.head.first, next_index(self.head.last.as_ref()));
         let [before, after] = self.memory.lock().index.cut(first, end);
-        // Entries with the same indices come again: none of the old pieces may be there then.
+        // Truncated indices will be reused, so their old pieces must be deleted.
         self.remove(&after)?;
-        // The content of the others stays until their slots are used again.
+        // Purged entries stay on disk until their slots are reused.
         for slot in before.into_iter().chain(after) {
-            self.slots.give(slot);
+            self.slots.release(slot);
         }
         let unused = self.slots.trim();
         self.remove(&unused)

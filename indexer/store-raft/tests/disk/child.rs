@@ -10,7 +10,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// `wrapper` is what the program is started by, if not directly.
+    /// `wrapper` is the command that starts the program, if any.
     pub(crate) fn start(test: &str, directory: &Path, wrapper: &[&str]) -> Self {
         let program = std::env::current_exe().expect("a path");
         let mut command = match wrapper {
@@ -31,7 +31,7 @@ impl Process {
         Self { child }
     }
 
-    /// What it writes, line by line.
+    /// The child's output, line by line.
     pub(crate) fn lines(&mut self) -> impl Iterator<Item = String> + use<> {
         let output = self.child.stdout.take().expect("taken once");
         BufReader::new(output).lines().map_while(Result::ok)
@@ -44,7 +44,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may be gone already; either way nothing is left.
+        // The child may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

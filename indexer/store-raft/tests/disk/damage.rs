@@ -1,4 +1,4 @@
-//! A directory that is not as it was acknowledged to be is refused, every time.
+//! A directory that lacks acknowledged data is refused, every time.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -104,7 +104,7 @@ async fn changed_bytes_are_refused_or_do_not_matter() {
     let (mut tried, mut refusals) = (0, 0);
     for path in files(directory.path()) {
         let bytes = fs::read(&path).expect("read");
-        // Places that hold something, spread over the file.
+        // Offsets that hold data, spread over the file.
         let held: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         for at in held.iter().step_by((held.len() / 40).max(1)) {
             let copied = copy(directory.path());
@@ -155,8 +155,7 @@ async fn shortened_and_missing_files_are_refused_or_do_not_matter() {
     assert!(refused(copied.path(), "without the database").await);
 }
 
-/// What sled would cut off without a word: the database ends earlier than what was
-/// acknowledged.
+/// A truncation that sled accepts silently: the database ends before the last acknowledged write.
 #[tokio::test]
 async fn a_database_that_ends_too_early_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");

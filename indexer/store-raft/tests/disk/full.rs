@@ -1,4 +1,4 @@
-//! A disk that takes no more: nothing is acknowledged, and the node hears of it.
+//! A full disk: nothing is acknowledged, and the node learns of the failure.
 
 use std::io::Write;
 use std::path::Path;

@@ -11,7 +11,7 @@ use crate::child::Process;
 use crate::make::{append, entry, id, length, open};
 use crate::snapshot::{save, state};
 
-/// Lives of the process.
+/// Runs of the process.
 const LIVES: usize = 24;
 
 /// Where the log and the vote stand.
@@ -22,8 +22,8 @@ struct Standing {
     purged: u64,
 }
 
-/// Not a test of its own: the process that gets killed. It says what it is about
-/// to give up, and what is acknowledged.
+/// Not a test of its own: the process that gets killed. It prints what it is about to remove, and
+/// what is acknowledged.
 #[tokio::test]
 #[ignore = "started by killed_processes_keep_what_they_acknowledged"]
 async fn killed_process() {
@@ -139,7 +139,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
         process.kill();
         let acknowledged = *said.last().expect("it said something");
         let found = standing(&open(&path)).await;
-        // It may have given up three entries after it was last heard.
+        // The child may have removed three entries after its last output.
         let gone_on = found.term > acknowledged.term || found.last + 3 >= acknowledged.last;
         assert!(
             gone_on,

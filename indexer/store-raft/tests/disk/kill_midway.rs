@@ -1,5 +1,5 @@
-//! Killed in the middle of something large: sled writes it out in several parts
-//! then, and what is there of it must not count.
+//! A kill in the middle of a large write. sled writes it in several parts, and the partial data
+//! must be ignored.
 
 use std::io::Write;
 use std::path::Path;
@@ -26,8 +26,7 @@ fn say(number: u64) {
     writeln!(std::io::stdout(), "acknowledged {number}").expect("written");
 }
 
-/// Waits for the first number, and a little longer, which differs between lives;
-/// then kills it.
+/// Waits for the first number and a delay that varies between runs, then kills the child.
 fn kill_soon(mut process: Process, life: u64) -> u64 {
     let mut lines = process.lines();
     let number = lines.find_map(|line| line.rsplit_once("acknowledged ")?.1.parse().ok());

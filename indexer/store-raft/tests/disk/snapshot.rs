@@ -1,4 +1,4 @@
-//! Snapshots: whole, in turns, one cluster's.
+//! Snapshots are complete, alternate between two trees, and belong to one cluster.
 
 use indexer_state::{State, StateLimits};
 use indexer_store_raft::disk::{Disk, DiskError};

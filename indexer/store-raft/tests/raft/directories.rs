@@ -59,7 +59,7 @@ async fn an_emptied_voter_does_not_vote_and_nothing_is_lost() {
     let cursor = leader.store.cursor(&publisher(1)).expect("it is known");
     assert_eq!(cursor.next, 20, "what was acknowledged is lost");
 
-    // As the reason says: the number goes, a new one comes.
+    // Follow the error's advice: remove the node, and add a new one.
     let admin = leader.admin();
     admin.remove(emptied).await.expect("removed");
     cluster.add(4).await;

@@ -27,7 +27,7 @@ async fn write(cluster: Arc<RwLock<Cluster>>, number: u64, messages: u64) -> Rev
 async fn try_until_done(cluster: &RwLock<Cluster>, batch: &Batch) -> indexer_store::Appended {
     use indexer_store::IndexWriter;
     wait_for(|| async {
-        // Not held while it is waited, so that nodes can be killed meanwhile.
+        // The lock is not held while waiting, so that nodes can be killed meanwhile.
         let stores: Vec<Arc<RaftStore>> = {
             let cluster = cluster.read().await;
             cluster

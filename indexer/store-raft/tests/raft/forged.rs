@@ -1,4 +1,4 @@
-//! Calls from who is no member.
+//! Calls from non-members.
 
 use indexer_store_raft::Role;
 use openraft::raft::VoteRequest;

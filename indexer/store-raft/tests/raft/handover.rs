@@ -1,4 +1,4 @@
-//! A leader that goes hands over.
+//! Leadership transfer.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn five_nodes_hand_over_too() {
 async fn a_single_node_has_nobody_to_hand_over_to() {
     let cluster = Cluster::of(1, |_| {}).await;
     let node = cluster.leader().await;
-    // It does not wait for somebody who cannot come.
+    // The leader does not wait for a successor that is unavailable.
     node.store.drain(Duration::MAX / 4).await;
     let refused = node.store.append(&one(1, 0)).await;
     assert!(

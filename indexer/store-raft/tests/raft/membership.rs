@@ -1,4 +1,4 @@
-//! Who belongs to a cluster, changed while it serves.
+//! Membership changes while the cluster serves.
 
 use futures::StreamExt;
 use indexer_store::{IndexWatch, WatchError};
@@ -115,7 +115,7 @@ async fn what_cannot_be_is_refused() {
     assert_eq!(cluster.node(2).store.status().role, Role::Learner);
     assert!(begun > 0);
 
-    // A learner that is away has everything to catch up with.
+    // A learner that is down cannot catch up.
     cluster.kill(2);
     for sequence in 0..300 {
         cluster.append(&one(1, sequence)).await;

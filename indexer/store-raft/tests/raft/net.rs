@@ -1,5 +1,5 @@
-//! A network that can be cut: every node is reached through a proxy, which knows
-//! who calls by the address that the call comes from.
+//! A network that can be partitioned. Every node is reached through a proxy, which identifies the
+//! caller by its source address.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,7 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Who does not hear whom.
+/// The current partition.
 #[derive(Clone)]
 pub(crate) struct Net {
     cut: watch::Sender<Arc<HashSet<(u64, u64)>>>,
@@ -30,7 +30,7 @@ impl Net {
         self.cut.send_replace(Arc::new(cut));
     }
 
-    /// All hear all again.
+    /// Ends the partition.
     pub(crate) fn heal(&self) {
         self.cut.send_replace(Arc::default());
     }
@@ -64,8 +64,8 @@ impl Net {
     }
 }
 
-/// Copies until either end is closed. Where the line is cut nothing moves, and
-/// when it is whole again the connection ends.
+/// Copies until either end is closed. During a partition nothing is copied, and the connection is
+/// closed when the partition ends.
 async fn copy(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

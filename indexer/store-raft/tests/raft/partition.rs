@@ -1,4 +1,4 @@
-//! Nodes that do not hear each other.
+//! Network partitions.
 
 use futures::StreamExt;
 use indexer_store::{AppendError, IndexWatch, IndexWriter, WatchError, WatchItem};
@@ -12,8 +12,7 @@ fn others(id: u64) -> Vec<u64> {
     (1..=3).filter(|other| *other != id).collect()
 }
 
-/// A node that is cut off sends its readers away: it must not tell them that
-/// nothing happens.
+/// A partitioned node ends its watches; it must not send heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_of_a_cut_off_node_are_sent_away() {
     let cluster = Cluster::with_net(3, |_| {}).await;
@@ -61,7 +60,7 @@ async fn readers_of_a_cut_off_node_are_sent_away() {
     assert!(!snapshot, "the reader had everything");
 }
 
-/// A reader that comes from a node that is ahead waits until this one is there.
+/// A reader that is ahead of this node waits until the node has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_ahead_of_a_node_waits_for_it() {
     let cluster = Cluster::of(3, |_| {}).await;
@@ -131,7 +130,7 @@ async fn a_follower_that_comes_back_disturbs_nobody() {
     let (leader, node) = (cluster.leader().await, cluster.follower().await);
     let term = leader.store.status().term;
     net.split(&[node.id], &others(node.id));
-    // It has stood at nobody's head for longer than any election timeout.
+    // The follower has had no leader for longer than any election timeout.
     wait_for(|| async { node.store.unready() }).await;
     net.heal();
     cluster.ready().await;

@@ -1,4 +1,4 @@
-//! Going on from one node of a lost cluster.
+//! Recovery from one node of a lost cluster.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ async fn one_survivor_goes_on_with_everything_and_without_the_others() {
     let outside = wait_for(|| async { TcpListener::bind(address).await.ok() }).await;
     let node = TestNode::start(survivor, &data, outside, None, |_| {}).await;
     wait_for(|| async { node.store.unready().is_none().then_some(()) }).await;
-    // The two that were given up are a majority of the old cluster.
+    // The two abandoned nodes are a majority of the old cluster.
     for id in &lost {
         let address = &addresses[usize::try_from(*id).expect("small") - 1];
         cluster.restart(*id, address).await;

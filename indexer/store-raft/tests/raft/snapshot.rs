@@ -1,4 +1,4 @@
-//! Nodes that the log cannot help any more.
+//! Nodes that are too far behind for the log and need a snapshot.
 
 use indexer_store_raft::RaftSettings;
 
@@ -11,8 +11,7 @@ fn short_log(options: &mut RaftSettings) {
     options.log_keep_entries = 4;
 }
 
-/// Appends until the leader's log begins after `index`. Says how many messages
-/// there were.
+/// Appends until the leader's log begins after `index`. Returns the number of messages.
 async fn append_past(cluster: &Cluster, index: u64) -> u64 {
     let mut sequence = 0;
     while cluster.leader().await.store.status().purged < Some(index + 1) {

@@ -18,10 +18,10 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::net::Net;
 
-/// After this something is taken to hang. Never waited for when all is well.
+/// A test that waits this long is assumed to hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// What a test wants different.
+/// A test's changes to the settings.
 pub(crate) type Change = fn(&mut RaftSettings);
 
 /// A node that runs.
@@ -115,7 +115,7 @@ impl Cluster {
         Self::make(count, None, change).await
     }
 
-    /// Node 1 alone, and the number of its directory, as it says while it is fresh.
+    /// Node 1 alone, and the directory id that it reports while it is new.
     pub(crate) async fn of_one_seen_fresh() -> (Self, u64) {
         let mut cluster = Self {
             nodes: Vec::new(),
@@ -180,7 +180,7 @@ impl Cluster {
         self.nodes.push(node);
     }
 
-    /// Ends a node as a kill would. Says where it was reached.
+    /// Ends a node as a kill would. Returns its address.
     pub(crate) fn kill(&mut self, id: NodeId) -> String {
         let index = self.index_of(id);
         self.nodes.remove(index).address.clone()
@@ -274,7 +274,7 @@ impl IndexWatch for Cluster {
     }
 }
 
-/// Asks until there is an answer.
+/// Polls until there is a result.
 pub(crate) async fn wait_for<T, F>(ask: impl Fn() -> F) -> T
 where
     F: Future<Output = Option<T>>,
@@ -291,7 +291,7 @@ where
     asked.expect("what is waited for comes")
 }
 
-/// Reads until the watch stands at `revision`. Says whether a snapshot came.
+/// Reads until the watch reaches `revision`. Returns whether a snapshot came.
 pub(crate) async fn read_to(stream: &mut WatchStream, revision: Revision) -> bool {
     use futures::StreamExt;
     let mut snapshot = false;
