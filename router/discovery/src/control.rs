@@ -22,12 +22,12 @@ use crate::view::PoolView;
 
 /// How often host names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// Names that are looked up at the same time.
-const LOOKUPS: usize = 32;
-/// Endpoints that operators may add, and that engines may announce.
-const MOST_ENDPOINTS: usize = 10_000;
-/// Endpoints that an error names.
-const NAMED: usize = 20;
+/// Host names that are resolved concurrently.
+const CONCURRENT_LOOKUPS: usize = 32;
+/// The limit on endpoints that operators add, and separately on those that engines announce.
+const ENDPOINTS_MAX: usize = 10_000;
+/// The most endpoints that an error message lists.
+const NAMES_IN_ERROR_MAX: usize = 20;
 
 /// Changes which endpoints a pool has. Clones change the same pool.
 #[derive(Clone)]
@@ -35,16 +35,16 @@ pub struct PoolControl {
     shared: Arc<SharedControl>,
 }
 
-/// An endpoint, whether it gets requests or not.
+/// An endpoint of the pool, drained or not.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedEndpoint {
     pub endpoint: Arc<PoolEndpoint>,
     pub listed_by: ListedBy,
-    /// It gets no new requests.
+    /// A drained endpoint gets no new requests.
     pub drained: bool,
 }
 
-/// Who says that an endpoint is there.
+/// The source that lists an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListedBy {
     /// Manifests or Kubernetes.
@@ -80,7 +80,7 @@ pub enum PoolControlError {
          it here, or remove it there"
     )]
     ListedElsewhere { wanted: String },
-    #[error("{MOST_ENDPOINTS} endpoints are there; remove others first")]
+    #[error("{ENDPOINTS_MAX} endpoints are there; remove others first")]
     Full,
 }
 
@@ -93,26 +93,25 @@ struct SharedControl {
 
 #[derive(Default)]
 struct EndpointSources {
-    /// As manifests or Kubernetes say.
+    /// The pool from manifests or Kubernetes.
     pool: Arc<PoolView>,
-    /// By URL.
-    named: BTreeMap<String, Named>,
+    /// The endpoints that operators added, by URL.
+    named: BTreeMap<String, OperatorEntry>,
     announced: BTreeMap<SocketAddr, Arc<PoolEndpoint>>,
     /// Names, addresses or URLs, as operators gave them.
     drained: BTreeSet<String>,
 }
 
-struct Named {
+struct OperatorEntry {
     endpoint: NamedEndpoint,
-    /// What it led to when it was last looked up with success.
+    /// The result of the last successful lookup.
     found: Vec<Arc<PoolEndpoint>>,
     failure: Option<String>,
 }
 
 impl PoolControl {
-    /// Adds `named` endpoints to a pool, and makes it changeable. Looks names up
-    /// first, which takes a few seconds at most; those that lead nowhere yet are
-    /// tried again.
+    /// Adds the `named` endpoints to a pool and makes the pool changeable. Resolves host names
+    /// first, which takes a few seconds at most. Failed lookups are retried in the background.
     pub async fn start(
         pool: Discovery,
         named: Vec<NamedEndpoint>,
@@ -121,7 +120,7 @@ impl PoolControl {
         let mut views = pool.views();
         let view = Arc::clone(&views.borrow_and_update());
         let named = named.into_iter().map(|endpoint| {
-            let named = Named {
+            let named = OperatorEntry {
                 endpoint,
                 found: Vec::new(),
                 failure: None,
@@ -162,16 +161,16 @@ impl PoolControl {
         (discovery, Self { shared })
     }
 
-    /// Every endpoint, by address.
+    /// Every endpoint, sorted by address.
     #[must_use]
     pub fn list(&self) -> Vec<ListedEndpoint> {
         self.shared.state().list()
     }
 
-    /// What keeps the pool from being known as it is; empty if all is well.
+    /// The problems of the source and of host name lookups, one line each.
     #[must_use]
     pub fn troubles(&self) -> Vec<String> {
-        let mut troubles = self.shared.status.borrow().complaints();
+        let mut troubles = self.shared.status.borrow().problems();
         for (url, named) in &self.shared.state().named {
             let failure = named.failure.iter();
             troubles.extend(failure.map(|error| format!("{url} cannot be looked up: {error}")));
@@ -179,11 +178,11 @@ impl PoolControl {
         troubles
     }
 
-    /// Adds an endpoint, or lets one that is drained have requests again.
+    /// Adds an endpoint, or puts a drained one back into service.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
-        let there = self.shared.change(|state| state.take_back(wanted));
-        if !there.is_empty() {
-            return Ok(there);
+        let existing = self.shared.change(|state| state.undrain(wanted));
+        if !existing.is_empty() {
+            return Ok(existing);
         }
         let endpoint: NamedEndpoint = wanted.parse()?;
         let found = endpoint.look_up(&*self.shared.resolver).await;
@@ -193,41 +192,41 @@ impl PoolControl {
         })?;
         let url = endpoint.url().to_string();
         self.shared.change(|state| {
-            if state.named.len() >= MOST_ENDPOINTS {
+            if state.named.len() >= ENDPOINTS_MAX {
                 return Err(PoolControlError::Full);
             }
-            let named = Named {
+            let named = OperatorEntry {
                 endpoint,
                 found,
                 failure: None,
             };
             state.named.insert(url.clone(), named);
-            Ok(state.take_back(&url))
+            Ok(state.undrain(&url))
         })
     }
 
-    /// Sends an endpoint no new requests; those that it has go on.
+    /// Stops sending new requests to an endpoint. In-flight requests continue.
     pub fn drain(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         self.shared.change(|state| {
-            if state.called(wanted).is_empty() {
+            if state.matching(wanted).is_empty() {
                 return Err(state.unknown(wanted));
             }
             state.drained.insert(wanted.to_owned());
-            Ok(state.called(wanted))
+            Ok(state.matching(wanted))
         })
     }
 
-    /// Removes an endpoint that an operator has added; the requests that it has go on.
+    /// Removes an endpoint that an operator added. In-flight requests continue.
     pub fn remove(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         self.shared.change(|state| {
-            let listed = state.called(wanted);
+            let listed = state.matching(wanted);
             let before = state.named.len();
             state
                 .named
-                .retain(|_, named| !named.endpoint.is_called(wanted));
+                .retain(|_, named| !named.endpoint.matches_id(wanted));
             if state.named.len() < before {
-                let is_left = |id: &String| listed.iter().any(|e| e.endpoint.is_called(id));
-                state.drained.retain(|id| !is_left(id));
+                let is_removed = |id: &String| listed.iter().any(|e| e.endpoint.matches_id(id));
+                state.drained.retain(|id| !is_removed(id));
                 return Ok(listed);
             }
             match listed.is_empty() {
@@ -239,9 +238,9 @@ impl PoolControl {
         })
     }
 
-    /// The engines that publish events now, in place of those named before.
+    /// Replaces the set of engines that publish events.
     pub fn announce(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
-        let engines = addresses.into_iter().take(MOST_ENDPOINTS).map(|address| {
+        let engines = addresses.into_iter().take(ENDPOINTS_MAX).map(|address| {
             let endpoint = PoolEndpoint::new(address.to_string(), address);
             (endpoint.address, Arc::new(endpoint))
         });
@@ -277,20 +276,20 @@ impl SharedControl {
             let found = endpoint.look_up(&*self.resolver).await;
             (endpoint.url().to_string(), found)
         };
-        let looked_up = futures::stream::iter(named).map(look_up);
-        let looked_up: Vec<_> = looked_up.buffer_unordered(LOOKUPS).collect().await;
+        let results = futures::stream::iter(named).map(look_up);
+        let results: Vec<_> = results.buffer_unordered(CONCURRENT_LOOKUPS).collect().await;
         self.change(|state| {
-            for (url, found) in looked_up {
+            for (url, found) in results {
                 if let Some(named) = state.named.get_mut(&url) {
-                    named.looked_up(found);
+                    named.record_lookup(found);
                 }
             }
         });
     }
 }
 
-impl Named {
-    fn looked_up(&mut self, found: io::Result<Vec<Arc<PoolEndpoint>>>) {
+impl OperatorEntry {
+    fn record_lookup(&mut self, found: io::Result<Vec<Arc<PoolEndpoint>>>) {
         match found {
             Ok(found) => {
                 self.found = found;
@@ -309,7 +308,7 @@ impl Named {
 }
 
 impl EndpointSources {
-    /// The first source that lists an address names it.
+    /// If several sources list an address, the first wins: pool, operator, engine.
     fn list(&self) -> Vec<ListedEndpoint> {
         let named = self.named.values().flat_map(|named| &named.found);
         let pool = self.pool.all_endpoints().map(|e| (e, ListedBy::Pool));
@@ -323,7 +322,7 @@ impl EndpointSources {
                 .or_insert_with(|| ListedEndpoint {
                     endpoint: Arc::clone(endpoint),
                     listed_by,
-                    drained: self.drained.iter().any(|id| endpoint.is_called(id)),
+                    drained: self.drained.iter().any(|id| endpoint.matches_id(id)),
                 });
         }
         listed.into_values().collect()
@@ -334,18 +333,18 @@ impl EndpointSources {
         PoolView::clone(&self.pool).with_endpoints(listed.map(|listed| listed.endpoint))
     }
 
-    fn called(&self, id: &str) -> Vec<ListedEndpoint> {
+    fn matching(&self, id: &str) -> Vec<ListedEndpoint> {
         let mut listed = self.list();
-        listed.retain(|listed| listed.endpoint.is_called(id));
+        listed.retain(|listed| listed.endpoint.matches_id(id));
         listed
     }
 
-    /// Ends the draining of the endpoints that are called so.
-    fn take_back(&mut self, id: &str) -> Vec<ListedEndpoint> {
-        let called = self.called(id);
-        let is_called = |id: &String| called.iter().any(|e| e.endpoint.is_called(id));
-        self.drained.retain(|id| !is_called(id));
-        self.called(id)
+    /// Puts the endpoints that match `id` back into service, and returns them.
+    fn undrain(&mut self, id: &str) -> Vec<ListedEndpoint> {
+        let matching = self.matching(id);
+        let matches_id = |id: &String| matching.iter().any(|e| e.endpoint.matches_id(id));
+        self.drained.retain(|id| !matches_id(id));
+        self.matching(id)
     }
 
     fn unknown(&self, wanted: &str) -> PoolControlError {
@@ -353,9 +352,9 @@ impl EndpointSources {
             .list()
             .into_iter()
             .map(|listed| listed.endpoint.name.clone());
-        let mut known: Vec<String> = names.take(NAMED + 1).collect();
-        if known.len() > NAMED {
-            known[NAMED] = "...".to_owned();
+        let mut known: Vec<String> = names.take(NAMES_IN_ERROR_MAX + 1).collect();
+        if known.len() > NAMES_IN_ERROR_MAX {
+            known[NAMES_IN_ERROR_MAX] = "...".to_owned();
         }
         PoolControlError::Unknown {
             wanted: wanted.to_owned(),
@@ -367,7 +366,7 @@ impl EndpointSources {
     }
 }
 
-/// One line for whoever wonders why an endpoint gets no requests.
+/// Logs a summary, which helps to find out why an endpoint gets no requests.
 fn log_change(before: &PoolView, after: &PoolView) {
     let addresses = |view: &PoolView| -> BTreeSet<SocketAddr> {
         view.endpoints.iter().map(|e| e.address).collect()

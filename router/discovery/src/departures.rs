@@ -1,9 +1,8 @@
 //! Endpoints that are gone for good.
 //!
-//! What an endpoint held can be forgotten only when it will not come back with
-//! its cache: not while it is merely unready, not while the source cannot be
-//! read, and not because a file was empty for a moment. So an endpoint departs
-//! only after it has been absent, and seen to be absent, for a grace period.
+//! An endpoint's blocks may be forgotten only if it will not return with its cache. An unready
+//! endpoint, an unreadable source or a briefly empty file are not enough. So an endpoint departs
+//! only after it was observed to be absent for a whole grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,23 +12,23 @@ use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Departures that wait for the reader; more wait in the tracker.
-pub(crate) const QUEUE: usize = 1_024;
-/// Absent endpoints that are kept in mind.
-const MOST_ABSENT: usize = 50_000;
-/// The longest wait until an endpoint that is elsewhere is asked for again.
-const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
+/// The capacity of the channel of departures. Further departures stay in the tracker.
+pub(crate) const QUEUE_CAPACITY: usize = 1_024;
+/// The most absent endpoints that are tracked.
+const ABSENT_MAX: usize = 50_000;
+/// The longest delay between checks of an endpoint that still runs outside the pool.
+const RECHECK_DELAY_MAX: Duration = Duration::from_secs(3_600);
 
 /// An endpoint that is gone for good.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Departure {
     /// `namespace/pod`, or as the file named it.
     pub name: String,
-    /// Where it was.
     pub address: SocketAddr,
 }
 
-/// Which endpoints are there, and since when others are not. Has no clock.
+/// Tracks which endpoints are present, and when absent ones are due to depart. The caller supplies
+/// the time.
 #[derive(Debug)]
 pub(crate) struct DepartureTracker {
     grace: Duration,
@@ -41,7 +40,7 @@ pub(crate) struct DepartureTracker {
 struct Absent {
     name: String,
     due: Instant,
-    /// How often it has been waited for.
+    /// The number of waiting periods so far, for the backoff.
     waits: u32,
 }
 
@@ -54,14 +53,14 @@ impl DepartureTracker {
         }
     }
 
-    /// The source has been read, and these are there, ready or not.
+    /// Records the endpoints that the source lists now, ready or not.
     pub(crate) fn observe<'e>(
         &mut self,
         now: Instant,
-        there: impl IntoIterator<Item = (SocketAddr, &'e str)>,
+        listed: impl IntoIterator<Item = (SocketAddr, &'e str)>,
     ) {
         let mut seen = BTreeSet::new();
-        for (address, name) in there {
+        for (address, name) in listed {
             seen.insert(address);
             self.absent.remove(&address);
             let known = self.present.entry(address).or_default();
@@ -69,7 +68,6 @@ impl DepartureTracker {
                 name.clone_into(known);
             }
         }
-        let grace = self.grace;
         let gone: Vec<SocketAddr> = self
             .present
             .keys()
@@ -80,30 +78,30 @@ impl DepartureTracker {
             let Some(name) = self.present.remove(&address) else {
                 continue;
             };
-            if self.absent.len() >= MOST_ABSENT {
+            if self.absent.len() >= ABSENT_MAX {
                 tracing::warn!(%address, "too many endpoints are gone; this one is not told");
                 continue;
             }
             let absent = Absent {
                 name,
-                due: now + grace,
+                due: now + self.grace,
                 waits: 1,
             };
             self.absent.insert(address, absent);
         }
     }
 
-    /// The source cannot be read: every absence has to be seen anew.
-    pub(crate) fn hold(&mut self, now: Instant) {
+    /// Restarts the grace period of all absent endpoints. Call it while the source is unreadable.
+    pub(crate) fn restart_grace(&mut self, now: Instant) {
         for absent in self.absent.values_mut() {
             absent.due = absent.due.max(now + self.grace);
         }
     }
 
-    /// Those that have been absent long enough, at most `most`.
-    pub(crate) fn due(&self, now: Instant, most: usize) -> Vec<Departure> {
+    /// Up to `limit` endpoints whose grace period is over.
+    pub(crate) fn due(&self, now: Instant, limit: usize) -> Vec<Departure> {
         let due = self.absent.iter().filter(|(_, absent)| absent.due <= now);
-        due.take(most)
+        due.take(limit)
             .map(|(address, absent)| Departure {
                 name: absent.name.clone(),
                 address: *address,
@@ -111,29 +109,29 @@ impl DepartureTracker {
             .collect()
     }
 
-    /// Whether it has been absent long enough.
     pub(crate) fn is_due(&self, now: Instant, address: SocketAddr) -> bool {
         let absent = self.absent.get(&address);
         absent.is_some_and(|absent| absent.due <= now)
     }
 
-    /// It has been told, or nobody wants to know.
+    /// Stops tracking an absent endpoint.
     pub(crate) fn departed(&mut self, address: SocketAddr) {
         self.absent.remove(&address);
     }
 
-    /// It still is somewhere, though not in the pool: ask again later, each time
-    /// after twice as long.
+    /// Delays the departure of an endpoint that still runs outside the pool. The delay doubles each
+    /// time.
     pub(crate) fn postpone(&mut self, now: Instant, address: SocketAddr) {
         if let Some(absent) = self.absent.get_mut(&address) {
-            let (min, max) = (self.grace, LONGEST_WAIT.max(self.grace));
+            let (min, max) = (self.grace, RECHECK_DELAY_MAX.max(self.grace));
             absent.waits += 1;
             absent.due = now + Backoff { min, max }.longest(absent.waits);
         }
     }
 
-    /// Tells one departure. `false`: the reader has no room now.
-    pub(crate) fn tell(&mut self, queue: &mpsc::Sender<Departure>, gone: Departure) -> bool {
+    /// Sends one departure. Returns `false` if the channel is full, and the departure then stays
+    /// due. A closed channel discards it.
+    pub(crate) fn send(&mut self, queue: &mpsc::Sender<Departure>, gone: Departure) -> bool {
         let address = gone.address;
         match queue.try_send(gone) {
             Err(mpsc::error::TrySendError::Full(_)) => return false,
@@ -178,7 +176,7 @@ mod tests {
         let mut tracker = DepartureTracker::new(GRACE);
         tracker.observe(start, [(at(1), "a")]);
         tracker.observe(start, []);
-        tracker.hold(start + GRACE * 5);
+        tracker.restart_grace(start + GRACE * 5);
         assert!(due(&tracker, start + GRACE * 5).is_empty());
         assert_eq!(due(&tracker, start + GRACE * 6), [1]);
     }
@@ -195,7 +193,7 @@ mod tests {
         for _ in 0..100 {
             tracker.postpone(start, at(1));
         }
-        assert_eq!(due(&tracker, start + LONGEST_WAIT), [1]);
+        assert_eq!(due(&tracker, start + RECHECK_DELAY_MAX), [1]);
     }
 
     #[test]
@@ -204,15 +202,15 @@ mod tests {
         let mut tracker = DepartureTracker::new(Duration::ZERO);
         tracker.observe(start, (1..=2_000).map(|port| (at(port), "e")));
         tracker.observe(start, []);
-        let (queue, mut reader) = mpsc::channel(QUEUE);
+        let (queue, mut reader) = mpsc::channel(QUEUE_CAPACITY);
         let mut told = 0;
         for gone in tracker.due(start, 5_000) {
-            told += usize::from(tracker.tell(&queue, gone));
+            told += usize::from(tracker.send(&queue, gone));
         }
-        assert_eq!((told, due(&tracker, start).len()), (QUEUE, 100));
+        assert_eq!((told, due(&tracker, start).len()), (QUEUE_CAPACITY, 100));
         while reader.try_recv().is_ok() {}
         for gone in tracker.due(start, 5_000) {
-            assert!(tracker.tell(&queue, gone));
+            assert!(tracker.send(&queue, gone));
         }
         assert!(due(&tracker, start).is_empty());
     }

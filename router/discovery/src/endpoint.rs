@@ -18,9 +18,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::either::Either;
 
-/// How long a name may take to be looked up.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Characters of an endpoint that an error repeats.
+/// The most characters of an invalid endpoint that an error quotes.
 const QUOTED_CHARS: usize = 100;
 
 /// One endpoint of a pool.
@@ -30,7 +29,6 @@ pub struct PoolEndpoint {
     pub name: String,
     /// Where connections go. No other endpoint of the pool has this address.
     pub address: SocketAddr,
-    /// What the URL of every request to it begins with.
     pub url: BaseUrl,
     /// The pod's labels.
     pub labels: BTreeMap<String, String>,
@@ -50,9 +48,8 @@ impl PoolEndpoint {
         }
     }
 
-    /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it. The
-    /// certificate's authority must be one that this machine trusts, or stand in the
-    /// file that `SSL_CERT_FILE` names.
+    /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it. The certificate's
+    /// authority must be trusted by this machine, or be in the file that `SSL_CERT_FILE` names.
     pub async fn connect(&self) -> io::Result<EngineStream> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
@@ -64,9 +61,9 @@ impl PoolEndpoint {
         Ok(Either::Right(Box::new(stream)))
     }
 
-    /// Whether an operator may mean it by `id`: a name, an address or a URL.
-    pub(crate) fn is_called(&self, id: &str) -> bool {
-        self.name == id || id.parse() == Ok(self.address) || self.url.is_written(id)
+    /// Whether `id` is this endpoint's name, address or URL.
+    pub(crate) fn matches_id(&self, id: &str) -> bool {
+        self.name == id || id.parse() == Ok(self.address) || self.url.matches_text(id)
     }
 }
 
@@ -83,7 +80,7 @@ static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
     TlsConnector::from(Arc::new(config))
 });
 
-/// What the URL of every request to an engine begins with.
+/// The prefix of the URL of every request to an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseUrl {
     /// `http` or `https`.
@@ -119,8 +116,8 @@ impl BaseUrl {
         self.scheme == Scheme::HTTPS
     }
 
-    /// With the scheme, or without.
-    fn is_written(&self, text: &str) -> bool {
+    /// Whether `text` is this URL, with or without the scheme.
+    fn matches_text(&self, text: &str) -> bool {
         let url = self.to_string();
         url == text || url.split_once("://").is_some_and(|(_, rest)| rest == text)
     }
@@ -139,7 +136,7 @@ impl fmt::Display for BaseUrl {
 /// An endpoint as an operator names it: `ip:port`, `host:port`, or a URL with an
 /// optional path prefix, each with an optional `=name`.
 ///
-/// A host name stands for an endpoint at every address that it leads to.
+/// A host name stands for an endpoint at every address that it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedEndpoint {
     name: String,
@@ -163,8 +160,8 @@ impl FromStr for NamedEndpoint {
     type Err = EndpointError;
 
     fn from_str(given: &str) -> Result<Self, EndpointError> {
-        read_endpoint(given).ok_or_else(|| EndpointError {
-            // Without a password before the host.
+        parse_endpoint(given).ok_or_else(|| EndpointError {
+            // Strip credentials, so that the error does not leak a password.
             given: (given.rsplit('@').next())
                 .map(|given| given.chars().take(QUOTED_CHARS).collect())
                 .unwrap_or_default(),
@@ -172,7 +169,7 @@ impl FromStr for NamedEndpoint {
     }
 }
 
-fn read_endpoint(given: &str) -> Option<NamedEndpoint> {
+fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     let (location, name) = match given.split_once('=') {
         Some((location, name)) => (location, Some(name)),
         None => (given, None),
@@ -209,12 +206,12 @@ fn read_endpoint(given: &str) -> Option<NamedEndpoint> {
     };
     let ip: Option<IpAddr> = url.host().parse().ok();
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let readable = ip.is_some() || (!url.host().is_empty() && url.host().chars().all(is_name));
+    let is_valid_host = ip.is_some() || (!url.host().is_empty() && url.host().chars().all(is_name));
     let without_scheme = location
         .split_once("://")
         .map_or(location, |(_, rest)| rest);
     let shown = without_scheme.trim_end_matches('/');
-    (readable && port > 0 && uri.query().is_none()).then(|| NamedEndpoint {
+    (is_valid_host && port > 0 && uri.query().is_none()).then(|| NamedEndpoint {
         name: name.unwrap_or(shown).to_owned(),
         port,
         address: ip.map(|ip| canonical(SocketAddr::new(ip, port))),
@@ -222,14 +219,14 @@ fn read_endpoint(given: &str) -> Option<NamedEndpoint> {
     })
 }
 
-/// Clients' base URLs end with the `/v1` that is a part of every request's path here.
+/// Strips a trailing `/v1`. OpenAI base URLs end with it, but each request's path has it already.
 fn path_prefix(path: &str) -> String {
     let path = path.trim_end_matches('/');
     path.strip_suffix("/v1").unwrap_or(path).to_owned()
 }
 
 impl NamedEndpoint {
-    /// The endpoints that it stands for now, never none. Takes a few seconds at most.
+    /// Resolves the host to at least one endpoint, within `LOOKUP_TIMEOUT`.
     pub(crate) async fn look_up(
         &self,
         resolver: &dyn Resolver,
@@ -241,8 +238,8 @@ impl NamedEndpoint {
                 tokio::time::timeout(LOOKUP_TIMEOUT, found).await??
             }
         };
-        // Of both kinds, they are most often those of one engine, which may listen on
-        // IPv4 only.
+        // Prefer IPv4. A name with both families is usually one engine, which may listen on IPv4
+        // only.
         if addresses.iter().any(SocketAddr::is_ipv4) {
             addresses.retain(SocketAddr::is_ipv4);
         }
@@ -264,8 +261,8 @@ impl NamedEndpoint {
         &self.url
     }
 
-    pub(crate) fn is_called(&self, id: &str) -> bool {
-        self.name == id || self.url.is_written(id)
+    pub(crate) fn matches_id(&self, id: &str) -> bool {
+        self.name == id || self.url.matches_text(id)
     }
 }
 
@@ -284,8 +281,8 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// An IPv4 address that is written as IPv6 (`::ffff:10.0.0.1`) becomes IPv4, so
-/// that one endpoint has one address whoever names it.
+/// Converts an IPv4-mapped address (`::ffff:10.0.0.1`) to IPv4, so that an endpoint has the same
+/// address in every source.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::from((ip, address.port())),
@@ -357,7 +354,7 @@ mod tests {
         }
     }
 
-    /// Leads every name to the same addresses.
+    /// Resolves every name to the same addresses.
     struct Always(Vec<SocketAddr>);
 
     impl Resolver for Always {

@@ -11,41 +11,41 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::departures::{Departure, DepartureTracker, QUEUE};
+use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
 use crate::manifest::{Mistake, Mistakes, Resolved};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::Strategy;
 use load::{LoadedPool, load};
-use missing::{Missing, MissingFiles};
-use read::{FileContent, Seen, read_all, same_contents};
+use missing::{MissingFiles, MissingTracker};
+use read::{FileContent, Reading, read_all, same_contents};
 
-/// Between two readings, whatever the settings say.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-/// Departures that are told per look at the files.
-const TOLD_AT_ONCE: usize = 1_024;
+/// The shortest interval between two reads, regardless of the settings.
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// The most departures that one poll sends.
+const DEPARTURES_PER_POLL: usize = 1_024;
 
-/// Where the manifests are, and which pool of theirs is meant.
+/// Where the manifests are, and which of their pools to follow.
 #[derive(Debug, Clone)]
 pub struct FileSettings {
     /// Files, and folders whose `*.yaml`, `*.yml` and `*.json` files are read.
     pub paths: Vec<PathBuf>,
-    /// The InferencePool; `None`: the only one there is.
+    /// The InferencePool's name. `None` selects the only pool.
     pub pool_name: Option<String>,
-    /// Its namespace, which is also that of manifests that name none; `None`:
-    /// `default` for those, and a pool of any namespace.
+    /// The pool's namespace, also the default for manifests without one. With `None` that default
+    /// is `default`, and the pool may be in any namespace.
     pub pool_namespace: Option<String>,
-    /// How endpoints are picked where no manifest says it.
+    /// The strategy where no manifest sets one.
     pub strategy: Strategy,
     /// How often the files are read.
     pub poll: Duration,
-    /// A change is taken when nothing has been written for this long, so that a
-    /// file is not taken half written.
+    /// A change is applied once the files have been unchanged for this long, so that a half-written
+    /// file is not used.
     pub settle: Duration,
-    /// Files that are written again and again for this long are told as a
-    /// mistake; what was good last stays.
-    pub patience: Duration,
-    /// How long an endpoint must have been gone until it counts as departed, and
-    /// how long what a missing file held stays.
+    /// Files that keep changing for this long are reported as a mistake. The last good pool stays
+    /// in use.
+    pub settle_timeout: Duration,
+    /// How long an endpoint must be absent to count as departed, and how long the content of a
+    /// missing file stays in use.
     pub departure_grace: Duration,
 }
 
@@ -58,20 +58,18 @@ impl Default for FileSettings {
             strategy: Strategy::default(),
             poll: Duration::from_secs(1),
             settle: Duration::from_millis(100),
-            patience: Duration::from_secs(10),
+            settle_timeout: Duration::from_secs(10),
             departure_grace: Duration::from_secs(30),
         }
     }
 }
 
-/// Reads the manifests, and follows their changes from then on: a good change
-/// replaces the view at once, a broken one leaves it and is told in
-/// [`SourceStatus::last_error`](crate::SourceStatus). Endpoints that are gone for good are told
-/// once each; while nobody reads them, they wait.
+/// Reads the manifests and follows their changes. A valid change replaces the view. An invalid one
+/// keeps the view and is reported in [`SourceStatus::last_error`](crate::SourceStatus). Each
+/// departure is sent once, and waits until the receiver has room.
 ///
 /// # Errors
-/// Every mistake of every file, if they are broken from the start, or if they
-/// never hold still.
+/// All mistakes, if the files are invalid at the start or never stop changing.
 pub async fn follow_files(
     settings: FileSettings,
 ) -> Result<(Discovery, mpsc::Receiver<Departure>), Mistakes> {
@@ -80,7 +78,7 @@ pub async fn follow_files(
     let files = seen.clone().map_err(Mistakes::some)?;
     let LoadedPool {
         resolved, files, ..
-    } = judge(&settings, files, MissingFiles::default(), Vec::new()).await?;
+    } = load_blocking(&settings, files, MissingFiles::default(), Vec::new()).await?;
     tracing::info!(
         pool = %resolved.pool,
         endpoints = resolved.endpoints.len(),
@@ -88,13 +86,13 @@ pub async fn follow_files(
     );
     let publisher = Publisher::new(resolved.view(true, &settings.strategy));
     let mut discovery = publisher.discovery();
-    let (queue, departures) = mpsc::channel(QUEUE);
+    let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
     let mut follower = FileFollower {
         tracker: DepartureTracker::new(settings.departure_grace),
-        missing: Missing::new(settings.departure_grace),
+        missing: MissingTracker::new(settings.departure_grace),
         settings,
         seen: Some(seen),
-        taken: files,
+        applied: files,
         resolved: Some(resolved),
         publisher,
         queue,
@@ -106,13 +104,12 @@ pub async fn follow_files(
 
 struct FileFollower {
     settings: Arc<FileSettings>,
-    missing: Missing,
-    /// What the files held when they were last taken or refused; `None` where
-    /// they never held still since.
-    seen: Option<Seen>,
-    /// What was last taken.
-    taken: Vec<FileContent>,
-    /// As the files stand now; `None` while they are broken.
+    missing: MissingTracker,
+    /// The last reading that was applied or refused. `None` if the files have not settled since.
+    seen: Option<Reading>,
+    /// The files behind the current view.
+    applied: Vec<FileContent>,
+    /// The pool that the files describe. `None` while they are invalid.
     resolved: Option<Resolved>,
     publisher: Publisher,
     tracker: DepartureTracker,
@@ -122,56 +119,56 @@ struct FileFollower {
 impl FileFollower {
     async fn run(mut self) {
         loop {
-            sleep(self.settings.poll.max(SHORTEST_PAUSE)).await;
+            sleep(self.settings.poll.max(READ_INTERVAL_MIN)).await;
             self.poll().await;
-            self.tell_departures();
+            self.send_departures();
         }
     }
 
     async fn poll(&mut self) {
         let mut reading = read(&self.settings).await;
-        if !self.is_known(&reading) {
+        if !self.is_unchanged(&reading) {
             reading = match settled(&self.settings, reading).await {
                 Ok(settled) => settled,
-                Err(restless) => {
-                    // Told once, until they hold still.
+                Err(unsettled) => {
+                    // Report this once, until the files settle.
                     if self.seen.take().is_some() {
-                        self.refuse(restless);
+                        self.refuse(unsettled);
                     }
                     return;
                 }
             };
         }
         let now = Instant::now();
-        if !self.is_known(&reading) || self.missing.is_due(now) {
-            self.decide(now, reading).await;
+        if !self.is_unchanged(&reading) || self.missing.is_due(now) {
+            self.apply_or_refuse(now, reading).await;
         }
     }
 
-    fn is_known(&self, reading: &Seen) -> bool {
+    fn is_unchanged(&self, reading: &Reading) -> bool {
         let seen = self.seen.as_ref();
         seen.is_some_and(|seen| same_contents(seen, reading))
     }
 
-    /// Takes or refuses what holds still.
-    async fn decide(&mut self, now: Instant, reading: Seen) {
+    /// Applies or refuses a settled reading.
+    async fn apply_or_refuse(&mut self, now: Instant, reading: Reading) {
         self.seen = Some(reading.clone());
-        let there = match reading {
-            Ok(there) => there,
+        let present = match reading {
+            Ok(present) => present,
             Err(unread) => return self.refuse(Mistakes::some(unread)),
         };
-        let gone = self.missing.look(now, &self.taken, &there);
-        for path in &gone.given_up {
+        let gone = self.missing.update(now, &self.applied, &present);
+        for path in &gone.expired {
             tracing::warn!(path = %path.display(), "a manifest is missing for good; what it held is given up");
         }
-        let taken = self.taken.clone();
-        match judge(&self.settings, there, gone, taken).await {
-            Ok(loaded) => self.take(loaded),
+        let applied = self.applied.clone();
+        match load_blocking(&self.settings, present, gone, applied).await {
+            Ok(loaded) => self.apply(loaded),
             Err(mistakes) => self.refuse(mistakes),
         }
     }
 
-    fn take(&mut self, loaded: LoadedPool) {
+    fn apply(&mut self, loaded: LoadedPool) {
         let LoadedPool {
             resolved,
             files,
@@ -197,12 +194,12 @@ impl FileFollower {
             });
             status.troubles = missing.into_iter().collect();
         });
-        self.taken = files;
+        self.applied = files;
         self.resolved = Some(resolved);
     }
 
     fn refuse(&mut self, mistakes: Mistakes) {
-        for mistake in mistakes.told() {
+        for mistake in mistakes.listed() {
             tracing::warn!(%mistake, "manifests changed and are not taken; the last good ones stay");
         }
         self.resolved = None;
@@ -216,70 +213,73 @@ impl FileFollower {
         });
     }
 
-    /// Notes which endpoints are there, if that is known.
+    /// Passes the present endpoints to the tracker, or restarts its grace periods if they are
+    /// unknown.
     fn observe(&mut self, now: Instant) {
         let Some(resolved) = &self.resolved else {
-            self.tracker.hold(now);
+            self.tracker.restart_grace(now);
             return;
         };
         self.tracker.observe(now, resolved.present());
     }
 
-    fn tell_departures(&mut self) {
+    fn send_departures(&mut self) {
         let now = Instant::now();
         self.observe(now);
-        for gone in self.tracker.due(now, TOLD_AT_ONCE) {
+        for gone in self.tracker.due(now, DEPARTURES_PER_POLL) {
             tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
-            if !self.tracker.tell(&self.queue, gone) {
+            if !self.tracker.send(&self.queue, gone) {
                 return;
             }
         }
     }
 }
 
-async fn read(settings: &Arc<FileSettings>) -> Seen {
+async fn read(settings: &Arc<FileSettings>) -> Reading {
     let settings = Arc::clone(settings);
     blocking(move || read_all(&settings.paths)).await
 }
 
-/// What the files hold once two readings agree, the files' stamps too: readings that hold the
-/// same may both have been made between two halves of a write.
-async fn settled(settings: &Arc<FileSettings>, mut last: Seen) -> Result<Seen, Mistakes> {
+/// Reads until two consecutive readings are equal, including their stamps. Equal content is not
+/// enough: both readings may have caught the middle of a write.
+async fn settled(settings: &Arc<FileSettings>, mut last: Reading) -> Result<Reading, Mistakes> {
     let began = Instant::now();
     loop {
-        sleep(settings.settle.max(SHORTEST_PAUSE)).await;
+        sleep(settings.settle.max(READ_INTERVAL_MIN)).await;
         let reading = read(settings).await;
         if reading == last {
             return Ok(reading);
         }
-        if began.elapsed() >= settings.patience {
-            return Err(restless(settings));
+        if began.elapsed() >= settings.settle_timeout {
+            return Err(unsettled(settings));
         }
         last = reading;
     }
 }
 
-async fn judge(
+async fn load_blocking(
     settings: &Arc<FileSettings>,
-    there: Vec<FileContent>,
+    present: Vec<FileContent>,
     gone: MissingFiles,
-    taken: Vec<FileContent>,
+    applied: Vec<FileContent>,
 ) -> Result<LoadedPool, Mistakes> {
     let settings = Arc::clone(settings);
-    blocking(move || load(&settings, there, &gone, &taken)).await
+    blocking(move || load(&settings, present, &gone, &applied)).await
 }
 
-fn restless(settings: &FileSettings) -> Mistakes {
+fn unsettled(settings: &FileSettings) -> Mistakes {
     let FileSettings {
-        settle, patience, ..
+        settle,
+        settle_timeout,
+        ..
     } = settings;
     let reason = format!(
-        "written again and again for {patience:?}; taken once they hold still for {settle:?}"
+        "written again and again for {settle_timeout:?}; taken once they hold still for {settle:?}"
     );
     Mistakes::one(Mistake::of_settings("manifests", reason))
 }
 
-/// File systems block, and large manifests take their time.
+/// Runs `work` off the async threads: file I/O blocks, and large manifests are slow to parse.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,

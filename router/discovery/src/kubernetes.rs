@@ -5,7 +5,7 @@
 //!             ◀── get pod ──── departures: is it really gone? ◀──────┘
 //! ```
 //!
-//! While a kind cannot be read, what was read last stays.
+//! While a kind is unreadable, its last objects stay in use.
 
 mod cluster;
 mod driver;
@@ -26,41 +26,37 @@ use crate::manifest::{Kind, PoolGroup, ResourceName};
 use crate::source::Discovery;
 use crate::view::Strategy;
 
-/// Time for a connection to the API server to be made.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Which pool is followed, and how.
 #[derive(Debug, Clone)]
 pub struct KubernetesSettings {
-    /// How the API server is reached; `None`: as a kubeconfig says (`KUBECONFIG`,
-    /// `~/.kube/config`), else with the service account of the pod that this runs in.
+    /// How to reach the API server. `None` uses the kubeconfig (`KUBECONFIG`, `~/.kube/config`), or
+    /// else the pod's service account.
     pub access: Option<Config>,
     /// The InferencePool's name.
     pub pool_name: String,
-    /// Its namespace; `None`: that of the service account or the kubeconfig.
+    /// The pool's namespace. `None` uses that of the service account or the kubeconfig.
     pub pool_namespace: Option<String>,
-    /// Its group; `None`: both are followed, and the stable one goes first.
+    /// The pool's API group. `None` follows both and prefers the stable one.
     pub pool_group: Option<PoolGroup>,
-    /// How endpoints are picked where neither a policy nor the pool says it.
+    /// The strategy where neither a policy nor the pool sets one.
     pub strategy: Strategy,
     /// How long the API server may take to begin an answer, or to list a page.
     pub answer_timeout: Duration,
-    /// How long one watch lasts before it is begun anew. A connection that died
-    /// unnoticed is found out after this and a few seconds.
+    /// How long a watch lasts before it is restarted. A silently dead connection is detected a few
+    /// seconds after this time.
     pub watch_timeout: Duration,
-    /// How often it is looked whether a kind that the API server does not know
-    /// is known by now. So long must a kind that was known be unknown until it
-    /// counts as removed.
+    /// How often a kind that the API server does not know is retried. A known kind must also stay
+    /// unknown this long to count as removed.
     pub absent_retry: Duration,
-    /// The longest pause between attempts to reach the API server; the first is
-    /// a fiftieth of it.
+    /// The longest backoff between attempts to reach the API server. The first is a fiftieth of it.
     pub longest_pause: Duration,
-    /// How long an endpoint must have been gone until it counts as departed.
+    /// How long an endpoint must be absent to count as departed.
     pub departure_grace: Duration,
 }
 
 impl KubernetesSettings {
-    /// The pool of that name, everything else as by default.
     #[must_use]
     pub fn new(pool_name: &str) -> Self {
         Self {
@@ -78,11 +74,11 @@ impl KubernetesSettings {
     }
 }
 
-/// Follows a pool. Returns before the API server has been asked: the view says
-/// when it is [`synced`](crate::PoolView), the status what keeps it from that.
+/// Follows a pool. Returns before the first request to the API server. The view reports when it is
+/// [`synced`](crate::PoolView), and the status reports what prevents that.
 ///
 /// # Errors
-/// [`AccessError`] where nothing says how to reach an API server.
+/// If no usable configuration for an API server is found.
 pub async fn follow_kubernetes(
     mut settings: KubernetesSettings,
 ) -> Result<(Discovery, mpsc::Receiver<Departure>), AccessError> {
@@ -94,7 +90,6 @@ pub async fn follow_kubernetes(
     Ok(driver::start(settings, client, pool))
 }
 
-/// Why there is no way to the API server.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     #[error("no access to Kubernetes: give a kubeconfig, or run in a pod with a service account")]
@@ -103,7 +98,7 @@ pub enum AccessError {
     Credentials(#[source] Box<kube::Error>),
 }
 
-/// A client, and the namespace that it is at home in.
+/// A client and its default namespace.
 async fn client(access: Option<Config>) -> Result<(Client, String), AccessError> {
     let mut config = match access {
         Some(config) => config,
@@ -113,7 +108,7 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
         }
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    // Followers have pauses of their own, and say what they wait for.
+    // Followers have their own backoff, and report each failure.
     config.default_retry = false;
     let namespace = config.default_namespace.clone();
     let client = Client::try_from(config);

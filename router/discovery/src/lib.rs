@@ -1,4 +1,4 @@
-//! Which endpoints there are, what the manifests ask for, and how busy the engines are.
+//! Discovers a pool's endpoints and routing rules, and scrapes the engines' load.
 
 mod control;
 mod departures;

@@ -1,4 +1,4 @@
-//! Manifests as users have them, read strictly.
+//! Strict parsing of Kubernetes manifests.
 //!
 //! ```text
 //!  YAML or JSON text ──documents──▶ Value ┐
@@ -6,9 +6,9 @@
 //!                                          each with every mistake it has
 //! ```
 //!
-//! What is not known, or known and not supported, is a [`Mistake`] that names
-//! the field, what is wrong and what is accepted: nothing is ignored silently. Fields
-//! that only a newer API server knows are logged instead.
+//! An unknown or unsupported field is a [`Mistake`] that names the field, the problem and the
+//! accepted values. Nothing is ignored silently. Unknown fields in objects from an API server are
+//! logged instead, because the server may be newer.
 
 mod document;
 mod endpoints;

@@ -3,8 +3,8 @@
 //! ```text
 //!  PoolView ──▶ Scraper ──one poll per endpoint──▶ GET /metrics ──▶ lines ──▶ Loads ◀── readers
 //! ```
-//! An endpoint that does not answer stays in the pool: whether it is ready is
-//! for the pool to say. Its load is then unknown, and readers are told so.
+//! An endpoint that does not respond stays in the pool, because the pool's source decides
+//! readiness. Its load is then reported as unknown.
 
 mod fetch;
 mod loads;
@@ -20,19 +20,17 @@ pub use loads::{EngineLoad, LoadCounters, Loads};
 pub use mistake::LoadMistake;
 pub use poll::Scraper;
 
-/// How engines' metrics are followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrapeSettings {
-    /// Pause between two scrapes of one endpoint, give or take a fifth, so that
-    /// pickers do not ask all at once. Endpoints that fail are asked less often.
+    /// The pause between two scrapes of one endpoint, with 20% jitter so that pickers do not scrape
+    /// in step. Failing endpoints are scraped less often.
     pub interval: Duration,
     /// The longest that one scrape may take, connecting included.
     pub timeout: Duration,
     /// A sample older than this counts as none.
     pub stale_after: Duration,
-    /// Scrapes at a time of endpoints that answer, and again as many of
-    /// endpoints that did not answer the last time: those cannot hold up the
-    /// others.
+    /// The limit on concurrent scrapes. Healthy and failing endpoints each get this many, so
+    /// failing ones cannot delay the others.
     pub concurrency: usize,
 }
 
@@ -50,13 +48,10 @@ impl Default for ScrapeSettings {
 /// Settings that cannot work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ScrapeMistake {
-    /// Engines would be asked without a pause.
     #[error("interval is {0:?}: give at least 10 ms")]
     Interval(Duration),
-    /// Nothing could ever answer.
     #[error("timeout is 0: give each scrape some time, such as 1 s")]
     Timeout,
-    /// Samples would be stale before the next one.
     #[error(
         "stale_after ({stale_after:?}) is not above interval + timeout ({interval:?} + \
          {timeout:?}): every slow answer would make its endpoint's load unknown"

@@ -1,4 +1,4 @@
-//! What every source of views hands out.
+//! The interface that every source of pool views has.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::view::PoolView;
 pub struct Discovery {
     pub(crate) views: watch::Receiver<Arc<PoolView>>,
     pub(crate) status: watch::Receiver<Arc<SourceStatus>>,
-    /// The source itself; ends with this value.
+    /// The source's tasks, aborted on drop.
     pub(crate) tasks: JoinSet<()>,
 }
 
@@ -26,52 +26,48 @@ impl Discovery {
         Publisher::new(view).discovery()
     }
 
-    /// The pool as it stands. A view is replaced whole, and only by another one
-    /// that differs.
+    /// The current pool. A view is replaced as a whole, and only by a different one.
     #[must_use]
     pub fn views(&self) -> watch::Receiver<Arc<PoolView>> {
         self.views.clone()
     }
 
-    /// How the source itself is doing.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Arc<SourceStatus>> {
         self.status.clone()
     }
 }
 
-/// How a source is doing.
+/// The health of a source.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SourceStatus {
     /// Everything has been read at least once.
     pub synced: bool,
-    /// The endpoints may have changed unseen: the source cannot be read. The
-    /// last view stays in use.
+    /// Set while the source is unreadable, so the endpoints may have changed unnoticed. The last
+    /// view stays in use.
     pub stale: Option<Trouble>,
-    /// What is wrong in the manifests as they stand now, or that they never hold
-    /// still; the last good ones are in use.
+    /// The current mistakes of the manifests, including files that keep changing. The last valid
+    /// manifests stay in use.
     pub last_error: Option<Arc<Mistakes>>,
-    /// What an operator should see to although the endpoints are known: kinds that
-    /// cannot be read, and `files` that are missing.
+    /// Problems that do not make the endpoints stale, such as unreadable kinds and missing files.
     pub troubles: Vec<Trouble>,
-    /// Views that were published.
+    /// The number of published views.
     pub applied: u64,
-    /// Changes that were not taken because of mistakes.
+    /// The number of changes refused for mistakes.
     pub refused: u64,
 }
 
-/// Something that cannot be read, or is not as it should be.
+/// An ongoing problem of a source.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Trouble {
     /// A kind of objects, or `files`.
     pub what: String,
-    /// Why, and what would mend it.
+    /// The cause, and how to fix it.
     pub reason: String,
     pub since: Instant,
 }
 
 impl Trouble {
-    /// From now on.
     pub(crate) fn new(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
             what: what.into(),
@@ -83,8 +79,8 @@ impl Trouble {
 
 impl SourceStatus {
     /// Everything that is wrong, one line each.
-    pub(crate) fn complaints(&self) -> Vec<String> {
-        let mistakes = self.last_error.iter().flat_map(|error| error.told());
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mistakes = self.last_error.iter().flat_map(|error| error.listed());
         let troubles = self.stale.iter().chain(&self.troubles);
         troubles
             .map(|trouble| format!("{}: {}", trouble.what, trouble.reason))
@@ -131,7 +127,7 @@ impl Publisher {
         });
     }
 
-    /// Changes the status; nobody is woken if it stays as it was.
+    /// Changes the status. Receivers are notified only if it differs.
     pub(crate) fn status(&self, change: impl FnOnce(&mut SourceStatus)) {
         let mut status = SourceStatus::clone(&self.status.borrow());
         change(&mut status);
@@ -139,7 +135,7 @@ impl Publisher {
     }
 }
 
-/// Publishes a value if it differs from the last, and tells whether it does.
+/// Publishes a value if it differs from the last, and returns whether it did.
 pub(crate) fn replace<T: PartialEq>(values: &watch::Sender<Arc<T>>, value: T) -> bool {
     values.send_if_modified(|last| {
         let differs = **last != value;

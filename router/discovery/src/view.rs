@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use crate::endpoint::PoolEndpoint;
 
-/// What a pod does for a request: all of it where there is no such label.
+/// The label for a pod's part in a request. A pod without it serves whole requests.
 const ROLE: &str = "llm-d.ai/role";
 
 /// Roles of pods that answer requests; `both` is the older name of `prefill-decode`.
 const DECODE_ROLES: [&str; 4] = ["decode", "prefill-decode", "encode-prefill-decode", "both"];
 
-/// Roles of pods that compute prompts for those that answer.
+/// Roles of pods that compute prompts for decode pods.
 const PREFILL_ROLES: [&str; 5] = [
     "prefill",
     "encode-prefill",
@@ -20,7 +20,7 @@ const PREFILL_ROLES: [&str; 5] = [
     "both",
 ];
 
-/// One pool as it stands: its endpoints, and what the manifests ask for.
+/// A snapshot of one pool: its endpoints and routing rules.
 ///
 /// Readers hold an `Arc` of a whole view, so that no request sees half a change.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -31,9 +31,8 @@ pub struct PoolView {
     pub synced: bool,
     /// Ready endpoints that answer requests, by address.
     pub endpoints: Vec<Arc<PoolEndpoint>>,
-    /// Ready endpoints that compute prompts for those; some may do both.
+    /// Ready endpoints that compute prompts for `endpoints`. An endpoint may be in both lists.
     pub prefill_endpoints: Vec<Arc<PoolEndpoint>>,
-    /// How endpoints are picked.
     pub strategy: Strategy,
     /// InferenceModels and InferenceModelRewrites of the pool, by model name.
     pub models: BTreeMap<String, ModelRule>,
@@ -42,8 +41,8 @@ pub struct PoolView {
 }
 
 impl PoolView {
-    /// The same pool with these endpoints, each where its role puts it. Those that only encode
-    /// pictures for others get no requests.
+    /// Replaces the endpoints, and sorts them into the two lists by role. Encode-only endpoints get
+    /// no requests.
     #[must_use]
     pub(crate) fn with_endpoints(
         self,
@@ -78,7 +77,7 @@ impl PoolView {
         view
     }
 
-    /// Every endpoint, whatever it does. Some come twice.
+    /// The endpoints of all roles. An endpoint with both roles appears twice.
     pub fn all_endpoints(&self) -> impl Iterator<Item = &Arc<PoolEndpoint>> {
         self.endpoints.iter().chain(&self.prefill_endpoints)
     }
@@ -142,7 +141,6 @@ impl Default for EstimatedRouting {
 /// What an InferenceModel or an InferenceModelRewrite says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModelRule {
-    /// How important its requests are.
     pub criticality: Criticality,
     /// The models that requests are rewritten to, by weight. Empty: as named.
     pub targets: Vec<TargetModel>,
@@ -162,7 +160,6 @@ pub struct TargetModel {
 pub enum Criticality {
     /// Shed first.
     Sheddable,
-    /// The default.
     #[default]
     Standard,
     /// Never shed.

@@ -1,5 +1,5 @@
-//! Who may call this process, and what for. Clients are known by a bearer token, by their
-//! certificate or by their service account in Kubernetes, and listed in a file:
+//! Authentication and authorization. A client is identified by a bearer token, a certificate or a
+//! Kubernetes service account. A file lists the clients and their rights:
 //!
 //! ```text
 //! # right     known by         name                 token
@@ -32,8 +32,7 @@ pub use self::token::{TokenFile, bearer_token, digest};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;
 
-/// How often the file is read.
-const REFRESH: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a client may do. A greater right includes the smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +64,7 @@ impl FromStr for Right {
     }
 }
 
-/// The right that a request needs, from its method and path. `None`: everybody is answered.
+/// The right that a request needs, by method and path. `None` means that the route is public.
 pub type NeededRight = fn(&Method, &str) -> Option<Right>;
 
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +75,7 @@ pub enum ClientFileError {
         #[source]
         source: io::Error,
     },
-    /// The line itself may have a token.
+    /// The message omits the line's text, which may contain a token.
     #[error(
         "{path:?}, line {line}: expected `RIGHT token NAME TOKEN`, `RIGHT certificate NAME` or \
          `RIGHT service-account NAMESPACE/NAME`, where RIGHT is ask, write or administer"
@@ -103,8 +102,8 @@ pub enum Denied {
     },
 }
 
-/// The clients of this process's ports. By default everybody may do everything. Clones share one
-/// list.
+/// The clients that may use this process's ports. The default allows every request. Clones share
+/// one list.
 #[derive(Clone, Default)]
 pub struct AllowedClients(Option<Arc<AccessState>>);
 
@@ -116,50 +115,51 @@ struct AccessState {
 }
 
 impl AllowedClients {
-    /// Only clients of `file`, which is read again when it changes.
+    /// Allows only the clients listed in `file`. The file is reloaded periodically.
     pub async fn load(
         file: &Path,
         needed: NeededRight,
         account_of_token: AccountOfToken,
     ) -> Result<Self, ClientFileError> {
         let clients = Clients::read(file).await?;
-        let shared = Arc::new(AccessState {
+        let state = Arc::new(AccessState {
             file: file.to_owned(),
             clients: RwLock::new(Arc::new(clients)),
             needed,
             reviews: Reviews::new(account_of_token),
         });
-        tokio::spawn(refresh(Arc::downgrade(&shared)));
-        Ok(Self(Some(shared)))
+        tokio::spawn(reload_clients(Arc::downgrade(&state)));
+        Ok(Self(Some(state)))
     }
 
-    /// The review that has to end before [`authorize`](Self::authorize) can know the client.
+    /// The token review, if one must finish before [`authorize`](Self::authorize) can identify the
+    /// client.
     fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, ()>> {
-        let shared = self.0.as_ref()?;
-        (shared.needed)(request.method(), request.uri().path())?;
+        let state = self.0.as_ref()?;
+        (state.needed)(request.method(), request.uri().path())?;
         let token = bearer_token(request.headers())?;
-        let clients = shared.clients();
-        let is_other = !clients.have_accounts() || clients.with_token(token).is_some();
-        if is_other || shared.reviews.is_reviewed(token) {
+        let clients = state.clients();
+        let needs_no_review = !clients.have_accounts() || clients.with_token(token).is_some();
+        if needs_no_review || state.reviews.is_reviewed(token) {
             return None;
         }
         let token = str::from_utf8(token).ok()?.to_owned();
-        let shared = Arc::clone(shared);
-        Some(Box::pin(async move { shared.reviews.review(token).await }))
+        let state = Arc::clone(state);
+        Some(Box::pin(async move { state.reviews.review(token).await }))
     }
 
     /// Adds the [`Client`] to the request's extensions.
     fn authorize<B>(&self, request: &mut Request<B>) -> Result<(), Denied> {
-        let Some(shared) = &self.0 else {
+        let Some(state) = &self.0 else {
             return Ok(());
         };
-        let Some(needed) = (shared.needed)(request.method(), request.uri().path()) else {
+        let Some(needed) = (state.needed)(request.method(), request.uri().path()) else {
             return Ok(());
         };
-        let clients = shared.clients();
+        let clients = state.clients();
         let token = bearer_token(request.headers());
         let by_token = token.and_then(|token| {
-            let by_account = || clients.with_account(&shared.reviews.account(token)?);
+            let by_account = || clients.with_account(&state.reviews.account(token)?);
             clients.with_token(token).or_else(by_account)
         });
         let by_certificate = || {
@@ -186,26 +186,27 @@ impl AccessState {
     }
 }
 
-/// Reads the file until nobody uses it. While it cannot be read, its last clients count.
-async fn refresh(shared: Weak<AccessState>) {
+/// Reloads the file until the list is dropped. The last valid list stays in use while the file is
+/// unreadable.
+async fn reload_clients(state: Weak<AccessState>) {
     let broken = Diagnoses::default();
     loop {
-        tokio::time::sleep(REFRESH).await;
-        let Some(shared) = shared.upgrade() else {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let Some(state) = state.upgrade() else {
             return;
         };
-        match Clients::read(&shared.file).await {
+        match Clients::read(&state.file).await {
             Ok(clients) => {
-                *shared.clients.write() = Arc::new(clients);
+                *state.clients.write() = Arc::new(clients);
                 broken.clear();
             }
-            Err(error) => broken.set(vec![not_read(&shared.file, &error)]),
+            Err(error) => broken.set(vec![unreadable(&state.file, &error)]),
         }
     }
 }
 
-fn not_read(file: &Path, error: &ClientFileError) -> Diagnosis {
-    // Whoever repairs one line reads of the next one.
+fn unreadable(file: &Path, error: &ClientFileError) -> Diagnosis {
+    // The line number is part of the subject, so the next wrong line is logged as a new finding.
     let line = match error {
         ClientFileError::Line { line, .. } => format!(", line {line}"),
         ClientFileError::Read { .. } => String::new(),
@@ -247,13 +248,13 @@ mod tests {
         };
         for (text, line) in [("ask token\n", 1), ("\nask token\n", 2)] {
             std::fs::write(&file, text).unwrap();
-            tokio::time::sleep(REFRESH * 2).await;
+            tokio::time::sleep(RELOAD_INTERVAL * 2).await;
             let subject = found().unwrap();
             assert!(subject.ends_with(&format!("line {line}")), "{subject}");
             assert!(knows("r3ader"));
         }
         std::fs::write(&file, "ask token other 0ther\n").unwrap();
-        tokio::time::sleep(REFRESH * 2).await;
+        tokio::time::sleep(RELOAD_INTERVAL * 2).await;
         assert_eq!(found(), None);
         assert!(knows("0ther") && !knows("r3ader"));
     }

@@ -1,7 +1,7 @@
 //! The listener for operators and probes: `/healthz`, `/readyz`, `/metrics`, `/v1/process`.
 //!
-//! A role with an HTTP port of its own merges [`router`] into it; any other
-//! role gives [`router`] a port through [`crate::http::serve`].
+//! A role with its own HTTP port merges [`router`] into its routes. Other roles serve [`router`]
+//! through [`crate::http::serve`].
 
 use std::sync::Arc;
 
@@ -17,10 +17,8 @@ use tokio_util::sync::CancellationToken;
 use crate::diagnosis::{self, Diagnosis};
 use crate::metrics::{CONTENT_TYPE, Metrics, plain_text};
 
-/// Its media type.
-const OPENMETRICS: &[u8] = b"application/openmetrics-text";
+const OPENMETRICS_MEDIA_TYPE: &[u8] = b"application/openmetrics-text";
 
-/// The four routes. Merge it, or serve it as it is.
 pub fn router(metrics: Metrics, readiness: Readiness) -> Router {
     Router::new()
         .route("/healthz", get(healthz))
@@ -41,12 +39,12 @@ async fn report_process() -> Json<ProcessReport> {
     Json(ProcessReport { findings })
 }
 
-/// Alive: this process answers. Nothing else may decide a restart.
+/// Liveness: succeeds whenever the process responds. No other condition may cause a restart.
 async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// 200 if nothing is awaited, otherwise 503 and what is.
+/// 200 if every condition holds. Otherwise 503 with the conditions that do not.
 async fn readyz(State(readiness): State<Readiness>) -> Response {
     let report = readiness.report();
     let status = if report.ready {
@@ -57,12 +55,14 @@ async fn readyz(State(readiness): State<Readiness>) -> Response {
     (status, Json(report)).into_response()
 }
 
-/// In OpenMetrics for who asks for it, as Prometheus does.
+/// Responds in OpenMetrics if `Accept` names it, as Prometheus does, and otherwise in plain text.
 async fn encode_metrics(State(metrics): State<Metrics>, headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).map(HeaderValue::as_bytes);
-    let wanted = accepted.unwrap_or_default().windows(OPENMETRICS.len());
+    let mut parts = accepted
+        .unwrap_or_default()
+        .windows(OPENMETRICS_MEDIA_TYPE.len());
     let text = metrics.encode();
-    let (kind, text) = match wanted.into_iter().any(|part| part == OPENMETRICS) {
+    let (content_type, text) = match parts.any(|part| part == OPENMETRICS_MEDIA_TYPE) {
         true => (CONTENT_TYPE, text),
         false => {
             let plain = text.map(|text| plain_text::from_openmetrics(&text));
@@ -70,7 +70,7 @@ async fn encode_metrics(State(metrics): State<Metrics>, headers: HeaderMap) -> R
         }
     };
     match text {
-        Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, content_type)], text).into_response(),
         Err(error) => {
             tracing::error!(%error, "metrics could not be written");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
@@ -78,8 +78,8 @@ async fn encode_metrics(State(metrics): State<Metrics>, headers: HeaderMap) -> R
     }
 }
 
-/// All conditions of one process. Clones share them. With no conditions the
-/// process is ready.
+/// The readiness conditions of one process. Clones share them. A process without conditions is
+/// ready.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness {
     /// In the order of registration.
@@ -94,32 +94,29 @@ struct Gate {
     waiting_for: Mutex<Option<String>>,
 }
 
-/// One condition. It begins closed. Dropped, it stays closed for good: who
-/// should have kept it is gone.
+/// One readiness condition, initially unmet. Dropping the gate leaves it unmet for good, because
+/// its owner has stopped.
 #[derive(Debug)]
 pub struct ReadyGate(Arc<Gate>);
 
 /// The answer of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadinessReport {
-    /// Whether nothing is awaited.
     pub ready: bool,
-    /// What is awaited, in the order of registration.
+    /// The unmet conditions, in the order of registration.
     pub waiting: Vec<NotReady>,
 }
 
 /// One condition that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotReady {
-    /// The condition, by the name it was registered with.
     pub name: String,
-    /// Why it does not hold.
     pub reason: String,
 }
 
 impl Readiness {
-    /// No conditions yet. Not ready for good once `stop` is cancelled: probes
-    /// turn away while the requests under way are finished.
+    /// Starts without conditions. Cancelling `stop` makes the process unready for good, so traffic
+    /// moves away while in-flight requests finish.
     #[must_use]
     pub fn until(stop: &CancellationToken) -> Self {
         Self {
@@ -139,7 +136,6 @@ impl Readiness {
         ReadyGate(gate)
     }
 
-    /// What is awaited now.
     #[must_use]
     pub fn report(&self) -> ReadinessReport {
         let draining = self.draining.is_cancelled().then(|| NotReady {
@@ -165,12 +161,10 @@ impl Gate {
 }
 
 impl ReadyGate {
-    /// The condition holds.
     pub fn ready(&self) {
         *self.0.waiting_for.lock() = None;
     }
 
-    /// The condition does not hold, because of `reason`.
     pub fn not_ready(&self, reason: impl Into<String>) {
         *self.0.waiting_for.lock() = Some(reason.into());
     }

@@ -1,4 +1,4 @@
-//! The audit log: one line for each change that somebody makes by hand.
+//! The audit log: one line for each manual change.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -13,11 +13,11 @@ use crate::listener::ClientInfo;
 /// The target of the audit log's lines, for `telemetry.log_level`.
 pub const AUDIT: &str = "kvatlas_audit";
 
-/// Who sent a request, over HTTP or gRPC. An extractor for axum's handlers.
+/// The sender of an HTTP or gRPC request. Also an axum extractor.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
     connection: ClientInfo,
-    /// Where access is limited.
+    /// `None` unless the request was authorized against a list of clients.
     client: Option<Client>,
 }
 
@@ -53,7 +53,7 @@ impl Caller {
             None => certificate.map(String::as_str),
         };
         let from = self.address().map(tracing::field::display);
-        // Callers choose a part of the text.
+        // Truncated, because the caller controls part of the text.
         let change = format!("{change:.256}");
         tracing::info!(target: AUDIT, who, from, change, done, "changed by hand");
     }

@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-/// Waits that double with every failure, each cut by up to half at random, so that
-/// clients that lost the same server do not come back at the same moment.
+/// Exponential backoff. Jitter shortens each delay by up to half, so that clients that lost the
+/// same server do not all return at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The wait after the first failure.
+    /// The delay after the first failure.
     pub min: Duration,
-    /// The longest wait.
     pub max: Duration,
 }
 
 impl Default for Backoff {
-    /// From 100 ms to 5 s.
     fn default() -> Self {
         Self {
             min: Duration::from_millis(100),
@@ -23,14 +21,14 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// The wait after so many failures in a row, counted from 1.
+    /// The delay after `failures` consecutive failures, counted from 1.
     #[must_use]
     pub fn delay(&self, failures: u32) -> Duration {
         self.longest(failures)
             .mul_f64(rand::random_range(0.5..=1.0))
     }
 
-    /// The same without jitter.
+    /// [`delay`](Self::delay) without jitter.
     #[must_use]
     pub fn longest(&self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(31);

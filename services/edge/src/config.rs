@@ -3,8 +3,8 @@
 //! A configuration is an ordinary serde type with `#[serde(default, deny_unknown_fields)]`. All
 //! mistakes are reported at once, each with its line, variable or flag and with a hint.
 //!
-//! This is why the layers are read here: `figment` 0.10 stops at the first value that does not fit,
-//! and does not know the lines of YAML.
+//! That rules out `figment` 0.10, which stops at the first invalid value and does not know YAML
+//! line numbers.
 
 mod address;
 mod key_path;
@@ -16,5 +16,5 @@ mod units;
 
 pub use address::{BindError, ListenAddress};
 pub use mistakes::{Mistake, Mistakes, Origin};
-pub use sources::{MAX_FILE_BYTES, Sources, read_bounded, to_yaml, unseen};
+pub use sources::{MAX_FILE_BYTES, Sources, read_bounded, stray_characters, to_yaml};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};

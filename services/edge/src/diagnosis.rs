@@ -1,7 +1,7 @@
-//! What is wrong with this process, in one place for its log, its metrics and `kvatlas doctor`.
+//! The findings of this process, in one registry for its log, its metrics and `kvatlas doctor`.
 //!
-//! Each part of the process has [`Diagnoses`] for what it looks after. The log says once that
-//! something is wrong, and once that it is mended.
+//! Each part of the process reports through its own [`Diagnoses`]. A finding is logged once when it
+//! appears and once when it is resolved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -13,7 +13,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
-/// How bad it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -27,7 +26,7 @@ pub enum Level {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
     pub level: Level,
-    /// The same for as long as the same thing is wrong.
+    /// Identifies the finding. Must not change while the problem lasts.
     pub subject: String,
     pub seen: String,
     pub expected: String,
@@ -38,7 +37,7 @@ pub struct Diagnosis {
 /// Diagnoses by the part of the process that found them.
 type ByPart = BTreeMap<u64, Vec<Diagnosis>>;
 
-static FOUND: Mutex<ByPart> = Mutex::new(BTreeMap::new());
+static FINDINGS: Mutex<ByPart> = Mutex::new(BTreeMap::new());
 
 static COUNT: LazyLock<Gauge> = LazyLock::new(Gauge::default);
 
@@ -50,13 +49,13 @@ pub(crate) fn register(registry: &mut Registry) {
     );
 }
 
-/// All that is wrong with this process now.
+/// The current findings of all parts.
 #[must_use]
 pub fn current() -> Vec<Diagnosis> {
-    by_subject(&FOUND.lock())
+    by_subject(&FINDINGS.lock())
 }
 
-/// Several ports may use the same broken file.
+/// Keeps one finding per subject: several ports may report the same broken file.
 fn by_subject(found: &ByPart) -> Vec<Diagnosis> {
     let mut listed = BTreeSet::new();
     let found = found.values().flatten();
@@ -64,11 +63,11 @@ fn by_subject(found: &ByPart) -> Vec<Diagnosis> {
     found.cloned().collect()
 }
 
-/// What one part of this process finds wrong, until the part is dropped.
+/// The findings of one part of this process. Dropping it withdraws them.
 #[derive(Debug)]
 pub struct Diagnoses {
     part: u64,
-    is_any: AtomicBool,
+    has_findings: AtomicBool,
 }
 
 impl Default for Diagnoses {
@@ -76,13 +75,13 @@ impl Default for Diagnoses {
         static PARTS: AtomicU64 = AtomicU64::new(0);
         Self {
             part: PARTS.fetch_add(1, Ordering::Relaxed),
-            is_any: AtomicBool::new(false),
+            has_findings: AtomicBool::new(false),
         }
     }
 }
 
 impl Diagnoses {
-    /// Replaces what this part has found before.
+    /// Replaces this part's findings.
     pub fn set(&self, found: Vec<Diagnosis>) {
         let (new, mended) = self.replace(found);
         for Diagnosis {
@@ -103,18 +102,19 @@ impl Diagnoses {
         }
     }
 
-    /// Nothing is wrong. Costs nothing if nothing was.
+    /// Withdraws this part's findings. Takes no lock if there are none.
     pub fn clear(&self) {
-        if self.is_any.load(Ordering::Relaxed) {
+        if self.has_findings.load(Ordering::Relaxed) {
             self.set(Vec::new());
         }
     }
 
-    /// Returns what no part had found, or not as bad, and the subjects that no part finds wrong any
-    /// more.
+    /// Returns the findings that are new to the process or changed their level, and the subjects
+    /// that no part reports any more.
     fn replace(&self, found: Vec<Diagnosis>) -> (Vec<Diagnosis>, Vec<String>) {
-        self.is_any.store(!found.is_empty(), Ordering::Relaxed);
-        let mut all = FOUND.lock();
+        self.has_findings
+            .store(!found.is_empty(), Ordering::Relaxed);
+        let mut all = FINDINGS.lock();
         let before = by_subject(&all);
         match found.is_empty() {
             true => all.remove(&self.part),
@@ -136,22 +136,22 @@ impl Diagnoses {
 
 impl Drop for Diagnoses {
     fn drop(&mut self) {
-        if self.is_any.load(Ordering::Relaxed) {
+        if self.has_findings.load(Ordering::Relaxed) {
             self.replace(Vec::new());
         }
     }
 }
 
-/// An error with its causes, which often say what has happened.
+/// Formats an error with its chain of causes.
 #[must_use]
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let said = error.to_string();
+        let message = error.to_string();
         // Some errors repeat their cause.
-        if !text.contains(&said) {
-            text = format!("{text}: {said}");
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = error.source();
     }

@@ -1,4 +1,4 @@
-//! From the first role's start to an orderly end.
+//! Runs the roles of a process and shuts them down gracefully.
 //!
 //! SIGTERM or SIGINT (or the end of any role) cancels the token that every
 //! role holds; roles then have the grace period to finish. A second signal
@@ -14,10 +14,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// Whatever a role failed with.
 pub type RoleError = Box<dyn Error + Send + Sync>;
 
-/// What a role ends with: nothing, or a result if it can fail.
+/// The output of a role: `()`, or a `Result` if the role can fail.
 pub trait RoleEnd: Send + 'static {
     fn into_result(self) -> Result<(), RoleError>;
 }
@@ -71,7 +70,7 @@ impl ServeError {
 }
 
 impl Roles {
-    /// No roles yet. `stop` asks all of them to end.
+    /// Cancelling `stop` asks all roles to end.
     #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
         Self {
@@ -86,8 +85,8 @@ impl Roles {
         self.stop.clone()
     }
 
-    /// Starts a role. It runs until the token of [`Roles::stop`] is
-    /// cancelled, and then ends by itself.
+    /// Starts a role. The role must run until the token of [`Roles::stop`] is cancelled, and then
+    /// return.
     pub fn spawn(
         &mut self,
         name: impl Into<String>,
@@ -97,13 +96,11 @@ impl Roles {
         self.names.insert(task.id(), name.into());
     }
 
-    /// Waits until all roles have ended. The first that fails, or ends before
-    /// it is asked to, asks the others to end. From that moment, or from the
-    /// token's cancellation, they have `grace`.
+    /// Waits until all roles have ended. A role that fails or ends early cancels the token. After
+    /// the cancellation the remaining roles have `grace` to end.
     ///
     /// # Errors
-    /// The first failure by the role's name, or else the roles that did not
-    /// end in time.
+    /// The first failure, or else the roles that did not end in time.
     pub async fn serve(mut self, grace: Duration) -> Result<(), ServeError> {
         let stop = self.stop.clone();
         let mut first = match stop
@@ -112,7 +109,7 @@ impl Roles {
         {
             // The last role has ended, or there never was one.
             Some(None) | None => None,
-            // A role may obey sooner than this task sees the cancellation.
+            // A role may react to the cancellation before this task sees it.
             Some(Some(ended)) => self.failure(ended, !stop.is_cancelled()),
         };
         stop.cancel();
@@ -136,7 +133,7 @@ impl Roles {
     fn failure(
         &mut self,
         ended: Result<(Id, Result<(), RoleError>), JoinError>,
-        unasked: bool,
+        is_early: bool,
     ) -> Option<ServeError> {
         let id = match &ended {
             Ok((id, _)) => *id,
@@ -144,7 +141,7 @@ impl Roles {
         };
         let role = self.names.remove(&id).unwrap_or_default();
         let failure = match ended {
-            Ok((_, Ok(()))) if unasked => ServeError::Ended { role },
+            Ok((_, Ok(()))) if is_early => ServeError::Ended { role },
             Ok((_, Ok(()))) => {
                 tracing::debug!(role, "ended");
                 return None;
@@ -158,7 +155,7 @@ impl Roles {
     }
 }
 
-/// The exit code of a process that was told to end twice.
+/// The exit code after a second SIGTERM or SIGINT.
 pub const FORCED_EXIT_CODE: i32 = 130;
 
 /// From now on the first SIGTERM or SIGINT cancels `token`, and the next one
@@ -166,22 +163,22 @@ pub const FORCED_EXIT_CODE: i32 = 130;
 /// runtime, before any role starts.
 ///
 /// # Errors
-/// If the system refuses a handler.
+/// If a signal handler cannot be installed.
 pub fn cancel_on_signal(token: CancellationToken) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
-        let first = either(&mut terminate, &mut interrupt).await;
+        let first = next_signal(&mut terminate, &mut interrupt).await;
         tracing::info!(signal = first, "draining; once more to end at once");
         token.cancel();
-        let second = either(&mut terminate, &mut interrupt).await;
+        let second = next_signal(&mut terminate, &mut interrupt).await;
         tracing::warn!(signal = second, "ending without drain");
         std::process::exit(FORCED_EXIT_CODE);
     });
     Ok(())
 }
 
-async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",

@@ -1,6 +1,6 @@
-//! What keeps one request from harming others: caught panics and deadlines, as tower layers.
+//! Tower layers that isolate requests from each other: caught panics and timeouts.
 //!
-//! What the client gets instead of an answer is up to the server: gRPC and HTTP say it differently.
+//! Each server supplies the error response, because gRPC and HTTP encode errors differently.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -12,14 +12,14 @@ use futures::future::BoxFuture;
 use tower::util::MapFutureLayer;
 use tower::{Layer, Service, ServiceExt};
 
-/// The work ended in a panic. Its message is in the log, without what a user sent.
+/// The work panicked. The log has the panic's message, without user input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Panicked;
 
-/// Runs the work. Uncaught, its panic would end the whole task: over HTTP the connection, with no
-/// answer; of a stream, all of its requests.
+/// Runs `work` and catches its panic. An uncaught panic would end the whole task: an HTTP
+/// connection without a response, or a stream with all its requests.
 pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked> {
-    // What the work has touched it shares by locks and atomics only.
+    // Unwind safe, because the work shares state only through locks and atomics.
     let ended = AssertUnwindSafe(work).catch_unwind().await;
     ended.map_err(|_| Panicked)
 }
@@ -31,22 +31,22 @@ pub fn catch_panics<F, A: 'static, E: 'static>(
 where
     F: Future<Output = Result<A, E>> + Send + 'static,
 {
-    MapFutureLayer::new(move |answering: F| {
+    MapFutureLayer::new(move |response: F| {
         let refusal = refusal.clone();
-        let answered = catch_panic(answering);
-        answered
-            .map(move |answered| answered.unwrap_or_else(|Panicked| Ok(refusal())))
+        let result = catch_panic(response);
+        result
+            .map(move |result| result.unwrap_or_else(|Panicked| Ok(refusal())))
             .boxed()
     })
 }
 
-/// A layer that answers a request in the service's stead after a time. The time includes the wait
-/// until the service is ready, and reading the request; of streams it bounds the time until they
-/// begin.
+/// A layer that responds with `refusal` when the service exceeds `limit`. The limit includes
+/// waiting for the service to be ready and reading the request. For streams it bounds the time
+/// until the response begins.
 #[derive(Clone, Copy)]
 pub struct RequestTimeout<R> {
     pub limit: Duration,
-    /// Makes the answer.
+    /// Builds the response to a request that timed out.
     pub refusal: R,
 }
 
@@ -75,17 +75,17 @@ where
     type Error = S::Error;
     type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
 
-    /// Always: to wait for the service is part of the time.
+    /// Always ready, so that waiting for the inner service counts against the limit.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
         let RequestTimeout { limit, refusal } = self.timeout.clone();
-        let answering = self.inner.clone().oneshot(request);
+        let response = self.inner.clone().oneshot(request);
         Box::pin(async move {
-            let answered = tokio::time::timeout(limit, answering).await;
-            answered.unwrap_or_else(|_| Ok(refusal(limit)))
+            let result = tokio::time::timeout(limit, response).await;
+            result.unwrap_or_else(|_| Ok(refusal(limit)))
         })
     }
 }

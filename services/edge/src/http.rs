@@ -1,4 +1,4 @@
-//! Serves any tower service over HTTP/1.1, with limits on what clients may hold.
+//! Serves a tower service over HTTP/1.1, with timeouts and size limits against slow clients.
 
 mod body;
 
@@ -24,20 +24,20 @@ use body::{Exchange, ResponseBody};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// hyper refuses to work with less.
+/// hyper's minimum buffer size.
 const MIN_HEAD_BYTES: usize = 8 * 1024;
 
-/// What is granted to the clients of one port.
+/// The limits for the clients of one port.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpSettings {
     /// How long the head of a request may take, and an HTTP/1.1 connection may idle.
     pub head_timeout: Duration,
     /// How long the whole body of a request may take.
     pub body_timeout: Duration,
-    /// How long the next piece of a body may take.
+    /// The longest gap between two chunks of a request body.
     pub piece_timeout: Duration,
-    /// How long, after the stop, a connection may wait for its client to send the rest of a request
-    /// or to read the answer.
+    /// During shutdown, how long a connection waits for its client to finish a request or read the
+    /// response.
     pub stop_timeout: Duration,
     /// The largest head of a request, in bytes. At least 8 KiB.
     pub max_head_bytes: usize,
@@ -55,8 +55,8 @@ impl Default for HttpSettings {
     }
 }
 
-/// Answers until the listener's stop, then lets the requests under way finish. Bound the end by a
-/// drain period ([`crate::drain`]). Never fails.
+/// Serves until the listener stops, then lets in-flight requests finish. The caller bounds that
+/// wait with a grace period ([`crate::drain`]).
 pub async fn serve<S, B>(
     mut listener: Listener,
     service: S,
@@ -73,7 +73,13 @@ where
     let connections = TaskTracker::new();
     while let Some((connection, permit)) = listener.http().await {
         let stop = listener.stop().clone();
-        connections.spawn(answer(connection, permit, service.clone(), settings, stop));
+        connections.spawn(serve_connection(
+            connection,
+            permit,
+            service.clone(),
+            settings,
+            stop,
+        ));
     }
     drop(listener);
     connections.close();
@@ -81,7 +87,7 @@ where
     Ok(())
 }
 
-async fn answer<S, B>(
+async fn serve_connection<S, B>(
     connection: Connection,
     permit: Arc<ConnectionPermit>,
     service: S,
@@ -95,10 +101,10 @@ async fn answer<S, B>(
     B::Data: Send,
     B::Error: Into<BoxError>,
 {
-    let exchanged = Arc::clone(&permit);
+    let request_permit = Arc::clone(&permit);
     let client = connection.client().clone();
     let served = service_fn(move |request: Request<Incoming>| {
-        let exchange = Arc::new(Exchange::new(Arc::clone(&exchanged)));
+        let exchange = Arc::new(Exchange::new(Arc::clone(&request_permit)));
         let mut request =
             request.map(|body| RequestBody::new(body, Arc::clone(&exchange), &settings));
         request.extensions_mut().insert(client.clone());
@@ -117,13 +123,13 @@ async fn answer<S, B>(
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
         () = permit.evicted().cancelled() => return,
-        () = silent(&permit, settings.head_timeout) => return,
+        () = first_request_timeout(&permit, settings.head_timeout) => return,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 ended = connection => ended,
                 () = permit.evicted().cancelled() => return,
-                () = idle(&permit, settings.stop_timeout) => return,
+                () = idle_timeout(&permit, settings.stop_timeout) => return,
             }
         }
     };
@@ -132,20 +138,20 @@ async fn answer<S, B>(
     }
 }
 
-/// Ends if no request begins within `patience` of the connection's start.
-async fn silent(permit: &ConnectionPermit, patience: Duration) {
+/// Completes if no request begins within `timeout` of the connection's start.
+async fn first_request_timeout(permit: &ConnectionPermit, timeout: Duration) {
     let first = permit.idle_period();
-    sleep(patience).await;
+    sleep(timeout).await;
     if first.is_none() || permit.idle_period() != first {
         std::future::pending().await
     }
 }
 
-/// Ends when the client has done nothing for `patience` although it has to act.
-async fn idle(permit: &ConnectionPermit, patience: Duration) {
+/// Completes when the connection has waited `timeout` for its client without progress.
+async fn idle_timeout(permit: &ConnectionPermit, timeout: Duration) {
     loop {
         let before = permit.idle_period();
-        sleep(patience).await;
+        sleep(timeout).await;
         if before.is_some() && permit.idle_period() == before {
             return;
         }

@@ -1,7 +1,7 @@
-//! What every server of ours shares: listeners, TLS, limits on clients, telemetry, configuration,
-//! findings, and an orderly end.
+//! Shared by all KVAtlas servers: listeners, TLS, limits on clients, telemetry, configuration,
+//! findings, and graceful shutdown.
 //!
-//! This crate imports none of the others, so that all of them can use it.
+//! This crate imports no other crate of the workspace, so all of them can use it.
 
 pub mod access;
 pub mod admin;

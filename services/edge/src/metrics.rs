@@ -1,8 +1,7 @@
 //! The process's metrics, in the OpenMetrics text format and in the older one of Prometheus.
 //!
-//! Each crate registers its own metrics once, through [`Metrics::register`].
-//! What every process has anyway (build, start, CPU, memory, files) is there
-//! from the beginning.
+//! Each crate registers its own metrics once, through [`Metrics::register`]. The process metrics
+//! (build, start time, CPU, memory, files) are always present.
 
 pub(crate) mod plain_text;
 mod process;
@@ -27,7 +26,7 @@ pub struct Metrics {
 }
 
 impl Default for Metrics {
-    /// Those of the process itself.
+    /// Starts with the metrics that every process has.
     fn default() -> Self {
         let mut registry = Registry::default();
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
@@ -42,8 +41,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Lets `register` add metrics. Names are given in full, so that a search
-    /// for a name finds where it is made.
+    /// Lets `register` add metrics. Write each name in full, so that a search finds its definition.
     pub fn register<R>(&self, register: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = Registry::default();
         let registered = register(&mut registry);
@@ -59,7 +57,7 @@ impl Metrics {
     /// All metrics as text of type [`CONTENT_TYPE`].
     ///
     /// # Errors
-    /// If a metric refuses to be written.
+    /// If a metric cannot be encoded.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut encoded = String::new();
         for registry in self.registries.read().iter() {

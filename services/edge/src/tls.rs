@@ -1,4 +1,5 @@
-//! Certificates of servers: made at the start, or read from files and read again when they change.
+//! Server certificates: self-signed at the start, or read from files and reloaded when the files
+//! change.
 
 mod advice;
 mod client;
@@ -26,7 +27,7 @@ use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 /// Where the certificate of a port comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TlsSource {
-    /// Made at each start; clients cannot check it.
+    /// Generated at each start. Clients cannot verify it.
     #[default]
     SelfSigned,
     Files(CertificateFiles),
@@ -37,12 +38,12 @@ pub enum TlsSource {
 /// Files in PEM form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// The certificate, and those between it and its authority.
+    /// The certificate and its intermediates.
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// With it, certificates of clients have to be of this authority.
+    /// If set, client certificates must be issued by this authority.
     pub client_authority: Option<PathBuf>,
-    /// Whether clients without a certificate are let in where there is an authority.
+    /// Whether clients without a certificate are accepted although `client_authority` is set.
     pub anonymous_clients: bool,
 }
 
@@ -87,18 +88,18 @@ pub enum TlsError {
 pub struct Certificates {
     current: Arc<ServerConfig>,
     files: Option<WatchedFiles>,
-    /// Offered to clients, the preferred one first.
+    /// ALPN protocols, the preferred one first.
     protocols: Vec<Vec<u8>>,
 }
 
 struct WatchedFiles {
     files: CertificateFiles,
-    /// What is in use.
+    /// The contents behind the certificate in use.
     contents: Contents,
-    /// Why the files of now are not.
+    /// Set while the files on disk are unusable.
     unusable: Diagnoses,
     expiry: Expiry,
-    look: Interval,
+    reload_timer: Interval,
 }
 
 #[derive(PartialEq, Eq)]
@@ -109,8 +110,8 @@ struct Contents {
 }
 
 impl Certificates {
-    /// `protocols` are ALPN names such as `h2`. Files are looked at every `reload_interval`. `None`
-    /// without TLS.
+    /// `protocols` are ALPN names such as `h2`. The files are checked for changes every
+    /// `reload_interval`. Returns `None` for plaintext.
     pub async fn load(
         source: &TlsSource,
         protocols: &[&str],
@@ -123,14 +124,15 @@ impl Certificates {
                 let contents = files.read().await?;
                 let (config, expiry) = files.parse(&contents)?;
                 expiry.check();
-                let mut look = interval_at(Instant::now() + reload_interval, reload_interval);
-                look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                let mut reload_timer =
+                    interval_at(Instant::now() + reload_interval, reload_interval);
+                reload_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 let files = WatchedFiles {
                     files: files.clone(),
                     contents,
                     unusable: Diagnoses::default(),
                     expiry,
-                    look,
+                    reload_timer,
                 };
                 (config, Some(files))
             }
@@ -147,7 +149,7 @@ impl Certificates {
         }))
     }
 
-    /// The certificate of now, which stays.
+    /// A copy of the current certificate that is never reloaded.
     pub(crate) fn fixed(&self) -> Self {
         Self {
             current: Arc::clone(&self.current),
@@ -161,15 +163,15 @@ impl Certificates {
         TlsAcceptor::from(Arc::clone(&self.current))
     }
 
-    /// Ends when the files are to be looked at again.
+    /// Completes when the next [`reload`](Self::reload) is due.
     pub async fn reload_due(&mut self) {
         match &mut self.files {
-            Some(files) => _ = files.look.tick().await,
+            Some(files) => _ = files.reload_timer.tick().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Takes up changed files. While they cannot be used, the last good ones stay.
+    /// Loads changed files. The last good certificate stays in use while they are unusable.
     pub async fn reload(&mut self) {
         let Some(watched) = &mut self.files else {
             return;
@@ -178,7 +180,10 @@ impl Certificates {
         let certificate = watched.files.certificate.display();
         let parsed = match watched.files.read().await {
             Ok(contents) if contents == watched.contents => return watched.unusable.clear(),
-            Ok(contents) => watched.files.parse(&contents).map(|of| (contents, of)),
+            Ok(contents) => watched
+                .files
+                .parse(&contents)
+                .map(|parsed| (contents, parsed)),
             Err(error) => Err(error),
         };
         match parsed {
@@ -270,14 +275,15 @@ fn self_signed() -> Result<ServerConfig, TlsError> {
     server_config(vec![certificate.der().clone()], key, None, false)
 }
 
-/// With an authority, clients need a certificate of it, or none if they may be anonymous.
+/// With a `client_authority`, clients need a certificate issued by it. With `anonymous_clients`
+/// they may also have none.
 fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     client_authority: Option<Vec<CertificateDer<'static>>>,
     anonymous_clients: bool,
 ) -> Result<ServerConfig, TlsError> {
-    // Named, so that no other provider that is linked in can be chosen.
+    // Explicit, so that no other linked provider is picked.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -287,7 +293,7 @@ fn server_config(
         Some(authority) => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(authority);
-            // Fails without a usable certificate: nobody is let in by mistake.
+            // `build` fails without a usable root, so a broken authority cannot open the port.
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
             let verifier = match anonymous_clients {
                 true => verifier.allow_unauthenticated(),

@@ -35,7 +35,7 @@ async fn child() {
     std::process::exit(served.map_or(1, |()| 0));
 }
 
-/// Not `println!`: the test harness would keep it.
+/// Avoids `println!`, whose output the test harness captures.
 fn say(word: &str) {
     io::Write::write_all(&mut io::stdout(), format!("{word}\n").as_bytes()).unwrap();
 }

@@ -1,4 +1,4 @@
-//! Clients that take their time must not cost others theirs.
+//! Slow clients must not delay other clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ struct Server {
     task: JoinHandle<Result<(), std::convert::Infallible>>,
 }
 
-/// Far longer than any test: what ends before has ended for another reason.
+/// Far longer than any test, so that this timeout never fires.
 const NEVER: Duration = Duration::from_secs(3600);
 
 const PATIENT: HttpSettings = HttpSettings {
@@ -77,7 +77,7 @@ impl Server {
     }
 }
 
-/// What still comes, until the server closes the connection.
+/// Reads until the server closes the connection.
 async fn rest(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
     // A connection that was given up may end with a reset.

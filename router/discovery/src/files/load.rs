@@ -11,62 +11,59 @@ use crate::manifest::{
     read_object, resolve,
 };
 
-/// The namespace of manifests that name none.
-const NAMESPACE: &str = "default";
+const DEFAULT_NAMESPACE: &str = "default";
 
-/// What was made of the files.
 pub(super) struct LoadedPool {
     pub(super) resolved: Resolved,
-    /// What it was made of.
+    /// The files that `resolved` was built from.
     pub(super) files: Vec<FileContent>,
-    /// Files that are missing and counted as if they were there.
+    /// The number of missing files whose last content is still in use.
     pub(super) kept: usize,
 }
 
-/// The pool that the files describe, or every mistake of all of them. Those that
-/// are missing count as they were, unless what is there contradicts them: then
-/// it was moved.
+/// The pool that the files describe, or all their mistakes. A missing file counts with its last
+/// content. If that content conflicts with the present files, the file is taken to have moved.
 pub(super) fn load(
     settings: &FileSettings,
-    there: Vec<FileContent>,
-    gone: &MissingFiles,
-    taken: &[FileContent],
+    present: Vec<FileContent>,
+    missing: &MissingFiles,
+    applied: &[FileContent],
 ) -> Result<LoadedPool, Mistakes> {
-    let emptied = emptied(&there, taken);
-    if gone.kept.is_empty() || !emptied.is_empty() {
-        return load_all(settings, there, emptied);
+    let emptied = emptied(&present, applied);
+    if missing.kept.is_empty() || !emptied.is_empty() {
+        return load_all(settings, present, emptied);
     }
-    let mut with: Vec<FileContent> = there.iter().chain(&gone.kept).cloned().collect();
-    with.sort_by(|a, b| a.path.cmp(&b.path));
-    match load_all(settings, with, Vec::new()) {
+    let mut with_missing: Vec<FileContent> = present.iter().chain(&missing.kept).cloned().collect();
+    with_missing.sort_by(|a, b| a.path.cmp(&b.path));
+    match load_all(settings, with_missing, Vec::new()) {
         Ok(loaded) => Ok(LoadedPool {
-            kept: gone.kept.len(),
+            kept: missing.kept.len(),
             ..loaded
         }),
-        Err(mistakes) => load_all(settings, there, Vec::new()).map_err(|_| mistakes),
+        Err(mistakes) => load_all(settings, present, Vec::new()).map_err(|_| mistakes),
     }
 }
 
-/// A file that held manifests and now holds none was emptied by mistake, or is
+/// Reports files that had manifests and have none now. Such a file was emptied by mistake or is
 /// being written.
-fn emptied(there: &[FileContent], taken: &[FileContent]) -> Vec<Mistake> {
-    let says_nothing = |held: &FileContent| {
-        str::from_utf8(&held.bytes).is_ok_and(|text| documents(text).is_empty())
+fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<Mistake> {
+    let is_blank = |file: &FileContent| {
+        str::from_utf8(&file.bytes).is_ok_and(|text| documents(text).is_empty())
     };
-    let was_emptied = |held: &&FileContent| {
-        let before = taken.iter().find(|before| before.path == held.path);
+    let was_emptied = |file: &&FileContent| {
+        let before = applied.iter().find(|before| before.path == file.path);
         before.is_some_and(|before| {
-            !Arc::ptr_eq(&before.bytes, &held.bytes)
-                && before.bytes != held.bytes
-                && says_nothing(held)
-                && !says_nothing(before)
+            !Arc::ptr_eq(&before.bytes, &file.bytes)
+                && before.bytes != file.bytes
+                && is_blank(file)
+                && !is_blank(before)
         })
     };
     let reason = "held manifests and holds none any more; delete the file, or write \
                   \"endpoints: []\" in a KVAtlasEndpoints to have no endpoints";
-    let emptied = there.iter().filter(was_emptied);
+    let emptied = present.iter().filter(was_emptied);
     emptied
-        .map(|held| held.mistake(0, reason.to_owned()))
+        .map(|file| file.mistake(0, reason.to_owned()))
         .collect()
 }
 
@@ -75,14 +72,17 @@ fn load_all(
     files: Vec<FileContent>,
     mut mistakes: Vec<Mistake>,
 ) -> Result<LoadedPool, Mistakes> {
-    let namespace = settings.pool_namespace.as_deref().unwrap_or(NAMESPACE);
+    let namespace = settings
+        .pool_namespace
+        .as_deref()
+        .unwrap_or(DEFAULT_NAMESPACE);
     let (mut resources, mut skipped) = (Vec::new(), BTreeMap::<String, usize>::new());
-    // If not, nobody knows whether what others refer to is there.
-    let mut all_pools = mistakes.is_empty();
-    for read in files.iter().flat_map(|held| read_file(held, namespace)) {
+    // References to pools can be checked only if every pool was read.
+    let mut all_pools_read = mistakes.is_empty();
+    for read in files.iter().flat_map(|file| read_file(file, namespace)) {
         mistakes.extend(read.mistakes);
         resources.extend(read.resources);
-        all_pools &= !read.pool_unread;
+        all_pools_read &= !read.pool_unread;
         for kind in read.skipped {
             *skipped.entry(kind).or_default() += 1;
         }
@@ -102,7 +102,7 @@ fn load_all(
         name: settings.pool_name.clone(),
         namespace: settings.pool_namespace.clone(),
     };
-    let resolved = resolve(&resources, all_pools, &choice, &mut mistakes);
+    let resolved = resolve(&resources, all_pools_read, &choice, &mut mistakes);
     match (resolved, Mistakes::of(mistakes)) {
         (Some(resolved), None) => Ok(LoadedPool {
             resolved,
@@ -114,20 +114,20 @@ fn load_all(
     }
 }
 
-/// What each document of a file says.
-fn read_file(held: &FileContent, namespace: &str) -> Vec<Read> {
+/// Reads each document of a file.
+fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
     let unreadable = |document, reason| Read {
-        mistakes: vec![held.mistake(document, reason)],
+        mistakes: vec![file.mistake(document, reason)],
         pool_unread: true,
         ..Read::default()
     };
-    let Ok(text) = str::from_utf8(&held.bytes) else {
+    let Ok(text) = str::from_utf8(&file.bytes) else {
         return vec![unreadable(0, "not UTF-8".to_owned())];
     };
     let read = |document: Document| match document.content {
         Ok(value) => {
             let origin = Origin::File {
-                path: held.path.clone(),
+                path: file.path.clone(),
                 document: document.number,
             };
             read_object(&value, origin, namespace)

@@ -1,5 +1,5 @@
-//! Files that are gone. One that vanishes may be on its way to another place, or have been
-//! removed by mistake, so what it held last stays for a while. Has no clock.
+//! Tracks missing files. A file may vanish because it is being moved or was removed by mistake, so
+//! its last content stays in use for a grace period. The caller supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,65 +9,64 @@ use tokio::time::Instant;
 
 use super::read::FileContent;
 
-/// Which of the files that were taken are missing, and since when.
+/// Which of the applied files are missing, and since when.
 #[derive(Debug)]
-pub(super) struct Missing {
+pub(super) struct MissingTracker {
     grace: Duration,
     since: BTreeMap<PathBuf, Instant>,
-    /// When the next of those that are kept has been missing long enough.
-    next: Option<Instant>,
+    /// When the next grace period ends.
+    next_expiry: Option<Instant>,
 }
 
-/// The files that are missing.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct MissingFiles {
-    /// For less than the grace period, as they were.
+    /// Files within their grace period, with their last content.
     pub(super) kept: Vec<FileContent>,
-    /// For longer.
-    pub(super) given_up: Vec<PathBuf>,
+    /// Files whose grace period is over.
+    pub(super) expired: Vec<PathBuf>,
 }
 
-impl Missing {
+impl MissingTracker {
     pub(super) fn new(grace: Duration) -> Self {
         Self {
             grace,
             since: BTreeMap::new(),
-            next: None,
+            next_expiry: None,
         }
     }
 
-    /// Compares what was taken last with what is there.
-    pub(super) fn look(
+    /// Compares the last applied files with the present ones.
+    pub(super) fn update(
         &mut self,
         now: Instant,
-        taken: &[FileContent],
-        there: &[FileContent],
+        applied: &[FileContent],
+        present: &[FileContent],
     ) -> MissingFiles {
-        let there: BTreeSet<&Path> = there.iter().map(|held| held.path.as_path()).collect();
+        let present: BTreeSet<&Path> = present.iter().map(|file| file.path.as_path()).collect();
         let mut gone = MissingFiles::default();
         let mut since = BTreeMap::new();
-        self.next = None;
-        for held in taken {
-            if there.contains(held.path.as_path()) {
+        self.next_expiry = None;
+        for file in applied {
+            if present.contains(file.path.as_path()) {
                 continue;
             }
-            let first = self.since.get(&held.path).copied().unwrap_or(now);
-            since.insert(held.path.clone(), first);
+            let first = self.since.get(&file.path).copied().unwrap_or(now);
+            since.insert(file.path.clone(), first);
             let end = first + self.grace;
             if end <= now {
-                gone.given_up.push(held.path.clone());
+                gone.expired.push(file.path.clone());
             } else {
-                gone.kept.push(held.clone());
-                self.next = Some(self.next.map_or(end, |next| next.min(end)));
+                gone.kept.push(file.clone());
+                self.next_expiry = Some(self.next_expiry.map_or(end, |next| next.min(end)));
             }
         }
         self.since = since;
         gone
     }
 
-    /// A file that was kept has been missing long enough by now.
+    /// Whether the grace period of a kept file has ended.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.next.is_some_and(|next| next <= now)
+        self.next_expiry.is_some_and(|next| next <= now)
     }
 }
 
@@ -78,7 +77,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(30);
 
-    fn held(path: &str) -> FileContent {
+    fn file(path: &str) -> FileContent {
         FileContent {
             path: PathBuf::from(path),
             bytes: path.as_bytes().into(),
@@ -92,29 +91,32 @@ mod tests {
     #[test]
     fn a_missing_file_is_kept_for_the_grace_period_and_then_given_up() {
         let start = Instant::now();
-        let mut missing = Missing::new(GRACE);
-        let taken = [held("a"), held("b")];
-        assert_eq!(missing.look(start, &taken, &taken), MissingFiles::default());
+        let mut missing = MissingTracker::new(GRACE);
+        let applied = [file("a"), file("b")];
+        assert_eq!(
+            missing.update(start, &applied, &applied),
+            MissingFiles::default()
+        );
         assert!(!missing.is_due(start + GRACE));
-        let there = [held("b")];
-        assert_eq!(missing.look(start, &taken, &there).kept, [held("a")]);
+        let present = [file("b")];
+        assert_eq!(missing.update(start, &applied, &present).kept, [file("a")]);
         assert!(!missing.is_due(start + GRACE / 2));
         assert!(missing.is_due(start + GRACE));
-        let gone = missing.look(start + GRACE, &taken, &there);
+        let gone = missing.update(start + GRACE, &applied, &present);
         assert!(gone.kept.is_empty());
-        assert_eq!(gone.given_up, [PathBuf::from("a")]);
+        assert_eq!(gone.expired, [PathBuf::from("a")]);
         assert!(!missing.is_due(start + GRACE * 2), "told once");
     }
 
     #[test]
     fn a_file_that_comes_back_is_not_missing() {
         let start = Instant::now();
-        let mut missing = Missing::new(GRACE);
-        let taken = [held("a")];
-        missing.look(start, &taken, &[]);
-        missing.look(start + GRACE / 2, &taken, &taken);
+        let mut missing = MissingTracker::new(GRACE);
+        let applied = [file("a")];
+        missing.update(start, &applied, &[]);
+        missing.update(start + GRACE / 2, &applied, &applied);
         assert!(!missing.is_due(start + GRACE));
-        let gone = missing.look(start + GRACE, &taken, &[]);
-        assert_eq!(gone.kept, [held("a")]);
+        let gone = missing.update(start + GRACE, &applied, &[]);
+        assert_eq!(gone.kept, [file("a")]);
     }
 }

@@ -1,27 +1,23 @@
-//! Bytes of manifests from files and folders, within bounds.
+//! Reads manifest files and folders, with limits on their number and size.
 
 use std::fs::{self, File};
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::manifest::{Mistake, Origin};
 
-/// Bytes of one file.
-const FILE_BYTES: usize = 4 << 20;
-/// Bytes of all files.
-const ALL_BYTES: usize = 32 << 20;
-/// Files in all.
-const FILES: usize = 1_000;
-/// Entries of one folder that are looked at.
-const FOLDER_ENTRIES: usize = 10_000;
+const FILE_BYTES_MAX: usize = 4 << 20;
+const TOTAL_BYTES_MAX: usize = 32 << 20;
+const FILES_MAX: usize = 1_000;
+/// Further entries of a folder are ignored.
+const FOLDER_ENTRIES_MAX: usize = 10_000;
 
-/// What the files held, in order of their names; or what kept them from being
-/// read.
-pub(super) type Seen = Result<Vec<FileContent>, Vec<Mistake>>;
+/// The files' contents sorted by path, or the reasons why they could not be read.
+pub(super) type Reading = Result<Vec<FileContent>, Vec<Mistake>>;
 
-/// One file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileContent {
     pub(super) path: PathBuf,
@@ -30,23 +26,23 @@ pub(super) struct FileContent {
 }
 
 impl FileContent {
-    /// In a document of the file, from 1; 0 means the file.
+    /// A mistake in this file. `document` counts from 1, and 0 means the whole file.
     pub(super) fn mistake(&self, document: usize, reason: String) -> Mistake {
         mistake(&self.path, document, reason)
     }
 }
 
-/// Which file it was, and when it was written: another one after every write.
+/// The identity and modification time of a file. Changes with every write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
-    /// Its number in the file system; 0 where there are none.
+    /// The inode number.
     pub(super) file: u64,
     /// `None` where the file system does not know.
     pub(super) modified: Option<SystemTime>,
 }
 
-/// Whether the same files hold the same, whenever they were written.
-pub(super) fn same_contents(one: &Seen, other: &Seen) -> bool {
+/// Compares paths and bytes, and ignores stamps.
+pub(super) fn same_contents(one: &Reading, other: &Reading) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => {
             let same =
@@ -58,8 +54,8 @@ pub(super) fn same_contents(one: &Seen, other: &Seen) -> bool {
     }
 }
 
-/// Reads files, and the manifests in folders (not in folders of theirs).
-pub(super) fn read_all(paths: &[PathBuf]) -> Seen {
+/// Reads files, and the manifests in folders. Does not descend into subfolders.
+pub(super) fn read_all(paths: &[PathBuf]) -> Reading {
     let mut mistakes = Vec::new();
     let mut files = Vec::new();
     for path in paths {
@@ -70,22 +66,25 @@ pub(super) fn read_all(paths: &[PathBuf]) -> Seen {
     }
     files.sort();
     files.dedup();
-    if files.len() > FILES {
-        let reason = format!("{} files in all; accepted: at most {FILES}", files.len());
-        return Err(vec![mistake(&files[FILES], 0, reason)]);
+    if files.len() > FILES_MAX {
+        let reason = format!(
+            "{} files in all; accepted: at most {FILES_MAX}",
+            files.len()
+        );
+        return Err(vec![mistake(&files[FILES_MAX], 0, reason)]);
     }
-    let mut held = Vec::new();
+    let mut contents = Vec::new();
     let mut total = 0_usize;
     for path in files {
         match read_file(&path) {
             Ok((bytes, stamp)) => {
                 total = total.saturating_add(bytes.len());
-                if total > ALL_BYTES {
-                    let reason = format!("more than {ALL_BYTES} bytes in all files");
+                if total > TOTAL_BYTES_MAX {
+                    let reason = format!("more than {TOTAL_BYTES_MAX} bytes in all files");
                     mistakes.push(mistake(&path, 0, reason));
                     break;
                 }
-                held.push(FileContent {
+                contents.push(FileContent {
                     path,
                     bytes: bytes.into(),
                     stamp,
@@ -95,24 +94,24 @@ pub(super) fn read_all(paths: &[PathBuf]) -> Seen {
         }
     }
     if mistakes.is_empty() {
-        Ok(held)
+        Ok(contents)
     } else {
         Err(mistakes)
     }
 }
 
 fn manifests_at(path: &Path) -> Result<Vec<PathBuf>, String> {
-    let kind = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
-    if !kind.is_dir() {
+    let metadata = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
+    if !metadata.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
     let entries = fs::read_dir(path).map_err(|error| format!("cannot be listed: {error}"))?;
     let mut found = Vec::new();
-    for entry in entries.take(FOLDER_ENTRIES) {
+    for entry in entries.take(FOLDER_ENTRIES_MAX) {
         let entry = entry.map_err(|error| format!("cannot be listed: {error}"))?;
         let path = entry.path();
         // Mounted ConfigMaps keep their generations in hidden folders.
-        if !hidden(&path) && is_manifest(&path) && !path.is_dir() {
+        if !is_hidden(&path) && is_manifest(&path) && !path.is_dir() {
             found.push(path);
         }
     }
@@ -122,7 +121,7 @@ fn manifests_at(path: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(found)
 }
 
-fn hidden(path: &Path) -> bool {
+fn is_hidden(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default();
     name.as_encoded_bytes().first() == Some(&b'.')
 }
@@ -133,34 +132,29 @@ fn is_manifest(path: &Path) -> bool {
 }
 
 fn read_file(path: &Path) -> Result<(Vec<u8>, Stamp), String> {
-    let kind = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
-    if !kind.is_file() {
+    let metadata = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
+    if !metadata.is_file() {
         // A pipe would block for ever.
         return Err("not a regular file".to_owned());
     }
     let file = File::open(path).map_err(|error| format!("cannot be opened: {error}"))?;
-    // Before it is read: a write from now on changes the next stamp.
-    let stamp = file.metadata().map(|kind| stamp_of(&kind));
+    // Take the stamp before reading, so that a concurrent write changes the next stamp.
+    let stamp = file.metadata().map(|metadata| stamp_of(&metadata));
     let stamp = stamp.map_err(|error| format!("cannot be read: {error}"))?;
-    let limit = u64::try_from(FILE_BYTES).unwrap_or(u64::MAX);
     let mut bytes = Vec::new();
-    file.take(limit.saturating_add(1))
+    file.take(FILE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("cannot be read: {error}"))?;
-    if bytes.len() > FILE_BYTES {
-        return Err(format!("longer than {FILE_BYTES} bytes; split it"));
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("longer than {FILE_BYTES_MAX} bytes; split it"));
     }
     Ok((bytes, stamp))
 }
 
-fn stamp_of(kind: &fs::Metadata) -> Stamp {
-    #[cfg(unix)]
-    let file = std::os::unix::fs::MetadataExt::ino(kind);
-    #[cfg(not(unix))]
-    let file = 0;
+fn stamp_of(metadata: &fs::Metadata) -> Stamp {
     Stamp {
-        file,
-        modified: kind.modified().ok(),
+        file: metadata.ino(),
+        modified: metadata.modified().ok(),
     }
 }
 

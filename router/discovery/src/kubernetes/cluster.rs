@@ -1,5 +1,4 @@
-//! Everything read from the API server, and the pool that follows from it. Pure:
-//! changes in, pool out.
+//! The objects read from the API server, and the pool that they describe. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,29 +9,29 @@ use crate::manifest::{
     Spec, endpoints_of, rules_of,
 };
 
-/// The cluster as far as one pool goes.
+/// The objects of the cluster that concern one pool.
 pub(super) struct Cluster {
     pool: ResourceName,
-    /// Of the kinds that are followed.
+    /// Has an entry for each followed kind.
     objects: BTreeMap<Kind, Objects>,
-    /// The last rules that made sense.
+    /// The last valid rules.
     rules: PoolRules,
-    /// Everything has been listed once, and the pool was there.
+    /// Set once every kind has settled and the pool exists. Never reset.
     pub(super) synced: bool,
 }
 
 /// Objects of one kind.
 #[derive(Default)]
 struct Objects {
-    /// Listed, or known not to be there.
+    /// The kind was listed, is absent, or is not waited for.
     settled: bool,
     /// The API server knows the kind.
     known: bool,
-    /// As each was last without mistakes.
-    good: BTreeMap<String, Resource>,
-    /// What is wrong with those that have mistakes now.
-    wrong: BTreeMap<String, Vec<Mistake>>,
-    /// Pools that are there in place of the one that is followed.
+    /// The last valid version of each object.
+    valid: BTreeMap<String, Resource>,
+    /// The mistakes of the objects that are invalid now.
+    invalid: BTreeMap<String, Vec<Mistake>>,
+    /// The namespace's other pools, if the followed one is missing.
     others: Vec<String>,
 }
 
@@ -40,11 +39,11 @@ impl Objects {
     fn apply(&mut self, object: Object) {
         match object.read {
             Ok(resource) => {
-                self.wrong.remove(&object.name);
-                self.good.insert(object.name, resource);
+                self.invalid.remove(&object.name);
+                self.valid.insert(object.name, resource);
             }
             Err(mistakes) => {
-                self.wrong.insert(object.name, mistakes);
+                self.invalid.insert(object.name, mistakes);
             }
         }
     }
@@ -60,70 +59,70 @@ impl Cluster {
         }
     }
 
-    /// What is known of a kind; it is followed from now on.
-    fn of(&mut self, kind: Kind) -> &mut Objects {
+    /// The objects of a kind. Marks the kind as followed.
+    fn objects_of(&mut self, kind: Kind) -> &mut Objects {
         self.objects.entry(kind).or_default()
     }
 
     pub(super) fn follow(&mut self, kind: Kind) {
-        self.of(kind);
+        self.objects_of(kind);
     }
 
     pub(super) fn unfollow(&mut self, kind: Kind) {
         self.objects.remove(&kind);
     }
 
-    /// These are all objects of the kind.
+    /// Replaces all objects of the kind.
     pub(super) fn listed(&mut self, kind: Kind, listed: Vec<Object>) {
         let names: BTreeSet<String> = listed.iter().map(|object| object.name.clone()).collect();
-        let objects = self.of(kind);
+        let objects = self.objects_of(kind);
         objects.settled = true;
         objects.known = true;
-        objects.good.retain(|name, _| names.contains(name));
-        objects.wrong.retain(|name, _| names.contains(name));
+        objects.valid.retain(|name, _| names.contains(name));
+        objects.invalid.retain(|name, _| names.contains(name));
         listed.into_iter().for_each(|object| objects.apply(object));
     }
 
     pub(super) fn other_pools(&mut self, kind: Kind, names: Vec<String>) {
-        self.of(kind).others = names;
+        self.objects_of(kind).others = names;
     }
 
-    /// With mistakes, the last good one stays.
+    /// An invalid object leaves its last valid version in use.
     pub(super) fn applied(&mut self, kind: Kind, object: Object) {
-        self.of(kind).apply(object);
+        self.objects_of(kind).apply(object);
     }
 
     pub(super) fn deleted(&mut self, kind: Kind, name: &str) {
-        let objects = self.of(kind);
-        objects.good.remove(name);
-        objects.wrong.remove(name);
+        let objects = self.objects_of(kind);
+        objects.valid.remove(name);
+        objects.invalid.remove(name);
     }
 
     /// The API server does not know the kind.
     pub(super) fn absent(&mut self, kind: Kind) {
-        *self.of(kind) = Objects {
+        *self.objects_of(kind) = Objects {
             settled: true,
             ..Objects::default()
         };
     }
 
-    /// Nobody waits for a kind that cannot be read.
+    /// Stops waiting for an unreadable kind, so that the pool can sync without it.
     pub(super) fn unreadable(&mut self, kind: Kind) {
-        self.of(kind).settled = true;
+        self.objects_of(kind).settled = true;
     }
 
-    /// The pool, the stable one first.
+    /// The pool, preferring the stable group.
     pub(super) fn pool(&self) -> Option<&InferencePool> {
         PoolGroup::ALL.into_iter().find_map(|group| {
             let objects = self.objects.get(&Kind::Pool(group))?;
-            match &objects.good.get(&self.pool.name)?.spec {
+            match &objects.valid.get(&self.pool.name)?.spec {
                 Spec::Pool(pool) => Some(pool),
                 _ => None,
             }
         })
     }
 
-    /// No group knows InferencePools, as far as is known.
+    /// Whether the API server knows InferencePools in none of the followed groups.
     pub(super) fn pool_kind_absent(&self) -> bool {
         let mut pools = self.objects.iter();
         pools.all(|(kind, objects)| {
@@ -131,12 +130,13 @@ impl Cluster {
         })
     }
 
-    /// Why there is no such pool, once every group that may have it has been read.
+    /// The message for a missing pool, once every followed group has been read.
     pub(super) fn missing_pool(&self) -> Option<String> {
         let of_pools = |(kind, _): &(&Kind, &Objects)| matches!(kind, Kind::Pool(_));
         let pools = || self.objects.iter().filter(of_pools).map(|(_, pools)| pools);
-        let is_there =
-            |pools: &Objects| !pools.settled || !pools.good.is_empty() || !pools.wrong.is_empty();
+        let is_there = |pools: &Objects| {
+            !pools.settled || !pools.valid.is_empty() || !pools.invalid.is_empty()
+        };
         if self.pool_kind_absent() || pools().any(is_there) {
             return None;
         }
@@ -158,28 +158,28 @@ impl Cluster {
         ))
     }
 
-    /// The pool as it stands, and what is wrong.
+    /// The current pool and its mistakes.
     pub(super) fn resolve(&mut self) -> (Resolved, Option<Mistakes>) {
-        let good = || {
+        let valid = || {
             self.objects
                 .values()
-                .flat_map(|objects| objects.good.values())
+                .flat_map(|objects| objects.valid.values())
         };
-        let wrong = self
+        let invalid = self
             .objects
             .values()
-            .flat_map(|objects| objects.wrong.values());
-        let mut mistakes: Vec<Mistake> = wrong.flatten().cloned().collect();
+            .flat_map(|objects| objects.invalid.values());
+        let mut mistakes: Vec<Mistake> = invalid.flatten().cloned().collect();
         let mut endpoints = BTreeMap::<_, (Arc<_>, bool)>::new();
         let mut rules = Some(PoolRules::default());
         if let Some(pool) = self.pool() {
-            rules = rules_of(pool, good())
-                .map_err(|wrong| mistakes.extend(wrong))
+            rules = rules_of(pool, valid())
+                .map_err(|invalid| mistakes.extend(invalid))
                 .ok();
-            for found in endpoints_of(pool, good()) {
+            for found in endpoints_of(pool, valid()) {
                 let (ready, address) = (found.ready, found.endpoint.address);
                 let other = endpoints.get(&address);
-                // A pod that ends may still have the address of a new one.
+                // A terminating pod may still have the address of a new one.
                 if other.is_none_or(|(_, other_ready)| ready && !other_ready) {
                     endpoints.insert(address, (Arc::new(found.endpoint), ready));
                 }
@@ -187,7 +187,9 @@ impl Cluster {
         }
         let settled = self.objects.values().all(|objects| objects.settled);
         self.synced |= settled && self.pool().is_some();
-        self.rules = rules.unwrap_or_else(|| self.rules.clone());
+        if let Some(rules) = rules {
+            self.rules = rules;
+        }
         let resolved = Resolved {
             pool: self.pool.to_string(),
             rules: self.rules.clone(),

@@ -1,4 +1,4 @@
-//! Owns the state, publishes views, and makes sure that what departs is gone.
+//! Owns the cluster state, publishes views, and verifies departures before it sends them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,19 +13,18 @@ use tokio_util::task::AbortOnDropHandle;
 use super::KubernetesSettings;
 use super::cluster::Cluster;
 use super::follow::{KindChange, KindFollower, Progress};
-use super::pod_checks::{CHECKS, PodChecks, PodVerdict};
-use crate::departures::{Departure, DepartureTracker, QUEUE};
+use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
+use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
 use crate::manifest::{Kind, Mistakes, Resolved, ResourceName};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::PoolView;
 
-/// Changes that wait for the driver.
-const INBOX: usize = 256;
-/// Changes that are taken before a view is published.
-const TAKEN_AT_ONCE: usize = 1_024;
+const INBOX_CAPACITY: usize = 256;
+/// The most changes that are applied before a view is published.
+const CHANGES_PER_VIEW_MAX: usize = 1_024;
 const POOLS_UNKNOWN: &str = "the API server does not know InferencePools; install the CRDs of the \
                              Gateway API Inference Extension, or name the other pool group";
-/// Departures are looked for this often, or four times per grace period.
+/// The interval of departure checks, or a quarter of the grace period if that is shorter.
 const DEPARTURE_TICK: Duration = Duration::from_secs(5);
 
 pub(super) fn start(
@@ -38,8 +37,8 @@ pub(super) fn start(
         ..PoolView::default()
     });
     let mut discovery = publisher.discovery();
-    let (queue, departures) = mpsc::channel(QUEUE);
-    let (changes, inbox) = mpsc::channel(INBOX);
+    let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
+    let (changes, inbox) = mpsc::channel(INBOX_CAPACITY);
     let mut driver = ClusterDriver {
         cluster: Cluster::new(pool.clone()),
         resolved: Resolved::default(),
@@ -79,16 +78,16 @@ struct ClusterDriver {
     client: Client,
     pool: ResourceName,
     cluster: Cluster,
-    /// The pool when the last view was made.
+    /// The pool behind the last view.
     resolved: Resolved,
-    /// What was wrong then.
+    /// The mistakes at the time of the last view.
     mistakes: Option<Arc<Mistakes>>,
     publisher: Publisher,
     tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
     changes: mpsc::Sender<(u64, Kind, KindChange)>,
     followers: BTreeMap<Kind, RunningFollower>,
-    /// Followers that were ever started.
+    /// Counts started followers. The number identifies changes from a replaced follower.
     started: u64,
     troubles: Troubles,
     checks: PodChecks,
@@ -107,18 +106,18 @@ impl ClusterDriver {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // The driver holds a sender of its own: there is no end.
+                // The driver holds a sender, so the channel never closes.
                 Some(change) = inbox.recv() => {
-                    self.take(change);
-                    for _ in 1..TAKEN_AT_ONCE {
+                    self.apply(change);
+                    for _ in 1..CHANGES_PER_VIEW_MAX {
                         let Ok(change) = inbox.try_recv() else { break };
-                        self.take(change);
+                        self.apply(change);
                     }
                     self.follow_pods();
                     self.publish();
                 }
-                _ = ticks.tick() => self.look_for_departures(),
-                (gone, verdict) = self.checks.next() => self.checked(gone, &verdict),
+                _ = ticks.tick() => self.check_departures(),
+                (gone, verdict) = self.checks.next() => self.on_verdict(gone, &verdict),
             }
         }
     }
@@ -135,7 +134,7 @@ impl ClusterDriver {
         Api::namespaced_with(self.client.clone(), &self.pool.namespace, &resource)
     }
 
-    /// Follows a kind, in place of the kind's last follower.
+    /// Starts a follower for `kind`, replacing the previous one.
     fn follow(&mut self, kind: Kind, labels: Option<String>) {
         self.started += 1;
         self.cluster.follow(kind);
@@ -170,8 +169,7 @@ impl ClusterDriver {
         }
         self.troubles.readable(Kind::Pod);
         if labels.is_some() {
-            // Pods of the old selector stay until those of the new one are listed,
-            // as far as the new one selects them too.
+            // Old pods that also match the new selector stay until the new list arrives.
             self.follow(Kind::Pod, labels);
         } else {
             self.followers.remove(&Kind::Pod);
@@ -179,7 +177,7 @@ impl ClusterDriver {
         }
     }
 
-    fn take(&mut self, (follower, kind, change): (u64, Kind, KindChange)) {
+    fn apply(&mut self, (follower, kind, change): (u64, Kind, KindChange)) {
         let current = self.followers.get(&kind).map(|current| current.number);
         if current != Some(follower) {
             return;
@@ -211,9 +209,9 @@ impl ClusterDriver {
         let view = resolved.view(self.cluster.synced, &self.settings.strategy);
         self.publisher.view(view);
         self.resolved = resolved;
-        let fresh = mistakes.is_some() && mistakes.as_ref() != self.mistakes.as_deref();
-        if fresh {
-            for mistake in mistakes.iter().flat_map(Mistakes::told) {
+        let has_new_mistakes = mistakes.is_some() && mistakes.as_ref() != self.mistakes.as_deref();
+        if has_new_mistakes {
+            for mistake in mistakes.iter().flat_map(Mistakes::listed) {
                 tracing::warn!(%mistake, "not taken; the last good manifest stays in use, if there was one");
             }
         }
@@ -221,65 +219,66 @@ impl ClusterDriver {
         self.observe(Instant::now());
         let unknown = self.cluster.pool_kind_absent();
         let unknown = unknown.then(|| POOLS_UNKNOWN.to_owned());
-        note(&mut self.troubles.no_pools, unknown);
-        note(&mut self.troubles.missing_pool, self.cluster.missing_pool());
+        set_pool_trouble(&mut self.troubles.no_pools, unknown);
+        set_pool_trouble(&mut self.troubles.missing_pool, self.cluster.missing_pool());
         self.publisher.status(|status| {
             status.stale = self.troubles.stale();
             status.troubles = self.troubles.others();
             status.last_error = self.mistakes.clone();
-            status.refused = status.refused.saturating_add(u64::from(fresh));
+            status.refused = status.refused.saturating_add(u64::from(has_new_mistakes));
         });
     }
 
-    /// Notes which endpoints are there, if that is known.
+    /// Passes the present endpoints to the tracker. If they are unknown, restarts its grace periods
+    /// and returns `false`.
     fn observe(&mut self, now: Instant) -> bool {
-        if !self.fresh() {
-            self.tracker.hold(now);
+        if !self.is_up_to_date() {
+            self.tracker.restart_grace(now);
             return false;
         }
         self.tracker.observe(now, self.resolved.present());
         true
     }
 
-    /// Whether the endpoints are known as they are now.
-    fn fresh(&self) -> bool {
+    /// Whether the list of endpoints is up to date.
+    fn is_up_to_date(&self) -> bool {
         self.cluster.synced && self.troubles.stale().is_none()
     }
 
-    fn look_for_departures(&mut self) {
+    fn check_departures(&mut self) {
         let now = Instant::now();
         if self.observe(now) {
             let pods = self.api(Kind::Pod);
-            for gone in self.tracker.due(now, CHECKS * 2) {
-                self.checks.ask(&pods, gone);
+            for gone in self.tracker.due(now, CONCURRENT_CHECKS_MAX * 2) {
+                self.checks.start(&pods, gone);
             }
         }
     }
 
-    fn checked(&mut self, gone: Departure, verdict: &PodVerdict) {
+    fn on_verdict(&mut self, gone: Departure, verdict: &PodVerdict) {
         let now = Instant::now();
-        // It may have come back, or the API server may have been lost meanwhile.
-        if !self.fresh() || !self.tracker.is_due(now, gone.address) {
+        // During the check the endpoint may have returned, or the API server become unreachable.
+        if !self.is_up_to_date() || !self.tracker.is_due(now, gone.address) {
             return;
         }
         match verdict {
             PodVerdict::Gone => {
                 tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
-                self.tracker.tell(&self.queue, gone);
+                self.tracker.send(&self.queue, gone);
             }
             PodVerdict::Elsewhere => self.tracker.postpone(now, gone.address),
-            PodVerdict::Unknown => self.tracker.hold(now),
+            PodVerdict::Unknown => self.tracker.restart_grace(now),
         }
     }
 }
 
-/// Without it nobody knows which endpoints there are.
+/// Whether the list of endpoints depends on this kind.
 fn decides_endpoints(kind: Kind) -> bool {
     matches!(kind, Kind::Pool(_) | Kind::Pod)
 }
 
-/// Why there is no pool, if there is none. What is new is logged.
-fn note(known: &mut Option<Trouble>, reason: Option<String>) {
+/// Sets or clears a problem with the pool, and logs a new reason.
+fn set_pool_trouble(known: &mut Option<Trouble>, reason: Option<String>) {
     if known.as_ref().map(|trouble| &trouble.reason) == reason.as_ref() {
         return;
     }
@@ -293,9 +292,9 @@ fn note(known: &mut Option<Trouble>, reason: Option<String>) {
 #[derive(Default)]
 struct Troubles {
     by_kind: BTreeMap<Kind, Trouble>,
-    /// The API server does not know any InferencePools.
+    /// Set if the API server does not know the kind InferencePool.
     no_pools: Option<Trouble>,
-    /// It knows them, and the one that is followed is not there.
+    /// Set if the kind is known but the followed pool does not exist.
     missing_pool: Option<Trouble>,
 }
 
@@ -311,8 +310,8 @@ impl Troubles {
             Kind::Pool(_) => ", or name the pool's group",
             _ => "",
         };
-        let mend = format!("{reason}; grant get, list and watch on {kind}{other}");
-        self.unreadable(kind, mend);
+        let advice = format!("{reason}; grant get, list and watch on {kind}{other}");
+        self.unreadable(kind, advice);
     }
 
     fn unreadable(&mut self, kind: Kind, reason: String) {
@@ -324,7 +323,7 @@ impl Troubles {
         }
     }
 
-    /// What keeps the endpoints from being known as they are, for the longest.
+    /// The oldest problem that makes the list of endpoints stale.
     fn stale(&self) -> Option<Trouble> {
         let lost = self
             .by_kind
@@ -334,7 +333,7 @@ impl Troubles {
         lost.min_by_key(|trouble| trouble.since).cloned()
     }
 
-    /// What cannot be read beside that.
+    /// The problems that do not make the list of endpoints stale.
     fn others(&self) -> Vec<Trouble> {
         let others = self
             .by_kind

@@ -1,4 +1,4 @@
-//! Follows one kind of objects: lists them, watches them, and says so.
+//! Lists and watches the objects of one kind, and sends their changes to the driver.
 //!
 //! ```text
 //!  list ──ok──▶ Listed ──▶ watch ──ok──▶ Connected ──▶ Applied, Deleted, ...
@@ -6,9 +6,9 @@
 //!   └── 404, 410, error event ┘  an error: Lost, a pause, then watch again
 //! ```
 //!
-//! The watcher of `kube-runtime` does the same, but does not say when a lost
-//! connection is up again, and waits without limit for an API server that does not
-//! answer. Both decide whether the endpoints are still to be trusted.
+//! The watcher of `kube-runtime` does the same, but it does not report when a lost connection is
+//! restored, and it has no timeout for a silent API server. Both are needed to know whether the
+//! endpoints are up to date.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -28,41 +28,40 @@ use crate::manifest::{
     Kind, Mistake, Origin, PoolGroup, Read, Resource, ResourceName, read_object,
 };
 
-/// Objects per page of a list.
-const PAGE: u32 = 500;
-/// Objects of one kind.
-const MOST_OBJECTS: usize = 20_000;
+const PAGE_SIZE: u32 = 500;
+/// The most objects of one kind.
+const OBJECTS_MAX: usize = 20_000;
 /// A watch may end this much later than it was asked to.
 const WATCH_MARGIN: Duration = Duration::from_secs(5);
-/// A watch that ends sooner is followed by a pause.
+/// A watch that ends sooner than this is followed by a backoff.
 const SHORT_WATCH: Duration = Duration::from_secs(1);
-/// Characters of an API server's error that are kept.
-const ERROR_CHARS: usize = 300;
-/// Fields that are named in the log because this version does not know them.
-const UNKNOWN_FIELDS: usize = 100;
-/// Other pools that are named where the one that is followed is missing.
-const OTHER_POOLS: u32 = 20;
-/// The first pause is this part of the longest.
-const FIRST_PAUSE: u32 = 50;
+/// API server errors are truncated to this length.
+const ERROR_CHARS_MAX: usize = 300;
+/// The most unknown fields that are logged.
+const UNKNOWN_FIELDS_MAX: usize = 100;
+/// The most other pools that are listed when the followed one is missing.
+const OTHER_POOLS_MAX: u32 = 20;
+/// The longest backoff divided by the first.
+const BACKOFF_RATIO: u32 = 50;
 
-/// What happened to the objects of one kind, as far as they are about the pool.
+/// A change to the objects of one kind that concern the pool.
 #[derive(Debug)]
 pub(super) enum KindChange {
-    /// These are all there are.
+    /// The complete list.
     Listed(Vec<Object>),
-    /// The pool is not there; these are.
+    /// The names of other pools, sent if the followed one is missing.
     OtherPools(Vec<String>),
     /// Added or modified.
     Applied(Box<Object>),
     /// Gone, no longer selected, or about another pool.
     Deleted(String),
-    /// Changes come as they happen, from the last on.
+    /// The watch is established, and resumes after the last change.
     Connected,
     /// The API server does not know the kind.
     Absent,
-    /// Not allowed.
+    /// Authentication or authorization failed.
     Forbidden(String),
-    /// Cannot be read now.
+    /// Any other failure.
     Lost(String),
 }
 
@@ -72,7 +71,7 @@ pub(super) struct Object {
     pub(super) read: Result<Resource, Vec<Mistake>>,
 }
 
-/// Why a step went no further.
+/// Why a list or a watch failed.
 enum Fault {
     Absent,
     Gone,
@@ -84,23 +83,22 @@ pub(super) struct KindFollower {
     pub(super) api: Api<DynamicObject>,
     pub(super) kind: Kind,
     pub(super) pool: ResourceName,
-    /// Only objects with these labels.
+    /// The label selector.
     pub(super) labels: Option<String>,
     pub(super) settings: KubernetesSettings,
-    /// With the follower's number.
+    /// Each change carries the follower's `number`.
     pub(super) changes: mpsc::Sender<(u64, Kind, KindChange)>,
     pub(super) number: u64,
     pub(super) progress: Progress,
-    /// Fields that were named in the log.
+    /// The unknown fields that have been logged.
     pub(super) unknown_fields: BTreeSet<String>,
 }
 
-/// How far a follower has come.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// Where the watch goes on; `None`: list first.
+    /// The resource version at which the watch resumes. `None` means that a list is needed first.
     version: Option<String>,
-    /// In a row.
+    /// Consecutive failures.
     failures: u32,
     unknown_since: Option<Instant>,
     /// The kind has been listed.
@@ -121,14 +119,14 @@ impl KindFollower {
         }
     }
 
-    async fn tell(&self, change: KindChange) {
+    async fn send(&self, change: KindChange) {
         // The driver ends its followers before it stops reading.
         let _ = self.changes.send((self.number, self.kind, change)).await;
     }
 
     async fn report(&mut self, fault: Fault) {
         let fault = match fault {
-            // Grants for today's pickers name none of the older kinds.
+            // The RBAC roles of current pickers do not grant the superseded kinds.
             Fault::Forbidden(reason) if self.is_dispensable() => {
                 if self.progress.unknown_since.is_none() {
                     tracing::info!(kind = %self.kind, reason, "not granted; counts as not installed");
@@ -145,36 +143,36 @@ impl KindFollower {
             Fault::Absent => {
                 self.progress.version = None;
                 let since = *self.progress.unknown_since.get_or_insert_with(Instant::now);
-                let patience = self.settings.absent_retry;
+                let retry_interval = self.settings.absent_retry;
                 // An API server that is just starting may not know it yet.
-                if !self.progress.known || since.elapsed() >= patience {
-                    self.tell(KindChange::Absent).await;
-                    return sleep(patience).await;
+                if !self.progress.known || since.elapsed() >= retry_interval {
+                    self.send(KindChange::Absent).await;
+                    return sleep(retry_interval).await;
                 }
                 let reason = "the API server does not know this kind any more";
-                self.tell(KindChange::Lost(reason.to_owned())).await;
+                self.send(KindChange::Lost(reason.to_owned())).await;
             }
-            Fault::Forbidden(reason) => self.tell(KindChange::Forbidden(reason)).await,
-            Fault::Other(reason) => self.tell(KindChange::Lost(reason)).await,
+            Fault::Forbidden(reason) => self.send(KindChange::Forbidden(reason)).await,
+            Fault::Other(reason) => self.send(KindChange::Lost(reason)).await,
         }
-        self.pause().await;
+        self.back_off().await;
     }
 
-    /// A kind of older releases that could never be read, and that nobody asked for.
+    /// Whether the kind is superseded, has never been listed and was not explicitly configured.
     fn is_dispensable(&self) -> bool {
         let wanted = self.settings.pool_group == Some(PoolGroup::Experimental);
         self.kind.is_superseded() && !wanted && !self.progress.known
     }
 
-    async fn pause(&mut self) {
+    async fn back_off(&mut self) {
         let max = self.settings.longest_pause;
-        let min = max / FIRST_PAUSE;
+        let min = max / BACKOFF_RATIO;
         self.progress.failures = self.progress.failures.saturating_add(1);
         sleep(Backoff { min, max }.delay(self.progress.failures)).await;
     }
 
-    /// Of pools only the one, by name.
-    fn fields(&self) -> Option<String> {
+    /// The field selector: for pools, only the followed one.
+    fn field_selector(&self) -> Option<String> {
         matches!(self.kind, Kind::Pool(_)).then(|| format!("metadata.name={}", self.pool.name))
     }
 
@@ -182,15 +180,15 @@ impl KindFollower {
         let (mut objects, mut count) = (Vec::new(), 0);
         let mut params = ListParams {
             label_selector: self.labels.clone(),
-            field_selector: self.fields(),
-            limit: Some(PAGE),
+            field_selector: self.field_selector(),
+            limit: Some(PAGE_SIZE),
             ..ListParams::default()
         };
         let version = loop {
-            let list = within(self.settings.answer_timeout, self.api.list(&params)).await?;
+            let list = with_timeout(self.settings.answer_timeout, self.api.list(&params)).await?;
             count += list.items.len();
-            if count > MOST_OBJECTS {
-                let reason = format!("more than {MOST_OBJECTS} objects; accepted: fewer");
+            if count > OBJECTS_MAX {
+                let reason = format!("more than {OBJECTS_MAX} objects; accepted: fewer");
                 return Err(Fault::Other(reason));
             }
             for object in &list.items {
@@ -212,16 +210,16 @@ impl KindFollower {
         };
         if objects.is_empty() && matches!(self.kind, Kind::Pool(_)) {
             let others = self.other_pools().await;
-            self.tell(KindChange::OtherPools(others)).await;
+            self.send(KindChange::OtherPools(others)).await;
         }
-        self.tell(KindChange::Listed(objects)).await;
+        self.send(KindChange::Listed(objects)).await;
         Ok(())
     }
 
-    /// Names for the operator's eyes; none where they may not be listed.
+    /// The names of the namespace's pools, for an error message. Empty if listing fails.
     async fn other_pools(&self) -> Vec<String> {
-        let params = ListParams::default().limit(OTHER_POOLS);
-        let listed = within(self.settings.answer_timeout, self.api.list(&params)).await;
+        let params = ListParams::default().limit(OTHER_POOLS_MAX);
+        let listed = with_timeout(self.settings.answer_timeout, self.api.list(&params)).await;
         let pools = listed.map(|list| list.items).unwrap_or_default();
         let names = pools.into_iter().filter_map(|pool| pool.metadata.name);
         names.collect()
@@ -232,18 +230,18 @@ impl KindFollower {
         let begun = Instant::now();
         let params = WatchParams {
             label_selector: self.labels.clone(),
-            field_selector: self.fields(),
+            field_selector: self.field_selector(),
             timeout: u32::try_from(self.settings.watch_timeout.as_secs().max(1)).ok(),
             ..WatchParams::default()
         };
         let api = self.api.clone();
         let starting = api.watch(&params, version);
-        let mut events = pin!(within(self.settings.answer_timeout, starting).await?);
-        self.tell(KindChange::Connected).await;
+        let mut events = pin!(with_timeout(self.settings.answer_timeout, starting).await?);
+        self.send(KindChange::Connected).await;
         let idle = self.settings.watch_timeout + WATCH_MARGIN;
-        // Ends as asked to, or dies without a word.
+        // The server ends the watch after its timeout. Longer silence means a dead connection.
         while let Ok(event) = timeout(idle, events.try_next()).await {
-            let (object, is_there) = match event.map_err(|error| fault(&error))? {
+            let (object, exists) = match event.map_err(|error| fault(&error))? {
                 None => break,
                 Some(WatchEvent::Added(object) | WatchEvent::Modified(object)) => (object, true),
                 Some(WatchEvent::Deleted(object)) => (object, false),
@@ -260,21 +258,20 @@ impl KindFollower {
                 self.progress.version = Some(version.clone());
             }
             self.progress.failures = 0;
-            let read = self.read(&object).filter(|_| is_there).map(Box::new);
+            let read = self.read(&object).filter(|_| exists).map(Box::new);
             let name = object.metadata.name.unwrap_or_default();
-            self.tell(read.map_or(KindChange::Deleted(name), KindChange::Applied))
+            self.send(read.map_or(KindChange::Deleted(name), KindChange::Applied))
                 .await;
         }
         if begun.elapsed() < SHORT_WATCH {
-            self.pause().await;
+            self.back_off().await;
         } else {
             self.progress.failures = 0;
         }
         Ok(())
     }
 
-    /// `None` for an object that is about another pool: its mistakes are the business
-    /// of that pool's pickers.
+    /// `None` for an object of another pool. That pool's pickers report its mistakes.
     fn read(&mut self, object: &DynamicObject) -> Option<Object> {
         let name = object.metadata.name.clone().unwrap_or_default();
         let pool = match self.kind {
@@ -289,7 +286,7 @@ impl KindFollower {
         }
         let mut read = read(self.kind, &self.pool.namespace, object);
         for ignored in &read.ignored {
-            let is_new = self.unknown_fields.len() < UNKNOWN_FIELDS
+            let is_new = self.unknown_fields.len() < UNKNOWN_FIELDS_MAX
                 && self.unknown_fields.insert(ignored.path.clone());
             if is_new {
                 tracing::warn!(%ignored, "this version does not know it; ignored");
@@ -316,7 +313,7 @@ pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> Read 
     read_object(&value, origin, namespace)
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, Fault> {
@@ -327,21 +324,21 @@ async fn within<T>(
 }
 
 fn fault(error: &kube::Error) -> Fault {
-    let cut = |text: &str| text.chars().take(ERROR_CHARS).collect();
+    let truncate = |text: &str| text.chars().take(ERROR_CHARS_MAX).collect();
     match error {
         kube::Error::Api(status) => match status.code {
             404 => Fault::Absent,
             410 => Fault::Gone,
-            401 | 403 => Fault::Forbidden(cut(&status.message)),
-            code => Fault::Other(cut(&format!("{code} {}", status.message))),
+            401 | 403 => Fault::Forbidden(truncate(&status.message)),
+            code => Fault::Other(truncate(&format!("{code} {}", status.message))),
         },
         other => {
-            // The cause says what the error itself leaves out.
+            // The root cause is more specific than the error itself.
             let mut cause: &dyn std::error::Error = other;
             while let Some(deeper) = cause.source() {
                 cause = deeper;
             }
-            Fault::Other(cut(&cause.to_string()))
+            Fault::Other(truncate(&cause.to_string()))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Asks the API server whether endpoints that left the pool still are somewhere.
+//! Checks whether the pods of endpoints that left the pool still exist.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,23 +13,20 @@ use super::follow::read;
 use crate::departures::Departure;
 use crate::manifest::{Kind, Spec};
 
-/// Pods that are asked for at the same time.
-pub(super) const CHECKS: usize = 8;
-/// Time for the API server to say whether a pod is there.
+pub(super) const CONCURRENT_CHECKS_MAX: usize = 8;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the API server says of an endpoint that is not in the pool any more.
+/// The state of an endpoint that has left the pool.
 pub(super) enum PodVerdict {
     /// Its pod is gone, or has another address.
     Gone,
-    /// Its pod is there: it left the pool, or the pool is gone, and it keeps its
-    /// cache.
+    /// The pod still runs and keeps its cache. It left the pool, or the pool was deleted.
     Elsewhere,
-    /// The API server did not say.
+    /// The request failed or timed out.
     Unknown,
 }
 
-/// Endpoints that are being asked for.
+/// The checks in flight.
 #[derive(Default)]
 pub(super) struct PodChecks {
     tasks: JoinSet<(Departure, PodVerdict)>,
@@ -37,9 +34,9 @@ pub(super) struct PodChecks {
 }
 
 impl PodChecks {
-    /// Asks for an endpoint, unless that is under way or there are too many.
-    pub(super) fn ask(&mut self, pods: &Api<DynamicObject>, gone: Departure) {
-        if self.addresses.len() < CHECKS && self.addresses.insert(gone.address) {
+    /// Starts a check, unless one is running for this endpoint or the limit is reached.
+    pub(super) fn start(&mut self, pods: &Api<DynamicObject>, gone: Departure) {
+        if self.addresses.len() < CONCURRENT_CHECKS_MAX && self.addresses.insert(gone.address) {
             let pods = pods.clone();
             self.tasks.spawn(async move {
                 let verdict = check(&pods, &gone).await;
@@ -48,7 +45,7 @@ impl PodChecks {
         }
     }
 
-    /// The next verdict; waits for ever while nothing is asked.
+    /// The next verdict. Never completes while no check is running.
     pub(super) async fn next(&mut self) -> (Departure, PodVerdict) {
         loop {
             match self.tasks.join_next().await {

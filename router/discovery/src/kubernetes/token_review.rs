@@ -1,4 +1,4 @@
-//! Whose token a client has shown, as the API server says.
+//! Identifies a client's token through the Kubernetes TokenReview API.
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::Api;
@@ -6,7 +6,7 @@ use kube::api::PostParams;
 
 use super::{AccessError, client};
 
-/// How user names of service accounts begin; the namespace and the name follow.
+/// The prefix of a service account's user name. `NAMESPACE:NAME` follows.
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 
 /// Needs the right to create `tokenreviews`, which the cluster role `system:auth-delegator` gives.
@@ -18,8 +18,8 @@ impl TokenReviewer {
         Ok(Self(Api::all(client)))
     }
 
-    /// The service account that a token belongs to, as `NAMESPACE/NAME`. `None` if it is not
-    /// valid, belongs to somebody else, or cannot be reviewed.
+    /// The service account that a token belongs to, as `NAMESPACE/NAME`. `None` if it is not valid,
+    /// is not a service account's, or cannot be reviewed.
     pub async fn service_account(&self, token: String) -> Option<String> {
         let spec = TokenReviewSpec {
             token,

@@ -1,36 +1,34 @@
-//! From text to values, with a bound on what one document can grow into.
+//! Parses text into values, with limits on how far a document can expand.
 
 use std::cell::Cell;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
-use services_edge::config::unseen;
+use services_edge::config::stray_characters;
 
 /// Values in one document, after its aliases are resolved.
-const DOCUMENT_NODES: usize = 200_000;
+const DOCUMENT_NODES_MAX: usize = 200_000;
 /// Bytes of text in one document, after its aliases are resolved.
-const DOCUMENT_BYTES: usize = 8 << 20;
-/// Documents in one file.
-const DOCUMENTS: usize = 10_000;
-/// Brackets that are open at one place. The reader's time grows with the square
-/// of that.
-const OPEN_BRACKETS: usize = 1_000;
+const DOCUMENT_BYTES_MAX: usize = 8 << 20;
+const DOCUMENTS_MAX: usize = 10_000;
+/// The deepest nesting of brackets. Parsing time is quadratic in it.
+const OPEN_BRACKETS_MAX: usize = 1_000;
 
 /// One document of a file.
 #[derive(Debug)]
 pub(crate) struct Document {
     /// Its position in the file, from 1.
     pub(crate) number: usize,
-    /// What it says, or why it cannot be read. After the first that cannot be
-    /// read there are no more: nobody knows where the next would begin.
+    /// The value, or the parse error. An error ends the list, because the start of the next
+    /// document is unknown.
     pub(crate) content: Result<Value, String>,
 }
 
 /// The documents of a YAML or JSON text; empty ones are left out.
 pub(crate) fn documents(text: &str) -> Vec<Document> {
-    if opens_too_many(text) {
-        let reason = format!("more than {OPEN_BRACKETS} brackets are open at one place");
+    if is_nested_too_deeply(text) {
+        let reason = format!("more than {OPEN_BRACKETS_MAX} brackets are open at one place");
         return vec![Document {
             number: 1,
             content: Err(reason),
@@ -39,8 +37,8 @@ pub(crate) fn documents(text: &str) -> Vec<Document> {
     let mut found = Vec::new();
     for (index, yaml) in serde_yaml_ng::Deserializer::from_str(text).enumerate() {
         let number = index + 1;
-        if number > DOCUMENTS {
-            let reason = format!("more than {DOCUMENTS} documents in one file; split the file");
+        if number > DOCUMENTS_MAX {
+            let reason = format!("more than {DOCUMENTS_MAX} documents in one file; split the file");
             found.push(Document {
                 number,
                 content: Err(reason),
@@ -55,7 +53,7 @@ pub(crate) fn documents(text: &str) -> Vec<Document> {
                 content: Ok(value),
             }),
             Err(error) => {
-                let reason = match unseen(text) {
+                let reason = match stray_characters(text) {
                     Some((line, saw)) => format!("{saw}, at line {line}"),
                     None => error.to_string(),
                 };
@@ -70,8 +68,8 @@ pub(crate) fn documents(text: &str) -> Vec<Document> {
     found
 }
 
-/// Counts brackets wherever they stand: nobody has that many in texts either.
-fn opens_too_many(text: &str) -> bool {
+/// Also counts brackets in strings and comments: real manifests stay far below the limit.
+fn is_nested_too_deeply(text: &str) -> bool {
     let mut open = 0_usize;
     for byte in text.bytes() {
         match byte {
@@ -79,14 +77,14 @@ fn opens_too_many(text: &str) -> bool {
             b']' | b'}' => open = open.saturating_sub(1),
             _ => {}
         }
-        if open > OPEN_BRACKETS {
+        if open > OPEN_BRACKETS_MAX {
             return true;
         }
     }
     false
 }
 
-/// What a document may still grow by.
+/// The values and bytes that a document may still add.
 struct Budget {
     nodes: Cell<usize>,
     bytes: Cell<usize>,
@@ -95,8 +93,8 @@ struct Budget {
 impl Default for Budget {
     fn default() -> Self {
         Self {
-            nodes: Cell::new(DOCUMENT_NODES),
-            bytes: Cell::new(DOCUMENT_BYTES),
+            nodes: Cell::new(DOCUMENT_NODES_MAX),
+            bytes: Cell::new(DOCUMENT_BYTES_MAX),
         }
     }
 }
@@ -108,8 +106,8 @@ impl Budget {
             self.bytes.get().checked_sub(bytes),
         ) else {
             return Err(E::custom(format_args!(
-                "the document has more than {DOCUMENT_NODES} values or {DOCUMENT_BYTES} bytes of \
-                 text (aliases count each time); split it"
+                "the document has more than {DOCUMENT_NODES_MAX} values or {DOCUMENT_BYTES_MAX} \
+                 bytes of text (aliases count each time); split it"
             )));
         };
         self.nodes.set(nodes);

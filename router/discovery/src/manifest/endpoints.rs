@@ -1,5 +1,5 @@
-//! Where engines are: `Pod`, and `KVAtlasEndpoints`, a manifest of our own, which
-//! says in a file what pods say in a cluster.
+//! Engine addresses from `Pod`, and from `KVAtlasEndpoints`, our own manifest for listing engines
+//! in a file.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,9 +9,10 @@ use serde_json::Value;
 use super::mistake::{Origin, quoted};
 use super::node::{ManifestFields, ManifestNode};
 
-/// Endpoints of one list.
-const MOST_ENDPOINTS: usize = 10_000;
-/// The ports of the pool that a pod serves, such as `8000,8001`; the newer name first.
+/// The most endpoints in one list.
+const ENDPOINTS_MAX: usize = 10_000;
+/// Annotations that list the pool's ports that a pod serves, such as `8000,8001`. The newer name
+/// comes first.
 const ACTIVE_PORTS: [&str; 2] = [
     "llm-d.ai/active-ports",
     "inference.networking.k8s.io/active-ports",
@@ -32,21 +33,21 @@ pub(crate) struct EngineAddress {
 }
 
 impl EngineAddress {
-    /// At which of the pool's ports it takes requests.
-    pub(super) fn ports(&self, of_pool: &[u16]) -> Vec<u16> {
+    /// The ports at which the engine takes requests.
+    pub(super) fn ports(&self, pool_ports: &[u16]) -> Vec<u16> {
         let is_active = |port: &u16| {
             let active = self.active_ports.as_ref();
             active.is_none_or(|active| active.contains(port))
         };
         match self.port {
             Some(port) => vec![port],
-            None => of_pool.iter().copied().filter(is_active).collect(),
+            None => pool_ports.iter().copied().filter(is_active).collect(),
         }
     }
 }
 
 pub(super) fn endpoint_list(spec: &mut ManifestFields<'_>) -> Vec<EngineAddress> {
-    let items = spec.required("endpoints").items(MOST_ENDPOINTS);
+    let items = spec.required("endpoints").items(ENDPOINTS_MAX);
     items.iter().filter_map(endpoint).collect()
 }
 
@@ -72,19 +73,19 @@ fn address(node: &ManifestNode<'_>) -> Option<(IpAddr, Option<u16>)> {
     let found = with_port.map(|address| (address.ip(), Some(address.port())));
     let found = found.or_else(|| Some((text.parse().ok()?, None)));
     if found.is_none() && !text.is_empty() {
-        node.not("ip, ip:port or [ip]:port, as numbers");
+        node.expected("ip, ip:port or [ip]:port, as numbers");
     }
     found
 }
 
-/// Where a pod is; `None` while it has no address, and after it has ended.
+/// A pod's address. `None` before the pod has one and after it has terminated.
 pub(super) fn pod(
     name: String,
     origin: &Origin,
     metadata: &mut ManifestFields<'_>,
     pod: &mut ManifestFields<'_>,
 ) -> Option<EngineAddress> {
-    let leaving = metadata.optional("deletionTimestamp").present().is_some();
+    let is_terminating = metadata.optional("deletionTimestamp").present().is_some();
     let labels = metadata.optional("labels").labels();
     let active_ports = active_ports(&metadata.optional("annotations"));
     pod.optional("status").fields(|status| {
@@ -93,7 +94,7 @@ pub(super) fn pod(
         let ended = matches!(text("phase"), Some("Succeeded" | "Failed"));
         let ip = text("podIP").filter(|ip| !ip.is_empty())?;
         let Ok(ip) = ip.parse::<IpAddr>() else {
-            status.optional("podIP").not("an IPv4 or IPv6 address");
+            status.optional("podIP").expected("an IPv4 or IPv6 address");
             return None;
         };
         let conditions = status.optional("conditions");
@@ -103,7 +104,7 @@ pub(super) fn pod(
             .into_iter()
             .flatten();
         let condition = conditions.find(|condition| condition["type"] == "Ready");
-        // The API server always says it; a file that somebody wrote may not.
+        // A pod in a file may omit the condition and then counts as ready.
         let ready = match condition {
             Some(condition) => condition["status"] == "True",
             None => !matches!(origin, Origin::Object { .. }),
@@ -114,7 +115,7 @@ pub(super) fn pod(
             port: None,
             active_ports,
             labels,
-            ready: ready && !leaving,
+            ready: ready && !is_terminating,
         })
     })
 }

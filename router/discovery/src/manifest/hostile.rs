@@ -1,4 +1,4 @@
-//! Whatever is written in a manifest, reading it ends and does not panic.
+//! Reading any manifest terminates and does not panic.
 
 use proptest::prelude::*;
 use serde_json::{Map, Value};

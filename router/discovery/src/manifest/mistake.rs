@@ -1,17 +1,16 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// Mistakes that are told in full; of the rest only the number.
-const MISTAKES_TOLD: usize = 100;
-/// Bytes of a manifest's text that a mistake repeats.
+/// The most mistakes that are listed. The rest are only counted.
+const LISTED_MAX: usize = 100;
+/// The most bytes of a manifest's text that a mistake quotes.
 const QUOTED_BYTES: usize = 60;
 
 /// One thing that is wrong in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Mistake {
-    /// Which manifest.
     pub origin: Origin,
-    /// The field, as a JSON path from the manifest's root; empty: all of it.
+    /// The field, as a JSON path from the manifest's root (empty for the whole manifest).
     pub path: String,
     /// What is wrong, and what is accepted.
     pub reason: String,
@@ -29,14 +28,11 @@ pub enum Origin {
     },
     /// An object of a Kubernetes API server.
     Object {
-        /// Its kind.
         kind: &'static str,
-        /// Its namespace.
         namespace: String,
-        /// Its name.
         name: String,
     },
-    /// What the process was started with.
+    /// The settings of this process.
     Settings,
 }
 
@@ -58,7 +54,6 @@ impl fmt::Display for Origin {
 }
 
 impl Mistake {
-    /// In what the process was started with.
     pub(crate) fn of_settings(path: &str, reason: impl Into<String>) -> Self {
         Self {
             origin: Origin::Settings,
@@ -81,8 +76,8 @@ impl fmt::Display for Mistake {
 /// Everything that is wrong in a set of manifests; never empty.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Mistakes {
-    told: Vec<Mistake>,
-    untold: usize,
+    listed: Vec<Mistake>,
+    unlisted: usize,
 }
 
 impl Mistakes {
@@ -91,15 +86,15 @@ impl Mistakes {
         if mistakes.is_empty() {
             return None;
         }
-        let untold = mistakes.len().saturating_sub(MISTAKES_TOLD);
-        mistakes.truncate(MISTAKES_TOLD);
+        let unlisted = mistakes.len().saturating_sub(LISTED_MAX);
+        mistakes.truncate(LISTED_MAX);
         Some(Self {
-            told: mistakes,
-            untold,
+            listed: mistakes,
+            unlisted,
         })
     }
 
-    /// Nothing else is wrong, and yet there is no pool.
+    /// The mistake for valid manifests that contain no pool.
     pub(crate) fn no_pool() -> Self {
         let reason = "no InferencePool in the manifests";
         Self::one(Mistake::of_settings("pool", reason))
@@ -107,45 +102,45 @@ impl Mistakes {
 
     pub(crate) fn one(mistake: Mistake) -> Self {
         Self {
-            told: vec![mistake],
-            untold: 0,
+            listed: vec![mistake],
+            unlisted: 0,
         }
     }
 
-    /// Of a list that says why there is nothing to read.
+    /// Like [`of`](Self::of), but an empty list becomes [`no_pool`](Self::no_pool).
     pub(crate) fn some(mistakes: Vec<Mistake>) -> Self {
         Self::of(mistakes).unwrap_or_else(Self::no_pool)
     }
 
-    /// The mistakes, in the order of the manifests; the first hundred.
+    /// The first hundred mistakes, in the order of the manifests.
     #[must_use]
-    pub fn told(&self) -> &[Mistake] {
-        &self.told
+    pub fn listed(&self) -> &[Mistake] {
+        &self.listed
     }
 
-    /// How many there are in all.
+    /// The total, including mistakes that are not listed.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.told.len().saturating_add(self.untold)
+        self.listed.len().saturating_add(self.unlisted)
     }
 }
 
 impl fmt::Display for Mistakes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, mistake) in self.told.iter().enumerate() {
+        for (position, mistake) in self.listed.iter().enumerate() {
             if position > 0 {
                 f.write_str("\n")?;
             }
             write!(f, "{mistake}")?;
         }
-        if self.untold > 0 {
-            write!(f, "\nand {} more", self.untold)?;
+        if self.unlisted > 0 {
+            write!(f, "\nand {} more", self.unlisted)?;
         }
         Ok(())
     }
 }
 
-/// A manifest's own text in quotes, cut if it is long.
+/// Quotes text from a manifest, truncated if it is long.
 pub(super) fn quoted(text: &str) -> String {
     if text.len() <= QUOTED_BYTES {
         return format!("{text:?}");

@@ -1,10 +1,9 @@
-//! Reading values strictly: every field that is asked for is known, and what is
-//! left over is a mistake. Objects of an API server may have more fields and values
-//! than this version knows: releases add some, often with a default that every object
-//! then carries.
+//! A strict reader of values: a field that the code never asks for is a mistake. Objects from an
+//! API server are exempt, because new releases add fields and values, often with a default that
+//! every object then carries.
 //!
-//! Reading goes on after a mistake, with a default, so that all mistakes are told
-//! at once. A manifest with a mistake is never used.
+//! After a mistake, reading continues with a default, so that all mistakes are reported at once. A
+//! manifest with a mistake is never used.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,14 +17,14 @@ use super::mistake::{Mistake, Origin, quoted};
 pub(super) struct DocumentMistakes {
     pub(super) origin: Origin,
     pub(super) mistakes: RefCell<Vec<Mistake>>,
-    /// What this version does not know in an object of an API server.
+    /// Unknown fields and values in an object from an API server.
     pub(super) ignored: RefCell<Vec<Mistake>>,
 }
 
-/// A value, and where it stands.
+/// A value and its path in the document.
 #[derive(Clone)]
 pub(super) struct ManifestNode<'v> {
-    /// `None` where there is none, or where that is reported already.
+    /// `None` if the value is absent, or its mistake is reported already.
     value: Option<&'v Value>,
     path: String,
     report: &'v DocumentMistakes,
@@ -75,7 +74,8 @@ impl<'v> ManifestNode<'v> {
         self.report.mistakes.borrow_mut().push(mistake);
     }
 
-    /// A mistake in a file. In an object of an API server it is ignored, and logged.
+    /// Reports an unknown field or value: a mistake in a file, only logged for an API server's
+    /// object.
     pub(super) fn unknown(&self, reason: impl Into<String>) {
         if matches!(self.report.origin, Origin::Object { .. }) {
             let ignored = self.mistake(reason.into());
@@ -93,8 +93,8 @@ impl<'v> ManifestNode<'v> {
         }
     }
 
-    /// Says that the value is not what it should be.
-    pub(super) fn not(&self, accepted: &str) {
+    /// Reports the value, if there is one, as not what is `accepted`.
+    pub(super) fn expected(&self, accepted: &str) {
         if self.value.is_some() {
             self.wrong(self.not_accepted(accepted));
         }
@@ -115,7 +115,7 @@ impl<'v> ManifestNode<'v> {
     pub(super) fn fields<T>(&self, read: impl FnOnce(&mut ManifestFields<'v>) -> T) -> T {
         let map = self.value.and_then(Value::as_object);
         if map.is_none() {
-            self.not("an object");
+            self.expected("an object");
         }
         let mut fields = ManifestFields {
             map,
@@ -129,38 +129,38 @@ impl<'v> ManifestNode<'v> {
         read
     }
 
-    /// The items of a list that has no more than `most`.
-    pub(super) fn items(&self, most: usize) -> Vec<Self> {
+    /// The items of a list. More than `limit` items are a mistake.
+    pub(super) fn items(&self, limit: usize) -> Vec<Self> {
         let Some(Value::Array(items)) = self.value else {
-            self.not("a list");
+            self.expected("a list");
             return Vec::new();
         };
-        if items.len() > most {
+        if items.len() > limit {
             let count = items.len();
-            self.wrong(format!("{count} items; accepted: at most {most}"));
+            self.wrong(format!("{count} items; accepted: at most {limit}"));
             return Vec::new();
         }
         let item = |(index, value)| self.at(Some(value), format!("{}[{index}]", self.path));
         items.iter().enumerate().map(item).collect()
     }
 
-    /// A text that is not empty.
+    /// A non-empty string. Returns `""` after a mistake.
     pub(super) fn text(&self) -> &'v str {
         match self.value {
             Some(Value::String(text)) if text.is_empty() => self.wrong("empty; accepted: a text"),
             Some(Value::String(text)) => return text,
-            _ => self.not("a text (put numbers and true/false into quotes)"),
+            _ => self.expected("a text (put numbers and true/false into quotes)"),
         }
         ""
     }
 
-    /// A whole number of a range; the least where it is none.
+    /// An integer within `range`. Returns the start of the range after a mistake.
     pub(super) fn number<N: TryFrom<i64> + Copy + Into<i64>>(&self, range: RangeInclusive<N>) -> N {
-        let (least, most): (i64, i64) = ((*range.start()).into(), (*range.end()).into());
+        let (min, max): (i64, i64) = ((*range.start()).into(), (*range.end()).into());
         let number = self.value.and_then(Value::as_i64);
-        let number = number.filter(|number| (least..=most).contains(number));
+        let number = number.filter(|number| (min..=max).contains(number));
         number.and_then(|n| N::try_from(n).ok()).unwrap_or_else(|| {
-            self.not(&format!("a whole number from {least} to {most}"));
+            self.expected(&format!("a whole number from {min} to {max}"));
             *range.start()
         })
     }
@@ -169,20 +169,20 @@ impl<'v> ManifestNode<'v> {
         self.number(1..=u16::MAX)
     }
 
-    /// One of `accepted`; the first where it is none.
+    /// One of `accepted`. Returns the first if the value is absent or wrong.
     pub(super) fn choice<T: Copy>(&self, accepted: &[(&str, T)]) -> T {
         let text = self.value.and_then(Value::as_str);
         let found = accepted.iter().find(|(name, _)| Some(*name) == text);
         found
             .unwrap_or_else(|| {
                 let names: Vec<&str> = accepted.iter().map(|(name, _)| *name).collect();
-                self.not(&names.join(", "));
+                self.expected(&names.join(", "));
                 &accepted[0]
             })
             .1
     }
 
-    /// Checks a value that nothing here depends on, if there is one.
+    /// Validates an optional value that the picker does not use.
     pub(super) fn one_of(&self, accepted: &[&str]) {
         let is_known = |value: &Value| value.as_str().is_some_and(|text| accepted.contains(&text));
         if self.value.is_some_and(|value| !is_known(value)) {
@@ -190,16 +190,16 @@ impl<'v> ManifestNode<'v> {
         }
     }
 
-    /// Labels: texts by name.
+    /// A map of strings.
     pub(super) fn labels(&self) -> BTreeMap<String, String> {
         let Some(Value::Object(map)) = self.value else {
-            self.not("an object of texts");
+            self.expected("an object of texts");
             return BTreeMap::new();
         };
         let label = |(key, value): (&String, &'v Value)| {
             let node = self.at(Some(value), joined(&self.path, key));
             if !value.is_string() {
-                node.not("a text (put numbers and true/false into quotes)");
+                node.expected("a text (put numbers and true/false into quotes)");
             }
             Some((key.clone(), value.as_str()?.to_owned()))
         };
@@ -224,7 +224,7 @@ impl<'v> ManifestFields<'v> {
         found
     }
 
-    /// A field that is known elsewhere and not supported here.
+    /// Rejects a field that other implementations support.
     pub(super) fn unsupported(&mut self, name: &'static str, reason: &str) {
         if let Some(found) = self.optional(name).present() {
             found.wrong(reason);
@@ -233,7 +233,7 @@ impl<'v> ManifestFields<'v> {
         self.refused.push(name);
     }
 
-    /// Fields that nobody asks for are no mistakes.
+    /// Accepts fields that the code does not ask for.
     pub(super) fn allow_others(&mut self) {
         self.others_allowed = true;
     }

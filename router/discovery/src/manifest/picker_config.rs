@@ -1,5 +1,5 @@
-//! `EndpointPickerConfig`, which sets up the plugins of llm-d's and GIE's pickers. What
-//! this picker has too is read, and the rest is named.
+//! `EndpointPickerConfig`, the plugin configuration of the llm-d and GIE pickers. Settings with a
+//! counterpart here are read. The rest are listed as ignored.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,9 @@ use serde_json::Value;
 use super::document::documents;
 use super::mistake::quoted;
 
-/// Plugins that leave out endpoints which this picker would choose.
+/// Plugins that exclude endpoints which this picker would choose.
 const SELECTORS: [&str; 3] = ["label-selector-filter", "by-label-selector", "by-label"];
-/// Plugins that do what this picker does without them.
+/// Plugins whose behaviour is built into this picker.
 const HAVE_COUNTERPARTS: [&str; 17] = [
     "core-metrics-extractor",
     "decode-filter",
@@ -48,16 +48,17 @@ const SECTIONS: [&str; 8] = [
     "dataLayer",
 ];
 
-/// What an EndpointPickerConfig says that this picker has too.
+/// The settings of an EndpointPickerConfig that have a counterpart here.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PickerConfig {
-    /// Endpoints are scored, and neither prefixes nor sessions count.
+    /// The configuration scores endpoints, but by neither prefix nor session.
     pub by_load: bool,
     /// An endpoint is saturated when more requests wait (`queueDepthThreshold`).
     pub saturated_waiting: Option<u32>,
     /// The same for the used share of its KV cache, 0 to 1 (`kvCacheUtilThreshold`).
     pub saturated_kv_usage: Option<f64>,
-    /// Tokens to compute from which on prefill endpoints do it (`nonCachedTokens`).
+    /// The number of uncached tokens from which a prefill endpoint computes the prompt
+    /// (`nonCachedTokens`).
     pub prefill_threshold: Option<u32>,
     /// Requests wait while all endpoints are saturated.
     pub flow_control: bool,
@@ -98,7 +99,7 @@ impl PickerConfig {
             return Err(PickerConfigError::OtherEndpoints(section));
         }
         let mut read = Self::default();
-        read.take_thresholds(&config["saturationDetector"]);
+        read.read_thresholds(&config["saturationDetector"]);
         let sections = config.as_object().into_iter().flat_map(|map| map.keys());
         let unknown = sections.filter(|name| !SECTIONS.contains(&name.as_str()));
         read.ignored.extend(unknown.cloned());
@@ -109,16 +110,16 @@ impl PickerConfig {
                 _ => drop(read.ignored.insert(feature.to_owned())),
             }
         }
-        read.take_plugins(&config)?;
+        read.read_plugins(&config)?;
         Ok(read)
     }
 
-    fn take_plugins(&mut self, config: &Value) -> Result<(), PickerConfigError> {
+    fn read_plugins(&mut self, config: &Value) -> Result<(), PickerConfigError> {
         let (mut scores, mut by_prefix) = (false, false);
         for plugin in items(&config["plugins"]) {
             let kind = text_of(&plugin["type"]);
             if kind == DETECTOR {
-                self.take_thresholds(&plugin["parameters"]);
+                self.read_thresholds(&plugin["parameters"]);
             } else if kind == PREFILL_DECIDER {
                 let tokens = plugin["parameters"]["nonCachedTokens"].as_u64();
                 self.prefill_threshold = Some(tokens.map_or(0, |tokens| tokens as u32));
@@ -143,7 +144,7 @@ impl PickerConfig {
         Ok(())
     }
 
-    fn take_thresholds(&mut self, from: &Value) {
+    fn read_thresholds(&mut self, from: &Value) {
         let waiting = from["queueDepthThreshold"].as_u64();
         let waiting = waiting.and_then(|waiting| u32::try_from(waiting).ok());
         self.saturated_waiting = waiting.or(self.saturated_waiting);
@@ -153,8 +154,8 @@ impl PickerConfig {
     }
 }
 
-/// Whether a plugin takes part in choosing who answers the client. Profiles for prefill and
-/// encoding choose helpers. Without profiles all plugins are used.
+/// Whether a plugin helps to choose the endpoint that answers the client. The `prefill` and
+/// `encode` profiles only choose helpers. Without profiles, every plugin is used.
 fn chooses_answering_endpoints(config: &Value, plugin: &str) -> bool {
     let uses = |profile: &Value| {
         let mut plugins = items(&profile["plugins"]);

@@ -13,8 +13,8 @@ use crate::view::{EstimatedRouting, Strategy};
 
 /// Chooses how endpoints are picked where no policy does.
 const STRATEGY_ANNOTATION: &str = "inference.networking.x-k8s.io/routing-strategy";
-/// Ports of a pool, as GIE bounds them.
-const MOST_PORTS: usize = 8;
+/// GIE's limit on the ports of a pool.
+const PORTS_MAX: usize = 8;
 
 /// The API group of an InferencePool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -45,11 +45,11 @@ impl PoolGroup {
 pub(crate) struct InferencePool {
     pub(crate) name: ResourceName,
     pub(crate) group: PoolGroup,
-    /// Every one of these labels; never empty.
+    /// A pod must have all these labels. Never empty.
     pub(crate) selector: BTreeMap<String, String>,
     /// Never empty.
     pub(crate) ports: Vec<u16>,
-    /// What the annotation asks for, if it is there.
+    /// The strategy from the pool's annotation.
     pub(crate) strategy: Option<Strategy>,
 }
 
@@ -60,7 +60,7 @@ impl InferencePool {
     }
 }
 
-/// Which InferencePool is meant. What is not said may be anything.
+/// Selects an InferencePool. `None` matches anything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PoolChoice {
     pub(crate) name: Option<String>,
@@ -88,7 +88,7 @@ impl PoolReference {
         })
     }
 
-    pub(super) fn means(&self, pool: &InferencePool) -> bool {
+    pub(super) fn refers_to(&self, pool: &InferencePool) -> bool {
         self.name == pool.name.name && self.group.is_none_or(|group| group == pool.group)
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn inference_pool(
 ) -> InferencePool {
     let (selector, ports) = match group {
         PoolGroup::Stable => {
-            // The gateway's business: load is read with HTTP/1.1 from engines of both kinds.
+            // Only the gateway uses this. Load is scraped over HTTP/1.1 with either protocol.
             let protocol = spec.optional("appProtocol");
             protocol.one_of(&["http", "kubernetes.io/h2c"]);
             spec.optional("endpointPickerRef").fields(|picker| {
@@ -141,7 +141,7 @@ pub(super) fn inference_pool(
     }
 }
 
-/// Who picks endpoints is the gateway's business; only its form is checked.
+/// Validates the reference to the picker. Only the gateway uses it.
 fn check_picker(picker: &mut ManifestFields<'_>) {
     for name in ["group", "kind"] {
         let field = picker.optional(name);
@@ -169,10 +169,10 @@ fn ports(node: &ManifestNode<'_>) -> Vec<u16> {
         .value()
         .is_some_and(|value| *value == Value::Array(Vec::new()))
     {
-        node.wrong(format!("no ports; accepted: 1 to {MOST_PORTS}"));
+        node.wrong(format!("no ports; accepted: 1 to {PORTS_MAX}"));
     }
     let mut ports = Vec::new();
-    for item in node.items(MOST_PORTS) {
+    for item in node.items(PORTS_MAX) {
         let number = item.fields(|port| port.required("number"));
         let port = number.port();
         if number.value().is_some() && ports.contains(&port) {

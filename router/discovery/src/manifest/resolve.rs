@@ -1,4 +1,4 @@
-//! What all resources together say of one pool: its rules and its endpoints.
+//! Combines all resources into one pool's rules and endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,13 +11,13 @@ use super::routing::RewriteRule;
 use crate::endpoint::PoolEndpoint;
 use crate::view::{ModelRule, PoolView, Strategy};
 
-/// Endpoints of one pool.
-const MOST_ENDPOINTS: usize = 10_000;
+/// The most endpoints in one pool.
+const ENDPOINTS_MAX: usize = 10_000;
 
 /// How requests to one pool are routed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PoolRules {
-    /// `None`: no policy and no annotation says it.
+    /// `None` if neither a policy nor an annotation sets it.
     strategy: Option<Strategy>,
     models: BTreeMap<String, ModelRule>,
     objectives: BTreeMap<String, i32>,
@@ -28,7 +28,7 @@ pub(crate) struct FoundEndpoint<'r> {
     pub(crate) endpoint: PoolEndpoint,
     pub(crate) ready: bool,
     resource: &'r Resource,
-    /// Where in the resource.
+    /// The endpoint's path in the resource.
     path: String,
 }
 
@@ -37,12 +37,12 @@ pub(crate) struct FoundEndpoint<'r> {
 pub(crate) struct Resolved {
     pub(crate) pool: String,
     pub(crate) rules: PoolRules,
-    /// With whether it is ready.
+    /// Each endpoint, and whether it is ready.
     pub(crate) endpoints: BTreeMap<SocketAddr, (Arc<PoolEndpoint>, bool)>,
 }
 
 impl Resolved {
-    /// `strategy` is for pools that say nothing of it.
+    /// `strategy` applies if the pool's manifests set none.
     pub(crate) fn view(&self, synced: bool, strategy: &Strategy) -> PoolView {
         let ready = self.endpoints.values().filter(|(_, ready)| *ready);
         let view = PoolView {
@@ -56,14 +56,14 @@ impl Resolved {
         view.with_endpoints(ready.map(|(endpoint, _)| Arc::clone(endpoint)))
     }
 
-    /// Endpoints that are there, ready or not, with their names.
+    /// The address and name of every endpoint, ready or not.
     pub(crate) fn present(&self) -> impl Iterator<Item = (SocketAddr, &str)> {
         let endpoints = self.endpoints.iter();
         endpoints.map(|(address, (endpoint, _))| (*address, endpoint.name.as_str()))
     }
 }
 
-/// The rules of a pool. A policy goes before the pool's annotation.
+/// The rules of a pool. A policy overrides the pool's annotation.
 pub(crate) fn rules_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
@@ -76,7 +76,7 @@ pub(crate) fn rules_of<'r>(
     let mut mistakes = Vec::new();
     for resource in resources
         .into_iter()
-        .filter(|resource| resource.means(pool))
+        .filter(|resource| resource.refers_to(pool))
     {
         let name = &resource.name;
         match &resource.spec {
@@ -108,8 +108,8 @@ pub(crate) fn rules_of<'r>(
                 rewrites.push((resource.kind, created, rules.as_slice()));
             }
             Spec::Objective(priority) => {
-                let goes_first = resource.kind == Kind::Objective(RouterGroup::LlmD);
-                if goes_first || !rules.objectives.contains_key(&name.name) {
+                let has_precedence = resource.kind == Kind::Objective(RouterGroup::LlmD);
+                if has_precedence || !rules.objectives.contains_key(&name.name) {
                     rules.objectives.insert(name.name.clone(), *priority);
                 }
             }
@@ -127,8 +127,7 @@ pub(crate) fn rules_of<'r>(
     }
 }
 
-/// Gives models their new names. The first rule for a model counts, and goes before its
-/// InferenceModel.
+/// Applies rewrite rules. The first rule for a model wins, and overrides its InferenceModel.
 fn rewrite<'r>(
     models: &mut BTreeMap<String, ModelRule>,
     rules: impl IntoIterator<Item = &'r RewriteRule>,
@@ -144,7 +143,7 @@ fn rewrite<'r>(
     }
 }
 
-/// The endpoints of a pool, as they are named; an address may come twice.
+/// The endpoints that the resources list for a pool. An address may appear twice.
 pub(crate) fn endpoints_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
@@ -152,8 +151,8 @@ pub(crate) fn endpoints_of<'r>(
     let mut found = Vec::new();
     for resource in resources {
         let engines = match &resource.spec {
-            Spec::Endpoints(list) if resource.means(pool) => list.as_slice(),
-            Spec::Pod(Some(pod)) if resource.means(pool) && pool.selects(&pod.labels) => {
+            Spec::Endpoints(list) if resource.refers_to(pool) => list.as_slice(),
+            Spec::Pod(Some(pod)) if resource.refers_to(pool) && pool.selects(&pod.labels) => {
                 std::slice::from_ref(pod)
             }
             _ => &[],
@@ -182,11 +181,11 @@ pub(crate) fn endpoints_of<'r>(
     found
 }
 
-/// The chosen pool of a whole set of manifests. Every mistake is told, also of
-/// pools that were not chosen. Without `all_pools`, some pool could not be read.
+/// Resolves the chosen pool from a complete set of manifests. Also reports the mistakes of other
+/// pools. `all_pools_read` is false if some pool could not be read.
 pub(crate) fn resolve(
     resources: &[Resource],
-    all_pools: bool,
+    all_pools_read: bool,
     choice: &PoolChoice,
     mistakes: &mut Vec<Mistake>,
 ) -> Option<Resolved> {
@@ -198,7 +197,7 @@ pub(crate) fn resolve(
         });
     let pools: Vec<&InferencePool> = pools.collect();
     check_names(resources, mistakes);
-    if all_pools {
+    if all_pools_read {
         check_references(resources, &pools, mistakes);
     }
     let mut rules = Vec::new();
@@ -208,7 +207,7 @@ pub(crate) fn resolve(
             Err(found) => mistakes.extend(found),
         }
     }
-    let pool = choose(&pools, all_pools, choice, mistakes)?;
+    let pool = choose(&pools, all_pools_read, choice, mistakes)?;
     let mut endpoints: BTreeMap<SocketAddr, (Arc<PoolEndpoint>, bool)> = BTreeMap::new();
     for found in endpoints_of(pool, resources) {
         let address = found.endpoint.address;
@@ -219,9 +218,9 @@ pub(crate) fn resolve(
             endpoints.insert(address, (Arc::new(found.endpoint), found.ready));
         }
     }
-    if endpoints.len() > MOST_ENDPOINTS {
+    if endpoints.len() > ENDPOINTS_MAX {
         let count = endpoints.len();
-        let reason = format!("{count} endpoints; accepted: at most {MOST_ENDPOINTS}");
+        let reason = format!("{count} endpoints; accepted: at most {ENDPOINTS_MAX}");
         mistakes.push(Mistake::of_settings("endpoints", reason));
     }
     let (_, rules) = rules.into_iter().find(|(of, _)| *of == pool)?;
@@ -249,7 +248,7 @@ fn check_names(resources: &[Resource], mistakes: &mut Vec<Mistake>) {
 fn check_references(resources: &[Resource], pools: &[&InferencePool], mistakes: &mut Vec<Mistake>) {
     for resource in resources {
         let reason = match &resource.pool {
-            Some(pool) if !pools.iter().any(|candidate| resource.means(candidate)) => format!(
+            Some(pool) if !pools.iter().any(|candidate| resource.refers_to(candidate)) => format!(
                 "there is no InferencePool {pool} in namespace {}; there are: {}",
                 resource.name.namespace,
                 names(pools)
@@ -274,7 +273,7 @@ fn names(pools: &[&InferencePool]) -> String {
 
 fn choose<'r>(
     pools: &[&'r InferencePool],
-    all_pools: bool,
+    all_pools_read: bool,
     choice: &PoolChoice,
     mistakes: &mut Vec<Mistake>,
 ) -> Option<&'r InferencePool> {
@@ -284,20 +283,20 @@ fn choose<'r>(
     };
     let mut found: Vec<&InferencePool> =
         pools.iter().copied().filter(|p| wanted(&p.name)).collect();
-    // The same pool in both groups is a pool on its way to the stable one.
+    // A pool that exists in both groups is being migrated. Use the stable one.
     found.sort_by_key(|pool| (&pool.name, pool.group));
     found.dedup_by_key(|pool| &pool.name);
-    let there = names(pools);
+    let available = names(pools);
     let reason = match found[..] {
         [pool] => return Some(pool),
-        [] if !all_pools => return None,
+        [] if !all_pools_read => return None,
         [] => {
             let name = choice.name.as_deref().unwrap_or("any name");
-            format!("no InferencePool of {name} is in the manifests; there are: {there}")
+            format!("no InferencePool of {name} is in the manifests; there are: {available}")
         }
         _ => format!(
             "several InferencePools, and a picker serves one: choose it with --pool-name and \
-             --pool-namespace: {there}"
+             --pool-namespace: {available}"
         ),
     };
     mistakes.push(Mistake::of_settings("pool", reason));

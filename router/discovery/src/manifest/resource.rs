@@ -1,4 +1,4 @@
-//! Which kind a manifest is, and reading it as such.
+//! Determines a manifest's kind and reads it.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -12,10 +12,9 @@ use super::pool::{InferencePool, PoolGroup, PoolReference, inference_pool};
 use super::routing::{RewriteRule, model_rule, rewrite_rules, traffic_policy};
 use crate::view::{ModelRule, Strategy};
 
-/// Levels of lists within lists.
-const LIST_DEPTH: usize = 4;
-/// Items of one list.
-const LIST_ITEMS: usize = 20_000;
+/// The deepest nesting of `List` objects.
+const LIST_DEPTH_MAX: usize = 4;
+const LIST_ITEMS_MAX: usize = 20_000;
 
 /// Names one resource of a kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,13 +29,13 @@ impl fmt::Display for ResourceName {
     }
 }
 
-/// A manifest without mistakes that means something to a picker.
+/// A valid manifest of a kind that the picker uses.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Resource {
     pub(crate) kind: Kind,
     pub(crate) name: ResourceName,
     pub(crate) origin: Origin,
-    /// The pool that it is about, if it names one.
+    /// The resource's `poolRef`.
     pub(crate) pool: Option<PoolReference>,
     pub(crate) spec: Spec,
 }
@@ -45,25 +44,27 @@ pub(crate) struct Resource {
 pub(crate) enum Spec {
     Pool(InferencePool),
     Policy(Strategy),
-    /// By the model's name.
+    /// The model's name and its rule.
     Model(String, ModelRule),
-    /// The older of two goes first.
+    /// Older rewrites take precedence.
     Rewrite {
         /// As RFC 3339, in UTC; empty in files.
         created: String,
         rules: Vec<RewriteRule>,
     },
-    /// A priority; below 0: may be shed.
+    /// A priority. Requests below 0 may be shed.
     Objective(i32),
     Endpoints(Vec<EngineAddress>),
     Pod(Option<EngineAddress>),
 }
 
 impl Resource {
-    /// Whether it is about a pool. One that names none is about the only pool.
-    pub(super) fn means(&self, pool: &InferencePool) -> bool {
+    /// Whether the resource belongs to `pool`. Without a `poolRef` it belongs to any pool of its
+    /// namespace.
+    pub(super) fn refers_to(&self, pool: &InferencePool) -> bool {
         let named = self.pool.as_ref();
-        self.name.namespace == pool.name.namespace && named.is_none_or(|named| named.means(pool))
+        self.name.namespace == pool.name.namespace
+            && named.is_none_or(|named| named.refers_to(pool))
     }
 
     pub(super) fn mistake(&self, path: impl Into<String>, reason: String) -> Mistake {
@@ -90,14 +91,13 @@ pub(crate) enum Kind {
 /// The API group of InferenceObjective and InferenceModelRewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum RouterGroup {
-    /// `llm-d.ai`, since llm-d-router 0.9. It goes before the other.
+    /// `llm-d.ai`, since llm-d-router 0.9. Takes precedence over the other group.
     LlmD,
     /// `inference.networking.x-k8s.io`, up to release 1.5 of the Gateway API Inference
     /// Extension.
     Experimental,
 }
 
-/// Our own group.
 const OWN_GROUP: &str = "kvatlas";
 /// Groups whose kinds may change how requests are routed.
 const ROUTING_GROUPS: [&str; 4] = [
@@ -106,7 +106,7 @@ const ROUTING_GROUPS: [&str; 4] = [
     "llm-d.ai",
     OWN_GROUP,
 ];
-/// Its kinds have moved to other groups, or are gone.
+/// Newer releases moved this group's kinds to other groups, or removed them.
 const EXPERIMENTAL_GROUP: &str = "inference.networking.x-k8s.io";
 
 /// Whether an `apiVersion` is of a group whose kinds may change how requests are routed.
@@ -189,7 +189,7 @@ impl Kind {
         self.group() == EXPERIMENTAL_GROUP
     }
 
-    /// `None` where the kind says nothing to a picker.
+    /// `None` for a kind that the picker does not use.
     fn of(version: &str, kind: &str) -> Result<Option<Self>, String> {
         let named = Self::ALL.into_iter().filter(|known| known.name() == kind);
         let named: Vec<Self> = named.collect();
@@ -226,14 +226,14 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What reading one document gave.
+/// The result of reading one document.
 #[derive(Debug, Default)]
 pub(crate) struct Read {
     pub(crate) resources: Vec<Resource>,
-    /// Kinds that stand around ours in users' files and say nothing to a picker.
+    /// Kinds in the document that the picker does not use.
     pub(crate) skipped: Vec<String>,
     pub(crate) mistakes: Vec<Mistake>,
-    /// What this version does not know in an object of an API server.
+    /// Unknown fields and values in an object from an API server.
     pub(crate) ignored: Vec<Mistake>,
     /// An InferencePool has mistakes.
     pub(crate) pool_unread: bool,
@@ -251,7 +251,7 @@ pub(crate) fn read_object(value: &Value, origin: Origin, namespace: &str) -> Rea
     read_node(
         &ManifestNode::root(value, &report),
         namespace,
-        LIST_DEPTH,
+        LIST_DEPTH_MAX,
         &mut read,
     );
     read.mistakes = report.mistakes.into_inner();
@@ -272,7 +272,7 @@ fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut 
                 if depth == 0 {
                     items.wrong("lists within lists within lists; write the items one by one");
                 } else {
-                    for item in items.items(LIST_ITEMS) {
+                    for item in items.items(LIST_ITEMS_MAX) {
                         read_node(&item, namespace, depth - 1, read);
                     }
                 }
@@ -309,7 +309,7 @@ fn resource(
     namespace: &str,
 ) -> Resource {
     fields.required("metadata").fields(|metadata| {
-        // Owners, managed fields and the like are the API server's.
+        // The API server adds owners, managed fields and the like.
         metadata.allow_others();
         let given = metadata.optional("namespace").present();
         let name = ResourceName {
@@ -317,7 +317,7 @@ fn resource(
             name: metadata.required("name").text().to_owned(),
         };
         let (pool, spec) = if kind == Kind::Pod {
-            // A pod has hundreds of fields that are none of a picker's business.
+            // A pod has hundreds of fields that the picker does not use.
             fields.allow_others();
             (
                 None,

@@ -10,23 +10,23 @@ use crate::view::{
     Criticality, EstimatedRouting, ModelRule, Strategy, TargetModel, TrackingRouting,
 };
 
-/// Tokens of the longest block that is believed to be meant.
-const MOST_BLOCK_TOKENS: u32 = 65_536;
-/// What Python takes as `PYTHONHASHSEED`.
-const MOST_HASH_SEED: i64 = 4_294_967_295;
-/// Targets of one model, as GIE bounds them.
-const MOST_TARGETS: usize = 10;
-/// The largest weight, as GIE bounds it.
-const MOST_WEIGHT: u32 = 1_000_000;
-/// Rules of one InferenceModelRewrite, matches of one rule, and its targets.
-const MOST_REWRITES: usize = 1_000;
+/// The largest plausible block size, in tokens.
+const BLOCK_TOKENS_MAX: u32 = 65_536;
+/// The largest `PYTHONHASHSEED`.
+const HASH_SEED_MAX: i64 = 4_294_967_295;
+/// GIE's limit on the targets of one model.
+const TARGETS_MAX: usize = 10;
+/// GIE's limit on a weight.
+const WEIGHT_MAX: u32 = 1_000_000;
+/// The limit on the rules of an InferenceModelRewrite, and on the matches and targets of a rule.
+const REWRITES_MAX: usize = 1_000;
 
 /// One rule of an InferenceModelRewrite.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct RewriteRule {
-    /// The names that requests have.
+    /// The model names that the rule matches.
     pub(crate) models: Vec<String>,
-    /// Empty: the names stay.
+    /// Empty if requests keep their model name.
     pub(crate) targets: Vec<TargetModel>,
 }
 
@@ -69,14 +69,14 @@ fn token_processor(config: &mut ManifestFields<'_>) -> TrackingRouting {
     let hash_seed = config.optional("hashSeed").present();
     let model = config.optional("model").present();
     TrackingRouting {
-        block_size: block_size.map(|node| node.number(1..=MOST_BLOCK_TOKENS)),
+        block_size: block_size.map(|node| node.number(1..=BLOCK_TOKENS_MAX)),
         hash_seed: hash_seed.map(|node| self::hash_seed(&node)),
         model: model.map(|node| node.text().to_owned()),
     }
 }
 
-/// A whole number as Python takes it, or the same as text. The engine hashes
-/// the text, so `042` would be another seed than `42`.
+/// A `PYTHONHASHSEED`, as a number or a string. The engine hashes the text, so `042` would differ
+/// from `42` and is rejected.
 fn hash_seed(node: &ManifestNode<'_>) -> u64 {
     let number = match node.value() {
         Some(Value::String(text)) => text
@@ -85,12 +85,12 @@ fn hash_seed(node: &ManifestNode<'_>) -> u64 {
             .filter(|number| number.to_string() == *text),
         value => value.and_then(Value::as_i64),
     };
-    let number = number.filter(|number| (0..=MOST_HASH_SEED).contains(number));
+    let number = number.filter(|number| (0..=HASH_SEED_MAX).contains(number));
     number
         .and_then(|n| u64::try_from(n).ok())
         .unwrap_or_else(|| {
-            node.not(&format!(
-                "PYTHONHASHSEED as a whole number from 0 to {MOST_HASH_SEED}, or that number as a \
+            node.expected(&format!(
+                "PYTHONHASHSEED as a whole number from 0 to {HASH_SEED_MAX}, or that number as a \
              text without leading zeros or signs"
             ));
             0
@@ -111,21 +111,21 @@ pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRule {
     ModelRule {
         criticality: criticality.unwrap_or_default(),
         targets: targets
-            .map(|node| targets_of(&node, "name", MOST_TARGETS))
+            .map(|node| targets_of(&node, "name", TARGETS_MAX))
             .unwrap_or_default(),
     }
 }
 
-/// What an InferenceModelRewrite asks for, the first rule for a model first.
+/// The rules of an InferenceModelRewrite, in order of precedence.
 pub(super) fn rewrite_rules(spec: &mut ManifestFields<'_>) -> Vec<RewriteRule> {
-    let rules = spec.required("rules").items(MOST_REWRITES);
+    let rules = spec.required("rules").items(REWRITES_MAX);
     rules.iter().map(rewrite_rule).collect()
 }
 
 fn rewrite_rule(rule: &ManifestNode<'_>) -> RewriteRule {
     rule.fields(|fields| {
         let matches = fields.optional("matches").present();
-        let matches = matches.map(|node| node.items(MOST_REWRITES));
+        let matches = matches.map(|node| node.items(REWRITES_MAX));
         let matches = matches.unwrap_or_default();
         if matches.is_empty() {
             rule.unknown(
@@ -137,7 +137,7 @@ fn rewrite_rule(rule: &ManifestNode<'_>) -> RewriteRule {
         RewriteRule {
             models: matches.iter().map(matched_model).collect(),
             targets: targets
-                .map(|node| targets_of(&node, "modelRewrite", MOST_REWRITES))
+                .map(|node| targets_of(&node, "modelRewrite", REWRITES_MAX))
                 .unwrap_or_default(),
         }
     })
@@ -153,7 +153,7 @@ fn matched_model(item: &ManifestNode<'_>) -> String {
 }
 
 /// `name` is the field with the target's name.
-fn targets_of(node: &ManifestNode<'_>, name: &'static str, most: usize) -> Vec<TargetModel> {
+fn targets_of(node: &ManifestNode<'_>, name: &'static str, limit: usize) -> Vec<TargetModel> {
     let (mut names, mut weighted) = (BTreeSet::new(), 0);
     let target = |item: ManifestNode<'_>| {
         let (name, weight) = item.fields(|fields| {
@@ -166,10 +166,10 @@ fn targets_of(node: &ManifestNode<'_>, name: &'static str, most: usize) -> Vec<T
         weighted += usize::from(weight.is_some());
         TargetModel {
             name: name.to_owned(),
-            weight: weight.map_or(1, |weight| weight.number(0..=MOST_WEIGHT)),
+            weight: weight.map_or(1, |weight| weight.number(0..=WEIGHT_MAX)),
         }
     };
-    let targets: Vec<_> = node.items(most).into_iter().map(target).collect();
+    let targets: Vec<_> = node.items(limit).into_iter().map(target).collect();
     if weighted > 0 && weighted < targets.len() {
         node.wrong("some targets have a weight and some have none; accepted: all or none");
     } else if weighted > 0 && targets.iter().all(|target| target.weight == 0) {

@@ -14,13 +14,13 @@ use hyper_util::rt::TokioIo;
 use super::{EngineLoad, LoadMistake, ScrapeSettings, text};
 use crate::PoolEndpoint;
 
-/// Room for an answer's head, and for the piece of its body that is read at once.
+/// The read buffer. It bounds the response head and each chunk of the body.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The longest answer; a longer one is refused.
-const ANSWER_BYTES: usize = 4 << 20;
+/// Longer responses are rejected.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// Asks one engine for its metrics, over a connection that stays open.
+/// Scrapes one engine over a persistent connection.
 pub(super) struct Fetcher {
     pub(super) endpoint: Arc<PoolEndpoint>,
     connection: Option<SendRequest<Empty<Bytes>>>,
@@ -51,7 +51,7 @@ impl Fetcher {
         authorization: Option<HeaderValue>,
     ) -> Result<EngineLoad, LoadMistake> {
         let asked_at = Instant::now();
-        // It is kept only after a whole answer.
+        // The connection is put back only after a complete response.
         let kept = self.connection.take().filter(SendRequest::is_ready);
         let mut connection = match kept {
             Some(connection) => connection,
@@ -72,9 +72,9 @@ impl Fetcher {
                 status: response.status().as_u16(),
             });
         }
-        let body = Limited::new(response.into_body(), ANSWER_BYTES);
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
         let body = body.collect().await.map_err(|error| {
-            let limit_bytes = ANSWER_BYTES;
+            let limit_bytes = RESPONSE_BYTES_MAX;
             match error.downcast::<LengthLimitError>() {
                 Ok(_) => LoadMistake::TooLong { limit_bytes },
                 Err(error) => LoadMistake::Body(error),
@@ -95,7 +95,7 @@ async fn connect(endpoint: &PoolEndpoint) -> Result<SendRequest<Empty<Bytes>>, L
         .handshake(TokioIo::new(stream))
         .await
         .map_err(LoadMistake::Head)?;
-    // Ends with `requests`.
+    // The task ends when `requests` is dropped.
     tokio::spawn(connection);
     Ok(requests)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Why a scrape gave no load. All of them are tried again at the next interval.
+/// Why a scrape failed. Every failure is retried.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadMistake {
     #[error("the address cannot be asked over HTTP: give the endpoint one without a zone")]
@@ -11,7 +11,7 @@ pub enum LoadMistake {
     Connect(#[source] std::io::Error),
     #[error("no complete answer within {after:?}")]
     TimedOut { after: Duration },
-    /// What came is not HTTP, or ended before its head was complete.
+    /// The response is not HTTP, or ended within its head.
     #[error("the answer is not HTTP/1.1")]
     Head(#[source] hyper::Error),
     #[error("the answer broke off")]

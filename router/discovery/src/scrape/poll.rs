@@ -20,10 +20,10 @@ use super::{EngineLoad, LoadMistake, ScrapeMistake, ScrapeSettings};
 use crate::endpoint::BaseUrl;
 use crate::{PoolEndpoint, PoolView};
 
-/// So many failures in a row are logged; fewer are only counted.
+/// A failure is logged after this many in a row. Earlier ones are only counted.
 const LOGGED_AFTER: u32 = 3;
-/// Endpoints that fail are asked at least this often.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The longest backoff for a failing endpoint.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How often the file of the engines' key is read.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -38,16 +38,16 @@ struct ScrapeContext {
     settings: ScrapeSettings,
     authorization: ArcSwapOption<HeaderValue>,
     loads: Arc<Loads>,
-    /// Permits for endpoints that answered the last time, or were never asked.
-    answering: Semaphore,
-    /// Permits for the others, which may take the whole timeout each.
+    /// Permits for endpoints whose last scrape succeeded, and for new ones.
+    healthy: Semaphore,
+    /// Permits for failing endpoints, each of which may take the whole timeout.
     failing: Semaphore,
 }
 
 type Polls = HashMap<SocketAddr, (BaseUrl, AbortOnDropHandle<()>)>;
 
 impl Scraper {
-    /// Asks nobody yet: [`run`](Self::run) does.
+    /// Scraping starts with [`run`](Self::run).
     pub fn new(
         settings: ScrapeSettings,
         pool: watch::Receiver<Arc<PoolView>>,
@@ -57,7 +57,7 @@ impl Scraper {
             settings,
             authorization: ArcSwapOption::empty(),
             loads: Arc::new(Loads::new(settings.stale_after)),
-            answering: Semaphore::new(settings.concurrency),
+            healthy: Semaphore::new(settings.concurrency),
             failing: Semaphore::new(settings.concurrency),
         });
         Ok(Self {
@@ -67,20 +67,18 @@ impl Scraper {
         })
     }
 
-    /// Sends engines the API key of a file, which is read again when it changes.
+    /// Sends engines the API key in this file. The file is reloaded periodically.
     #[must_use]
     pub fn with_key_file(mut self, path: Option<PathBuf>) -> Self {
         self.key_file = path;
         self
     }
 
-    /// Where the loads can be read.
     pub fn loads(&self) -> Arc<Loads> {
         Arc::clone(&self.shared.loads)
     }
 
-    /// Keeps asking until `stop`. Goes on with the last view when nobody keeps
-    /// the pool up to date any more.
+    /// Scrapes until `stop`. Continues with the last view if the pool's source stops.
     pub async fn run(self, stop: CancellationToken) {
         let Self {
             mut pool,
@@ -102,7 +100,7 @@ impl Scraper {
                 shared.follow_key(path).await;
             }
         };
-        // The polls end with their handles.
+        // Dropping the future aborts the polls.
         stop.run_until_cancelled(async { tokio::join!(follow_key, follow_pool) })
             .await;
     }
@@ -164,12 +162,12 @@ async fn read_key(path: &Path) -> std::io::Result<HeaderValue> {
     Ok(value)
 }
 
-/// Asks one endpoint, again and again.
+/// The scrape loop of one endpoint.
 struct Poll {
     fetcher: Fetcher,
     shared: Arc<ScrapeContext>,
     slot: Arc<LoadSlot>,
-    /// The kind of failure that the log names last.
+    /// The kind of failure that was logged last.
     logged_failure: Option<&'static str>,
     logged_stale: bool,
 }
@@ -179,7 +177,7 @@ impl Poll {
         let shared = Arc::clone(&self.shared);
         loop {
             let permits = match self.slot.failures() {
-                0 => &shared.answering,
+                0 => &shared.healthy,
                 _ => &shared.failing,
             };
             let Ok(permit) = permits.acquire().await else {
@@ -195,7 +193,7 @@ impl Poll {
         }
     }
 
-    /// Once per change: an engine that is away must not fill the log.
+    /// Logs only changes, so that an unreachable engine does not flood the log.
     fn log(&mut self, outcome: &Result<EngineLoad, LoadMistake>) {
         let PoolEndpoint { name, address, .. } = &*self.fetcher.endpoint;
         let failures = self.slot.failures();
@@ -220,9 +218,9 @@ impl Poll {
     }
 }
 
-/// The interval, doubled for every failure up to a limit, give or take a fifth.
+/// The interval, doubled for every failure up to a limit, with 20% jitter.
 fn pause(interval: Duration, failures: u32) -> Duration {
-    let (min, max) = (interval, LONGEST_PAUSE.max(interval));
+    let (min, max) = (interval, BACKOFF_MAX.max(interval));
     let pause = Backoff { min, max }.longest(failures.saturating_add(1));
     pause.mul_f64(rand::random_range(0.8..1.2))
 }

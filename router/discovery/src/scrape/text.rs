@@ -10,16 +10,16 @@ use router_picker::{DecodeSpeed, Load};
 
 use super::{EngineLoad, LoadMistake};
 
-/// A share of the cache may be a little above 1; what is further off is no share.
+/// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
 const USAGE_MAX: f64 = 1.5;
 
-/// Ended requests that say how long a usual reply is.
+/// The finished requests needed to estimate the mean reply length.
 const REPLIES_MIN: f64 = 16.0;
 
-/// Prometheus clients have it, unless several processes share their metrics.
+/// Prometheus clients export this metric, except in multi-process mode.
 const PROCESS_START: &[u8] = b"process_start_time_seconds ";
 
-/// What vLLM calls the metrics that are read.
+/// vLLM's names of the metrics that are read.
 const VLLM: [&str; 7] = [
     "vllm:num_requests_waiting",
     "vllm:num_requests_running",
@@ -31,7 +31,7 @@ const VLLM: [&str; 7] = [
     "vllm:e2e_request_latency_seconds_count",
 ];
 
-/// What SGLang calls the same. It has one name for the cache's usage.
+/// SGLang's names, in the same order. It has only one name for cache usage.
 const SGLANG: [&str; 7] = [
     "sglang:num_queue_reqs",
     "sglang:num_running_reqs",
@@ -42,7 +42,7 @@ const SGLANG: [&str; 7] = [
     "sglang:e2e_request_latency_seconds_count",
 ];
 
-/// What the metrics of an engine say that was asked at `sampled_at`.
+/// Parses the metrics of an engine that was scraped at `sampled_at`.
 pub(super) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, LoadMistake> {
     let [mut vllm, mut sglang] = [VLLM, SGLANG].map(|names| names.map(Metric::new));
     let mut process_start_ms = None;
@@ -66,8 +66,8 @@ pub(super) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, LoadM
             metric.add(rest);
         }
     }
-    let is_there = |metrics: &[Metric]| metrics[..3].iter().any(|metric| metric.series > 0);
-    let metrics = if is_there(&sglang) && !is_there(&vllm) {
+    let is_present = |metrics: &[Metric]| metrics[..3].iter().any(|metric| metric.series > 0);
+    let metrics = if is_present(&sglang) && !is_present(&vllm) {
         sglang
     } else {
         vllm
@@ -82,13 +82,13 @@ pub(super) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, LoadM
         replies,
     ] = metrics;
     let first_rank = running.first_rank;
-    // More than u32 holds is its maximum.
+    // The casts saturate.
     let (waiting, running) = (waiting.sum()? as u32, running.sum()? as u32);
     let usage = if usage.series > 0 { usage } else { older_usage };
     let kv_usage = match usage.series {
-        // The queues say more than nothing.
+        // The queue lengths are useful even without cache usage.
         0 => 0.0,
-        // The ranks' caches are of one size, so the mean is the share of them all.
+        // All ranks have caches of the same size, so the mean is the overall usage.
         ranks => usage.sum()? / f64::from(ranks),
     };
     if kv_usage > USAGE_MAX {
@@ -97,7 +97,8 @@ pub(super) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, LoadM
     let reply_tokens = if replies.sum < REPLIES_MIN || tokens.sum == 0.0 {
         0.0
     } else {
-        // Those that run have made some of these tokens. A reply's first one is not among them.
+        // Running requests produced some of these tokens. The histogram omits each reply's first
+        // token.
         1.0 + tokens.sum / (replies.sum + f64::from(running))
     };
     Ok(EngineLoad {
@@ -122,7 +123,7 @@ struct Metric {
     name: &'static str,
     series: u32,
     sum: f64,
-    wrong: bool,
+    is_invalid: bool,
     first_rank: Option<u32>,
 }
 
@@ -151,7 +152,7 @@ impl Metric {
         self.first_rank = [self.first_rank, rank].into_iter().flatten().min();
         match value.and_then(number::<f64>).filter(|value| *value >= 0.0) {
             Some(value) => self.sum += value,
-            None => self.wrong = true,
+            None => self.is_invalid = true,
         }
     }
 
@@ -159,7 +160,7 @@ impl Metric {
         let metric = self.name;
         if self.series == 0 {
             Err(LoadMistake::Missing { metric })
-        } else if self.wrong || !self.sum.is_finite() {
+        } else if self.is_invalid || !self.sum.is_finite() {
             Err(LoadMistake::Value { metric })
         } else {
             Ok(self.sum)
@@ -167,15 +168,15 @@ impl Metric {
     }
 }
 
-/// The first word as a number: the time of a sample may follow its value.
+/// The first word as a number: a timestamp may follow a sample's value.
 fn number<T: FromStr>(text: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(text).ok()?;
     text.split_ascii_whitespace().next()?.parse().ok()
 }
 
-/// Shows each label's name and value, as it is written, of `{name="value",...}`. Gives what
-/// follows them; `None` if they are broken.
-fn labels(text: &[u8], mut show: impl FnMut(&[u8], &[u8])) -> Option<&[u8]> {
+/// Calls `visit` with the name and raw value of each label in `{name="value",...}`. Returns the
+/// text after the labels, or `None` if they are malformed.
+fn labels(text: &[u8], mut visit: impl FnMut(&[u8], &[u8])) -> Option<&[u8]> {
     let Some(mut rest) = text.strip_prefix(b"{") else {
         return Some(text);
     };
@@ -193,7 +194,7 @@ fn labels(text: &[u8], mut show: impl FnMut(&[u8], &[u8])) -> Option<&[u8]> {
             escaped = *byte == b'\\' && !escaped;
             is_end
         })?;
-        show(name, &value[..end]);
+        visit(name, &value[..end]);
         rest = value[end + 1..].trim_ascii_start();
         rest = rest.strip_prefix(b",").unwrap_or(rest);
     }

@@ -35,7 +35,7 @@ pub(crate) struct Store {
     pub(crate) version: u64,
     objects: BTreeMap<(String, String, String), Value>,
     pub(crate) log: Vec<Entry>,
-    /// Watches from before this version are told that it is gone.
+    /// Watches from before this version get 410 Gone.
     pub(crate) oldest: u64,
     installed: BTreeSet<String>,
     forbidden: BTreeSet<String>,
@@ -136,7 +136,7 @@ impl ApiServer {
         self.runtime = Some(runtime);
     }
 
-    /// Looks without waking the watches.
+    /// Reads the state without notifying the watches.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Store) -> T) -> T {
         read(&self.shared.store())
     }

@@ -4,8 +4,7 @@ use serde_json::json;
 
 use crate::world::{NAMESPACE, STABLE_POOLS, World, pod, pool};
 
-/// A pod that comes and goes departs; whatever had departed before it would have
-/// been told before it.
+/// Adds and removes a pod and waits for its departure. Any earlier departure would arrive first.
 async fn nothing_departed_before(world: &mut World, name: &str) {
     world.server.apply(pod(name, "10.9.9.9", true, "qwen"));
     world

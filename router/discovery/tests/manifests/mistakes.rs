@@ -1,4 +1,4 @@
-//! Every mistake that a manifest can have, each with the words it is told in.
+//! Every mistake that a manifest can have, with its message.
 
 use super::folder::Folder;
 use router_discovery::{FileSettings, Origin, follow_files};
@@ -62,7 +62,7 @@ async fn without_a_mistake_all_of_it_is_read() {
     assert_eq!(told(STABLE).await, "no mistake");
 }
 
-/// One change, and what must be told of it.
+/// One change, and the message that it must cause.
 async fn each(text: &str, changes: &[(&str, &str, &str)]) {
     for (from, to, expected) in changes {
         assert!(text.contains(from), "{from} is in the text");
@@ -335,10 +335,10 @@ async fn mistakes_of_all_files_are_told_at_once() {
     );
     folder.write("c.yaml", "not: [yaml");
     let error = follow_files(folder.settings()).await.expect_err("three");
-    let told: Vec<String> = error.told().iter().map(ToString::to_string).collect();
+    let told: Vec<String> = error.listed().iter().map(ToString::to_string).collect();
     assert_eq!(error.count(), 3, "{told:?}");
     let origins: Vec<(String, usize)> = error
-        .told()
+        .listed()
         .iter()
         .filter_map(|mistake| match &mistake.origin {
             Origin::File { path, document } => {

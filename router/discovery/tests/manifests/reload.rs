@@ -118,8 +118,8 @@ async fn an_endpoint_that_is_removed_departs_and_one_that_comes_back_does_not() 
     let gone = tokio::time::timeout(PATIENCE, departures.recv()).await;
     let gone = gone.expect("it departs").expect("the source runs");
     assert_eq!(gone.address.to_string(), "10.0.0.2:1");
-    // While the manifests are broken, nothing departs: the next one to be told is
-    // the one that is removed after they have been mended.
+    // Nothing departs while the manifests are invalid. The next departure is the endpoint that is
+    // removed after they are fixed.
     folder.write("e.yaml", "endpoints: gone");
     refused(&discovery, 1).await;
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1"]));

@@ -70,7 +70,7 @@ async fn a_file_that_is_written_again_and_again_is_told_and_never_taken_half_wri
     let settings = FileSettings {
         // Longer than a busy machine keeps the scribe from writing.
         settle: Duration::from_secs(3),
-        patience: Duration::from_secs(1),
+        settle_timeout: Duration::from_secs(1),
         ..settings(&folder)
     };
     let discovery = two_endpoints(&folder, settings).await;

@@ -1,4 +1,4 @@
-//! The file of clients.
+//! Parses the file of clients and looks clients up.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,10 +14,10 @@ pub(crate) struct Client {
 
 #[derive(Default)]
 pub(super) struct Clients {
-    /// By digest, so that the time of a comparison tells nothing of a token.
+    /// Keyed by digest, so that the timing of a lookup does not leak the token.
     by_token: HashMap<[u8; 32], Client>,
     by_certificate: HashMap<String, Client>,
-    /// As `NAMESPACE/NAME`.
+    /// Keyed by `NAMESPACE/NAME`.
     by_account: HashMap<String, Client>,
 }
 
@@ -77,7 +77,7 @@ impl Clients {
         self.by_account.get(account)
     }
 
-    /// The first of a certificate's names that is listed.
+    /// The client for the first listed name among a certificate's `names`.
     pub(super) fn with_certificate(&self, names: &[String]) -> Option<&Client> {
         names.iter().find_map(|name| self.by_certificate.get(name))
     }

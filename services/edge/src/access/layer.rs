@@ -14,7 +14,7 @@ use super::{AllowedClients, Denied};
 #[derive(Clone)]
 pub struct AccessLayer<R> {
     clients: AllowedClients,
-    /// Makes the answer.
+    /// Builds the response to a denied request.
     refusal: R,
 }
 
@@ -82,7 +82,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        // The clone has not been polled, this one is ready.
+        // Only `self` has been polled ready, so use it and leave the clone behind.
         let next = self.clone();
         let GuardedService { mut inner, layer } = std::mem::replace(self, next);
         Box::pin(async move {

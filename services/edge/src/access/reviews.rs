@@ -1,4 +1,4 @@
-//! Tokens of Kubernetes's service accounts, which somebody else has to check.
+//! A cache of Kubernetes token reviews, which map a token to its service account.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,14 +13,12 @@ use super::digest;
 /// Finds the service account that a token belongs to, as `NAMESPACE/NAME`; `None` if there is none.
 pub type AccountOfToken = Arc<dyn Fn(String) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
-/// How long a token that was found valid counts without another review.
-const VALID_PERIOD: Duration = Duration::from_secs(60);
-/// The same of one that was not.
-const INVALID_PERIOD: Duration = Duration::from_secs(10);
-/// Reviews remembered.
-const REVIEWS_MAX: usize = 1024;
-/// Reviews under way at a time.
-const CONCURRENCY_MAX: usize = 8;
+/// How long the review of a valid token is cached.
+const VALID_TTL: Duration = Duration::from_secs(60);
+/// How long the review of an invalid token is cached.
+const INVALID_TTL: Duration = Duration::from_secs(10);
+const CACHED_REVIEWS_MAX: usize = 1024;
+const CONCURRENT_REVIEWS_MAX: usize = 8;
 
 pub(super) struct Reviews {
     account_of_token: AccountOfToken,
@@ -38,18 +36,18 @@ impl Reviews {
         Self {
             account_of_token,
             by_token: Mutex::default(),
-            permits: Semaphore::new(CONCURRENCY_MAX),
+            permits: Semaphore::new(CONCURRENT_REVIEWS_MAX),
         }
     }
 
-    /// Whether the token needs no review now.
+    /// Whether an unexpired review of the token is cached.
     pub(super) fn is_reviewed(&self, token: &[u8]) -> bool {
         let by_token = self.by_token.lock();
         let review = by_token.get(&digest(token));
         review.is_some_and(|review| review.valid_until > Instant::now())
     }
 
-    /// The account that the last review has found.
+    /// The account from the token's last review, even if that review has expired.
     pub(super) fn account(&self, token: &[u8]) -> Option<String> {
         self.by_token.lock().get(&digest(token))?.account.clone()
     }
@@ -62,19 +60,19 @@ impl Reviews {
             return;
         }
         let account = (self.account_of_token)(token).await;
-        let period = match account {
-            Some(_) => VALID_PERIOD,
-            None => INVALID_PERIOD,
+        let ttl = match account {
+            Some(_) => VALID_TTL,
+            None => INVALID_TTL,
         };
         let now = Instant::now();
         let mut by_token = self.by_token.lock();
-        if by_token.len() >= REVIEWS_MAX {
+        if by_token.len() >= CACHED_REVIEWS_MAX {
             by_token.retain(|_, review| review.valid_until > now);
         }
-        if by_token.len() >= REVIEWS_MAX {
+        if by_token.len() >= CACHED_REVIEWS_MAX {
             by_token.clear();
         }
-        let valid_until = now + period;
+        let valid_until = now + ttl;
         by_token.insert(
             key,
             Review {

@@ -1,4 +1,4 @@
-//! Bearer tokens: those that requests bring, and the one that this process sends.
+//! Bearer tokens of incoming and outgoing requests.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
-/// Tokens of Kubernetes are replaced long before they end.
-const REFRESH: Duration = Duration::from_secs(10);
+/// Kubernetes rotates tokens long before they expire, so this is often enough.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The token of `Authorization: Bearer TOKEN`.
 #[must_use]
@@ -22,7 +22,7 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
-/// What secrets are compared by. White space around them does not count.
+/// The SHA-256 digest by which secrets are compared. Surrounding white space is ignored.
 #[must_use]
 pub fn digest(secret: &[u8]) -> [u8; 32] {
     Sha256::digest(secret.trim_ascii()).into()
@@ -52,11 +52,11 @@ impl TokenFile {
         }
     }
 
-    /// The value of `Authorization`. While the file cannot be read, its last token is sent; `None`
-    /// if there was none.
+    /// The value of `Authorization`. The last token stays in use while the file is unreadable.
+    /// `None` if no token was ever read.
     pub fn header(&self) -> Option<HeaderValue> {
         let mut last = self.last.lock();
-        if last.read_at.is_none_or(|at| at.elapsed() > REFRESH) {
+        if last.read_at.is_none_or(|at| at.elapsed() > RELOAD_INTERVAL) {
             last.read_at = Some(Instant::now());
             match self.read() {
                 Ok(header) => {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 use tokio::net::TcpListener;
 
-use super::units::Parsed;
+use super::units::ParseVisitor;
 
 /// `host:port`. An empty host or `*` means every interface, IPv4 and IPv6; port 0 lets the system
 /// choose.
@@ -34,14 +34,14 @@ impl ListenAddress {
         Self { host, port }
     }
 
-    /// `port` on the loopback interface; what tests use, with port 0.
+    /// `port` on the loopback interface.
     #[must_use]
     pub fn loopback(port: u16) -> Self {
         let host = "127.0.0.1".to_owned();
         Self { host, port }
     }
 
-    /// The port asked for; 0 where the system chooses.
+    /// The configured port. 0 lets the system choose.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
@@ -108,7 +108,7 @@ impl Serialize for ListenAddress {
 
 impl<'de> Deserialize<'de> for ListenAddress {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Parsed {
+        deserializer.deserialize_any(ParseVisitor {
             want: "host:port, such as 0.0.0.0:8090, [::]:8090 or :8090",
             parse: Self::parse,
         })

@@ -11,7 +11,7 @@ use super::sources::MAX_DEPTH;
 pub(super) struct KeyPath(Vec<String>);
 
 impl KeyPath {
-    /// The path that names nothing: the configuration as a whole.
+    /// The empty path, which stands for the whole configuration.
     pub(super) fn root() -> Self {
         Self::default()
     }
@@ -27,7 +27,7 @@ impl KeyPath {
         &self.0
     }
 
-    /// All paths from this one up to, but without, the root.
+    /// This path and its ancestors, innermost first, without the root.
     pub(super) fn with_ancestors(&self) -> impl Iterator<Item = Self> + '_ {
         (1..=self.0.len())
             .rev()
@@ -46,7 +46,6 @@ impl KeyPath {
 }
 
 impl FromStr for KeyPath {
-    /// What is wrong.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {

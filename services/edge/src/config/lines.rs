@@ -1,7 +1,7 @@
-//! On which line of a YAML text a setting stands.
+//! Finds the line of a setting in a YAML text.
 //!
-//! A parsed tree knows no lines, but the parser adds its position to any error raised inside it. So
-//! the text is walked once more, and the wanted key is refused. Only mistakes pay for that.
+//! A parsed tree has no line numbers, but the parser adds its position to every error. So the text
+//! is parsed again by a visitor that fails at the wanted key. This only happens for mistakes.
 
 use std::fmt;
 
@@ -9,8 +9,8 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 
 use super::key_path::KeyPath;
 
-/// Marks the error that says where the key is; other errors are of texts that do not have it.
-const HERE: &str = "(the wanted key)";
+/// Marks the deliberate error at the wanted key. Any other error means that the key is absent.
+const FOUND_MARKER: &str = "(the wanted key)";
 
 /// The 1-based line of the key at `path`, or of the nearest section above it if `or_above`.
 pub(super) fn line_of(text: &str, path: &KeyPath, or_above: bool) -> Option<usize> {
@@ -18,15 +18,15 @@ pub(super) fn line_of(text: &str, path: &KeyPath, or_above: bool) -> Option<usiz
         .take(if or_above { usize::MAX } else { 1 })
         .find_map(|candidate| {
             let seek = Seek(candidate.keys());
-            let refused = seek.deserialize(serde_yaml_ng::Deserializer::from_str(text));
-            let error = refused
+            let parsed = seek.deserialize(serde_yaml_ng::Deserializer::from_str(text));
+            let error = parsed
                 .err()
-                .filter(|error| error.to_string().contains(HERE))?;
+                .filter(|error| error.to_string().contains(FOUND_MARKER))?;
             error.location().map(|location| location.line())
         })
 }
 
-/// Walks to the keys, and refuses what is there.
+/// Descends along the keys and fails at the value that they lead to.
 struct Seek<'a>(&'a [String]);
 
 impl<'de> DeserializeSeed<'de> for Seek<'_> {
@@ -34,7 +34,7 @@ impl<'de> DeserializeSeed<'de> for Seek<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match self.0 {
-            [] => deserializer.deserialize_any(Refuse),
+            [] => deserializer.deserialize_any(RejectAny),
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -69,7 +69,7 @@ impl<'de> Visitor<'de> for Seek<'_> {
     }
 }
 
-/// Whether a key is the first of the wanted ones. Refuses the last.
+/// Reads a key and returns whether it is the next one on the path. Fails at the path's last key.
 struct SeekKey<'a>(&'a [String]);
 
 impl<'de> DeserializeSeed<'de> for SeekKey<'_> {
@@ -89,21 +89,21 @@ impl Visitor<'_> for SeekKey<'_> {
 
     fn visit_str<E: Error>(self, key: &str) -> Result<bool, E> {
         match self.0 {
-            [last] if last == key => Err(E::custom(HERE)),
+            [last] if last == key => Err(E::custom(FOUND_MARKER)),
             [first, ..] => Ok(first == key),
             [] => Ok(false),
         }
     }
 }
 
-/// Takes nothing, and so has the parser say where it is.
-struct Refuse;
+/// Rejects every value, which makes the parser report its position.
+struct RejectAny;
 
-impl Visitor<'_> for Refuse {
+impl Visitor<'_> for RejectAny {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(HERE)
+        f.write_str(FOUND_MARKER)
     }
 }
 

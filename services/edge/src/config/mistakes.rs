@@ -1,4 +1,4 @@
-//! Everything that is wrong with a configuration, said at once.
+//! Collects the mistakes of a configuration, so that all are reported at once.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -24,15 +24,15 @@ pub enum Origin {
 pub struct Mistake {
     /// The setting, `section.key`; empty for the file as a whole.
     pub path: String,
-    /// What was seen there. Never a secret: it goes to the terminal.
+    /// The wrong value. Must not be a secret, because it is printed.
     pub saw: String,
-    /// What would be accepted, or how to mend it.
+    /// The accepted values, or how to fix the mistake.
     pub want: String,
-    /// Where the value came from, where that is known.
     pub origin: Option<Origin>,
 }
 
-/// Collects mistakes, so that a check can go on after the first. As an error there is at least one.
+/// A list of mistakes, so that a check can continue after the first. Never empty when returned as
+/// an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mistakes {
     list: Vec<Mistake>,
@@ -44,7 +44,7 @@ impl Mistakes {
         Self::default()
     }
 
-    /// Notes that the setting at `path` holds `saw` where `want` is needed.
+    /// Records that the setting at `path` is `saw` but must be `want`.
     pub fn push(
         &mut self,
         path: impl Into<String>,
@@ -59,8 +59,8 @@ impl Mistakes {
         });
     }
 
-    /// Notes what `check` finds in `section`. There keys are named without the section, and the
-    /// section itself by an empty key.
+    /// Runs `check` and prefixes the paths of its mistakes with `section`. An empty path stands for
+    /// the section itself.
     pub fn below<T>(
         &mut self,
         section: impl fmt::Display,
@@ -118,7 +118,7 @@ impl Mistakes {
         Err(self.sorted())
     }
 
-    /// In the order of the file, then of the other sources.
+    /// Sorts by source: the file by line, then the environment, the command line and defaults.
     pub(super) fn sorted(mut self) -> Self {
         self.list.sort_by_key(|mistake| match &mistake.origin {
             Some(Origin::File { line, .. }) => (0, line.unwrap_or(0)),

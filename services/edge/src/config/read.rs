@@ -1,7 +1,7 @@
-//! Reads a tree of settings to its end, however much of it is wrong.
+//! Deserializes a tree of settings and collects all its mistakes.
 //!
-//! serde stops at the first mistake. Each one is noted and taken out of the tree, so that its
-//! default stands in its place, and the tree is read again.
+//! serde stops at the first mistake. So each wrong value is recorded and removed from the tree, its
+//! default applies, and the tree is deserialized again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +13,18 @@ use super::key_path::KeyPath;
 use super::mistakes::Mistakes;
 use super::sources::NO_BREAK_SPACE;
 
-/// After so many wrong values a file is no configuration of ours.
+/// Deserialization gives up after this many attempts: such a file is not a KVAtlas configuration.
 const MISTAKES_MAX: usize = 200;
 
-/// The longest piece of a value that a message repeats.
+/// The longest part of a value that a message quotes.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// The settings, as far as they can be made. Everything wrong is in `mistakes`. `typed` are the
-/// texts of values from the environment and the command line.
+/// The settings, with defaults in place of wrong values, or `None` if they cannot be built.
+/// `raw_texts` holds the values from the environment and the command line as they were written.
 pub(super) fn read_all<T: DeserializeOwned>(
     tree: Value,
     defaults: &Value,
-    mut typed: BTreeMap<KeyPath, String>,
+    mut raw_texts: BTreeMap<KeyPath, String>,
     mistakes: &mut Mistakes,
 ) -> Option<T> {
     let mut remaining = Remaining {
@@ -36,51 +36,51 @@ pub(super) fn read_all<T: DeserializeOwned>(
             Ok(settings) => return Some(settings),
             Err(error) => error,
         };
-        let place = remaining.place(error.path());
+        let setting = remaining.locate(error.path());
         let message = error.into_inner().to_string();
         let want = message.rsplit_once(", expected ").map(|(_, want)| want);
-        if let Some(value) = remaining.at_mut(&place)
-            && let Some(text) = typed.remove(&place.original)
-            && let Some(meant) = retyped(value, text, want)
+        if let Some(value) = remaining.at_mut(&setting)
+            && let Some(text) = raw_texts.remove(&setting.original)
+            && let Some(coerced) = coerce(value, text, want)
         {
-            *value = meant;
+            *value = coerced;
             continue;
         }
         let mut report = |path: &KeyPath, saw: String, want: String| {
             mistakes.push(path.to_string(), saw, want);
         };
         if let Some(field) = message.strip_prefix("missing field ") {
-            // Reported already if it was there and wrong.
-            let missing = place.original.child(field.trim_matches('`'));
+            // A field that was removed for a wrong value has been reported already.
+            let missing = setting.original.child(field.trim_matches('`'));
             if !remaining.removed.contains(&missing) {
                 let want = "a value: it has no default".to_owned();
                 report(&missing, "nothing".to_owned(), want);
             }
         } else if message.starts_with("unknown field ") {
-            let key = place.original.keys().last().map_or("", String::as_str);
+            let key = setting.original.keys().last().map_or("", String::as_str);
             let known = names_in(want.unwrap_or_default());
             let saw = match key.starts_with('\u{a0}') {
                 true => NO_BREAK_SPACE,
                 false => "an unknown key",
             };
             let want = hint(key.trim_start(), &known, defaults);
-            report(&place.original, saw.to_owned(), want);
+            report(&setting.original, saw.to_owned(), want);
         } else {
-            let value = remaining.at_mut(&place).map(|value| &*value);
+            let value = remaining.at_mut(&setting).map(|value| &*value);
             // `key:` with nothing after it means that the key is not given.
-            if place.current.is_empty() || value.is_some_and(|value| !value.is_null()) {
+            if setting.current.is_empty() || value.is_some_and(|value| !value.is_null()) {
                 let want = in_words(want.unwrap_or(&message));
-                report(&place.original, shown(value), want);
+                report(&setting.original, shown(value), want);
             }
         }
-        if !remaining.remove(place) {
+        if !remaining.remove(setting) {
             return None;
         }
     }
     None
 }
 
-/// The tree without what was wrong.
+/// The tree without the wrong values found so far.
 struct Remaining {
     tree: Value,
     removed: BTreeSet<KeyPath>,
@@ -89,37 +89,37 @@ struct Remaining {
 struct SettingPath {
     /// Keys and positions in the remaining tree.
     current: Vec<Segment>,
-    /// As the user wrote it: elements of lists keep their numbers.
+    /// The path as the user wrote it: list indexes still count removed elements.
     original: KeyPath,
 }
 
 impl Remaining {
-    fn place(&self, path: &Path) -> SettingPath {
-        let mut place = SettingPath {
+    fn locate(&self, path: &Path) -> SettingPath {
+        let mut setting = SettingPath {
             current: Vec::new(),
             original: KeyPath::root(),
         };
         for segment in path {
             let original = match segment {
                 Segment::Seq { index } => {
-                    let is_left = |at: &usize| {
-                        let element = place.original.child(at.to_string());
+                    let is_kept = |at: &usize| {
+                        let element = setting.original.child(at.to_string());
                         !self.removed.contains(&element)
                     };
-                    let original = (0..).filter(is_left).nth(*index).unwrap_or(*index);
+                    let original = (0..).filter(is_kept).nth(*index).unwrap_or(*index);
                     original.to_string()
                 }
                 Segment::Map { key } => key.clone(),
                 Segment::Enum { .. } | Segment::Unknown => break,
             };
-            place.current.push(segment.clone());
-            place.original = place.original.child(original);
+            setting.current.push(segment.clone());
+            setting.original = setting.original.child(original);
         }
-        place
+        setting
     }
 
-    fn at_mut(&mut self, place: &SettingPath) -> Option<&mut Value> {
-        place
+    fn at_mut(&mut self, setting: &SettingPath) -> Option<&mut Value> {
+        setting
             .current
             .iter()
             .try_fold(&mut self.tree, |value, segment| match segment {
@@ -130,12 +130,12 @@ impl Remaining {
     }
 
     /// `false` if there is nothing to remove.
-    fn remove(&mut self, mut place: SettingPath) -> bool {
-        let Some(last) = place.current.pop() else {
+    fn remove(&mut self, mut setting: SettingPath) -> bool {
+        let Some(last) = setting.current.pop() else {
             return false;
         };
-        let original = place.original.clone();
-        let removed = match (self.at_mut(&place), last) {
+        let original = setting.original.clone();
+        let removed = match (self.at_mut(&setting), last) {
             (Some(Value::Mapping(section)), Segment::Map { key }) => section.remove(key).is_some(),
             (Some(Value::Sequence(list)), Segment::Seq { index }) if index < list.len() => {
                 list.remove(index);
@@ -148,8 +148,9 @@ impl Remaining {
     }
 }
 
-/// A variable has no type: 1.10 given for a text is that text, and `a,b` given for a list is one.
-fn retyped(value: &Value, text: String, want: Option<&str>) -> Option<Value> {
+/// Variables and flags are untyped. If serde wants a string, `1.10` is that string. If it wants a
+/// list, `a,b` has two elements.
+fn coerce(value: &Value, text: String, want: Option<&str>) -> Option<Value> {
     match (value, want?) {
         (Value::Number(_) | Value::Bool(_) | Value::Null, "a string" | "path string") => {
             Some(Value::String(text))
@@ -182,7 +183,7 @@ fn names_in(expected: &str) -> Vec<&str> {
     expected.split('`').skip(1).step_by(2).collect()
 }
 
-/// serde names Rust's types; an operator thinks in ranges.
+/// Rewrites serde's expectation, often a Rust type, in words for an operator.
 fn in_words(want: &str) -> String {
     let words = match want {
         "u8" => "a whole number from 0 to 255",
@@ -209,20 +210,20 @@ fn in_words(want: &str) -> String {
     words.to_owned()
 }
 
-/// What an unknown key was probably meant to be.
+/// Suggests the key that an unknown key probably stands for.
 fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
     let folded = key.to_lowercase().replace('-', "_");
-    let slips_max = (folded.chars().count() / 3).clamp(1, 3);
+    let distance_max = (folded.chars().count() / 3).clamp(1, 3);
     let nearest = known
         .iter()
         .map(|name| (strsim::damerau_levenshtein(&folded, name), name))
-        .filter(|(slips, _)| *slips <= slips_max)
-        .min_by_key(|(slips, _)| *slips);
+        .filter(|(distance, _)| *distance <= distance_max)
+        .min_by_key(|(distance, _)| *distance);
     if let Some((_, name)) = nearest {
         return format!("{name} (the nearest known key)");
     }
     let mut elsewhere = Vec::new();
-    collect_places(key, defaults, &KeyPath::root(), &mut elsewhere);
+    find_key(key, defaults, &KeyPath::root(), &mut elsewhere);
     match (elsewhere.as_slice(), known) {
         ([only], _) => format!("{only} (the same key, where it is known)"),
         (_, []) => "no keys here".to_owned(),
@@ -230,11 +231,11 @@ fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
     }
 }
 
-fn collect_places(key: &str, section: &Value, at: &KeyPath, found: &mut Vec<KeyPath>) {
+fn find_key(key: &str, section: &Value, at: &KeyPath, found: &mut Vec<KeyPath>) {
     for (name, value) in section.as_mapping().into_iter().flatten() {
         let Some(name) = name.as_str() else { continue };
         let path = at.child(name);
-        collect_places(key, value, &path, found);
+        find_key(key, value, &path, found);
         if name == key {
             found.push(path);
         }

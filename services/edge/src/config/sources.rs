@@ -1,4 +1,4 @@
-//! The three sources of settings, laid over each other.
+//! Merges the three sources of settings.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,7 +18,6 @@ use super::read::read_all;
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The deepest nesting of sections and lists.
 pub(super) const MAX_DEPTH: usize = 16;
-/// What the names of environment variables begin with.
 const ENV_PREFIX: &str = "KVATLAS__";
 
 /// Where settings come from. Later sources win: file, environment, overrides.
@@ -74,7 +73,7 @@ impl Sources {
         mut self,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Self {
-        // The order of variables in a process is no one's choice.
+        // The order of a process's variables is arbitrary, so sort them.
         let variables: BTreeMap<_, _> = variables.into_iter().collect();
         for (name, text) in variables {
             if let Some(keys) = name.strip_prefix(ENV_PREFIX) {
@@ -89,11 +88,11 @@ impl Sources {
         self
     }
 
-    /// Reads the configuration and lets `check` look at the relations between settings. `check`
-    /// also sees a configuration with mistakes, whose wrong settings then stand at their defaults.
+    /// Reads the configuration, then calls `check` to validate the relations between settings.
+    /// `check` also runs after mistakes, with defaults in place of the wrong values.
     ///
     /// # Errors
-    /// Everything that is wrong, at once, with where each setting came from.
+    /// All mistakes, each with the origin of its setting.
     pub fn load<T: DeserializeOwned + Serialize + Default>(
         &self,
         check: impl FnOnce(&T, &mut Mistakes),
@@ -101,26 +100,26 @@ impl Sources {
         let mut mistakes = Mistakes::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
         let (text, file) = self.read_file(&mut mistakes);
-        // What else seems to be missing may be in the file.
+        // Stop here: any setting that seems to be missing may be in the unreadable file.
         if !mistakes.is_empty() {
             return Err(mistakes.sorted());
         }
-        let mut tree = normal(file, &defaults);
-        let mut laid = BTreeMap::new();
+        let mut tree = normalise(file, &defaults);
+        let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
-            if let Some(path) = lay(&mut tree, setting, &mut mistakes) {
-                laid.insert(path, setting);
+            if let Some(path) = apply(&mut tree, setting, &mut mistakes) {
+                applied.insert(path, setting);
             }
         }
-        let typed = laid.iter();
-        let typed = typed.map(|(path, setting)| (path.clone(), setting.text.clone()));
-        let settings = read_all::<T>(tree.clone(), &defaults, typed.collect(), &mut mistakes);
+        let raw_texts = applied.iter();
+        let raw_texts = raw_texts.map(|(path, setting)| (path.clone(), setting.text.clone()));
+        let settings = read_all::<T>(tree.clone(), &defaults, raw_texts.collect(), &mut mistakes);
         if let Some(settings) = &settings {
             check(settings, &mut mistakes);
         }
         mistakes.locate(|path| {
             let path: KeyPath = path.parse().ok()?;
-            if let Some(setting) = path.with_ancestors().find_map(|above| laid.get(&above)) {
+            if let Some(setting) = path.with_ancestors().find_map(|above| applied.get(&above)) {
                 return Some(setting.origin.clone());
             }
             let file = self.file.clone()?;
@@ -160,7 +159,7 @@ impl Sources {
                 let want = "lines of the form key: value";
                 wrong("no section".to_owned(), want, None)
             }
-            Err(error) => match unseen(&text) {
+            Err(error) => match stray_characters(&text) {
                 Some((line, saw)) => wrong(saw.to_owned(), "valid YAML", Some(line)),
                 None => {
                     let line = error.location().map(|location| location.line());
@@ -171,9 +170,10 @@ impl Sources {
     }
 }
 
-/// What breaks a YAML text and cannot be seen in it, or comes with copied text; with its line.
+/// Finds characters that break YAML and are invisible or come from copy and paste. Returns the line
+/// number and a description.
 #[must_use]
-pub fn unseen(yaml: &str) -> Option<(usize, &'static str)> {
+pub fn stray_characters(yaml: &str) -> Option<(usize, &'static str)> {
     let what = |line: &str| {
         let start = line.trim_start();
         let indentation = &line[..line.len() - start.len()];
@@ -194,8 +194,9 @@ pub fn unseen(yaml: &str) -> Option<(usize, &'static str)> {
 
 pub(super) const NO_BREAK_SPACE: &str = "a no-break space where YAML wants an ordinary one";
 
-/// The tree with texts as keys. A list that is named with nothing after it is not given.
-fn normal(tree: Value, defaults: &Value) -> Value {
+/// Converts all keys to strings. Drops a list setting without a value (`key:`), so that its default
+/// applies.
+fn normalise(tree: Value, defaults: &Value) -> Value {
     let Value::Mapping(section) = tree else {
         return tree;
     };
@@ -210,14 +211,15 @@ fn normal(tree: Value, defaults: &Value) -> Value {
         };
         let default = defaults.get(&key).unwrap_or(&Value::Null);
         if !(value.is_null() && default.is_sequence()) {
-            normalised.insert(key.into(), normal(value, default));
+            normalised.insert(key.into(), normalise(value, default));
         }
     }
     Value::Mapping(normalised)
 }
 
-/// Puts a setting into the tree. The path, if it can stand there.
-fn lay(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option<KeyPath> {
+/// Writes a setting into the tree and returns its path. Records a mistake if the setting does not
+/// fit.
+fn apply(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option<KeyPath> {
     let mut wrong = |path: &str, saw: &str, want: &str| {
         mistakes.push_from(path, saw, want, setting.origin.clone());
         None
@@ -236,15 +238,15 @@ fn lay(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option<K
         let saw = "a setting below one that has none";
         return wrong(&path.to_string(), saw, "the path of a section");
     };
-    // What is not YAML, or too deep, is plain text.
+    // A value that is not valid YAML, or is nested too deeply, is taken as a string.
     *slot = match serde_yaml_ng::from_str(&setting.text) {
-        Ok(value) if depth(&value) <= MAX_DEPTH => normal(value, &Value::Null),
+        Ok(value) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
         _ => Value::String(setting.text.clone()),
     };
     Some(path.clone())
 }
 
-/// The place at `keys`, made if it is not there. A list can grow by one.
+/// The value at `keys`, created if it is missing. A list can grow by one element.
 fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
     let Some((key, below)) = keys.split_first() else {
         return Some(tree);
@@ -275,7 +277,7 @@ fn is_given(tree: &Value, path: &KeyPath) -> bool {
     found.is_some()
 }
 
-/// How many sections and lists stand inside each other.
+/// The nesting depth of sections and lists.
 fn depth(value: &Value) -> usize {
     match value {
         Value::Sequence(list) => 1 + list.iter().map(depth).max().unwrap_or(0),

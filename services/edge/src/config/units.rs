@@ -70,7 +70,6 @@ impl HumanDuration {
 }
 
 impl ByteSize {
-    /// This many times 1,048,576 bytes.
     #[must_use]
     pub const fn mib(count: u32) -> Self {
         Self((count as u64) << 20)
@@ -81,7 +80,7 @@ impl ByteSize {
         self.0
     }
 
-    /// The number of bytes, at most what this machine can address.
+    /// Saturates at `usize::MAX`.
     #[must_use]
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
@@ -145,7 +144,7 @@ impl Serialize for ByteSize {
 
 impl<'de> Deserialize<'de> for HumanDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Parsed {
+        deserializer.deserialize_any(ParseVisitor {
             want: "a duration with its unit, such as 500ms, 5s, 1m30s or 2h",
             parse: Self::parse,
         })
@@ -154,7 +153,7 @@ impl<'de> Deserialize<'de> for HumanDuration {
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Parsed {
+        deserializer.deserialize_any(ParseVisitor {
             want: "a number of bytes, such as 64MiB, 512KiB or 2GiB",
             parse: Self::parse,
         })
@@ -188,12 +187,12 @@ pub mod byte_size {
 }
 
 /// Reads a value that is written as text or as a whole number.
-pub(super) struct Parsed<T> {
+pub(super) struct ParseVisitor<T> {
     pub(super) want: &'static str,
     pub(super) parse: fn(&str) -> Option<T>,
 }
 
-impl<T> Visitor<'_> for Parsed<T> {
+impl<T> Visitor<'_> for ParseVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,5 +1,5 @@
-//! Bodies that say whether the connection waits for its client, and requests that have to arrive in
-//! time.
+//! Body wrappers that track whether a connection is waiting for its client, and that time out slow
+//! request bodies.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::{BoxError, HttpSettings};
 use crate::listener::ConnectionPermit;
 
-/// One request and its answer, as the connection's permit sees it.
+/// Reports the state of one request and its response to the connection's permit.
 pub(super) struct Exchange {
     permit: Arc<ConnectionPermit>,
     /// Whether the server has to act, not the client.
@@ -43,35 +43,42 @@ impl Drop for Exchange {
     }
 }
 
-/// The body of a request. Fails when all of it, or its next piece, is late.
+/// A request body that fails when the whole body, or its next chunk, is late.
 pub struct RequestBody {
     inner: Incoming,
     exchange: Arc<Exchange>,
-    whole: Duration,
-    piece: Duration,
-    end: Instant,
-    late: Pin<Box<Sleep>>,
+    body_timeout: Duration,
+    piece_timeout: Duration,
+    deadline: Instant,
+    timer: Pin<Box<Sleep>>,
 }
 
 impl RequestBody {
-    /// Its time begins now: the head is there.
+    /// Call when the request head has arrived: the timeouts start here.
     pub(super) fn new(inner: Incoming, exchange: Arc<Exchange>, settings: &HttpSettings) -> Self {
         exchange.set_busy(inner.is_end_stream());
-        let (whole, piece) = (settings.body_timeout, settings.piece_timeout);
+        let HttpSettings {
+            body_timeout,
+            piece_timeout,
+            ..
+        } = *settings;
         let now = Instant::now();
-        let end = now + whole;
+        let deadline = now + body_timeout;
         Self {
             inner,
             exchange,
-            whole,
-            piece,
-            end,
-            late: Box::pin(sleep_until(end.min(now + piece))),
+            body_timeout,
+            piece_timeout,
+            deadline,
+            timer: Box::pin(sleep_until(deadline.min(now + piece_timeout))),
         }
     }
 
-    fn too_late(&self) -> BoxError {
-        let (whole, piece) = (self.whole.as_millis(), self.piece.as_millis());
+    fn timed_out(&self) -> BoxError {
+        let (whole, piece) = (
+            self.body_timeout.as_millis(),
+            self.piece_timeout.as_millis(),
+        );
         let text = format!(
             "the body did not arrive in time: {whole} ms in all, {piece} ms for its next piece"
         );
@@ -89,18 +96,20 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
         match Pin::new(&mut this.inner).poll_frame(context) {
-            Poll::Pending => match this.late.as_mut().poll(context) {
-                Poll::Ready(()) => Poll::Ready(Some(Err(this.too_late()))),
+            Poll::Pending => match this.timer.as_mut().poll(context) {
+                Poll::Ready(()) => Poll::Ready(Some(Err(this.timed_out()))),
                 Poll::Pending => Poll::Pending,
             },
             Poll::Ready(Some(Ok(frame))) => {
                 let now = Instant::now();
                 if this.inner.is_end_stream() {
                     this.exchange.set_busy(true);
-                } else if now >= this.end {
-                    return Poll::Ready(Some(Err(this.too_late())));
+                } else if now >= this.deadline {
+                    return Poll::Ready(Some(Err(this.timed_out())));
                 } else {
-                    this.late.as_mut().reset(this.end.min(now + this.piece));
+                    this.timer
+                        .as_mut()
+                        .reset(this.deadline.min(now + this.piece_timeout));
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
@@ -121,8 +130,8 @@ impl Body for RequestBody {
     }
 }
 
-/// The body of an answer. The server is busy while the next piece is missing; otherwise the client
-/// has to read.
+/// A response body. The server counts as busy while the next chunk is pending. Otherwise the
+/// connection is waiting for the client to read.
 pub(super) struct ResponseBody<B> {
     inner: B,
     exchange: Arc<Exchange>,

@@ -1,19 +1,20 @@
-//! The older text format of Prometheus, for who does not ask for OpenMetrics: `promtool`, `curl`
-//! and some agents.
+//! The classic Prometheus text format, for clients that do not ask for OpenMetrics: `promtool`,
+//! `curl` and some agents.
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Units that this format's rules forbid. The same figures are there in seconds.
-const OTHER_UNITS: [&str; 2] = ["_milliseconds", "_ms"];
+/// Units that the Prometheus naming rules forbid. Such metrics are omitted: each has a counterpart
+/// in seconds.
+const FORBIDDEN_UNITS: [&str; 2] = ["_milliseconds", "_ms"];
 
 /// Converts what `prometheus-client` has written.
 pub(crate) fn from_openmetrics(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut help = "";
-    let mut is_left_out = false;
+    let mut is_omitted = false;
     for line in text.lines() {
         let Some(comment) = line.strip_prefix("# ") else {
-            if !is_left_out {
+            if !is_omitted {
                 plain.extend([line, "\n"]);
             }
             continue;
@@ -22,8 +23,8 @@ pub(crate) fn from_openmetrics(text: &str) -> String {
         match (words.next(), words.next(), words.next()) {
             (Some("HELP"), _, Some(text)) => help = text,
             (Some("TYPE"), Some(name), Some(kind)) => {
-                is_left_out = OTHER_UNITS.iter().any(|unit| name.ends_with(unit));
-                if is_left_out {
+                is_omitted = FORBIDDEN_UNITS.iter().any(|unit| name.ends_with(unit));
+                if is_omitted {
                     continue;
                 }
                 // OpenMetrics names families, this format names their samples.

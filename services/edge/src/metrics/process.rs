@@ -1,4 +1,4 @@
-//! The process as the system sees it, read when someone asks.
+//! Process metrics, read from `/proc` on each scrape.
 //!
 //! Names and units are those that all Prometheus clients use.
 
@@ -11,8 +11,8 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-/// Linux counts a process's CPU time in hundredths of a second towards user
-/// space on every architecture that Rust builds for.
+/// `USER_HZ`: Linux reports CPU time in hundredths of a second on every architecture that Rust
+/// supports.
 const TICKS_PER_SEC: f64 = 100.0;
 
 #[derive(Debug)]

@@ -1,20 +1,20 @@
-//! What to do about connections that fail because of TLS. Transports say what happened only in
-//! words.
+//! Advice for connections that fail because of TLS. It matches on error texts, because the
+//! transports offer nothing else.
 
-/// What a caller's settings of TLS are called.
+/// The names of the caller's TLS settings, as the advice quotes them.
 #[derive(Clone, Copy, Debug)]
 pub struct TlsSettingNames {
-    /// What turns TLS on.
+    /// The setting that turns TLS on.
     pub tls: &'static str,
-    /// The file of the authority that servers' certificates have to be of.
+    /// The setting for the authority that issues server certificates.
     pub authority: &'static str,
-    /// The certificate that is shown to servers.
+    /// The setting for the client certificate.
     pub certificate: &'static str,
 }
 
-/// What a connection ends with if only one end uses TLS, or if the server refuses the certificate
-/// of its client.
-const HUNG_UP: [&str; 9] = [
+/// Error texts that occur when only one end uses TLS, or when the server rejects the client
+/// certificate.
+const DISCONNECT_ERRORS: [&str; 9] = [
     "h2 protocol error",
     "http2 error",
     "frame with invalid size",
@@ -27,7 +27,7 @@ const HUNG_UP: [&str; 9] = [
 ];
 
 impl TlsSettingNames {
-    /// The text of an error with its causes, followed by what to do if TLS may be the reason.
+    /// Appends advice to `text`, an error with its causes, if TLS may be the reason.
     #[must_use]
     pub fn explain(&self, text: &str, is_encrypted: bool) -> String {
         match self.advice(text, is_encrypted) {
@@ -66,7 +66,7 @@ impl TlsSettingNames {
                 .to_owned()
         } else if has(&["certificate expired", "certificate: expired"]) {
             "the server's certificate has ended: replace it there".to_owned()
-        } else if has(&["timed out"]) || !has(&HUNG_UP) {
+        } else if has(&["timed out"]) || !has(&DISCONNECT_ERRORS) {
             return None;
         } else if is_encrypted {
             format!("does the server accept this client's certificate? see {certificate}")

@@ -1,4 +1,4 @@
-//! TLS of the connections that a process opens to others of ours.
+//! Client TLS for connections to other KVAtlas processes.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -35,13 +35,15 @@ pub fn system_authorities() -> &'static [CertificateDer<'static>] {
 /// Files in PEM form. Changed ones are used from the next connection on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTls {
-    /// Servers need a certificate of this authority. `None`: of one that the system trusts.
+    /// The authority that must have issued server certificates. `None` trusts the system's
+    /// authorities.
     pub authority: Option<PathBuf>,
     /// Certificate and key, for servers that ask for them.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// Opens connections with what the files of a [`ClientTls`] hold at that time. Clones are the same.
+/// Opens each connection with the current contents of the [`ClientTls`] files. Clones share their
+/// state.
 #[derive(Clone, Debug)]
 pub struct TlsClient {
     files: Arc<ClientFiles>,
@@ -129,7 +131,8 @@ impl ClientFiles {
         Ok(connector.connect(host, tcp).await?)
     }
 
-    /// What the files hold. While they cannot be used, what they held before.
+    /// Builds the configuration from the files. Falls back to the last good one while they are
+    /// unusable.
     async fn read(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let error = match self.tls.config().await {
             Ok(config) => {
@@ -155,7 +158,8 @@ impl ClientFiles {
     }
 }
 
-/// Finds broken files before a connection needs them, until the client and its channels are dropped.
+/// Reports broken files before a connection needs them. Ends when the client and its channels are
+/// dropped.
 async fn check_files(files: Weak<ClientFiles>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! When certificates end: a metric, and a finding from two weeks before.
+//! Certificate expiry: a metric, and a finding that starts two weeks ahead.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -16,29 +16,29 @@ use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
 
-/// How often a certificate is looked at that no port uses.
+/// The check interval for certificates that no port serves.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type GaugeByFile = Family<[(&'static str, String); 1], Gauge>;
 
-/// The ends of all certificates that this process has read from files, in Unix time.
-static ENDS: LazyLock<GaugeByFile> = LazyLock::new(GaugeByFile::default);
+/// The expiry of each certificate file that this process has read, in Unix time.
+static EXPIRIES: LazyLock<GaugeByFile> = LazyLock::new(GaugeByFile::default);
 
 pub(crate) fn register(registry: &mut Registry) {
     registry.register(
         "kvatlas_certificate_end_timestamp_seconds",
         "When the certificate in a file ends, Unix time",
-        ENDS.clone(),
+        EXPIRIES.clone(),
     );
 }
 
-/// Watches the file of a certificate that this process only shows to servers.
+/// Watches the expiry of a file that this process uses only as a client certificate.
 pub fn watch_certificate(file: &Path) {
     let file = file.to_owned();
     tokio::spawn(async move {
         let mut expiry = Expiry::new(&file, &[]);
         loop {
-            // Whoever uses the file says what is wrong with it.
+            // Read errors are reported by the code that uses the certificate.
             if let Ok(chain) = read(&file).await.and_then(|pem| certificates(&file, &pem)) {
                 expiry.end = Expiry::new(&file, &chain).end;
             }
@@ -48,16 +48,15 @@ pub fn watch_certificate(file: &Path) {
     });
 }
 
-/// The end of the certificate in a file.
 pub(super) struct Expiry {
     file: PathBuf,
     /// `None` if no certificate could be read.
     end: Option<ASN1Time>,
-    ending: Diagnoses,
+    findings: Diagnoses,
 }
 
 impl Expiry {
-    /// Of the certificate in `chain` that ends first.
+    /// Tracks the certificate in `chain` that expires first.
     pub(super) fn new(file: &Path, chain: &[CertificateDer<'_>]) -> Self {
         let ends = chain.iter().filter_map(|certificate| {
             let (_, certificate) = parse_x509_certificate(certificate).ok()?;
@@ -65,19 +64,19 @@ impl Expiry {
         });
         let end = ends.min();
         if let Some(end) = end {
-            let gauge = ENDS.get_or_create(&[("file", file.display().to_string())]);
+            let gauge = EXPIRIES.get_or_create(&[("file", file.display().to_string())]);
             gauge.set(end.timestamp());
         }
         Self {
             file: file.to_owned(),
             end,
-            ending: Diagnoses::default(),
+            findings: Diagnoses::default(),
         }
     }
 
     pub(super) fn check(&self) {
         let found = self.diagnosis(ASN1Time::now().timestamp());
-        self.ending.set(found.into_iter().collect());
+        self.findings.set(found.into_iter().collect());
     }
 
     /// `now` is Unix time.

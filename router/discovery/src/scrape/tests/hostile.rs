@@ -1,4 +1,4 @@
-//! Whatever an endpoint answers, the others' loads are read and nothing grows.
+//! No response of one endpoint disturbs the scrapes of others or grows memory.
 
 use std::time::Duration;
 

@@ -171,7 +171,7 @@ async fn a_sample_that_is_too_old_is_none() {
 async fn engines_that_hang_do_not_hold_up_the_others() {
     let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
     let hanging = Engine::new(Answer::Silence).await;
-    // One place: the hanging engine would keep it for a second at a time.
+    // One permit: the hanging engine would hold it for a second at a time.
     let settings = ScrapeSettings {
         concurrency: 1,
         timeout: Duration::from_secs(1),
@@ -182,7 +182,7 @@ async fn engines_that_hang_do_not_hold_up_the_others() {
     until("it hangs", || hangs() > 0).await;
     let (before, seen) = (hangs(), engine.requests());
     until("three more", || hangs() >= before + 3).await;
-    // Sharing the place they would take turns.
+    // If they shared the permit, they would alternate.
     assert!(
         engine.requests() - seen > 10,
         "{}",
