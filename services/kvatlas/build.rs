@@ -1,5 +1,5 @@
-//! Packs the recordings that `kvatlas demo` plays (`src/demo/recording.rs` has the other half),
-//! and finds the commit that `kvatlas --version` names.
+//! Packs the recordings that `kvatlas demo` plays (`src/demo/recording.rs` unpacks them), and finds
+//! the commit that `kvatlas --version` names.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -22,11 +22,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut files = fs::read_dir(folder)?
             .map(|entry| Ok(entry?.path()))
             .collect::<Result<Vec<_>, std::io::Error>>()?;
-        // Equal sources make equal binaries.
+        // Sorted, for reproducible builds.
         files.sort();
         for file in files {
             let name = file.strip_prefix(RECORDINGS)?.display();
-            // The demo asks no replay socket.
+            // The demo does not use replay.
             if name.to_string().ends_with(".replay.jsonl") {
                 continue;
             }
@@ -39,8 +39,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// `KVATLAS_COMMIT` names it where there is no repository, such as in a container. In other
-/// profiles than `release` each commit would compile this crate again.
+/// The build's commit. `KVATLAS_COMMIT` supplies it where there is no repository, such as in a
+/// container. Only release builds ask git, because every commit would recompile this crate.
 fn commit() -> Result<String, Box<dyn Error>> {
     println!("cargo:rerun-if-env-changed=KVATLAS_COMMIT");
     let given = std::env::var("KVATLAS_COMMIT").unwrap_or_default();
@@ -62,7 +62,7 @@ fn commit() -> Result<String, Box<dyn Error>> {
         .output();
     let printed = git.map(|output| output.stdout).unwrap_or_default();
     let lines = String::from_utf8(printed)?;
-    // Another prefix is that of a repository around an unpacked archive.
+    // Any other prefix means an unpacked archive inside an unrelated repository.
     let ["services/kvatlas/", log, commit] = lines.lines().collect::<Vec<_>>()[..] else {
         return Ok("commit unknown".to_owned());
     };

@@ -1,4 +1,4 @@
-//! The command line: what can be typed, and what it says about itself.
+//! The command line: subcommands, flags and help texts.
 
 mod client;
 mod flags;
@@ -61,21 +61,21 @@ impl Cli {
         })
     }
 
-    /// Reads the command line, or ends the process saying what is wrong.
+    /// Parses the command line. Prints the error and exits if it is wrong.
     pub(crate) fn read() -> Self {
-        let typed = other_pickers::with_command(std::env::args_os());
-        let matches = Self::with_flags().get_matches_from(typed);
+        let args = other_pickers::with_command(std::env::args_os());
+        let matches = Self::with_flags().get_matches_from(args);
         Self::from_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
     fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut cli = Self::from_arg_matches(matches)?;
-        if let Some((_, of_command)) = matches.subcommand() {
-            let of_command = of_command
+        if let Some((_, command_matches)) = matches.subcommand() {
+            let command_matches = command_matches
                 .subcommand()
-                .map_or(of_command, |(_, inner)| inner);
-            cli.flags = RoleFlags::of_other_pickers(of_command)?;
-            cli.flags.settings.extend(flags::settings(of_command));
+                .map_or(command_matches, |(_, inner)| inner);
+            cli.flags = RoleFlags::of_other_pickers(command_matches)?;
+            cli.flags.settings.extend(flags::settings(command_matches));
         }
         Ok(cli)
     }

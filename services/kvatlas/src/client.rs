@@ -1,4 +1,4 @@
-//! Talking to a running scorer.
+//! The HTTP and gRPC clients of the commands that query a running process.
 
 use std::error::Error;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use crate::cli::AskArgs;
 use crate::progress::Progress;
 
-/// The largest answer that the commands take: a fleet's list of endpoints.
+/// The largest accepted response, sized for the endpoint list of a whole fleet.
 const ANSWER_LIMIT: usize = 64 << 20;
 
 /// How long an HTTP answer may take.
@@ -31,7 +31,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     certificate: "store.tls, which `kvatlas store` uses",
 };
 
-/// A gRPC connection on which each call has the token.
+/// A gRPC channel that adds the token to each call.
 pub(crate) type AuthorizedChannel = InterceptedService<Channel, AddToken>;
 
 #[derive(Clone)]
@@ -49,7 +49,7 @@ impl Interceptor for AddToken {
 }
 
 impl AskArgs {
-    /// Status and text of an HTTP answer; `body` is JSON.
+    /// Sends an HTTP request and returns the response's status and body. `body` is JSON.
     pub(crate) async fn http(
         &self,
         method: &'static str,
@@ -64,7 +64,8 @@ impl AskArgs {
         answered.map_err(|error| not_reached(&url, &format!("{error:#}"), "is --http right?"))
     }
 
-    /// The same with another token.
+    /// Like [`http`](Self::http), but with the given `authorization` and without progress or
+    /// advice.
     pub(crate) async fn exchange(
         &self,
         authorization: Option<String>,
@@ -91,19 +92,20 @@ impl AskArgs {
             }
             let request = request.body(body.unwrap_or_default())?;
             let mut answer = ureq::Agent::from(config).run(request)?;
-            let said = answer.body_mut().with_config().limit(ANSWER_LIMIT as u64);
-            let said = said.read_to_string().context("the answer breaks off")?;
-            Ok((answer.status().as_u16(), said))
+            let body = answer.body_mut().with_config().limit(ANSWER_LIMIT as u64);
+            let body = body.read_to_string().context("the answer breaks off")?;
+            Ok((answer.status().as_u16(), body))
         };
         tokio::task::spawn_blocking(exchange).await?
     }
 
-    /// Connects, or says what to check.
+    /// Opens a gRPC channel. The error includes advice.
     pub(crate) async fn connect(&self, url: &str) -> Result<AuthorizedChannel> {
         let mut endpoint = Channel::from_shared(url.to_owned())
             .with_context(|| format!("{url:?} is not a URL such as http://127.0.0.1:50051"))?
             .connect_timeout(HTTP_TIMEOUT)
-            // A score may wait long for a tokenizer, but a process that hangs answers no ping.
+            // No request timeout, because a score may wait long for a tokenizer. Pings detect a
+            // hung process.
             .http2_keep_alive_interval(HTTP_TIMEOUT / 2)
             .keep_alive_timeout(HTTP_TIMEOUT);
         if url.starts_with("https://") {
@@ -161,19 +163,17 @@ impl AskArgs {
     }
 }
 
-/// What was seen, and what to do: `otherwise` if TLS is not the reason.
+/// A connection error with advice: about TLS if that may be the reason, else `otherwise`.
 fn not_reached(url: &str, seen: &str, otherwise: &str) -> anyhow::Error {
     let advice = TLS_SETTINGS.advice(seen, url.starts_with("https://"));
     let advice = advice.as_deref().unwrap_or(otherwise);
     anyhow!("no answer from {url}: {seen}; {advice}")
 }
 
-/// The scorer's service.
 pub(crate) fn scorer(connection: AuthorizedChannel) -> ScorerClient<AuthorizedChannel> {
     ScorerClient::new(connection).max_decoding_message_size(ANSWER_LIMIT)
 }
 
-/// The index's service.
 pub(crate) fn index(connection: AuthorizedChannel) -> IndexClient<AuthorizedChannel> {
     IndexClient::new(connection).max_decoding_message_size(ANSWER_LIMIT)
 }
@@ -192,7 +192,7 @@ pub(crate) async fn endpoints(
         let page = client
             .list_endpoints(request)
             .await
-            .map_err(said)?
+            .map_err(status_error)?
             .into_inner();
         all.extend(page.endpoints);
         page_token = page.next_page_token;
@@ -202,8 +202,8 @@ pub(crate) async fn endpoints(
     }
 }
 
-/// A status as a sentence.
-pub(crate) fn said(status: Status) -> anyhow::Error {
+/// Converts a gRPC status to an error for the terminal.
+pub(crate) fn status_error(status: Status) -> anyhow::Error {
     // Only the transport's own failures have a source.
     let message = match status.source() {
         Some(source) => TLS_SETTINGS.explain(&with_causes(source), false),
@@ -213,7 +213,7 @@ pub(crate) fn said(status: Status) -> anyhow::Error {
 }
 
 /// The lower-case word for a trust value from the wire.
-pub(crate) fn trust_word(trust: i32) -> &'static str {
+pub(crate) fn trust_name(trust: i32) -> &'static str {
     match Trust::try_from(trust) {
         Ok(Trust::Exact) => "exact",
         Ok(Trust::Partial) => "partial",

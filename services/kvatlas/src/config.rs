@@ -1,14 +1,13 @@
-//! The configuration: what can be set, its defaults, and what must hold.
+//! The configuration: its settings, defaults and validation.
 //!
-//! One type per section. `docs/configuration.md` says what each setting means; a test holds the two
-//! together. Each section checks itself, and the mistakes of all of them are reported together,
-//! before any port is bound.
+//! Each section is one type and checks itself. The mistakes of all sections are reported together,
+//! before any port is bound. `docs/configuration.md` describes each setting, and a test keeps that
+//! page in step with the types.
 
 mod access;
 mod epp;
 mod host_port;
 mod ingest;
-mod load;
 mod models;
 mod scorer;
 mod store;
@@ -17,19 +16,67 @@ mod tests;
 
 pub(crate) use access::AccessSection;
 pub(crate) use epp::{EppSection, StrategyKind};
-pub(crate) use host_port::is_right as is_host_port;
+pub(crate) use host_port::is_host_port;
 pub(crate) use ingest::{BindTarget, ConnectTarget, IngestSection};
-pub(crate) use load::{Role, load};
 pub(crate) use models::{EngineSection, HubSection, ModelSection, is_directory};
 pub(crate) use scorer::ScorerSection;
 pub(crate) use store::{Backend, NODE_DATA, RedisMode, SourceSection, StoreSection, TlsSection};
 
+use anyhow::{Result, anyhow};
+use clap::ValueEnum;
 use router_gateway::GatewaySettings;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{HumanDuration, Mistakes};
+use services_edge::config::{HumanDuration, Mistakes, Sources};
 use services_edge::telemetry::TelemetrySettings;
 
-/// Everything that can be set.
+use crate::cli::ConfigArgs;
+
+/// Loads the configuration and checks it for `role`. Without a role, only the checks common to all
+/// roles run. The error lists every mistake.
+pub(crate) fn load(
+    args: &ConfigArgs,
+    flags: Vec<(String, String)>,
+    role: Option<Role>,
+) -> Result<Config> {
+    let mut overrides = flags;
+    for pair in &args.overrides {
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| anyhow!("--set {pair}: write section.key=value"))?;
+        overrides.push((key.to_owned(), value.to_owned()));
+    }
+    let sources = Sources::new(args.config.as_deref(), overrides).with_process_environment();
+    Ok(sources.load(|config: &Config, mistakes| config.check(role, mistakes))?)
+}
+
+/// A way to run the binary. Each needs other settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Role {
+    /// Everything in one process.
+    Standalone,
+    /// Events in.
+    Ingestor,
+    Store,
+    /// Questions answered.
+    Scorer,
+    /// Requests routed.
+    Epp,
+    /// Requests routed and passed on, with everything inside or beside a scorer.
+    Gateway,
+}
+
+impl Role {
+    /// Whether the role includes a scorer.
+    pub(crate) fn scores(self) -> bool {
+        matches!(self, Self::Standalone | Self::Scorer | Self::Gateway)
+    }
+
+    /// Whether the role includes an ingestor.
+    fn ingests(self) -> bool {
+        matches!(self, Self::Standalone | Self::Ingestor | Self::Gateway)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Config {
@@ -67,7 +114,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Notes everything that cannot work: in any role, and in the given one.
+    /// Records the mistakes that apply to every role, and those for `role`.
     pub(crate) fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
         if let Err(error) = proto_model::Endpoint::new(&self.cluster, "a") {
             mistakes.push("cluster", error, "a name such as `default` or `eu-west-1`");
@@ -83,21 +130,21 @@ impl Config {
         mistakes.below("ingest", |mistakes| {
             self.ingest.check(&self.cluster, ingests, mistakes);
         });
-        let several = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
+        let has_own_stores = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
         mistakes.below("store", |mistakes| {
-            self.store.check(role, several, mistakes)
+            self.store.check(role, has_own_stores, mistakes)
         });
         mistakes.below("scorer", |mistakes| self.scorer.check(mistakes));
         let routes = matches!(role, Some(Role::Epp | Role::Gateway));
         mistakes.below("epp", |mistakes| self.epp.check(routes, mistakes));
         self.epp.flow_control.validate(mistakes);
         self.epp.serve.validate(mistakes);
-        let hears_engines = match role {
+        let receives_events = match role {
             Some(Role::Epp) => false,
             Some(Role::Gateway) => self.epp.scorers.is_empty(),
             _ => true,
         };
-        if self.epp.is_announced() && !hears_engines {
+        if self.epp.is_announced() && !receives_events {
             let want = "addresses: engines do not publish their events to this process";
             mistakes.push("epp.endpoints", "announced", want);
         }

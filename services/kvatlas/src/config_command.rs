@@ -57,7 +57,7 @@ fn mistakes(error: &Error) -> Vec<Value> {
     mistakes.collect()
 }
 
-/// What is worth a note although it is right.
+/// Checks the configuration, and returns notes on settings that are valid but noteworthy.
 fn check(source: &ConfigArgs, role: Option<Role>) -> Result<Vec<String>> {
     let config = config::load(source, Vec::new(), role)?;
     let mut notes = match role.is_none_or(Role::scores) {

@@ -1,5 +1,5 @@
-//! The page for operators, served on the HTTP port of every role that has something to show. It
-//! asks the JSON routes of the same port, and leaves out what they do not have.
+//! The page for operators, served on the HTTP port of every role that has something to show. The
+//! page queries the JSON routes of the same port, and hides the parts whose routes are missing.
 
 use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
@@ -12,7 +12,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Path, content type and content of each file. Everybody may read them: they have no data.
+/// Path, content type and content of each file. The files are public, because they contain no data.
 const FILES: [(&str, &str, &str); 4] = [
     ("/", HTML, include_str!("dashboard/page.html")),
     ("/page.css", CSS, include_str!("dashboard/page.css")),
@@ -20,13 +20,13 @@ const FILES: [(&str, &str, &str); 4] = [
     ("/page.js", SCRIPT, include_str!("dashboard/page.js")),
 ];
 
-/// Nothing is loaded from elsewhere. Names and models are whatever engines and clients send, so
-/// the browser is also told to refuse every attempt to read text as markup.
+/// The content security policy. It forbids loading from other origins. It also forbids parsing
+/// strings as markup, because names and models are untrusted input from engines and clients.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// No route at all where the page is turned off.
+/// Empty if the page is turned off.
 pub(crate) fn routes(config: &Config) -> Router {
     let files = FILES.into_iter().filter(|_| config.dashboard);
     files.fold(Router::new(), |router, (path, kind, content)| {

@@ -1,9 +1,8 @@
 //! `kvatlas demo`: recorded vLLM servers, checked against their own figures.
 //!
-//! The recordings are played, byte for byte, over real sockets into a standalone
-//! in this process. Before each recorded request exactly those messages have been
-//! published that the recording received before it; then the scorer is asked over
-//! gRPC, and its prediction must equal what vLLM reported for that request.
+//! The recordings are played byte for byte, over real sockets, into a standalone in this process.
+//! Before each recorded request, exactly the messages that preceded it are published. The scorer's
+//! prediction over gRPC must then equal what vLLM reported for that request.
 
 mod plan;
 mod player;
@@ -22,7 +21,7 @@ use crate::progress::Progress;
 use crate::roles::Process;
 use crate::standalone::{self, FrontEnd};
 
-/// Plays everything; an error if any prediction differs.
+/// Plays all recordings. Fails if any prediction differs.
 #[expect(clippy::print_stdout, reason = "the table is this command's output")]
 pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
     let built_in = match &args.recordings {
@@ -33,8 +32,8 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
     let folder = folder
         .or(args.recordings.as_deref())
         .context("no recordings")?;
-    let acts = plan::acts(args, folder)?;
-    let config = plan::config(&acts, folder);
+    let scenarios = plan::scenarios(args, folder)?;
+    let config = plan::config(&scenarios, folder);
     let mut process = Process::new();
     let standalone = standalone::start_all(&config, &mut process, FrontEnd::ExtProc).await?;
     let serving = tokio::spawn(process.roles.serve(config.drain_timeout.duration()));
@@ -45,14 +44,14 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
         );
     }
     let mut report = DemoReport::new(args);
-    for (at, act) in acts.iter().enumerate() {
-        let mut player = Player::start(&standalone, act).await?;
-        let (tag, number, count) = (&act.recording.tag, at + 1, acts.len());
+    for (at, scenario) in scenarios.iter().enumerate() {
+        let mut player = Player::start(&standalone, scenario).await?;
+        let (tag, number, count) = (&scenario.recording.tag, at + 1, scenarios.len());
         let played = format!("playing {tag}, {number} of {count}");
         let progress = Progress::of(played);
         let rows = player.play().await?;
         drop(progress);
-        report.recording(act, &rows);
+        report.recording(scenario, &rows);
     }
     process.draining.cancel();
     serving.await.context("roles")?.context("drain")?;
@@ -72,8 +71,8 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
     Ok(())
 }
 
-/// One recording and the part it plays.
-pub(crate) struct Act {
+/// A recording, and the endpoint and model under which it is played.
+pub(crate) struct Scenario {
     recording: Recording,
     address: String,
     model: String,

@@ -1,7 +1,7 @@
 //! `kvatlas doctor`: what is wrong with a running KVAtlas, and how to mend it.
 //!
-//! Every line says what was seen, what was expected, and what to do. The checks
-//! are pure functions of what the scorer and its ingestor report.
+//! Each finding says what was seen, what was expected and what to do. The checks are pure functions
+//! of the reports of the scorer and its ingestors.
 
 mod engine;
 mod publishers;
@@ -26,28 +26,28 @@ use services_edge::diagnosis::{Diagnosis, Level, current};
 
 pub(crate) use self::reports::{IngestReport, ReportedFinding, ReportedPublisher};
 use crate::cli::DoctorArgs;
-use crate::client::{self, said};
+use crate::client::{self, status_error};
 use crate::progress::Progress;
-use crate::table::plain;
+use crate::table::escaped;
 
 /// Seconds after which a silent publisher is worth a finding.
 pub(crate) const SILENT_AFTER: u64 = 300;
 
-fn printed(diagnosis: &Diagnosis) -> String {
+fn format_finding(diagnosis: &Diagnosis) -> String {
     let level = match diagnosis.level {
         Level::Warning => "warning",
         Level::Error => "error",
     };
     format!(
         "{level}: {}\n  seen:     {}\n  expected: {}\n  mend:     {}\n",
-        plain(&diagnosis.subject),
-        plain(&diagnosis.seen),
-        plain(&diagnosis.expected),
-        plain(&diagnosis.advice)
+        escaped(&diagnosis.subject),
+        escaped(&diagnosis.seen),
+        escaped(&diagnosis.expected),
+        escaped(&diagnosis.advice)
     )
 }
 
-/// `GET /v1/findings`: what the command finds in the lists of this process's scorer.
+/// `GET /v1/findings`: the doctor's checks, run on this process's scorer.
 pub(crate) fn routes(scorer: Arc<Scorer>) -> Router {
     Router::new()
         .route("/v1/findings", get(findings))
@@ -61,11 +61,11 @@ async fn findings(
     let (endpoints, stats) =
         listing.map_err(|failure| (StatusCode::INTERNAL_SERVER_ERROR, failure.message))?;
     // Only ingestors know which of the silent engines are idle.
-    let found = examined(&endpoints, &stats, &[], &current(), u64::MAX);
+    let found = examine(&endpoints, &stats, &[], &current(), u64::MAX);
     Ok(Json(serde_json::json!({ "findings": found })))
 }
 
-fn examined(
+fn examine(
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
     reports: &[IngestReport],
@@ -73,7 +73,7 @@ fn examined(
     silent_after: u64,
 ) -> Vec<Diagnosis> {
     let mut found = scorer::index(stats);
-    // Where nobody is heard, an ingestor's findings say more than that.
+    // Without any endpoint, an ingestor's findings are more specific than "no publisher".
     if !endpoints.is_empty() || reports.iter().all(|report| report.findings.is_empty()) {
         let is_store_full = from_processes
             .iter()
@@ -95,7 +95,7 @@ fn now_s() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Asks, examines, prints. Exit status 1 if anything is wrong.
+/// Exits with status 1 if there is any finding.
 #[expect(
     clippy::print_stdout,
     reason = "the diagnosis is this command's output"
@@ -109,11 +109,11 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     let stats = index
         .stats(StatsRequest {})
         .await
-        .map_err(said)?
+        .map_err(status_error)?
         .into_inner();
     drop(progress);
     let (from_processes, reports) = processes(&args).await;
-    let mut found = examined(
+    let mut found = examine(
         &endpoints,
         &stats,
         &reports,
@@ -131,12 +131,12 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         println!("{}", serde_json::to_string(&found)?);
     } else {
         for diagnosis in &found {
-            println!("{}", printed(diagnosis));
+            println!("{}", format_finding(diagnosis));
         }
         for model in stats.models.iter().filter(|model| !model.commit.is_empty()) {
             println!(
                 "model {}: files of commit {}",
-                plain(&model.name),
+                escaped(&model.name),
                 model.commit
             );
         }
@@ -154,8 +154,8 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     })
 }
 
-/// What is wrong with each process, and what the ingestors found. In a standalone the ingestor
-/// answers where the scorer does.
+/// The findings of each process, and the ingestors' reports. Without `--ingestor` the scorer's
+/// address is taken for a standalone, which includes an ingestor.
 async fn processes(args: &DoctorArgs) -> (Vec<Diagnosis>, Vec<IngestReport>) {
     let ask = &args.client.ask;
     let (mut found, mut reports) = (Vec::new(), Vec::new());

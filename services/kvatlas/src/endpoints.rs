@@ -1,4 +1,4 @@
-//! `kvatlas endpoints`: who is known, how fresh, how far to be trusted.
+//! `kvatlas endpoints`: the known endpoints with their blocks, freshness and trust.
 
 use std::time::Duration;
 
@@ -6,11 +6,10 @@ use anyhow::Result;
 use proto_api::v1::EndpointInfo;
 
 use crate::cli::ClientArgs;
-use crate::client::{self, trust_word};
+use crate::client::{self, trust_name};
 use crate::progress::Progress;
 use crate::table::{Table, ago};
 
-/// Asks, and prints the list.
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
 pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     let connection = args.ask.connect(&args.server).await?;
@@ -56,7 +55,7 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
             format!("{}/{}", endpoint.cluster, endpoint.address),
             endpoint.rank.to_string(),
             endpoint.model.clone(),
-            trust_word(endpoint.trust).to_owned(),
+            trust_name(endpoint.trust).to_owned(),
             blocks.gpu.to_string(),
             blocks.cpu.to_string(),
             blocks.disk.to_string(),
@@ -94,7 +93,7 @@ fn as_json(endpoint: &EndpointInfo) -> serde_json::Value {
         "address": endpoint.address,
         "rank": endpoint.rank,
         "model": endpoint.model,
-        "trust": trust_word(endpoint.trust),
+        "trust": trust_name(endpoint.trust),
         "incarnation": endpoint.incarnation,
         "next_sequence": endpoint.next_sequence,
         "last_event_us": endpoint.last_event_us,

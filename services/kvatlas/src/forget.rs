@@ -1,4 +1,4 @@
-//! `kvatlas forget`: an endpoint that is gone is removed through the store.
+//! `kvatlas forget`: removes a departed endpoint from the store.
 
 use std::process::ExitCode;
 
@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::cli::ForgetArgs;
 
-/// Asks the ingestor or the standalone to forget it. Exit code 1 says that the
-/// store does not know it.
+/// Sends the removal to an ingestor or a standalone. Exits with status 1 if the store does not know
+/// the endpoint.
 #[expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -22,17 +22,17 @@ pub(crate) async fn run(args: ForgetArgs) -> Result<ExitCode> {
         .rank
         .map_or_else(String::new, |rank| format!("&rank={rank}"));
     // Zones of IPv6 addresses have a `%`.
-    let asked = format!("{url}?endpoint={endpoint}{rank}").replace('%', "%25");
-    match args.ask.http("DELETE", asked, None).await? {
+    let request_url = format!("{url}?endpoint={endpoint}{rank}").replace('%', "%25");
+    match args.ask.http("DELETE", request_url, None).await? {
         (200..=299, _) => {}
-        (404, said) => {
-            eprintln!("kvatlas: {}", said.trim());
+        (404, text) => {
+            eprintln!("kvatlas: {}", text.trim());
             return Ok(ExitCode::from(1));
         }
         (405, _) => bail!(
             "{url} takes no removals; it may be a scorer's: ask an ingestor, --http http://INGESTOR:7501"
         ),
-        (status, said) => bail!("DELETE {url}: {status}: {}", said.trim()),
+        (status, text) => bail!("DELETE {url}: {status}: {}", text.trim()),
     }
     match args.ask.json {
         true => println!("{}", json!({ "forgotten": endpoint.to_string() })),

@@ -1,4 +1,4 @@
-//! `kvatlas pool`: the endpoints that requests go to, and changes of them.
+//! `kvatlas pool`: lists, adds, drains and removes the endpoints that requests go to.
 
 use std::net::SocketAddr;
 
@@ -6,13 +6,13 @@ use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::{PoolAction, PoolArgs};
-use crate::table::{Table, plain};
+use crate::table::{Table, escaped};
 
 /// What `/v1/pool` answers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Pool {
     pub(crate) endpoints: Vec<Listed>,
-    /// What keeps the pool from being known as it is.
+    /// The problems of the pool's source and of host name lookups.
     pub(crate) troubles: Vec<String>,
 }
 
@@ -23,11 +23,11 @@ pub(crate) struct Listed {
     pub(crate) url: String,
     /// `pool` (manifests, Kubernetes), `operator` or `engine`.
     pub(crate) listed_by: String,
-    /// It gets no new requests.
+    /// A drained endpoint gets no new requests.
     pub(crate) drained: bool,
-    /// Requests that it has from this process.
+    /// In-flight requests from this process.
     pub(crate) requests: u32,
-    /// None where its metrics say nothing, or said it too long ago.
+    /// `None` if the engine's metrics are missing or stale.
     pub(crate) load: Option<ListedLoad>,
 }
 
@@ -40,11 +40,11 @@ pub(crate) struct ListedLoad {
     pub(crate) kv_usage: f64,
 }
 
-/// Lists, or changes and lists what was changed.
+/// Prints the pool, or applies a change and prints the affected endpoints.
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
 pub(crate) async fn run(args: PoolArgs) -> Result<()> {
     let url = format!("{}/v1/pool", args.http.url);
-    let (status, said) = match &args.action {
+    let (status, text) = match &args.action {
         None => args.ask.http("GET", url.clone(), None).await?,
         Some(action) => {
             let (change, endpoint) = match action {
@@ -57,23 +57,23 @@ pub(crate) async fn run(args: PoolArgs) -> Result<()> {
             args.ask.http("POST", url, Some(body)).await?
         }
     };
-    if status == 404 && !said.contains("endpoint") {
+    if status == 404 && !text.contains("endpoint") {
         bail!(
             "{url}: no pool there; ask a gateway, a picker (--http http://PICKER:9090), or a \
              standalone with endpoints"
         );
     }
     if status != 200 {
-        bail!("{url}: {status}: {}", said.trim());
+        bail!("{url}: {status}: {}", text.trim());
     }
-    let pool: Pool = serde_json::from_str(&said).with_context(|| format!("the answer of {url}"))?;
+    let pool: Pool = serde_json::from_str(&text).with_context(|| format!("the answer of {url}"))?;
     if args.ask.json {
-        println!("{}", said.trim());
+        println!("{}", text.trim());
         return Ok(());
     }
     print!("{}", as_table(&pool));
     for trouble in pool.troubles {
-        println!("{}", plain(&trouble));
+        println!("{}", escaped(&trouble));
     }
     Ok(())
 }

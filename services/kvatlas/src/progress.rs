@@ -1,4 +1,4 @@
-//! What a command waits for, on standard error, once that has taken two seconds.
+//! A progress line on standard error, for steps that take longer than two seconds.
 
 use std::io::{IsTerminal, stderr};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -13,9 +13,9 @@ const TICK: Duration = Duration::from_secs(1);
 pub(crate) struct Progress(Option<(SyncSender<()>, JoinHandle<()>)>);
 
 impl Progress {
-    /// `what` is what is done, such as `asking http://127.0.0.1:8090`. A terminal also shows for
-    /// how long.
-    #[expect(clippy::print_stderr, reason = "the line is taken away")]
+    /// `what` describes the step, such as `asking http://127.0.0.1:8090`. On a terminal the elapsed
+    /// time is shown too.
+    #[expect(clippy::print_stderr, reason = "erases the progress line")]
     pub(crate) fn of(what: impl Into<String>) -> Self {
         let (end, ended) = sync_channel(0);
         let (what, began) = (what.into(), Instant::now());
@@ -33,7 +33,7 @@ impl Progress {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "for whoever waits")]
+#[expect(clippy::print_stderr, reason = "progress is shown to the user")]
 fn show(what: &str, elapsed: Duration, is_first: bool) {
     if stderr().is_terminal() {
         eprint!("\r\x1b[Kkvatlas: {what}, {} s", elapsed.as_secs());
@@ -46,7 +46,7 @@ impl Drop for Progress {
     fn drop(&mut self) {
         if let Some((end, shown)) = self.0.take() {
             drop(end);
-            // It only prints.
+            // The thread only prints, so its result does not matter.
             let _ = shown.join();
         }
     }

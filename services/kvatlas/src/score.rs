@@ -1,4 +1,4 @@
-//! `kvatlas score`: one question to a running scorer.
+//! `kvatlas score`: scores one prompt at a running scorer.
 
 use std::io::Read;
 use std::path::Path;
@@ -8,14 +8,13 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
 use crate::cli::{ScoreArgs, ScoreInput};
-use crate::client::{self, said, trust_word};
+use crate::client::{self, status_error, trust_name};
 use crate::progress::Progress;
-use crate::table::{Table, plain};
+use crate::table::{Table, escaped};
 
 /// The largest request body that is read from a file.
 const BODY_LIMIT: u64 = 64 << 20;
 
-/// Asks, and prints the answer.
 pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let request = ScoreRequest {
         model: args.model.unwrap_or_default(),
@@ -28,7 +27,7 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let progress = Progress::of("waiting for the scorer, which may be loading the model");
     let answer = client::scorer(connection).score(request).await;
     drop(progress);
-    let answer = answer.map_err(said)?.into_inner();
+    let answer = answer.map_err(status_error)?.into_inner();
     if args.client.ask.json {
         print_json(&answer)
     } else {
@@ -77,7 +76,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 fn print_table(answer: &ScoreResponse) {
     println!(
         "model {}  prompt {} tokens{}  revision {}  age {} ms",
-        plain(&answer.model),
+        escaped(&answer.model),
         answer.prompt_tokens,
         match answer.prompt_extent() {
             PromptExtent::UntilMedia => " before its first picture or other medium",
@@ -88,12 +87,12 @@ fn print_table(answer: &ScoreResponse) {
         answer.age_ms
     );
     for warning in &answer.warnings {
-        println!("warning: {}", plain(warning));
+        println!("warning: {}", escaped(warning));
     }
     for candidate in &answer.unknown_candidates {
         println!(
             "warning: candidate {} is not known to serve this model; see `kvatlas endpoints`",
-            plain(candidate)
+            escaped(candidate)
         );
     }
     if answer.endpoints.is_empty() {
@@ -114,7 +113,7 @@ fn print_table(answer: &ScoreResponse) {
             medium.disk.to_string(),
             medium.remote.to_string(),
             format!("{:.3}", endpoint.score),
-            trust_word(endpoint.trust).to_owned(),
+            trust_name(endpoint.trust).to_owned(),
         ]);
     }
     print!("{}", table.render());
@@ -137,7 +136,7 @@ fn print_json(answer: &ScoreResponse) {
                     "gpu": medium.gpu, "cpu": medium.cpu, "disk": medium.disk, "remote": medium.remote,
                 },
                 "score": endpoint.score,
-                "trust": trust_word(endpoint.trust),
+                "trust": trust_name(endpoint.trust),
                 "block_size": endpoint.block_size,
             })
         })

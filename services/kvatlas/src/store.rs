@@ -86,10 +86,10 @@ fn node_json(id: u64, address: &str) -> Value {
     json!({ "node_id": id, "address": address })
 }
 
-/// Asks one node after the other until one can be reached.
+/// Tries the nodes in order until one is reachable.
 async fn ask<T>(
     admin: &AdminArgs,
-    question: impl AsyncFn(AdminClient) -> Result<T, AdminError>,
+    request: impl AsyncFn(AdminClient) -> Result<T, AdminError>,
 ) -> Result<T> {
     let config = config::load(&admin.source, Vec::new(), None)?;
     let addresses = match admin.at.is_empty() {
@@ -100,7 +100,7 @@ async fn ask<T>(
     let mut last = None;
     for address in addresses {
         let _progress = Progress::of(format!("asking node {address}"));
-        match question(AdminClient::new(address, tls.clone())).await {
+        match request(AdminClient::new(address, tls.clone())).await {
             Err(error @ AdminError::Unreachable { .. }) => last = Some(error),
             answered => return Ok(answered?),
         }

@@ -1,4 +1,4 @@
-//! Text for a terminal: times, names that it does not obey, and tables that fit it.
+//! Terminal output: relative times, escaped names, and tables that fit the width.
 
 use std::array;
 use std::io::stdout;
@@ -6,22 +6,22 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use terminal_size::terminal_size_of;
 
-/// No column is cut to fewer characters, so no number is cut.
-const NARROWEST: usize = 20;
+/// Columns are never truncated below this width, so every number fits.
+const COLUMN_WIDTH_MIN: usize = 20;
 
 const GAP: &str = "  ";
 
-/// Names are whatever engines and clients send. Characters that nobody sees, or that turn the
-/// direction of what follows, become escapes.
-pub(crate) fn plain(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+/// Escapes control characters, invisible characters and bidirectional controls. Names are untrusted
+/// input from engines and clients.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut output = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
-            '"' | '\'' | '\\' => plain.push(character),
-            _ => plain.extend(character.escape_debug()),
+            '"' | '\'' | '\\' => output.push(character),
+            _ => output.extend(character.escape_debug()),
         }
     }
-    plain
+    output
 }
 
 /// How long ago a Unix time was, by this machine's clock.
@@ -34,7 +34,7 @@ pub(crate) fn ago(time: Duration) -> String {
     }
 }
 
-/// Rows of text under a heading; numbers to the right, the rest to the left.
+/// Rows of text under a heading. Numeric columns are aligned right, others left.
 pub(crate) struct Table<const N: usize> {
     rows: Vec<[String; N]>,
 }
@@ -47,21 +47,21 @@ impl<const N: usize> Table<N> {
     }
 
     pub(crate) fn row(&mut self, cells: [String; N]) {
-        self.rows.push(cells.map(|cell| plain(&cell)));
+        self.rows.push(cells.map(|cell| escaped(&cell)));
     }
 
     /// Columns that do not fit the terminal follow below, with the first column again. Addresses
     /// and ids stay whole, because other commands take them.
     pub(crate) fn render(&self) -> String {
         let terminal = terminal_size_of(stdout());
-        self.within(terminal.map_or(usize::MAX, |(width, _)| width.0.into()))
+        self.render_within(terminal.map_or(usize::MAX, |(width, _)| width.0.into()))
     }
 
-    fn within(&self, room: usize) -> String {
+    fn render_within(&self, room: usize) -> String {
         let width = |at: usize| self.rows.iter().map(move |row| row[at].chars().count());
         let mut widths: [usize; N] = array::from_fn(|at| width(at).max().unwrap_or(0));
-        let beside = |width: usize| room.saturating_sub(width + GAP.len()).max(NARROWEST);
-        widths[0] = widths[0].min(beside(NARROWEST));
+        let beside = |width: usize| room.saturating_sub(width + GAP.len()).max(COLUMN_WIDTH_MIN);
+        widths[0] = widths[0].min(beside(COLUMN_WIDTH_MIN));
         let widest = beside(widths[0]);
         let (mut text, mut columns, mut used) = (String::new(), vec![(0, widths[0])], widths[0]);
         for (at, width) in widths.into_iter().enumerate().skip(1) {
@@ -115,7 +115,7 @@ mod tests {
         table.row(["a".to_owned(), "7".to_owned()]);
         table.row(["longer".to_owned(), "1234".to_owned()]);
         assert_eq!(
-            table.within(usize::MAX),
+            table.render_within(usize::MAX),
             "name    tokens\na            7\nlonger    1234\n"
         );
     }
@@ -126,7 +126,7 @@ mod tests {
         table.row(["m".repeat(4096), "1234567".to_owned()]);
         for (room, kept) in [(80, 57), (0, 19)] {
             let row = format!("\n{}…  1234567\n", "m".repeat(kept));
-            assert!(table.within(room).ends_with(&row), "{room}");
+            assert!(table.render_within(room).ends_with(&row), "{room}");
         }
     }
 
@@ -134,9 +134,9 @@ mod tests {
     fn columns_without_room_follow_below() {
         let mut table = Table::new(["endpoint", "trust", "gpu"]);
         table.row(["10.0.0.1:8000", "exact", "7"].map(str::to_owned));
-        assert_eq!(table.within(25).lines().count(), 2);
+        assert_eq!(table.render_within(25).lines().count(), 2);
         assert_eq!(
-            table.within(24),
+            table.render_within(24),
             "endpoint       trust\n10.0.0.1:8000  exact\n\nendpoint       gpu\n10.0.0.1:8000    7\n"
         );
     }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn a_terminal_obeys_no_name() {
         assert_eq!(
-            plain("<b>é\u{1b}[2J\u{202e}'\n"),
+            escaped("<b>é\u{1b}[2J\u{202e}'\n"),
             r"<b>é\u{1b}[2J\u{202e}'\n"
         );
     }

@@ -1,5 +1,5 @@
-//! `kvatlas why`: what could have been chosen for a request, and what became of it. Every scorer
-//! knows the latest decisions of all pickers.
+//! `kvatlas why`: the candidates, the choice and the outcome of a routed request. Every scorer
+//! keeps the latest decisions of all pickers.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use proto_api::v1::{ConsideredEndpoint, Decision};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::WhyArgs;
-use crate::table::{Table, ago, plain};
+use crate::table::{Table, ago, escaped};
 
 /// Decisions that the command lists.
-const PRINTED: usize = 20;
+const LISTED_MAX: usize = 20;
 
 /// How long pickers may take to report a request that has just ended.
-const REPORTED_WITHIN: Duration = Duration::from_millis(800);
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(800);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Decisions {
@@ -31,7 +31,7 @@ impl Decisions {
     }
 }
 
-/// Exit code 1 says that the scorer does not know the request.
+/// Exits with status 1 if the scorer does not know the request.
 #[expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -40,7 +40,7 @@ impl Decisions {
 pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
     let mut found = ask(&args).await?;
     if !found.has_ended() && args.request_id.is_some() {
-        tokio::time::sleep(REPORTED_WITHIN).await;
+        tokio::time::sleep(REPORT_DELAY_MAX).await;
         found = ask(&args).await?;
     }
     if args.ask.json {
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
             eprintln!(
                 "kvatlas: no decision for request {}: it was refused, its picker does not ask this \
                  scorer, or it is not among the latest 8,192",
-                plain(id)
+                escaped(id)
             );
             return Ok(ExitCode::from(1));
         }
@@ -65,18 +65,18 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
 }
 
 async fn ask(args: &WhyArgs) -> Result<Decisions> {
-    let mut url = format!("{}/v1/decisions?limit={PRINTED}", args.http.url);
+    let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.http.url);
     if let Some(id) = &args.request_id {
         url += "&request_id=";
         // Pickers report only the beginning of a long id.
         url.extend(router_decision::cut(id).bytes().map(percent_encoded));
     }
     match args.ask.http("GET", url.clone(), None).await? {
-        (200, said) => serde_json::from_str(&said).with_context(|| format!("the answer of {url}")),
+        (200, text) => serde_json::from_str(&text).with_context(|| format!("the answer of {url}")),
         (404, _) => bail!(
             "{url}: no decisions there; ask a scorer, a standalone, or a gateway without --scorer"
         ),
-        (status, said) => bail!("{url}: {status}: {}", said.trim()),
+        (status, text) => bail!("{url}: {status}: {}", text.trim()),
     }
 }
 
@@ -89,7 +89,7 @@ fn percent_encoded(byte: u8) -> String {
     }
 }
 
-fn known<T: ToString>(value: Option<T>) -> String {
+fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
@@ -101,7 +101,7 @@ fn choice(decision: &Decision) -> Option<&ConsideredEndpoint> {
     decision.endpoints.first()
 }
 
-/// Tokens of the prompt that were taken to be cached where it went.
+/// The prompt tokens that were predicted to be cached at the endpoint that got the request.
 fn predicted(decision: &Decision) -> Option<u32> {
     let of_answer = decision
         .result
@@ -130,11 +130,11 @@ fn as_table(decisions: &[Decision]) -> String {
             age(decision),
             decision.picker.clone(),
             decision.model.clone(),
-            known(choice(decision).map(|endpoint| &endpoint.address)),
+            or_dash(choice(decision).map(|endpoint| &endpoint.address)),
             decision.reason.clone(),
             decision.prompt_tokens.to_string(),
-            known(predicted(decision)),
-            known(result.and_then(|result| result.cached_tokens)),
+            or_dash(predicted(decision)),
+            or_dash(result.and_then(|result| result.cached_tokens)),
         ]);
     }
     table.render()
@@ -150,19 +150,19 @@ fn explained(decision: &Decision) -> String {
     };
     let mut text = format!(
         "request {}, {}, picker {}, model {}, {} tokens\nsent to {}, one of {}: {}\n",
-        plain(&decision.request_id),
+        escaped(&decision.request_id),
         age(decision),
-        plain(&decision.picker),
-        plain(&decision.model),
+        escaped(&decision.picker),
+        escaped(&decision.model),
         decision.prompt_tokens,
-        plain(&known(choice(decision).map(|endpoint| &endpoint.address))),
+        escaped(&or_dash(choice(decision).map(|endpoint| &endpoint.address))),
         decision.eligible,
-        plain(reason),
+        escaped(reason),
     );
     if let Some(fallback) = &decision.fallback {
         text += &format!(
             "the prompt's tokens were not compared: {}\n",
-            plain(fallback)
+            escaped(fallback)
         );
     }
     let mut table = Table::new([
@@ -187,8 +187,8 @@ fn explained(decision: &Decision) -> String {
             seconds(*decode),
             seconds(*displace),
             endpoint.requests.to_string(),
-            known(endpoint.waiting),
-            known(endpoint.running),
+            or_dash(endpoint.waiting),
+            or_dash(endpoint.running),
         ]);
     }
     text += &table.render();
@@ -196,11 +196,11 @@ fn explained(decision: &Decision) -> String {
         None => "its answer has not ended, or nobody saw it end\n".to_owned(),
         Some(result) => format!(
             "answered by {} with status {}{}; cached tokens: {} predicted, {} reported\n",
-            plain(&result.served_by),
-            known(result.status),
+            escaped(&result.served_by),
+            or_dash(result.status),
             if result.complete { "" } else { ", broken off" },
-            known(predicted(decision)),
-            known(result.cached_tokens),
+            or_dash(predicted(decision)),
+            or_dash(result.cached_tokens),
         ),
     };
     text

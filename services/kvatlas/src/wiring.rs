@@ -1,4 +1,4 @@
-//! From the configuration file's words to each crate's own.
+//! Converts configuration sections to each crate's settings.
 
 pub(crate) mod memory;
 pub(crate) mod policy_model;
@@ -29,7 +29,7 @@ use crate::config::{
 /// The revision of a hub's model where none is named.
 const MAIN: &str = "main";
 
-/// The longest pause before a replay where other ingestors may hear the same engine.
+/// The longest pause before a replay when other ingestors may subscribe to the same engine.
 const SHARED_REPLAY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The largest chat template file that is read, in bytes.
@@ -181,8 +181,7 @@ fn source(text: &str, model: &ModelSection) -> Result<ModelSource> {
     Ok(ModelSource { location, options })
 }
 
-/// The engine, with the version that its hashes are configured for if it has none of
-/// its own.
+/// The engine that renders the model's prompts. A vLLM without a version takes `engine.version`.
 fn rendered_by(model: &ModelSection) -> Engine {
     let hashed = model.engine.as_ref().and_then(|engine| engine.version);
     match model.server {
@@ -221,11 +220,12 @@ pub(crate) fn library(hub: &HubSection) -> Result<LibrarySettings> {
     })
 }
 
-/// What a block takes in the store's tables.
+/// The memory per block in the store's tables.
 const BLOCK_BYTES: usize = 48;
 
-/// The limits are those of every process that applies the same log, whatever memory each has.
-/// An embedded store is applied in one process only, and may fill a quarter of its memory.
+/// The embedded store's settings. Processes that apply the same log need equal limits, whatever
+/// their memory. An embedded store has only one process, so by default it may fill a quarter of the
+/// memory.
 pub(crate) fn store(config: &Config) -> EmbeddedSettings {
     let mut history = stores::history(config.store.blocks);
     history.ring_bytes = config.store.history.as_usize();
@@ -264,7 +264,7 @@ pub(crate) fn request_limits(section: &ScorerSection) -> RequestLimits {
     }
 }
 
-/// How endpoints are called in the dialects of other indexes.
+/// The endpoints' names in the APIs that are compatible with other indexes.
 pub(crate) fn instances(section: &ScorerSection) -> Result<InstanceNames> {
     let named = section
         .instances

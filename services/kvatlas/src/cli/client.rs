@@ -1,4 +1,4 @@
-//! What the commands take that ask a running process.
+//! The arguments of the commands that query a running process.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -173,7 +173,7 @@ pub(crate) struct DoctorArgs {
     pub(crate) silent_after: u64,
 }
 
-/// `host:port` is a URL too. Paths are put behind it.
+/// Accepts `host:port` too. Strips trailing slashes, so that paths can be appended.
 fn url(text: &str) -> Result<String, Infallible> {
     let text = text.trim_end_matches('/');
     Ok(match text.contains("://") {

@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use self::FlagArity::{List, One, Switch};
 use crate::config::{BindTarget, ConnectTarget};
 
-/// A flag of some commands, which are parted by spaces.
+/// A flag. `commands` lists the subcommands that have it, separated by spaces.
 struct Flag {
     commands: &'static str,
     name: &'static str,
     value_name: &'static str,
     setting: &'static str,
-    form: FlagArity,
+    arity: FlagArity,
     help: &'static str,
 }
 
@@ -27,7 +27,7 @@ enum FlagArity {
     Switch,
 }
 
-/// Makes a setting of a flag's text, or says what is wrong with the text.
+/// Converts a flag's text to a setting's value, or returns an error message.
 type Parse = fn(&str) -> Result<Value, String>;
 
 #[rustfmt::skip]
@@ -110,7 +110,7 @@ const fn flag(
     name: &'static str,
     value_name: &'static str,
     setting: &'static str,
-    form: FlagArity,
+    arity: FlagArity,
     help: &'static str,
 ) -> Flag {
     Flag {
@@ -118,19 +118,19 @@ const fn flag(
         name,
         value_name,
         setting,
-        form,
+        arity,
         help,
     }
 }
 
-/// What was given for one flag.
+/// One parsed occurrence of a flag.
 #[derive(Debug, Clone)]
-struct Given {
+struct FlagValue {
     setting: &'static str,
     value: Value,
 }
 
-/// The flags of a command. Two for the same setting exclude each other.
+/// The flags of a command. Two flags for the same setting conflict.
 pub(super) fn of(command: &str) -> Vec<Arg> {
     let has = |flag: &&Flag| flag.commands.split(' ').any(|name| name == command);
     let flags: Vec<&Flag> = FLAGS.iter().filter(has).collect();
@@ -151,14 +151,14 @@ impl Flag {
             .value_name(self.value_name)
             .help(format!("{help} ({setting})"));
         let one =
-            |parse: Parse| move |text: &str| parse(text).map(|value| Given { setting, value });
-        match self.form {
+            |parse: Parse| move |text: &str| parse(text).map(|value| FlagValue { setting, value });
+        match self.arity {
             One(parse) => argument.value_parser(one(parse)),
             List(parse) => argument
                 .help(format!("{help} ({setting}). May be repeated"))
                 .action(ArgAction::Append)
                 .value_parser(move |text: &str| {
-                    parse(text).map(|element| Given {
+                    parse(text).map(|element| FlagValue {
                         setting,
                         value: vec![element].into(),
                     })
@@ -172,13 +172,17 @@ impl Flag {
     }
 }
 
-/// What a command's flags set, as `section.key` and YAML. Flags for a list replace the list.
+/// The settings from a command's flags, as `section.key` and YAML. Flags for a list replace the
+/// whole list.
 pub(super) fn settings(matches: &ArgMatches) -> Vec<(String, String)> {
     let mut settings = BTreeMap::new();
     for id in matches.ids() {
         // Flags of other types stand for no setting.
-        let given = matches.try_get_many::<Given>(id.as_str()).ok().flatten();
-        for Given { setting, value } in given.into_iter().flatten() {
+        let given = matches
+            .try_get_many::<FlagValue>(id.as_str())
+            .ok()
+            .flatten();
+        for FlagValue { setting, value } in given.into_iter().flatten() {
             match (settings.entry(*setting).or_insert(Value::Null), value) {
                 (Value::Array(list), Value::Array(more)) => list.extend(more.iter().cloned()),
                 (present, value) => *present = value.clone(),

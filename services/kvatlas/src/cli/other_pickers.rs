@@ -1,5 +1,5 @@
-//! Flags of other endpoint pickers, which their charts pass and users cannot leave out.
-//! They are taken. Only those that would send requests to other endpoints are refused.
+//! The flags of other endpoint pickers, which their Helm charts always pass. All are accepted,
+//! except those that would send requests to other endpoints.
 
 use std::ffi::OsString;
 use std::fs;
@@ -13,7 +13,7 @@ const CONFIG_FILE: &str = "config-file";
 const CONFIG_TEXT: &str = "config-text";
 const LOG_FORMAT: &str = "zap-encoder";
 
-/// Flags without effect, and what does the same here.
+/// Flags without effect, each with the equivalent setting or the reason.
 const IGNORED: [(&str, &str); 19] = [
     (
         "ha-enable-leader-election enable-leader-election",
@@ -71,7 +71,7 @@ const IGNORED: [(&str, &str); 19] = [
     ("zap-log-level v", "telemetry.log_level"),
 ];
 
-/// Flags that would send requests elsewhere, the value that does not, and what to do.
+/// Flags that would send requests elsewhere, each with its only accepted value and advice.
 const REFUSED: [(&str, &str, &str); 6] = [
     (
         "endpoint-selector",
@@ -105,7 +105,7 @@ const REFUSED: [(&str, &str, &str); 6] = [
     ),
 ];
 
-/// What the flags of a role say.
+/// The parsed flags of a role.
 #[derive(Debug, Default)]
 pub(crate) struct RoleFlags {
     /// As `section.key` and YAML.
@@ -118,18 +118,18 @@ impl RoleFlags {
     pub(super) fn of_other_pickers(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut flags = Self::default();
         for name in names() {
-            // Of several the last one counts, as in the pickers whose flags these are.
-            // Commands without these flags have none.
+            // The last occurrence wins, as in the other pickers. The lookup fails for commands that
+            // lack the flag.
             let values = matches.try_get_many::<String>(name).ok().flatten();
             if let Some(value) = values.and_then(|mut values| values.next_back()) {
-                let taken = flags.take(name, value);
-                taken.map_err(|reason| clap::Error::raw(ErrorKind::ValueValidation, reason))?;
+                let applied = flags.apply(name, value);
+                applied.map_err(|reason| clap::Error::raw(ErrorKind::ValueValidation, reason))?;
             }
         }
         Ok(flags)
     }
 
-    fn take(&mut self, name: &str, value: &str) -> Result<(), String> {
+    fn apply(&mut self, name: &str, value: &str) -> Result<(), String> {
         let refused = REFUSED.iter().find(|(flag, ..)| *flag == name);
         match (name, value) {
             (CONFIG_FILE | CONFIG_TEXT, "") => {}
@@ -150,7 +150,7 @@ impl RoleFlags {
         Ok(())
     }
 
-    /// Reads an EndpointPickerConfig as far as it says things that are settings here.
+    /// Applies the parts of an EndpointPickerConfig that have a setting here.
     fn configure(&mut self, flag: &str, text: &str) -> Result<(), String> {
         let config = PickerConfig::read(text).map_err(|error| format!("--{flag}: {error}"))?;
         if config.by_load {
@@ -181,16 +181,16 @@ impl RoleFlags {
     }
 }
 
-/// The command line, with the command `epp` if it has none and names a pool. Charts of other
-/// pickers pass only flags to the image.
-pub(super) fn with_command(typed: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut typed: Vec<OsString> = typed.into_iter().collect();
+/// Inserts the command `epp` if the command line has no command and names a pool. The charts of
+/// other pickers pass only flags to the image.
+pub(super) fn with_command(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut args: Vec<OsString> = args.into_iter().collect();
     let begins = |word: &OsString, start: &str| word.to_string_lossy().starts_with(start);
-    let flag_first = typed.get(1).is_some_and(|word| begins(word, "-"));
-    if flag_first && typed.iter().any(|word| begins(word, "--pool-name")) {
-        typed.insert(1, "epp".into());
+    let flag_first = args.get(1).is_some_and(|word| begins(word, "-"));
+    if flag_first && args.iter().any(|word| begins(word, "--pool-name")) {
+        args.insert(1, "epp".into());
     }
-    typed
+    args
 }
 
 /// Every flag, each once.
@@ -207,7 +207,7 @@ fn explained(name: &str) -> Option<String> {
     Some(format!("--{name} ({instead})"))
 }
 
-/// The flags as a command takes them. Its help does not list them.
+/// The clap arguments for these flags, hidden from the help.
 pub(super) fn flags() -> Vec<Arg> {
     let flag = |name: &'static str| {
         let flag = Arg::new(name).long(name).hide(true);
@@ -228,8 +228,8 @@ mod tests {
     use super::*;
 
     fn read(flags: &[&str]) -> Result<RoleFlags, String> {
-        let typed = ["kvatlas", "epp"].iter().chain(flags).copied();
-        let matches = Cli::with_flags().try_get_matches_from(typed);
+        let args = ["kvatlas", "epp"].iter().chain(flags).copied();
+        let matches = Cli::with_flags().try_get_matches_from(args);
         let read = matches.and_then(|matches| {
             let (_, of_command) = matches.subcommand().unwrap();
             RoleFlags::of_other_pickers(of_command)

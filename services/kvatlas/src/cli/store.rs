@@ -94,7 +94,7 @@ pub(crate) enum StoreAction {
     },
 }
 
-/// A node's number, and what others reach it by.
+/// Parses `ID=HOST:PORT`.
 fn node(text: &str) -> Result<(u64, String), String> {
     let pair = text.split_once('=').and_then(|(id, address)| {
         let id = id.parse::<u64>().ok().filter(|id| *id > 0)?;

@@ -1,4 +1,5 @@
-//! `access`: how the ports of this process are protected, and what it shows to other processes.
+//! Section `access`: how this process protects its ports, and its credentials towards other
+//! processes.
 
 use std::path::PathBuf;
 
@@ -6,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use services_edge::config::Mistakes;
 use services_edge::tls::{CertificateFiles, ClientTls, TlsSource};
 
-/// Without a certificate ports are plain, without a list of clients open to everybody.
+/// Without a certificate the ports are plaintext. Without a list of clients they are open to all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
@@ -28,7 +29,7 @@ impl AccessSection {
         }
     }
 
-    /// Of the ports of this process. Clients may come without a certificate.
+    /// TLS for this process's ports. Client certificates are optional.
     pub(crate) fn server_tls(&self) -> TlsSource {
         let Some((certificate, key)) = self.identity() else {
             return TlsSource::Plaintext;
@@ -41,7 +42,7 @@ impl AccessSection {
         })
     }
 
-    /// Of connections to scorers.
+    /// TLS for connections to scorers.
     pub(crate) fn client_tls(&self) -> ClientTls {
         ClientTls {
             authority: self.ca.clone(),

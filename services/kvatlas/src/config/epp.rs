@@ -114,13 +114,13 @@ impl Default for ScrapeSection {
     }
 }
 
-/// Stands for endpoints that announce themselves.
+/// In `endpoints`, stands for every engine that publishes its events to this process.
 const ANNOUNCED: &str = "announced";
 
-/// The longest that a decision may be held for.
+/// The longest lifetime of a speculative route.
 const SPECULATION_MAX: HumanDuration = HumanDuration::from_secs(60);
 
-/// Fallbacks that make sense.
+/// The most endpoints in one decision, including fallbacks.
 const CHOICES_MAX: usize = 16;
 
 impl EppSection {
@@ -129,7 +129,7 @@ impl EppSection {
         self.is_listed() || self.is_in_kubernetes()
     }
 
-    /// Whether the pool is asked of Kubernetes.
+    /// Whether the pool comes from Kubernetes.
     pub(crate) fn is_in_kubernetes(&self) -> bool {
         self.kubernetes || (self.pool.name.is_some() && !self.is_listed())
     }
@@ -139,7 +139,7 @@ impl EppSection {
         self.endpoints.iter().any(|text| text == ANNOUNCED)
     }
 
-    /// The endpoints that are named, each or its mistake.
+    /// Parses the entries of `endpoints` other than `announced`.
     pub(crate) fn named_endpoints(
         &self,
     ) -> impl Iterator<Item = Result<NamedEndpoint, EndpointError>> {
@@ -151,7 +151,7 @@ impl EppSection {
         !self.manifests.is_empty() || !self.endpoints.is_empty()
     }
 
-    /// `required` where the process is nothing but a picker.
+    /// `required` is set for roles that cannot run without a pool.
     pub(super) fn check(&self, required: bool, mistakes: &mut Mistakes) {
         if required && !self.is_used() {
             mistakes.push(
@@ -214,7 +214,7 @@ impl EppSection {
         }
     }
 
-    /// For the server; `drain_timeout` is how long open streams may take.
+    /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
     pub(crate) fn settings(&self, drain_timeout: Duration) -> Settings {
         let queue = Some(&self.flow_control).filter(|queue| queue.enabled);
         Settings {

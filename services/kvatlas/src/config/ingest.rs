@@ -28,7 +28,7 @@ pub(crate) struct IngestSection {
     pub(crate) http: ListenAddress,
 }
 
-/// How long blocks off the GPU count that no engine takes back.
+/// How long a block outside the GPU counts if no engine removes it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct MediumLifetimes {
@@ -130,7 +130,7 @@ impl ConnectTarget {
 }
 
 impl IngestSection {
-    /// Notes what cannot work; `used`: whether events are taken in at all.
+    /// `used` is whether this role ingests events.
     pub(super) fn check(&self, cluster: &str, used: bool, mistakes: &mut Mistakes) {
         if used && self.bind.is_empty() && self.connect.is_empty() {
             mistakes.push(
@@ -174,7 +174,7 @@ impl IngestSection {
     }
 }
 
-/// The address of every rank must be one.
+/// Checks the address, and that the port of the last rank is valid.
 fn check_address(key: &str, text: &str, ranks: u32, mistakes: &mut Mistakes) {
     let last = text
         .parse::<TcpAddress>()
@@ -185,7 +185,7 @@ fn check_address(key: &str, text: &str, ranks: u32, mistakes: &mut Mistakes) {
     }
 }
 
-/// What both kinds of sockets say of the engines behind them; `identity` is endpoint and model.
+/// Checks the fields that bind and connect targets share. `identity` is endpoint and model.
 fn check_engines(
     ranks: u32,
     cluster: &str,

@@ -1,4 +1,4 @@
-//! Sections `models` and `hub`: what is known of models beforehand.
+//! Sections `models` and `hub`: the configured models, and where their tokenizers come from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(crate) struct ModelSection {
 }
 
 impl ModelSection {
-    /// A model of which nothing is known yet.
+    /// A model with default settings.
     pub(crate) fn named(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -65,14 +65,14 @@ impl EngineSection {
     }
 }
 
-/// Whether a source is a folder, here or by its spelling. A folder that is not there is
-/// found out when the model is loaded, and costs no other model anything.
+/// Whether `source` is an existing directory or is written like a path. A missing directory fails
+/// only that model, when it is loaded.
 pub(crate) fn is_directory(source: &str) -> bool {
     let path = Path::new(source);
     path.is_dir() || path.is_absolute() || source.starts_with('.')
 }
 
-/// `auto`, as engines call it, stands for none.
+/// Reads `auto`, the engines' word for automatic detection, as `None`.
 fn format_unless_auto<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<ContentFormat>, D::Error> {
@@ -83,7 +83,7 @@ fn format_unless_auto<'de, D: Deserializer<'de>>(
         .transpose()
 }
 
-/// People write the seed as a number; what the engine hashes is its text.
+/// Accepts the seed as a number too. The engine hashes its text.
 fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "the text of PYTHONHASHSEED, such as 42")]
@@ -98,7 +98,7 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
     }))
 }
 
-/// Where tokenizers are found by name.
+/// The model hub from which tokenizers are fetched by name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct HubSection {
@@ -137,7 +137,6 @@ impl HubSection {
     }
 }
 
-/// Notes what cannot work in the list of models.
 pub(super) fn check(models: &[ModelSection], mistakes: &mut Mistakes) {
     let mut names = BTreeSet::new();
     for (index, model) in models.iter().enumerate() {

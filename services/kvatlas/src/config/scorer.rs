@@ -1,4 +1,4 @@
-//! Section `scorer`: how questions are answered.
+//! Section `scorer`: the scorer's ports, limits and stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,6 @@ use services_edge::config::{ByteSize, HumanDuration, ListenAddress, Mistakes};
 
 use super::SourceSection;
 
-/// The gRPC and HTTP services.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct ScorerSection {
@@ -59,7 +58,7 @@ impl Default for ScorerSection {
 }
 
 impl ScorerSection {
-    /// What is set and does nothing.
+    /// A note on the settings that are set but have no effect.
     pub(crate) fn without_effect(&self) -> Option<&'static str> {
         self.token_cache
             .map(|_| "scorer.token_cache does nothing: leave it out")

@@ -1,11 +1,11 @@
 'use strict';
 
 const REFRESH_MS = 5_000;
-// Findings and shared blocks take the process longer than the rest.
+// Findings and shared blocks cost the server more, so they are refreshed less often.
 const SLOW_MS = 30_000;
 const TIMEOUT_MS = 10_000;
 
-// Questions to the process that served the page.
+// Requests to the process that served the page.
 
 let entered;
 
@@ -32,7 +32,7 @@ async function send(path, body) {
   const options = body ? { method: 'POST', body } : { signal: AbortSignal.timeout(TIMEOUT_MS) };
   const answer = await fetch(path, { ...options, headers });
   if (answer.status !== 401) return answer;
-  // Another question may have led to a token meanwhile.
+  // Another request may have prompted for a token in the meantime.
   if (token === sessionStorage.getItem('token')) await login(token ? 'This token is not known.' : '');
   return send(path, body);
 }
@@ -41,7 +41,7 @@ async function send(path, body) {
 async function get(path) {
   const answer = await send(path).catch(() => Promise.reject(new Error(`${location.host} does not answer`)));
   if (answer.status === 404) return null;
-  // What is not ready says so with 503, in JSON.
+  // A process that is not ready responds with 503 and a JSON body.
   if (!answer.ok && path !== 'readyz') throw new Error(`${path.split('?')[0]} answers ${answer.status}`);
   return answer.json();
 }
@@ -176,7 +176,7 @@ function explain(row) {
 
 async function showDecisions(status) {
   const latest = await status;
-  // A list that moves away under the pointer or the focus opens the wrong request.
+  // If the list changed under the pointer or the focus, a click would open the wrong request.
   const isPaused = find('#decisions tbody').matches(':hover, :has(:focus-visible)');
   find('#paused').hidden = !isPaused;
   if (isPaused) return;
@@ -207,7 +207,7 @@ find('#decisions form').addEventListener('submit', async (event) => {
   }
 });
 
-// What is wrong, and what to do. Many endpoints often have the same trouble.
+// Findings with their advice. Many endpoints often have the same finding.
 
 async function showFindings() {
   const routes = ['v1/findings', 'v1/ingest', 'v1/process', 'readyz'];
@@ -312,7 +312,7 @@ find('#ask textarea').addEventListener('keydown', (event) => {
   if (event.key === 'Enter' && (event.ctrlKey || event.metaKey)) event.target.form.requestSubmit();
 });
 
-// The page follows the process for as long as somebody looks at it.
+// The page refreshes while it is visible.
 
 const views = { endpoints: showEndpoints, decisions: showDecisions, sharing: showSharing, findings: showFindings, ask() {} };
 const shown = () => (location.hash.slice(1) in views ? location.hash.slice(1) : 'endpoints');

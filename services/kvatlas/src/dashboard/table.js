@@ -19,8 +19,8 @@ function make(tag, properties = {}, ...children) {
   return element;
 }
 
-// Names are whatever engines and clients send. Characters that nobody sees, or that turn the
-// direction of what follows, are shown as escapes.
+// Names are untrusted input from engines and clients. Invisible characters and bidirectional
+// controls are shown as escapes.
 function plain(value, longest = 120) {
   const text = String(value ?? '').slice(0, longest + 1);
   const cut = text.length > longest ? `${text.slice(0, longest)}…` : text;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use proto_model::{Lora, Profile};
 use services_edge::config::ListenAddress;
 
-use super::Act;
+use super::Scenario;
 use super::recording::{ADAPTER, EngineMeta, Recording};
 use crate::cli::DemoArgs;
 use crate::config::{BindTarget, Config, EngineSection, ModelSection};
@@ -15,20 +15,20 @@ use crate::config::{BindTarget, Config, EngineSection, ModelSection};
 const MODEL: &str = "Qwen3-32B";
 
 /// The recordings in `folder`, each played as an endpoint of its own.
-pub(super) fn acts(args: &DemoArgs, folder: &Path) -> Result<Vec<Act>> {
+pub(super) fn scenarios(args: &DemoArgs, folder: &Path) -> Result<Vec<Scenario>> {
     let traces = folder.join("traces");
     let by_engine_hash = args.profile == "engine";
     let only = args.only.as_deref().unwrap_or_default();
-    let mut acts = Vec::new();
+    let mut scenarios = Vec::new();
     for tag in Recording::tags(&traces)? {
         if !tag.contains(only) {
             continue;
         }
         let recording = Recording::load(&traces, &tag)?;
-        acts.push(Act {
-            address: format!("10.0.0.{}:8000", acts.len() + 1),
-            // All servers that need no rules of their own serve one and the same model.
-            model: match needs_rules(&recording.meta, by_engine_hash) {
+        scenarios.push(Scenario {
+            address: format!("10.0.0.{}:8000", scenarios.len() + 1),
+            // Servers that need no hash rules share one model.
+            model: match needs_hash_rules(&recording.meta, by_engine_hash) {
                 true => format!("{MODEL}/{tag}"),
                 false => MODEL.to_owned(),
             },
@@ -36,26 +36,30 @@ pub(super) fn acts(args: &DemoArgs, folder: &Path) -> Result<Vec<Act>> {
             by_engine_hash,
         });
     }
-    Ok(acts)
+    Ok(scenarios)
 }
 
-/// Free ports, and one model section per name.
-pub(super) fn config(acts: &[Act], folder: &Path) -> Config {
+/// A configuration with free ports and one model section per model name.
+pub(super) fn config(scenarios: &[Scenario], folder: &Path) -> Config {
     let mut config = Config::default();
     config.ingest.bind = vec![BindTarget::new("tcp://127.0.0.1:0")];
     config.scorer.grpc = ListenAddress::loopback(0);
     config.scorer.http = ListenAddress::loopback(0);
     config.telemetry.log_level = "warn".to_owned();
-    for act in acts {
-        if config.models.iter().all(|model| model.name != act.model) {
-            config.models.push(model(act, folder));
+    for scenario in scenarios {
+        if config
+            .models
+            .iter()
+            .all(|model| model.name != scenario.model)
+        {
+            config.models.push(model(scenario, folder));
         }
     }
     config
 }
 
-fn model(act: &Act, folder: &Path) -> ModelSection {
-    let meta = &act.recording.meta;
+fn model(scenario: &Scenario, folder: &Path) -> ModelSection {
+    let meta = &scenario.recording.meta;
     let rules = EngineSection {
         algorithm: meta.algorithm,
         hash_seed: Some(meta.seed.clone()),
@@ -68,13 +72,13 @@ fn model(act: &Act, folder: &Path) -> ModelSection {
         path: Some(path.to_owned()),
     };
     ModelSection {
-        name: act.model.clone(),
+        name: scenario.model.clone(),
         source: Some(folder.join("model").display().to_string()),
-        profile: match act.by_engine_hash {
+        profile: match scenario.by_engine_hash {
             true => Profile::Engine,
             false => Profile::Content,
         },
-        engine: needs_rules(meta, act.by_engine_hash).then_some(rules),
+        engine: needs_hash_rules(meta, scenario.by_engine_hash).then_some(rules),
         adapters: meta.adapter_path().map(adapter).into_iter().collect(),
         ..Default::default()
     }
@@ -82,6 +86,6 @@ fn model(act: &Act, folder: &Path) -> ModelSection {
 
 /// Whether the server's own hashes have to be computed. vLLM before 0.17 hashes salts and images,
 /// but does not publish them.
-fn needs_rules(meta: &EngineMeta, by_engine_hash: bool) -> bool {
+fn needs_hash_rules(meta: &EngineMeta, by_engine_hash: bool) -> bool {
     by_engine_hash || meta.vllm.version.starts_with("0.10.")
 }

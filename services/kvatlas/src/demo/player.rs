@@ -1,4 +1,4 @@
-//! Plays one recording: messages up to a request's time, then the question.
+//! Plays one recording: publishes the messages that precede each request, then scores the request.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, TokenIds};
 use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 
-use super::Act;
+use super::Scenario;
 use super::recording::{ADAPTER, Published};
 use super::request::{RecordedRequest, RequestKind};
 use crate::cli::AskArgs;
-use crate::client::{self, AuthorizedChannel, said};
+use crate::client::{self, AuthorizedChannel, status_error};
 use crate::standalone::Addresses;
 
 /// How long a subscriber may take to subscribe.
@@ -23,7 +23,7 @@ const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
 /// How long the index may take to show a published message.
 const VISIBLE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What was predicted for one request, and what the engine said.
+/// The scorer's prediction for one request, and the engine's own figure.
 pub(super) struct Prediction {
     /// What the prompt is, in a few words.
     pub(super) prompt: String,
@@ -37,9 +37,9 @@ pub(super) struct Prediction {
     pub(super) left_out: Option<&'static str>,
 }
 
-/// One engine on the stage.
+/// Plays one scenario against the standalone.
 pub(super) struct Player<'a> {
-    act: &'a Act,
+    scenario: &'a Scenario,
     engine: RecordedEngine,
     published: usize,
     scorer: ScorerClient<AuthorizedChannel>,
@@ -47,12 +47,12 @@ pub(super) struct Player<'a> {
 }
 
 impl<'a> Player<'a> {
-    pub(super) async fn start(standalone: &Addresses, act: &'a Act) -> Result<Self> {
-        let topic = format!("kv@{}@{}", act.address, act.model);
+    pub(super) async fn start(standalone: &Addresses, scenario: &'a Scenario) -> Result<Self> {
+        let topic = format!("kv@{}@{}", scenario.address, scenario.model);
         let engine = RecordedEngine::connect(&standalone.events, &topic).await?;
         let connection = AskArgs::default().connect(&standalone.grpc_url).await?;
         Ok(Self {
-            act,
+            scenario,
             engine,
             published: 0,
             scorer: client::scorer(connection.clone()),
@@ -60,10 +60,9 @@ impl<'a> Player<'a> {
         })
     }
 
-    /// Plays to the end.
     pub(super) async fn play(&mut self) -> Result<Vec<Prediction>> {
         let mut rows = Vec::new();
-        for request in &self.act.recording.requests {
+        for request in &self.scenario.recording.requests {
             if request.kind == RequestKind::Reset {
                 continue;
             }
@@ -74,7 +73,7 @@ impl<'a> Player<'a> {
     }
 
     async fn publish_until(&mut self, time: f64) -> Result<()> {
-        let messages = &self.act.recording.published[self.published..];
+        let messages = &self.scenario.recording.published[self.published..];
         let due = messages
             .iter()
             .take_while(|message| message.made_at < time)
@@ -84,19 +83,19 @@ impl<'a> Player<'a> {
         }
         self.published += due;
         match messages[..due].last() {
-            Some(last) => self.visible(last.sequence + 1).await,
+            Some(last) => self.wait_until_indexed(last.sequence + 1).await,
             None => Ok(()),
         }
     }
 
     /// Waits until the index has seen every message before `next`.
-    async fn visible(&mut self, next: u64) -> Result<()> {
+    async fn wait_until_indexed(&mut self, next: u64) -> Result<()> {
         let deadline = tokio::time::Instant::now() + VISIBLE_LIMIT;
         loop {
             let endpoints = client::endpoints(&mut self.index).await?;
             let seen = endpoints
                 .iter()
-                .find(|endpoint| endpoint.address == self.act.address)
+                .find(|endpoint| endpoint.address == self.scenario.address)
                 .map_or(0, |endpoint| endpoint.next_sequence);
             if seen >= next {
                 return Ok(());
@@ -104,7 +103,7 @@ impl<'a> Player<'a> {
             if tokio::time::Instant::now() > deadline {
                 bail!(
                     "{}: message {next} published, index at {seen}",
-                    self.act.recording.tag
+                    self.scenario.recording.tag
                 );
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -113,20 +112,20 @@ impl<'a> Player<'a> {
 
     async fn ask(&mut self, request: &RecordedRequest) -> Result<Prediction> {
         let question = ScoreRequest {
-            model: self.act.model.clone(),
+            model: self.scenario.model.clone(),
             lora: (request.model() == ADAPTER).then(|| ADAPTER.to_owned()),
             input: Some(input(request)?),
             cache_salt: request.cache_salt().map(str::to_owned),
             items: request.media_items(),
-            candidates: vec![self.act.address.clone()],
+            candidates: vec![self.scenario.address.clone()],
             ..Default::default()
         };
         let answer = self
             .scorer
             .score(question)
             .await
-            .map_err(said)
-            .with_context(|| format!("{}, {}", self.act.recording.tag, request.note))?
+            .map_err(status_error)
+            .with_context(|| format!("{}, {}", self.scenario.recording.tag, request.note))?
             .into_inner();
         let predicted = answer
             .endpoints
@@ -143,13 +142,13 @@ impl<'a> Player<'a> {
 
     /// Why no reader of the event stream can know the cache at the request's start, if so.
     fn left_out(&self, request: &RecordedRequest) -> Option<&'static str> {
-        let (note, meta) = (request.note.as_str(), &self.act.recording.meta);
+        let (note, meta) = (request.note.as_str(), &self.scenario.recording.meta);
         if note.starts_with("concurrent") || note.starts_with("running") {
             Some("left out: requests overlapped")
         } else if note == "after reset" {
-            // It had cleared its cache while idle, and says so only with its next step.
+            // The engine cleared its cache while idle, and publishes that only with its next step.
             Some("left out: engine had not announced its reset")
-        } else if self.act.by_engine_hash
+        } else if self.scenario.by_engine_hash
             && meta.adapter_path().is_none()
             && request.model() == ADAPTER
         {
@@ -171,7 +170,7 @@ fn input(request: &RecordedRequest) -> Result<Input> {
     })
 }
 
-/// The prompt's end in a few words: what the user asked last.
+/// A label for the request: its note and the start of its last message.
 fn headline(request: &RecordedRequest) -> String {
     let body = &request.body;
     let last = body["messages"]

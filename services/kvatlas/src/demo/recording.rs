@@ -1,5 +1,5 @@
-//! One recorded vLLM server: what it was, what it published, what it was asked.
-//! `testdata/vllm/README.md` describes the files.
+//! One recorded vLLM server: its configuration, messages and requests. `testdata/vllm/README.md`
+//! describes the files.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -52,7 +52,7 @@ pub(super) struct EngineBuild {
 }
 
 impl EngineMeta {
-    /// Where the adapter [`ADAPTER`] lay, if it served one and the path was recorded.
+    /// The path of [`ADAPTER`], if the server had it and the path was recorded.
     pub(super) fn adapter_path(&self) -> Option<&str> {
         let mut words = self.args.split(&[' ', '=']);
         words.find(|word| *word == ADAPTER)?;
@@ -66,9 +66,8 @@ impl EngineMeta {
 }
 
 pub(super) struct Published {
-    /// When the engine made it, in seconds since the Unix epoch: the time in the
-    /// payload. It was received up to some milliseconds later, which may be after the
-    /// next request was sent.
+    /// The timestamp in the payload, in seconds since the Unix epoch. The time of receipt is some
+    /// milliseconds later, possibly after the next request was sent.
     pub(super) made_at: f64,
     pub(super) sequence: u64,
     pub(super) sequence_frame: Bytes,
@@ -158,7 +157,7 @@ struct RawPublished {
     payload_b64: String,
 }
 
-/// Unpacks the recordings of this binary into a temporary folder, as `--recordings` takes one.
+/// Unpacks the built-in recordings into a temporary folder, laid out as `--recordings` expects.
 pub(super) fn unpack() -> Result<TempDir> {
     let folder = tempfile::tempdir().context("no temporary folder for the recordings")?;
     let mut packed = BufReader::new(GzDecoder::new(PACKED));

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::Act;
+use super::Scenario;
 use super::player::Prediction;
 use crate::cli::DemoArgs;
 use crate::table::Table;
@@ -23,7 +23,7 @@ struct DemoCounts {
 /// Prints tables as recordings end, or JSON at the end.
 pub(super) struct DemoReport {
     all_rows: bool,
-    /// As JSON, if that is asked for.
+    /// Collects the JSON output. `None` when tables are printed.
     recordings: Option<Vec<Value>>,
     all: DemoCounts,
 }
@@ -38,8 +38,8 @@ impl DemoReport {
     }
 
     #[expect(clippy::print_stdout, reason = "the table is this command's output")]
-    pub(super) fn recording(&mut self, act: &Act, rows: &[Prediction]) {
-        let meta = &act.recording.meta;
+    pub(super) fn recording(&mut self, scenario: &Scenario, rows: &[Prediction]) {
+        let meta = &scenario.recording.meta;
         let mut counts = DemoCounts::default();
         let mut shown = Vec::new();
         for (index, row) in rows.iter().enumerate() {
@@ -59,21 +59,22 @@ impl DemoReport {
                 })
             });
             recordings.push(json!({
-                "recording": act.recording.tag, "version": meta.vllm.version, "endpoint": act.address,
-                "model": act.model, "messages": act.recording.published.len(),
+                "recording": scenario.recording.tag, "version": meta.vllm.version,
+                "endpoint": scenario.address, "model": scenario.model,
+                "messages": scenario.recording.published.len(),
                 "rows": rows.collect::<Value>(), "counts": counts.as_json(),
             }));
             return;
         }
         println!(
             "{}: vLLM {}, {}, {} tokens per block, {} messages, endpoint {}, model {}",
-            act.recording.tag,
+            scenario.recording.tag,
             meta.vllm.version,
             meta.algorithm,
             meta.block_size,
-            act.recording.published.len(),
-            act.address,
-            act.model,
+            scenario.recording.published.len(),
+            scenario.address,
+            scenario.model,
         );
         let mut table = Table::new(["prompt", "tokens", "predicted", "vLLM said", "verdict"]);
         for (row, verdict) in &shown {

@@ -8,13 +8,13 @@ use serde_json::Value;
 /// its cache.
 #[derive(Deserialize)]
 pub(super) struct RecordedRequest {
-    /// What the recording calls it.
+    /// The recording's label for the request.
     #[serde(default)]
     pub(super) note: String,
     pub(super) kind: RequestKind,
     #[serde(default)]
     pub(super) body: Value,
-    /// The prompt as the engine numbered its tokens.
+    /// The prompt's token ids according to the engine.
     #[serde(default, rename = "prompt_token_ids")]
     pub(super) token_ids: Vec<u32>,
     /// What the engine reported as reused, in tokens.

@@ -10,7 +10,7 @@ use services_edge::config::read_bounded;
 
 use super::{Diagnosis, Level};
 use crate::cli::AskArgs;
-use crate::client::{self, AuthorizedChannel, said};
+use crate::client::{self, AuthorizedChannel, status_error};
 
 /// The variable with the engine's API key, where no file is named.
 const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
@@ -25,7 +25,8 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// The key is never an argument, because every user of a machine can list those.
+    /// Reads the key from a file or the environment, never from an argument: every user of a
+    /// machine can list arguments.
     pub(super) fn new(url: &str, key_file: Option<&Path>) -> Result<Self> {
         let key = match key_file {
             Some(path) => Some(read_key(path)?),
@@ -125,7 +126,7 @@ pub(super) async fn compare(
         let ours = scorer
             .score(request)
             .await
-            .map_err(said)?
+            .map_err(status_error)?
             .into_inner()
             .token_ids;
         if ours != theirs {

@@ -1,4 +1,4 @@
-//! Publishers, as the scorer lists them.
+//! Checks of the publishers that the scorer lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,22 @@ use super::{Diagnosis, Level};
 
 /// What is known of publishers besides the scorer's list.
 #[derive(Debug, Default)]
-pub(super) struct Known<'a> {
-    /// An ingestor's finding says why they are not trusted.
+pub(super) struct PublisherContext<'a> {
+    /// Publishers whose lack of trust is explained by an ingestor's finding.
     pub(super) explained: BTreeSet<&'a str>,
-    /// Connected to an ingestor.
+    /// Publishers that are connected to an ingestor.
     pub(super) connected: BTreeSet<&'a str>,
-    /// Nobody's entries are trusted, because the index is full.
+    /// The index is full, which makes every publisher suspect.
     pub(super) is_index_full: bool,
 }
 
-/// What is wrong with publishers.
 pub(super) fn endpoints(
     endpoints: &[EndpointInfo],
     now_s: u64,
     silent_after_s: u64,
-    known: &Known<'_>,
+    known: &PublisherContext<'_>,
 ) -> Vec<Diagnosis> {
-    // The others are known because requests were sent to them.
+    // Endpoints without an incarnation are known only from routes.
     let sends_events = |endpoint: &&EndpointInfo| endpoint.incarnation > 0;
     let (heard, unheard): (Vec<_>, Vec<_>) = endpoints.iter().partition(sends_events);
     if heard.is_empty() {
@@ -71,7 +70,7 @@ fn without_events(heard: &[&EndpointInfo], unheard: &[&EndpointInfo]) -> Vec<Dia
             }),
         }
     }
-    // One engine at a host may leave out its port.
+    // Omitting the port is fine if the host has only one engine.
     let shared = by_host.into_iter().filter(|(_, ports)| ports.len() > 1);
     found.extend(shared.map(|(host, ports)| Diagnosis {
         level: Level::Error,
@@ -90,7 +89,7 @@ fn publisher(
     endpoint: &EndpointInfo,
     now_s: u64,
     silent_after_s: u64,
-    known: &Known<'_>,
+    known: &PublisherContext<'_>,
 ) -> Vec<Diagnosis> {
     let subject = format!(
         "{}/{}#{}",
@@ -139,7 +138,7 @@ fn publisher(
         );
     }
     let silent = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
-    // An idle engine says nothing either, but it keeps its connection.
+    // An idle engine is silent too, but keeps its connection.
     if silent > silent_after_s
         && endpoint.last_event_us > 0
         && !known.connected.contains(subject.as_str())
@@ -169,7 +168,7 @@ mod tests {
     }
 
     fn at(listed: &[EndpointInfo], now_s: u64) -> Vec<Diagnosis> {
-        endpoints(listed, now_s, 300, &Known::default())
+        endpoints(listed, now_s, 300, &PublisherContext::default())
     }
 
     fn routed(address: &str) -> EndpointInfo {
@@ -187,9 +186,9 @@ mod tests {
 
     #[test]
     fn a_full_index_is_no_fault_of_a_publisher() {
-        let known = Known {
+        let known = PublisherContext {
             is_index_full: true,
-            ..Known::default()
+            ..PublisherContext::default()
         };
         assert_eq!(
             endpoints(&[endpoint(Trust::Suspect)], 1_010, 300, &known),
@@ -240,7 +239,7 @@ mod tests {
         assert!(text[2].contains("silent for 1000 s"));
         assert!(renewed[0].advice.contains("--replay-port"));
         let name = BTreeSet::from(["c/10.0.0.1:8000#0"]);
-        let known = Known {
+        let known = PublisherContext {
             explained: name.clone(),
             connected: name,
             is_index_full: false,

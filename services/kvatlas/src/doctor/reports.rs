@@ -1,4 +1,4 @@
-//! What processes say of themselves over HTTP.
+//! Fetches and checks the reports that processes serve over HTTP.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use services_edge::admin::{NotReady, ProcessReport, ReadinessReport};
 
-use super::publishers::Known;
+use super::publishers::PublisherContext;
 use super::{Diagnosis, Level};
 use crate::cli::AskArgs;
 use crate::pool::Pool;
@@ -16,7 +16,7 @@ use crate::pool::Pool;
 pub(crate) struct IngestReport {
     /// What is wrong, one entry per subject and kind.
     pub(crate) findings: Vec<ReportedFinding>,
-    /// Who has been heard of.
+    /// Every publisher that the ingestor has seen.
     pub(crate) publishers: Vec<ReportedPublisher>,
 }
 
@@ -33,31 +33,28 @@ pub(crate) struct ReportedPublisher {
     pub(crate) replayable: bool,
     /// Restarts noticed.
     pub(crate) restarts: u64,
-    /// Messages heard but not yet in the store.
+    /// Messages received but not yet in the store.
     pub(crate) lag: u64,
 }
 
 /// One finding of an ingestor.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportedFinding {
-    /// What sort of trouble, as in the metrics.
+    /// The same label as in the metrics.
     pub(crate) kind: String,
     /// The publisher or peer.
     pub(crate) subject: String,
     /// What was seen first.
     pub(crate) seen: String,
-    /// What was expected.
     pub(crate) expected: String,
-    /// How to mend it.
     pub(crate) advice: String,
-    /// How often.
     pub(crate) count: u64,
 }
 
-/// What a process waits for, and what it finds wrong with itself.
+/// A process's unmet readiness conditions and its own findings.
 pub(super) async fn process(ask: &AskArgs, url: &str) -> Result<Vec<Diagnosis>> {
     let get = |route| ask.http("GET", format!("{url}{route}"), None);
-    // "Not ready" is an answer too.
+    // Ignore the status: a 503 has a report too.
     let (_, readiness) = get("/readyz").await?;
     let readiness = serde_json::from_str(&readiness);
     let waiting = readiness.map_or_else(|_| Vec::new(), |report: ReadinessReport| report.waiting);
@@ -85,7 +82,8 @@ fn not_ready(waiting: NotReady) -> Diagnosis {
     }
 }
 
-/// Endpoints that requests go to and nobody answers at. Nothing where there is no pool.
+/// Findings for undrained endpoints without load metrics, and the pool's own problems. Empty if the
+/// process has no pool.
 pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
     let Ok((200, text)) = ask.http("GET", format!("{url}/v1/pool"), None).await else {
         return Vec::new();
@@ -93,9 +91,9 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
     let Ok(pool) = serde_json::from_str::<Pool>(&text) else {
         return Vec::new();
     };
-    let mute = pool.endpoints.into_iter();
-    let mute = mute.filter(|endpoint| endpoint.load.is_none() && !endpoint.drained);
-    let mute = mute.map(|endpoint| Diagnosis {
+    let without_load = pool.endpoints.into_iter();
+    let without_load = without_load.filter(|endpoint| endpoint.load.is_none() && !endpoint.drained);
+    let without_load = without_load.map(|endpoint| Diagnosis {
         level: Level::Error,
         subject: format!("endpoint {}", endpoint.name),
         seen: format!(
@@ -114,19 +112,19 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
         expected: "a pool that is known as it is".to_owned(),
         advice: "mend what is named; it is looked at again by itself".to_owned(),
     });
-    mute.chain(troubles).collect()
+    without_load.chain(troubles).collect()
 }
 
 pub(super) async fn fetch(ask: &AskArgs, url: &str) -> Result<IngestReport> {
     let (status, text) = ask.http("GET", format!("{url}/v1/ingest"), None).await?;
-    // Scorers, pickers and gateways beside them serve HTTP too.
+    // The address may be that of a scorer, picker or gateway without an ingestor.
     ensure!(status != 404, "no ingestor runs in that process");
     ensure!(status == 200, "{status}: {}", text.trim());
     serde_json::from_str(&text).context("not an ingestor's report")
 }
 
 /// What the ingestors know of publishers.
-pub(super) fn known(reports: &[IngestReport], is_index_full: bool) -> Known<'_> {
+pub(super) fn known(reports: &[IngestReport], is_index_full: bool) -> PublisherContext<'_> {
     let explains = |kind: &str| {
         matches!(
             kind,
@@ -137,18 +135,18 @@ pub(super) fn known(reports: &[IngestReport], is_index_full: bool) -> Known<'_> 
     let explained = findings.filter(|finding| explains(&finding.kind));
     let publishers = reports.iter().flat_map(|report| &report.publishers);
     let connected = publishers.filter(|publisher| publisher.connections > 0);
-    Known {
+    PublisherContext {
         explained: explained.map(|finding| finding.subject.as_str()).collect(),
         connected: connected.map(|known| known.publisher.as_str()).collect(),
         is_index_full,
     }
 }
 
-/// What the ingestors found, and who has no connection to any of them.
+/// The ingestors' findings, and the publishers that are connected to none of them.
 pub(super) fn diagnose(reports: &[IngestReport]) -> Vec<Diagnosis> {
     let mut listed = BTreeSet::new();
     let found = reports.iter().flat_map(|report| &report.findings);
-    // Several ingestors may hear the same engine.
+    // Several ingestors may subscribe to the same engine.
     let found = found.filter(|finding| listed.insert((&finding.kind, &finding.subject)));
     let found = found.map(|finding| Diagnosis {
         level: Level::Error,

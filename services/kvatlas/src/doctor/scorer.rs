@@ -1,4 +1,4 @@
-//! The scorer itself: its stores, its memory and its models.
+//! Checks of the scorer's stores, memory and models.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 
 use super::{Diagnosis, Level};
 
-/// A replica that has not heard from its store for longer is suspicious.
+/// A replica that has had no message from its store for longer than this is reported.
 const AGE_LIMIT_MS: u64 = 10_000;
 
-/// Whether the scorer follows its stores, and has room for what they say.
+/// Checks that the scorer follows its stores, and that the index is not full.
 pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     let each = stats.stores.iter().filter_map(|store| {
         let standing = store.standing.as_ref()?;
@@ -69,7 +69,6 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
     })
 }
 
-/// What is wrong with whole models.
 pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
     let mut sizes: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
     for space in stats.models.iter().flat_map(|model| &model.spaces) {
@@ -106,7 +105,7 @@ pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
             ),
         })
     });
-    let mute = stats
+    let without_tokenizer = stats
         .models
         .iter()
         .filter(|model| !model.tokenizer || !model.tokenizer_error.is_empty())
@@ -154,11 +153,15 @@ pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
             model.name
         ),
     });
-    mixed.chain(renamed).chain(mute).chain(different).collect()
+    mixed
+        .chain(renamed)
+        .chain(without_tokenizer)
+        .chain(different)
+        .collect()
 }
 
-/// A configured name without engines that may mean the model that engines announce: engines often
-/// name the path that they loaded it from.
+/// A configured model without engines that may be the same as `announced`. Engines often announce
+/// the path that they loaded the model from.
 fn other_name<'a>(announced: &ModelInfo, stats: &'a StatsResponse) -> Option<&'a str> {
     let last = |name: &str| name.rsplit('/').next().map(str::to_owned);
     let may_be_same = |other: &&ModelInfo| {

@@ -3,16 +3,20 @@
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// What is assumed where neither the machine nor a container says.
-const UNKNOWN: u64 = 16 << 30;
+/// Assumed if neither the machine's memory nor a container limit can be read.
+const FALLBACK_BYTES: u64 = 16 << 30;
 
-/// One part in `parts` of the machine's memory, or of the container's limit if that is lower.
+/// The machine's memory, or the container's limit if that is lower, divided by `parts`.
 pub(crate) fn share(parts: u64) -> usize {
     let machine = read_to_string("/proc/meminfo").ok();
     let machine = machine.as_deref().and_then(total);
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = limits(Path::new("/sys/fs/cgroup"), &groups);
-    let memory = limits.into_iter().chain(machine).min().unwrap_or(UNKNOWN);
+    let memory = limits
+        .into_iter()
+        .chain(machine)
+        .min()
+        .unwrap_or(FALLBACK_BYTES);
     usize::try_from(memory / parts).unwrap_or(usize::MAX)
 }
 
@@ -24,7 +28,7 @@ fn total(meminfo: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// The limits of the control groups that the process is in, and of those above them.
+/// The memory limits of the process's cgroups and their ancestors.
 fn limits(root: &Path, groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {

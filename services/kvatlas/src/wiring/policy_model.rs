@@ -1,5 +1,5 @@
-//! A traffic policy's model as configuration: with it, manifests alone are enough
-//! for a standalone.
+//! Adds the model of a traffic policy to the configuration, so that a standalone needs only
+//! manifests.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,10 @@ use scorer_prompt::Engine;
 
 use crate::config::{EngineSection, ModelSection};
 
-/// What engines must be started with where precise routing is asked for by a
-/// policy (`--prefix-caching-hash-algo`).
+/// The `--prefix-caching-hash-algo` that engines must use when a policy asks for precise routing.
 const ALGORITHM: HashAlgorithm = HashAlgorithm::Sha256Cbor64;
 
-/// A policy and the configuration say different things of one model.
+/// A policy and the configuration disagree about a model.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "models {model}: {key} is {configured}, but the pool's traffic policy says {policy_key} \
@@ -28,13 +27,12 @@ pub(crate) struct Conflict {
     policy: String,
 }
 
-/// Adds the model that a pool's policy names. Where one of its names is configured
-/// already, that model gets what the policy says and the configuration does not:
-/// `--model NAME=DIR` gives the tokenizer's place and nothing else. `None`: the
-/// policy names no model.
+/// Adds the model that a pool's policy names, or returns `None` if it names none. If the model is
+/// configured already, the policy only fills in unset values: `--model NAME=DIR`, for example, sets
+/// only the tokenizer's location.
 ///
 /// # Errors
-/// [`Conflict`] where both say something, and not the same.
+/// If the policy and the configuration set different values.
 pub(crate) fn add_to<'a>(
     models: &'a mut Vec<ModelSection>,
     view: &PoolView,
@@ -48,35 +46,34 @@ pub(crate) fn add_to<'a>(
     // Engines usually serve `Qwen/Qwen3-32B` as `Qwen3-32B`.
     let short = source.rsplit('/').next().unwrap_or(source);
     let names = names(source, short, view);
-    let goes_by = |model: &ModelSection, wanted: &dyn Fn(&str) -> bool| {
+    let has_name = |model: &ModelSection, wanted: &dyn Fn(&str) -> bool| {
         let mut own = std::iter::once(&model.name).chain(&model.aliases);
         own.any(|name| wanted(name))
     };
-    let of_policy = |model: &ModelSection| goes_by(model, &|name| name == source || name == short);
-    let served = |model: &ModelSection| goes_by(model, &|name| names.contains(name));
+    let of_policy = |model: &ModelSection| has_name(model, &|name| name == source || name == short);
+    let served = |model: &ModelSection| has_name(model, &|name| names.contains(name));
     let found = models.iter().position(of_policy);
-    let place = match found.or_else(|| models.iter().position(served)) {
-        Some(place) => place,
+    let index = match found.or_else(|| models.iter().position(served)) {
+        Some(index) => index,
         None => {
             models.push(ModelSection::named(short));
             models.len() - 1
         }
     };
-    // A name that is another model's stays there.
+    // Skip names that are already in use.
     let free = names.into_iter().filter(|name| {
-        let known = |model: &ModelSection| goes_by(model, &|own| own == name);
+        let known = |model: &ModelSection| has_name(model, &|own| own == name);
         !models.iter().any(known)
     });
     let free: Vec<_> = free.collect();
-    let model = &mut models[place];
+    let model = &mut models[index];
     model.aliases.extend(free);
     complete(model, source, routing)?;
     Ok(Some(model))
 }
 
-/// Every name that the model goes by. An InferenceModel counts if requests keep
-/// its name: one that sends them to other names may mean adapters, whose blocks
-/// are not the model's.
+/// All names of the model. An InferenceModel counts only if requests keep its name. One with other
+/// targets may stand for adapters, whose blocks differ from the model's.
 fn names(source: &str, short: &str, view: &PoolView) -> BTreeSet<String> {
     let served = view.models.iter().filter(|(name, rule)| {
         let mut targets = rule.targets.iter().map(|target| &target.name);
@@ -109,7 +106,7 @@ fn complete(
     }
     model.block_size = model.block_size.or(routing.block_size);
     model.source.get_or_insert_with(|| source.to_owned());
-    // Without a seed nobody can compute the engines' hashes; SGLang has none.
+    // The engines' hashes cannot be computed without a seed. SGLang has no seed.
     let seed = routing.hash_seed.as_ref().map(ToString::to_string);
     let Some(seed) = seed.filter(|_| matches!(model.server, Engine::Vllm(_))) else {
         return Ok(());

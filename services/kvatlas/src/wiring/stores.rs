@@ -1,4 +1,4 @@
-//! From the configuration's words to those of the stores.
+//! Converts configuration sections to the stores' settings.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ pub(crate) fn remote(source: &SourceSection) -> Result<RemoteSettings> {
     Ok(options)
 }
 
-/// A history that holds so many blocks.
+/// The default history settings, with an optional limit on blocks.
 pub(crate) fn history(blocks: Option<NonZeroUsize>) -> HistorySettings {
     let mut history = HistorySettings::default();
     if let Some(blocks) = blocks {
@@ -99,7 +99,7 @@ pub(crate) fn client_tls(section: &TlsSection) -> Result<Option<TlsClient>> {
     }))
 }
 
-/// TLS of a node's port: only clients with a certificate of the same authority are let in.
+/// TLS for a node's port. Clients need a certificate from the same authority.
 pub(crate) fn server_tls(section: &TlsSection) -> Result<TlsSource> {
     match (&section.certificate, &section.key, &section.ca) {
         (None, None, None) => Ok(TlsSource::Plaintext),

@@ -89,7 +89,7 @@ fn clients_do_what_they_have_the_right_to() {
             .output();
         text(&output.expect("curl is installed").stdout)
     };
-    // Probes bring nothing with them.
+    // Probes send no credentials.
     assert!(curl("/readyz", "x: y").ends_with("200"));
     assert!(curl("/metrics", "x: y").ends_with("401"));
 
@@ -110,7 +110,7 @@ fn clients_do_what_they_have_the_right_to() {
     ];
     let (code, said) = command(&forget, &picker);
     assert!(code == Some(2) && said.contains("administer"), "{said}");
-    // It may, but there is no such endpoint.
+    // The client is authorized, but the endpoint does not exist.
     assert_eq!(command(&forget, &ops).0, Some(1));
     let audited = standalone.logged("forget default/10.9.9.9:8000");
     assert!(audited["who"] == "ops" && audited["done"] == false);
@@ -174,7 +174,7 @@ fn clients_do_what_they_have_the_right_to() {
         found.contains("https:// in epp.scorers").then_some(())
     });
 
-    // What breaks while it is in use is said, and what was there before counts.
+    // A file that breaks while in use is reported, and its last content stays in use.
     let examine = || {
         let doctor = [
             "doctor",

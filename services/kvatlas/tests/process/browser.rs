@@ -35,7 +35,7 @@ impl Browser {
             // Containers often run as root and with little shared memory.
             "--no-sandbox",
             "--disable-dev-shm-usage",
-            // A browser also has addresses of its maker that it asks.
+            // By default a browser also contacts its vendor's servers.
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
             "--no-proxy-server",
         ];

@@ -190,7 +190,7 @@ fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
 
     let engine = Engine::play(&standalone, TAG, "kv@10.1.2.4:8000@Qwen3-32B");
     settled(&standalone, &engine);
-    // Its connection goes, and after a while so does what it held.
+    // The engine's connection closes, and after a while its blocks are removed.
     drop(engine);
     gone();
 }
@@ -214,7 +214,7 @@ fn the_index_survives_a_restart_on_disk() {
     let engine = Engine::play(&standalone, TAG, TOPIC);
     let before = settled(&standalone, &engine);
     drop(engine);
-    // Killed, not asked.
+    // Killed without a graceful shutdown.
     drop(standalone);
     let standalone = Running::start(&["--data", data]);
     let after = wait_for("the stored index", || {

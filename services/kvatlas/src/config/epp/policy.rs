@@ -4,7 +4,7 @@ use router_picker::{CostSettings, Policy, Saturation};
 use serde::{Deserialize, Serialize};
 use services_edge::config::Mistakes;
 
-/// Every number of the picker; `docs/picker.md` explains them.
+/// The picker's parameters. `docs/picker.md` explains them.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct PolicySection {
@@ -17,7 +17,7 @@ pub(crate) struct PolicySection {
     pub(crate) near_tie: f64,
     pub(crate) saturated_waiting: u32,
     pub(crate) saturated_kv_usage: f64,
-    /// 0: endpoints are picked by load alone. Without effect otherwise, like all that follow.
+    /// 0 picks endpoints by load alone. Other values, and all following settings, have no effect.
     pub(crate) prefix_weight: Option<f64>,
     pub(crate) queue_weight: Option<f64>,
     pub(crate) running_weight: Option<f64>,
@@ -57,7 +57,6 @@ impl Default for PolicySection {
 }
 
 impl PolicySection {
-    /// For the picker.
     pub(crate) fn policy(&self) -> Policy {
         Policy {
             by_load_alone: self.is_by_load_alone(),
@@ -81,7 +80,7 @@ impl PolicySection {
         self.prefix_weight == Some(0.0)
     }
 
-    /// What is set and does nothing.
+    /// A note on the settings that are set but have no effect.
     pub(crate) fn without_effect(&self) -> Option<String> {
         let prefix_weight = self.prefix_weight.filter(|_| !self.is_by_load_alone());
         let settings = [

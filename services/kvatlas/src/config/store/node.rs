@@ -1,4 +1,4 @@
-//! What a node of the replicated store needs.
+//! The settings of a node of the replicated store.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use services_edge::config::{ByteSize, HumanDuration, Mistakes};
 use super::{NODE_DATA, StoreSection};
 use crate::config::host_port;
 
-/// How nodes agree. The same on all nodes.
+/// Raft's timeouts and log size. Must be the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct RaftSection {
@@ -35,7 +35,7 @@ impl Default for RaftSection {
 }
 
 impl RaftSection {
-    /// The relations that a node needs; the node itself checks them again.
+    /// Checks the relations between the settings. The node checks them again.
     fn check(&self, mistakes: &mut Mistakes) {
         let heartbeat = self.heartbeat_interval.duration();
         if heartbeat.as_millis() < 10 {
@@ -73,12 +73,12 @@ impl RaftSection {
 }
 
 impl StoreSection {
-    /// What others reach this node by: as told, as `peers` says, or where it
-    /// listens if that is one address.
+    /// The address at which other processes reach this node: `advertise`, else its entry in
+    /// `peers`, else `listen` if that names one host and port.
     pub(crate) fn advertised(&self) -> Option<String> {
         let listened = || {
-            let wide = ["", "0.0.0.0", "::"].contains(&self.listen.host());
-            (!wide && self.listen.port() != 0).then(|| self.listen.to_string())
+            let is_wildcard = ["", "0.0.0.0", "::"].contains(&self.listen.host());
+            (!is_wildcard && self.listen.port() != 0).then(|| self.listen.to_string())
         };
         self.advertise
             .clone()
@@ -86,7 +86,7 @@ impl StoreSection {
             .or_else(listened)
     }
 
-    /// The nodes of the first cluster by their number.
+    /// The nodes of the initial cluster, with their ids.
     pub(crate) fn numbered_peers(&self) -> impl Iterator<Item = (u64, String)> {
         self.peers
             .iter()
@@ -148,13 +148,16 @@ impl StoreSection {
                 format!("no node {own}, which is this one"),
                 "all nodes of the first cluster, this one too",
             ),
-            // A node with data has moved: `peers` are those of the beginning.
-            (Some(own), Some(listed), Some(told)) if listed != told && !self.has_data() => mistakes
-                .push(
+            // A node with data may have moved: `peers` only describes the initial cluster.
+            (Some(own), Some(listed), Some(advertised))
+                if listed != advertised && !self.has_data() =>
+            {
+                mistakes.push(
                     format!("peers.{own}"),
-                    format!("{listed}, but store.advertise is {told}"),
+                    format!("{listed}, but store.advertise is {advertised}"),
                     "one address for this node",
-                ),
+                )
+            }
             _ => {}
         }
     }

@@ -7,7 +7,7 @@ use services_edge::config::Mistakes;
 
 use crate::config::host_port;
 
-/// What the servers are to each other.
+/// The Redis topology.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum RedisMode {
@@ -60,7 +60,7 @@ impl Default for RedisSection {
 const PREFIX_MAX: usize = 100;
 
 impl RedisSection {
-    /// The URLs that are right.
+    /// The valid URLs, parsed.
     pub(crate) fn targets(&self) -> Vec<RedisUrl> {
         let parsed = self.urls.iter().map(|url| RedisUrl::parse(url, self.mode));
         parsed.filter_map(Result::ok).collect()
@@ -96,9 +96,9 @@ impl RedisSection {
                 mistakes.push("urls", "redis://, but files for TLS", want);
             }
         }
-        let fits = |c: char| c.is_ascii_alphanumeric() || ".:-_/".contains(c);
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_/".contains(c);
         let prefix = &self.prefix;
-        if prefix.is_empty() || prefix.len() > PREFIX_MAX || !prefix.chars().all(fits) {
+        if prefix.is_empty() || prefix.len() > PREFIX_MAX || !prefix.chars().all(is_allowed) {
             let want = format!("1 to {PREFIX_MAX} letters, digits or . : - _ /");
             mistakes.push("prefix", format!("{prefix:?}"), want);
         }
@@ -153,34 +153,33 @@ pub(crate) struct RedisUrl {
 }
 
 impl RedisUrl {
-    /// Reads it, or says what is wrong with it. Whatever could be a password is
-    /// not repeated.
+    /// Parses a URL. The error never quotes text that could be a password.
     fn parse(text: &str, mode: RedisMode) -> Result<Self, String> {
         let (tls, rest) = match text.split_once("://") {
             Some(("redis", rest)) => (false, rest),
             Some(("rediss", rest)) => (true, rest),
             // Other text may be a connection string with a password.
-            None if host_port::is_right(text) => (false, text),
+            None if host_port::is_host_port(text) => (false, text),
             _ => return Err("neither redis:// nor rediss://".to_owned()),
         };
         if rest.contains('@') {
             return Err("a login in the URL, where logs may show it; use password_file".to_owned());
         }
-        let (place, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
         let database = match database {
             "" => 0,
             number => number
                 .parse()
                 .map_err(|_| format!("the database {number:?}"))?,
         };
-        let named = place.contains(':') && !place.ends_with(']');
-        let address = match (named, mode) {
-            (true, _) => place.to_owned(),
-            (false, RedisMode::Sentinel) => format!("{place}:26379"),
-            (false, _) => format!("{place}:6379"),
+        let has_port = authority.contains(':') && !authority.ends_with(']');
+        let address = match (has_port, mode) {
+            (true, _) => authority.to_owned(),
+            (false, RedisMode::Sentinel) => format!("{authority}:26379"),
+            (false, _) => format!("{authority}:6379"),
         };
-        if !host_port::is_right(&address) {
-            return Err(format!("the address {place:?}"));
+        if !host_port::is_host_port(&address) {
+            return Err(format!("the address {authority:?}"));
         }
         Ok(Self {
             address,

@@ -8,7 +8,7 @@ use services_edge::config::{Mistakes, read_bounded};
 /// The largest file of certificates that is read, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;
 
-/// Files in PEM form. All of them, or none: without them the port is plain.
+/// PEM files. Set all three, or none for a plaintext port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct TlsSection {
@@ -20,7 +20,7 @@ pub(crate) struct TlsSection {
 const ALL: &str = "certificate, key and ca, or none of them";
 
 impl TlsSection {
-    /// Notes files that are missing or wrong, unless TLS is off.
+    /// Records missing or invalid files, unless TLS is off.
     pub(crate) fn check(&self, mistakes: &mut Mistakes) {
         if *self == Self::default() {
             return;
@@ -45,7 +45,7 @@ impl TlsSection {
     }
 }
 
-/// The file has to hold at least one block of the label.
+/// Checks that the file has at least one PEM block with this label.
 fn check_file(path: &Path, label: &str) -> Result<(), String> {
     let text = read_bounded(path, FILE_LIMIT);
     let text = text.map_err(|error| format!("{}: {error}", path.display()))?;

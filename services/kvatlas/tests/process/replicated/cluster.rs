@@ -139,8 +139,7 @@ impl Cluster {
         parsed(&self.command(at, &["status", "--json"]))
     }
 
-    /// The place of the leader among the nodes, once somebody other than `not`
-    /// leads.
+    /// The leader's index among the nodes, once a node other than `not` leads.
     pub(super) fn leader(&self, not: Option<usize>) -> usize {
         wait_for("leader", || {
             let (_, asked) = self

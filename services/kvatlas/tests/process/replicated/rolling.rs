@@ -1,4 +1,4 @@
-//! Every process restarted, one at a time, while somebody asks all the time.
+//! A rolling restart of every process under continuous requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -94,8 +94,8 @@ async fn one(
         let mut client = clients[(turn + step) % clients.len()].clone();
         match client.score(request.clone()).await {
             Ok(answer) => return Ok(answer.into_inner()),
-            // tonic says cancelled of a question that the closing connection did
-            // not carry any more; whoever fails over asks the next one.
+            // tonic reports a request on a closing connection as cancelled. A client with failover
+            // tries the next scorer.
             Err(status) if matches!(status.code(), Code::Unavailable | Code::Cancelled) => {
                 last = status;
             }

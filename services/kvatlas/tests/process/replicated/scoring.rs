@@ -33,7 +33,7 @@ fn a_killed_leader_costs_nothing_and_a_cold_scorer_knows_all() {
     let (_, whole) = last_prompt();
     assert_eq!(reusable(&scorer), whole);
 
-    // Never told anything but the snapshot.
+    // This scorer has only the snapshot.
     let cold = cluster.scorer(&[]);
     ready(&cold.at("http"));
     assert_eq!(reusable(&cold), whole);
@@ -161,7 +161,7 @@ fn operators_commands_reach_separate_roles() {
     let mut left = engine(&[&one, &two], "10.1.2.4:8000", &[]);
     left.publish(5);
     settled(&scorer, &left);
-    // Its connections go, and after a while so does what it held.
+    // The engine's connections close, and after a while its blocks are removed.
     drop(left);
     gone();
 }

@@ -137,7 +137,7 @@ fn only_who_has_a_certificate_of_the_authority_takes_part() {
         assert_eq!(output.status.code(), Some(2), "{}", text(&output.stdout));
     }
 
-    // Who comes without TLS is told what is wrong, and does not get in.
+    // A client without TLS is rejected with advice.
     let (bind, http_at) = (
         format!("tcp://127.0.0.1:{}", free_port()),
         format!("127.0.0.1:{}", free_port()),
