@@ -14,15 +14,15 @@ use tonic::{Request, Status};
 
 use crate::gateway::{LIMIT, eventually};
 
-/// All processes have this name in their certificate.
+/// The name in the certificate of all processes.
 const NAME: &str = "localhost";
 
 const TOKEN: &str = "b3nch";
 
-/// The token as requests bring it.
+/// [`TOKEN`] as the value of the header.
 const AUTHORIZATION: &str = "Bearer b3nch";
 
-/// One certificate, which is its own authority, and one token, in a folder. Clones are the same.
+/// A folder with one self-signed certificate and one token.
 #[derive(Debug, Clone)]
 pub(crate) struct Credentials {
     folder: PathBuf,
@@ -45,7 +45,7 @@ impl Credentials {
         Ok(Self { folder })
     }
 
-    /// Puts TLS on all ports of a role, which then answers known clients only.
+    /// Adds TLS to all ports of a role, and allows known clients only.
     pub(crate) fn protect(&self, settings: &mut Value) {
         let file = |name: &str| self.folder.join(name);
         let (certificate, key) = (file("certificate"), file("key"));
@@ -56,21 +56,21 @@ impl Credentials {
         });
     }
 
-    /// Section `access` of a process that only calls protected ones.
+    /// The section `access` of a process that only calls protected ones.
     pub(crate) fn of_caller(&self) -> Value {
         let file = |name: &str| self.folder.join(name);
         json!({"ca": file("certificate"), "token_file": file("token")})
     }
 }
 
-type Prepare = fn(Request<()>) -> Result<Request<()>, Status>;
+type Interceptor = fn(Request<()>) -> Result<Request<()>, Status>;
 
-/// A connection that sends the token where one is wanted.
-pub(crate) type GrpcChannel = InterceptedService<Channel, Prepare>;
+/// A channel that sends the token if there are credentials.
+pub(crate) type GrpcChannel = InterceptedService<Channel, Interceptor>;
 
 /// Connects to a gRPC port of this machine, with TLS if there are credentials.
 pub(crate) async fn connect(port: u16, credentials: Option<&Credentials>) -> Result<GrpcChannel> {
-    let (endpoint, prepare): (Endpoint, Prepare) = match credentials {
+    let (endpoint, interceptor): (Endpoint, Interceptor) = match credentials {
         None => (
             Endpoint::from_shared(format!("http://127.0.0.1:{port}"))?,
             Ok,
@@ -83,7 +83,7 @@ pub(crate) async fn connect(port: u16, credentials: Option<&Credentials>) -> Res
         }
     };
     let channel = endpoint.tcp_nodelay(true).timeout(LIMIT).connect().await?;
-    Ok(InterceptedService::new(channel, prepare))
+    Ok(InterceptedService::new(channel, interceptor))
 }
 
 fn with_token(mut request: Request<()>) -> Result<Request<()>, Status> {
@@ -100,7 +100,7 @@ pub(crate) async fn ready(process: &mut Process, port: u16) -> Result<()> {
         if let Some(status) = process.ended() {
             bail!("it ended with {status}");
         }
-        // As probes do, without a look at the certificate.
+        // Like Kubernetes probes, skip the verification of the certificate.
         let mut curl = Command::new("curl");
         curl.args(["--insecure", "--silent", "--fail", "--output", "/dev/null"]);
         let status = curl.arg(&url).status().await.context("run curl")?;

@@ -59,8 +59,7 @@ enum Benchmark {
     PickInTurn(gateway::PickInTurnArgs),
 }
 
-/// Runs the subcommand that this process was started with. The status is 1 if something
-/// was not as it must be.
+/// Runs the subcommand of the command line. The status is 1 if a report has a finding.
 pub fn run() -> Result<ExitCode> {
     let args = Args::parse();
     let reports = match &args.benchmark {
@@ -82,7 +81,7 @@ pub fn run() -> Result<ExitCode> {
 async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Report>> {
     match benchmark {
         Benchmark::Store(args) => store::run(args, &binary(kvatlas)?).await,
-        Benchmark::Score(args) => score::run(args, &binary(kvatlas)?).await,
+        Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::ScoreEcho(args) => score::serve_echo(args).await.map(|()| Vec::new()),

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest_engines::{Feed, Prompt, payload};
+use loadtest_engines::{Feed, Prompt, loopback, payload, unix_time};
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, ReportDecisionsRequest};
 use tempfile::tempdir;
@@ -30,7 +30,7 @@ const SHARED_BLOCKS: u32 = 100;
 /// Engines that share blocks.
 const NEIGHBOURS: usize = 40;
 
-/// How long anything may take.
+/// How long Chromium may take to show the page or to take a picture.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Width and height of the pictures, in pixels.
@@ -95,16 +95,15 @@ async fn engine(subscriber: &str, number: usize) -> Result<Feed> {
     let shared = u32::MAX - u32::try_from(number / NEIGHBOURS)?;
     for (prompt, blocks) in [(own, BLOCKS - SHARED_BLOCKS), (shared, SHARED_BLOCKS)] {
         let prompt = Prompt::unique(prompt, blocks);
-        let mut hashes = Vec::new();
-        prompt.hashes(&mut hashes);
+        let hashes = prompt.hashes();
         let stored = prompt.stored(&hashes, 0..hashes.len());
-        let made = payload(now_micros() as f64 / 1e6, &[stored])?;
+        let made = payload(unix_time().as_secs_f64(), &[stored])?;
         feed.publish(made.into()).await?;
     }
     Ok(feed)
 }
 
-/// What a picker would say of some requests.
+/// Reports made-up decisions, as pickers would.
 async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<()> {
     let url = format!("http://127.0.0.1:{}", deployment.grpc);
     let mut routes = RoutesClient::connect(url).await?;
@@ -152,7 +151,7 @@ async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<(
 }
 
 async fn wait_for_blocks(deployment: &Deployment, engines: usize) -> Result<()> {
-    let address = ([127, 0, 0, 1], deployment.http).into();
+    let address = loopback(deployment.http);
     let held = (engines * BLOCKS as usize) as u64;
     eventually("all blocks in the index", async || {
         let answer = Client::once(address, get("127.0.0.1", "/v1/stats")).await?;
@@ -170,7 +169,7 @@ async fn processor_share(deployment: &Deployment, time: Duration) -> Result<f64>
     Ok(100.0 * used / time.as_secs_f64())
 }
 
-/// Asks nobody but processes on this machine.
+/// A Chromium that reaches only 127.0.0.1.
 fn chromium(profile: &Path) -> Command {
     let mut command = Command::new("chromium");
     command
@@ -197,12 +196,10 @@ struct Browser {
 impl Browser {
     async fn open(url: &str) -> Result<Self> {
         let profile = tempdir()?;
-        // People open the page in a browser that runs already.
+        // Redirect after a pause, so that the browser's start is not measured.
         let start = profile.path().join("start.html");
-        fs::write(
-            &start,
-            format!("<meta http-equiv=refresh content='2;url={url}'>"),
-        )?;
+        let redirect = format!("<meta http-equiv=refresh content='2;url={url}'>");
+        fs::write(&start, redirect)?;
         let mut process = chromium(profile.path())
             .arg("--enable-logging=stderr")
             .arg(&start)

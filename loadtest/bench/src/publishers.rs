@@ -1,14 +1,13 @@
-//! Simulated engines with full caches, which send vLLM's messages for a prefill step. The
-//! messages are made beforehand, so that sending costs next to nothing.
+//! Simulated engines with full caches, which send vLLM's messages for a prefill step. The messages
+//! are built beforehand, so that sending is cheap.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use loadtest_engines::sim::engine::CacheEvent;
-use loadtest_engines::{Feed, Prompt, payload, stamp};
+use loadtest_engines::{Feed, Prompt, payload, stamp, unix_time};
 
-/// The model that all engines serve.
 pub(crate) const MODEL: &str = "bench";
 
 /// Blocks of a prompt. A message stores one prompt as one event; once the cache is full,
@@ -34,8 +33,8 @@ pub(crate) struct Fleet {
 
 struct Connected {
     feed: Feed,
-    /// The time in its last message, in microseconds.
-    stamped: u64,
+    /// The timestamp of the last message, in microseconds.
+    timestamp_us: u64,
 }
 
 /// The two messages that store one prompt.
@@ -58,7 +57,7 @@ impl Fleet {
         for number in 0..engines {
             connected.push(Connected {
                 feed: Feed::connect(subscriber, number, MODEL).await?,
-                stamped: 0,
+                timestamp_us: 0,
             });
         }
         Ok(Self {
@@ -69,13 +68,13 @@ impl Fleet {
         })
     }
 
-    /// Blocks times the engines that hold them, when all caches are full.
+    /// The memberships of the index once all caches are full.
     pub(crate) fn memberships(&self) -> u64 {
         (self.engines.len() * self.prompts_held * PROMPT_BLOCKS) as u64
     }
 
-    /// Sends messages as fast as they are taken, while this holds of the block events sent
-    /// so far. Returns how many block events were sent.
+    /// Sends as fast as the subscriber accepts, while `more` holds of the number of block events
+    /// sent. Returns that number.
     pub(crate) async fn send_while(&mut self, more: impl Fn(u64) -> bool) -> Result<u64> {
         let mut sent = 0;
         while more(sent) {
@@ -84,13 +83,13 @@ impl Fleet {
         Ok(sent)
     }
 
-    /// Sends for a while at a rate in block events per second. Before each message `note` is
-    /// given the engine's number and the time in the message, in microseconds.
+    /// Sends `rate` block events per second for `time`. `on_send` gets the engine's number and the
+    /// timestamp in microseconds before each message.
     pub(crate) async fn send_paced(
         &mut self,
         rate: f64,
         time: Duration,
-        mut note: impl FnMut(usize, u64),
+        mut on_send: impl FnMut(usize, u64),
     ) -> Result<u64> {
         let (started, mut sent) = (Instant::now(), 0_u64);
         let mut ticks = tokio::time::interval(TICK);
@@ -98,29 +97,29 @@ impl Fleet {
         while started.elapsed() < time {
             ticks.tick().await;
             let due = rate * started.elapsed().as_secs_f64();
-            // A subscriber may take less than the rate.
+            // Back-pressure may keep `sent` below `due` for ever.
             while (sent as f64) < due && started.elapsed() < time {
-                sent += self.send_next(&mut note).await?;
+                sent += self.send_next(&mut on_send).await?;
             }
         }
         Ok(sent)
     }
 
-    /// Sends an engine's next message, whatever it says.
+    /// Sends a payload of the caller's as the engine's next message.
     pub(crate) async fn publish(&mut self, engine: usize, payload: Bytes) -> Result<()> {
         self.engines[engine].feed.publish(payload).await
     }
 
-    /// Address, next sequence and the time of its last message, of each engine.
+    /// Each engine's address, next sequence and last timestamp.
     pub(crate) fn positions(&self) -> impl Iterator<Item = (&str, u64, u64)> {
         let engines = self.engines.iter();
         engines.map(|engine| {
             let feed = &engine.feed;
-            (feed.address.as_str(), feed.sequence, engine.stamped)
+            (feed.address.as_str(), feed.sequence, engine.timestamp_us)
         })
     }
 
-    async fn send_next(&mut self, note: impl FnOnce(usize, u64)) -> Result<u64> {
+    async fn send_next(&mut self, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
         let number = self.next;
         self.next = (number + 1) % self.engines.len();
         let sharing = self.engines.len().div_ceil(GROUPS);
@@ -135,46 +134,40 @@ impl Fleet {
         } else {
             (&made.full, 2 * PROMPT_BLOCKS)
         };
-        // No two messages of an engine have one time.
-        engine.stamped = now_micros().max(engine.stamped + 1);
+        // An engine's timestamps are unique.
+        engine.timestamp_us = now_micros().max(engine.timestamp_us + 1);
         let mut payload = made.clone();
-        stamp(&mut payload, engine.stamped as f64 / 1e6);
-        note(number, engine.stamped);
+        stamp(&mut payload, engine.timestamp_us as f64 / 1e6);
+        on_send(number, engine.timestamp_us);
         engine.feed.publish(payload.into()).await?;
         Ok(events as u64)
     }
 }
 
-/// Twice as many prompts as a cache holds: a prompt that comes again was removed long ago,
-/// so the same messages serve for ever.
+/// Messages for twice as many prompts as a cache holds. A prompt has then been removed before it
+/// repeats, so the messages can be cycled for ever.
 fn messages(group: usize, prompts_held: usize) -> Result<Vec<PromptMessages>> {
     let count = 2 * prompts_held;
-    let prompt = |number: usize| -> Result<Prompt> {
-        let number = u32::try_from(group * count + number % count)?;
-        Ok(Prompt::unique(number, u32::try_from(PROMPT_BLOCKS)?))
+    let prompt = |number: usize| {
+        let number = group * count + number % count;
+        Prompt::unique(number as u32, PROMPT_BLOCKS as u32)
     };
-    let (mut hashes, mut oldest) = (Vec::new(), Vec::new());
-    let mut made = Vec::with_capacity(count);
-    for number in 0..count {
-        let new = prompt(number)?;
-        new.hashes(&mut hashes);
-        prompt(number + count - prompts_held)?.hashes(&mut oldest);
-        let stored = new.stored(&hashes, 0..PROMPT_BLOCKS);
+    let messages = (0..count).map(|number| {
+        let (new, oldest) = (prompt(number), prompt(number + count - prompts_held));
+        let stored = new.stored(&new.hashes(), 0..PROMPT_BLOCKS);
         // Engines free a prompt's last block first.
-        let removed = oldest.iter().rev();
-        let removed = removed.map(|hash| CacheEvent::Removed((*hash).into()));
+        let removed = oldest.hashes().into_iter().rev();
+        let removed = removed.map(|hash| CacheEvent::Removed(hash.into()));
         let all: Vec<_> = removed.chain([stored.clone()]).collect();
-        made.push(PromptMessages {
+        Ok(PromptMessages {
             filling: payload(0.0, &[stored])?,
             full: payload(0.0, &all)?,
-        });
-    }
-    Ok(made)
+        })
+    });
+    messages.collect()
 }
 
 /// This machine's clock, in microseconds since the Unix epoch.
 pub(crate) fn now_micros() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let since = since.unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    unix_time().as_micros() as u64
 }

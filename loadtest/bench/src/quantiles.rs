@@ -1,6 +1,6 @@
-//! Quantiles are values that occurred.
+//! Nearest-rank quantiles.
 
-/// Times of one unit, in order.
+/// Sorted samples.
 pub(crate) struct Quantiles(Vec<f64>);
 
 impl Quantiles {
@@ -9,13 +9,8 @@ impl Quantiles {
         Self(times)
     }
 
-    /// The smallest time that this share of all does not exceed; 0 if there is none.
+    /// The smallest sample that this share of all samples does not exceed. 0 without samples.
     pub(crate) fn at(&self, share: f64) -> f64 {
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "a share of a length"
-        )]
         let rank = (share * self.0.len() as f64).ceil() as usize;
         let time = self.0.get(rank.saturating_sub(1)).or_else(|| self.0.last());
         time.copied().unwrap_or_default()

@@ -1,6 +1,6 @@
-//! What a command prints: a table, the same as JSON, and what was not right.
+//! A command's output: a table, the same as JSON, and findings.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use serde_json::{Map, Value};
 
@@ -14,7 +14,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// An empty one.
     pub fn new(title: impl Into<String>, columns: &[&'static str]) -> Self {
         Self {
             title: title.into(),
@@ -23,29 +22,28 @@ impl Report {
         }
     }
 
-    /// One more row, a value for each column.
+    /// Adds a row, with a value for each column.
     pub fn row(&mut self, values: impl IntoIterator<Item = String>) {
         self.rows.push(values.into_iter().collect());
     }
 
-    /// Something that is not as it must be.
+    /// Records a failed expectation.
     pub fn finding(&mut self, finding: impl Into<String>) {
         self.findings.push(finding.into());
     }
 
-    /// A finding, unless this holds.
+    /// Records a finding unless the condition holds.
     pub fn check(&mut self, holds: bool, finding: impl FnOnce() -> String) {
         if !holds {
             self.finding(finding());
         }
     }
 
-    /// Whether everything is as it must be.
     pub fn is_clean(&self) -> bool {
         self.findings.is_empty()
     }
 
-    /// Everything as JSON. Numbers are numbers.
+    /// Values that parse as numbers become JSON numbers.
     pub fn json(&self) -> Value {
         let rows = self.rows.iter().map(|row| {
             let pairs = self.columns.iter().zip(row);
@@ -62,28 +60,23 @@ impl Report {
     }
 }
 
-/// A table as Markdown has it, then the findings.
+/// A Markdown table, then the findings.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut widths: Vec<usize> = self.columns.iter().map(|name| name.len()).collect();
+        let header: Vec<_> = self.columns.iter().map(ToString::to_string).collect();
+        let mut widths: Vec<_> = header.iter().map(String::len).collect();
         for row in &self.rows {
             for (width, value) in widths.iter_mut().zip(row) {
                 *width = (*width).max(value.chars().count());
             }
         }
-        let line = |values: &mut dyn Iterator<Item = &str>| {
-            let mut line = String::from("|");
-            for (width, value) in widths.iter().zip(values) {
-                let _ = write!(line, " {value:<width$} |");
-            }
-            line
-        };
+        let rules = widths.iter().map(|width| "-".repeat(*width)).collect();
         writeln!(f, "{}\n", self.title)?;
-        writeln!(f, "{}", line(&mut self.columns.iter().copied()))?;
-        let rules: Vec<String> = widths.iter().map(|width| "-".repeat(*width)).collect();
-        writeln!(f, "{}", line(&mut rules.iter().map(String::as_str)))?;
-        for row in &self.rows {
-            writeln!(f, "{}", line(&mut row.iter().map(String::as_str)))?;
+        for row in [&header, &rules].into_iter().chain(&self.rows) {
+            for (width, value) in widths.iter().zip(row) {
+                write!(f, "| {value:<width$} ")?;
+            }
+            writeln!(f, "|")?;
         }
         for finding in &self.findings {
             writeln!(f, "\nNOT RIGHT: {finding}")?;

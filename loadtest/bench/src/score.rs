@@ -1,11 +1,11 @@
-//! Score over the wire, beside an echo: a server of the same messages on the same transport,
-//! which answers without work.
+//! Score over the wire, compared with an echo: a server with the same messages and transport that
+//! does no work.
 //!
 //! ```text
 //!  engines ──ZMQ──▶ kvatlas standalone ◀──gRPC, HTTP── callers ──gRPC──▶ echo
 //! ```
-//! What is compared is measured in turns, so that whatever else the machine does meets all
-//! of them. Before anything is timed, every answer is compared with what the engines hold.
+//! The rows are measured in alternating rounds, so that other load on the machine affects all
+//! alike. Before anything is timed, every answer is compared with what the engines hold.
 
 mod client;
 mod echo;
@@ -19,18 +19,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_engines::{Process, Program, free_port, wait_for_port};
 
-use self::client::Questions;
+use self::client::Requests;
 pub(crate) use self::client::{Caller, tokens, verify};
 pub(crate) use self::echo::{EchoArgs, serve_echo};
-use self::prompts::Asked;
 pub(crate) use self::prompts::Placement;
+use self::prompts::TestPrompt;
 use crate::Report;
 use crate::publishers::Fleet;
 use crate::quantiles::Quantiles;
 use crate::store::{Deployment, Store};
 use crate::usage::{machine, processor_seconds};
 
-/// How long the index may take to apply what was sent in a turn.
+/// The pause after a round, in which the index applies what was sent.
 const DRAIN: Duration = Duration::from_secs(1);
 
 /// What is measured.
@@ -64,53 +64,39 @@ struct World {
     echo: Process,
     echo_port: u16,
     fleet: Fleet,
-    asked: Vec<Asked>,
+    prompts: Vec<TestPrompt>,
 }
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
-    let mut world = Box::pin(World::start(args, kvatlas)).await?;
+    let no_redis = Path::new("");
+    let kvatlas = Deployment::start(Store::Embedded, kvatlas, no_redis, None, None).await?;
+    let placement = Placement::new(args.engines, args.memberships, args.tokens);
+    let fleet = placement.publish(&kvatlas.events).await?;
+    let prompts = placement.asked();
+    verify(&kvatlas, &prompts).await?;
+    let (echo, echo_port) = start_echo(placement.sharing()).await?;
+    let mut world = World {
+        kvatlas,
+        echo,
+        echo_port,
+        fleet,
+        prompts,
+    };
     let latencies = latencies(args, &mut world).await.context("one at a time")?;
     let rates = rates(args, &world).await.context("many at a time")?;
     Ok(vec![latencies, rates])
 }
 
-impl World {
-    /// Starts the servers and fills the index. On return every answer has been compared.
-    async fn start(args: &Args, kvatlas: &Path) -> Result<Self> {
-        let kvatlas =
-            Deployment::start(Store::Embedded, kvatlas, Path::new(""), None, None).await?;
-        let placement = Placement::new(args.engines, args.memberships, args.tokens);
-        let fleet = placement.publish(&kvatlas.events).await?;
-        let asked = placement.asked();
-        verify(&kvatlas, &asked).await?;
-        let (echo, echo_port) = start_echo(placement.sharing()).await?;
-        Ok(Self {
-            kvatlas,
-            echo,
-            echo_port,
-            fleet,
-            asked,
-        })
-    }
-}
-
-/// The yardstick, with so many endpoints in its answers, and its port.
+/// Starts an echo whose answers have this many endpoints. Also returns its port.
 pub(crate) async fn start_echo(endpoints: usize) -> Result<(Process, u16)> {
     let port = free_port().await?;
-    let words = format!("score-echo --port {port} --endpoints {endpoints}");
-    let echo = Program {
-        name: "echo".to_owned(),
-        binary: std::env::current_exe()?,
-        args: words.split(' ').map(str::to_owned).collect(),
-        variables: Vec::new(),
-        log: None,
-    };
-    let echo = echo.start()?;
+    let args = format!("score-echo --port {port} --endpoints {endpoints}");
+    let echo = Program::without_log(&std::env::current_exe()?, "echo", &args).start()?;
     wait_for_port(port, Duration::from_secs(60)).await?;
     Ok((echo, port))
 }
 
-/// What is published while questions are asked.
+/// What the engines publish during a round.
 #[derive(Debug, Clone, Copy)]
 enum Events {
     None,
@@ -118,7 +104,7 @@ enum Events {
     AsFastAsTaken,
 }
 
-/// One call at a time, to Score and to the echo by turns.
+/// One call at a time, alternating between Score and the echo.
 async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
     let title = format!(
         "One call at a time, prompts of {} tokens, {} engines ({})",
@@ -139,11 +125,11 @@ async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
     let mut sums = rows.map(|_| (0, 0.0, Times::default()));
     for _ in 0..args.turns {
         for (events, (sent, seconds, times)) in rows.iter().zip(&mut sums) {
-            let (published, took, turn) = turn(args, world, *events).await?;
+            let (published, took, round) = round(args, world, *events).await?;
             *sent += published;
             *seconds += took;
-            times.0.extend(turn.0);
-            times.1.extend(turn.1);
+            times.0.extend(round.0);
+            times.1.extend(round.1);
             tokio::time::sleep(DRAIN).await;
         }
     }
@@ -165,17 +151,17 @@ async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
 /// Microseconds of each call to Score, and to the echo.
 type Times = (Vec<f64>, Vec<f64>);
 
-/// Block events, seconds, and the calls meanwhile.
-async fn turn(args: &Args, world: &mut World, events: Events) -> Result<(u64, f64, Times)> {
+/// Returns the block events sent, the seconds taken, and the times of the calls.
+async fn round(args: &Args, world: &mut World, events: Events) -> Result<(u64, f64, Times)> {
     let time = Duration::from_secs_f64(args.seconds);
-    let over = Arc::new(AtomicBool::new(false));
-    let questions = tokens(&world.asked);
+    let stop = Arc::new(AtomicBool::new(false));
+    let requests = tokens(&world.prompts);
     let ports = [world.kvatlas.grpc, world.echo_port];
-    let asking = call_alternately(ports, questions, Arc::clone(&over));
+    let calls = call_alternately(ports, requests, Arc::clone(&stop));
     // On a thread of its own, so that publishing does not delay it.
     let caller = std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_all().build()?.block_on(asking)
+        runtime.enable_all().build()?.block_on(calls)
     });
     let started = Instant::now();
     let sent = match events {
@@ -187,7 +173,7 @@ async fn turn(args: &Args, world: &mut World, events: Events) -> Result<(u64, f6
         Events::AsFastAsTaken => world.fleet.send_while(|_| started.elapsed() < time).await?,
     };
     let seconds = started.elapsed().as_secs_f64();
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let times = tokio::task::spawn_blocking(move || caller.join()).await?;
     let times = times.map_err(|_| anyhow!("the caller ended early"))??;
     Ok((sent, seconds, times))
@@ -195,32 +181,32 @@ async fn turn(args: &Args, world: &mut World, events: Events) -> Result<(u64, f6
 
 async fn call_alternately(
     [score, echo]: [u16; 2],
-    questions: Questions,
-    over: Arc<AtomicBool>,
+    requests: Requests,
+    stop: Arc<AtomicBool>,
 ) -> Result<Times> {
     let mut score = Caller::connect(score, None).await?;
     let mut echo = Caller::connect(echo, None).await?;
     let mut times = Times::default();
-    for question in questions.iter().cycle() {
-        if over.load(Ordering::Relaxed) {
+    for request in requests.iter().cycle() {
+        if stop.load(Ordering::Relaxed) {
             break;
         }
         for (caller, times) in [(&mut score, &mut times.0), (&mut echo, &mut times.1)] {
             let started = Instant::now();
-            caller.score(question.clone()).await?;
+            caller.score(request.clone()).await?;
             times.push(started.elapsed().as_secs_f64() * 1e6);
         }
     }
     Ok(times)
 }
 
-/// Several callers, as much as is answered. The callers use the same cores, so requests per
-/// second say little; requests per second of the server's own processor time do.
+/// Throughput with several callers. They share the cores with the server, so the figure is requests
+/// per second of the server's own processor time.
 async fn rates(args: &Args, world: &World) -> Result<Report> {
     let (kvatlas, echo) = (world.kvatlas.scorer()?, world.echo.id());
     let (grpc, http, echo_port) = (world.kvatlas.grpc, world.kvatlas.http, world.echo_port);
-    let (tokens, dense) = (tokens(&world.asked), client::dense(&world.asked));
-    let queries = client::queries(&world.asked);
+    let (tokens, dense) = (tokens(&world.prompts), client::dense(&world.prompts));
+    let queries = client::queries(&world.prompts);
     let mut rows = [
         ("Score, `tokens`", kvatlas, grpc, Arc::clone(&tokens)),
         ("Score, `token_ids_le`", kvatlas, grpc, Arc::clone(&dense)),
@@ -231,10 +217,10 @@ async fn rates(args: &Args, world: &World) -> Result<Report> {
     .map(|row| (row, 0_u64, 0.0));
     let time = Duration::from_secs_f64(args.seconds);
     for _ in 0..args.turns {
-        for ((name, process, port, questions), answered, processor) in &mut rows {
+        for ((name, process, port, requests), answered, processor) in &mut rows {
             let before = processor_seconds(*process)?;
-            let asked = client::ask_for(*port, questions, args.callers, time).await;
-            *answered += asked.with_context(|| (*name).to_owned())?;
+            let calls = client::call_for(*port, requests, args.callers, time).await;
+            *answered += calls.with_context(|| (*name).to_owned())?;
             *processor += processor_seconds(*process)? - before;
         }
     }

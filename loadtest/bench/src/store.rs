@@ -1,5 +1,5 @@
-//! Engines' events through a store into a scorer: how many block events a second, how soon
-//! an answer counts one, and how long a scorer takes to start over what the store has.
+//! Engines' events through a store into a scorer: throughput, the delay until an answer counts an
+//! event, and a scorer's cold start.
 
 mod deployment;
 mod scorer;
@@ -21,11 +21,11 @@ use crate::usage::machine;
 /// Prompts that each engine's cache holds: 8,192 blocks.
 const PROMPTS_HELD: usize = 128;
 
-/// Sent before a delay counts.
+/// Load before delays are measured.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Between two questions of how far a scorer is.
-const LOOK: Duration = Duration::from_millis(1);
+/// Between two polls of the scorer's position.
+const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 /// What is measured.
 #[derive(Debug, clap::Args)]
@@ -91,14 +91,10 @@ async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> R
     let after = deployment.processor_seconds()?;
     scorer.check(&fleet).await.context("throughput")?;
     let million = sent as f64 / 1e6;
-    let used = before
-        .iter()
-        .zip(&after)
-        .map(|((name, before), (_, after))| {
-            let used = (after - before) / million;
-            format!("{name} {used:.2}")
-        });
-    let used: Vec<_> = used.collect();
+    let mut used = Vec::new();
+    for ((name, before), (_, after)) in before.iter().zip(&after) {
+        used.push(format!("{name} {:.2}", (after - before) / million));
+    }
 
     let time = Duration::from_secs(args.seconds);
     let delays = delays(&mut fleet, &scorer, rate / 2.0, time).await;
@@ -113,7 +109,7 @@ async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> R
         None => "-".to_owned(),
     };
     Ok([
-        store.name().to_owned(),
+        store.name(),
         engines.to_string(),
         format!("{rate:.0}"),
         format!("{sent_at:.0}"),
@@ -124,9 +120,8 @@ async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> R
     ])
 }
 
-/// Microseconds from just before a message of the first engine is sent until an answer of
-/// the scorer counts it; before them the block events per second that were sent, less than
-/// `rate` on a busy machine.
+/// Returns the rate reached, which is below `rate` on a busy machine, and the delays. A delay is
+/// the microseconds from sending a message of the first engine until the scorer counts it.
 pub(crate) async fn delays(
     fleet: &mut Fleet,
     scorer: &ScorerView,
@@ -135,44 +130,44 @@ pub(crate) async fn delays(
 ) -> Result<(f64, Vec<f64>)> {
     fleet.send_paced(rate, WARM_UP, |_, _| {}).await?;
     let address = fleet.positions().next().context("no engine")?.0.to_owned();
-    let over = Arc::new(AtomicBool::new(false));
-    let looking = tokio::spawn(look(scorer.clone(), address, Arc::clone(&over)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let polling = tokio::spawn(poll(scorer.clone(), address, Arc::clone(&stop)));
     let mut sent = Vec::new();
-    let note = |engine, micros| {
+    let on_send = |engine, micros| {
         if engine == 0 {
             sent.push(micros);
         }
     };
     let started = Instant::now();
-    let events = fleet.send_paced(rate, time, note).await?;
+    let events = fleet.send_paced(rate, time, on_send).await?;
     let reached = events as f64 / started.elapsed().as_secs_f64();
     scorer.clone().caught_up(fleet).await?;
-    over.store(true, Ordering::Relaxed);
-    let looks = looking.await??;
-    let mut looks = looks.into_iter().peekable();
+    stop.store(true, Ordering::Relaxed);
+    let polls = polling.await??;
+    let mut polls = polls.into_iter().peekable();
     let delay = |micros: u64| {
-        while looks.peek().is_some_and(|(_, newest)| *newest < micros) {
-            looks.next();
+        while polls.peek().is_some_and(|(_, newest)| *newest < micros) {
+            polls.next();
         }
-        looks.peek().map(|(now, _)| (now - micros) as f64)
+        polls.peek().map(|(now, _)| (now - micros) as f64)
     };
     Ok((reached, sent.into_iter().filter_map(delay).collect()))
 }
 
-/// The time of each look, and that of the engine's newest message which was counted then.
-async fn look(
+/// For each poll, its time and the timestamp of the engine's newest message that was counted.
+async fn poll(
     mut scorer: ScorerView,
     address: String,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
 ) -> Result<Vec<(u64, u64)>> {
-    let mut looks = Vec::new();
+    let mut polls = Vec::new();
     loop {
-        let last = over.load(Ordering::Relaxed);
+        let last = stop.load(Ordering::Relaxed);
         let newest = scorer.newest().await?.remove(&address).unwrap_or(0);
-        looks.push((now_micros(), newest));
+        polls.push((now_micros(), newest));
         if last {
-            return Ok(looks);
+            return Ok(polls);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_PAUSE).await;
     }
 }

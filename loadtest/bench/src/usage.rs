@@ -1,4 +1,4 @@
-//! What Linux says of processes and of the machine.
+//! Resource usage of processes and the machine's description, from `/proc`.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub(crate) fn processor_seconds(process: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))
         .with_context(|| format!("process {process} has ended"))?;
-    // The second field is the name, in brackets, and may hold anything.
+    // The second field is the name in brackets, and may contain anything.
     let fields = stat.rsplit_once(')').context("no name")?.1;
     let mut times = fields.split_whitespace().skip(11);
     let mut time = || -> Result<f64> { Ok(times.next().context("no time")?.parse()?) };

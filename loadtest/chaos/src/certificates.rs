@@ -4,18 +4,19 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-/// One certificate and the authorities that all processes trust, in a folder. Clones are the same.
+use crate::member::succeeded;
+
+/// A folder with the certificate and the trusted authorities of all processes.
 #[derive(Debug, Clone)]
 pub(crate) struct Certificates {
     folder: PathBuf,
 }
 
 impl Certificates {
-    /// An authority and a certificate of it.
     pub(crate) fn make(folder: PathBuf) -> Result<Self> {
         fs::create_dir_all(&folder)?;
         let certificates = Self { folder };
@@ -25,7 +26,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// From now on another authority signs. Those before are trusted too.
+    /// Creates an authority that signs from now on. The older ones stay trusted.
     pub(crate) fn trust_new_authority(&self) -> Result<()> {
         self.openssl("req -x509 KEY -keyout authority.key -out authority.pem -subj /CN=a -days 2")?;
         let mut trusted = fs::read(self.folder.join("trusted.pem")).unwrap_or_default();
@@ -33,7 +34,7 @@ impl Certificates {
         Ok(fs::write(self.folder.join("trusted.pem"), trusted)?)
     }
 
-    /// A certificate of the latest authority takes the place of the one in use.
+    /// Replaces the certificate by one of the latest authority.
     pub(crate) fn renew(&self) -> Result<()> {
         let names = "subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n";
         fs::write(self.folder.join("names"), names)?;
@@ -61,15 +62,6 @@ impl Certificates {
         json!({"certificate": path("node.pem"), "key": path("node.key"), "ca": path("trusted.pem")})
     }
 
-    /// TLS of the suite's own connections.
-    pub(crate) fn client(&self) -> Result<ClientTlsConfig> {
-        let read = |name: &str| fs::read(self.folder.join(name));
-        let identity = Identity::from_pem(read("node.pem")?, read("node.key")?);
-        let authority = Certificate::from_pem(read("trusted.pem")?);
-        let tls = ClientTlsConfig::new().identity(identity);
-        Ok(tls.ca_certificate(authority))
-    }
-
     fn openssl(&self, arguments: &str) -> Result<()> {
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
         let output = Command::new("openssl")
@@ -77,19 +69,18 @@ impl Certificates {
             .current_dir(&self.folder)
             .output()
             .context("run openssl")?;
-        if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("openssl {arguments}: {}", said.trim());
-        }
-        Ok(())
+        succeeded(&output, &format!("openssl {arguments}"))
     }
 }
 
 /// A node's gRPC port at this address, under TLS if there are certificates.
 pub(crate) fn endpoint(address: &str, certificates: Option<&Certificates>) -> Result<Endpoint> {
-    Ok(match certificates {
-        None => Endpoint::from_shared(format!("http://{address}"))?,
-        Some(certificates) => Endpoint::from_shared(format!("https://{address}"))?
-            .tls_config(certificates.client()?)?,
-    })
+    let Some(certificates) = certificates else {
+        return Ok(Endpoint::from_shared(format!("http://{address}"))?);
+    };
+    let read = |name: &str| fs::read(certificates.folder.join(name));
+    let tls = ClientTlsConfig::new()
+        .identity(Identity::from_pem(read("node.pem")?, read("node.key")?))
+        .ca_certificate(Certificate::from_pem(read("trusted.pem")?));
+    Ok(Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?)
 }

@@ -1,8 +1,7 @@
 //! Blocks that the suite appends itself, so that it knows which revision acknowledged each.
 //!
-//! Message `n` of such a publisher stores a chain of two blocks that nothing else has, and
-//! removes the chain of message `n - WINDOW`. From the acknowledgements follows what a
-//! scorer must answer at a revision:
+//! Message `n` of such a publisher stores a unique chain of two blocks and removes the chain of
+//! message `n - WINDOW`. The acknowledgements determine what a scorer must answer at a revision:
 //!
 //! ```text
 //!  revision ──────┬────────────────┬──────────┬────────▶
@@ -12,9 +11,8 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use loadtest_engines::{Prompt, local_hashes, rolling_hashes};
+use loadtest_engines::{BLOCK_SIZE, Prompt, unix_time};
 use parking_lot::Mutex;
 use prost::Message;
 use proto_api::AppendRequest;
@@ -24,7 +22,6 @@ use proto_api::v1::{
     Change, Command, EngineMessage, Events, Medium, Profile, PublisherName, Removed, Space, Stored,
 };
 
-/// The model of the chains.
 pub(crate) const MODEL: &str = "chaos-chains";
 
 /// Messages after which a chain is removed.
@@ -33,8 +30,6 @@ pub(crate) const WINDOW: u64 = 48;
 /// Blocks per chain.
 pub(crate) const BLOCKS: u32 = 2;
 
-const BLOCK_SIZE: u32 = 16;
-
 /// An `AppendRequest`, to be encoded as any other client would.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Batch {
@@ -42,7 +37,6 @@ struct Batch {
     commands: Vec<Command>,
 }
 
-/// What is known of one chain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct AppendedChain {
     /// The revision that acknowledged it.
@@ -54,8 +48,8 @@ pub(crate) struct AppendedChain {
 }
 
 impl AppendedChain {
-    /// Whether an answer that was given at `revision`, before this was known, is
-    /// right.
+    /// Whether an answer at `revision` is right to report the chain as `held` or not. The answer
+    /// must be older than this record.
     pub(crate) fn allows(&self, revision: u64, held: bool) -> bool {
         if held {
             self.removed.is_none_or(|removed| revision < removed)
@@ -69,76 +63,70 @@ impl AppendedChain {
 #[derive(Clone)]
 pub(crate) struct AppendedChains {
     publisher: u32,
-    known: Arc<Mutex<Vec<AppendedChain>>>,
+    records: Arc<Mutex<Vec<AppendedChain>>>,
 }
 
 impl AppendedChains {
     pub(crate) fn new(publisher: u32) -> Self {
         Self {
             publisher,
-            known: Arc::default(),
+            records: Arc::default(),
         }
     }
 
-    /// `ip:port` of the publisher.
     pub(crate) fn address(&self) -> String {
         format!("10.200.0.{}:9000", self.publisher)
     }
 
-    /// Markers written, acknowledged or not.
+    /// Messages sent, acknowledged or not.
     pub(crate) fn len(&self) -> u64 {
-        self.known.lock().len() as u64
+        self.records.lock().len() as u64
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<AppendedChain> {
-        self.known.lock().get(index(number)).copied()
+        self.records.lock().get(number as usize).copied()
     }
 
-    /// Numbers of the chains that must be there once nothing is under way.
+    /// The chains that must be in the index once no append is in flight.
     pub(crate) fn held(&self) -> Vec<u64> {
-        let known = self.known.lock();
-        let held = (0..).zip(known.iter());
+        let records = self.records.lock();
+        let held = (0..).zip(records.iter());
         held.filter(|(_, chain)| chain.stored.is_some() && !chain.removing)
             .map(|(number, _)| number)
             .collect()
     }
 
-    /// The rolling hashes of a chain.
-    pub(crate) fn rolling(&self, number: u64) -> Vec<u64> {
-        rolling_hashes(&self.prompt(number))
-    }
-
-    fn prompt(&self, number: u64) -> Prompt {
+    pub(crate) fn prompt(&self, number: u64) -> Prompt {
         let number = u32::try_from(number).unwrap_or(u32::MAX);
         Prompt::unique(3_000_000_000 + self.publisher * 10_000_000 + number, BLOCKS)
     }
 
     /// Notes that message `number` is about to be sent, and builds it.
     pub(crate) fn begin(&self, number: u64) -> AppendRequest {
-        let mut known = self.known.lock();
-        if known.len() <= index(number) {
-            known.resize(index(number) + 1, AppendedChain::default());
+        let mut records = self.records.lock();
+        if records.len() <= number as usize {
+            records.resize(number as usize + 1, AppendedChain::default());
         }
         if let Some(old) = number.checked_sub(WINDOW) {
-            known[index(old)].removing = true;
+            records[old as usize].removing = true;
         }
-        drop(known);
+        drop(records);
         self.request(number)
     }
 
     /// Notes the acknowledgement of message `number`.
     pub(crate) fn acknowledged(&self, number: u64, revision: u64) {
-        let mut known = self.known.lock();
-        known[index(number)].stored = Some(revision);
+        let mut records = self.records.lock();
+        records[number as usize].stored = Some(revision);
         if let Some(old) = number.checked_sub(WINDOW) {
-            known[index(old)].removed = Some(revision);
+            records[old as usize].removed = Some(revision);
         }
     }
 
     /// How many were acknowledged from `number` on.
     pub(crate) fn acknowledged_from(&self, number: u64) -> usize {
-        let known = self.known.lock();
-        let later = known.iter().skip(index(number));
+        let records = self.records.lock();
+        let later = records.iter().skip(number as usize);
         later.filter(|chain| chain.stored.is_some()).count()
     }
 
@@ -157,14 +145,14 @@ impl AppendedChains {
             group: 0,
             parent: None,
             hashes: hashes(number),
-            locals: local_hashes(&self.prompt(number)),
+            locals: self.prompt(number).local_hashes(),
         }));
         let wrap = |change| Change {
             change: Some(change),
         };
         let message = EngineMessage {
             sequence: number,
-            timestamp_us: now_us(),
+            timestamp_us: unix_time().as_micros() as u64,
             stream: Vec::new(),
             changes: changes.into_iter().map(wrap).collect(),
         };
@@ -178,7 +166,7 @@ impl AppendedChains {
             spaces: vec![Space {
                 profile: Profile::Content.into(),
                 model: MODEL.to_owned(),
-                block_size: BLOCK_SIZE,
+                block_size: BLOCK_SIZE as u32,
                 ..Default::default()
             }],
             messages: vec![message],
@@ -197,15 +185,6 @@ fn hashes(number: u64) -> Vec<u64> {
     (0..u64::from(BLOCKS))
         .map(|block| number << 8 | block | 1 << 63)
         .collect()
-}
-
-fn index(number: u64) -> usize {
-    usize::try_from(number).unwrap_or(usize::MAX)
-}
-
-fn now_us() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0))
 }
 
 #[cfg(test)]

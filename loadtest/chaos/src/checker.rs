@@ -1,175 +1,142 @@
-//! Asks one scorer all the time, and holds every answer against what must be true
-//! of it whatever has happened: I4, I8, and that answers make sense at all.
+//! Queries one scorer all the time, and checks what must hold of every answer under any fault.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use loadtest_engines::Engine;
-use proto_api::v1::ScoreResponse;
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
-use tokio::sync::watch;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::chains::{self, AppendedChains};
-use crate::client::Client;
+use crate::client::{Client, is_transport_error, matched};
 use crate::findings::Findings;
 use crate::fleet::{self, POPULATION, UNIQUE_PROMPTS, unique};
 use crate::incarnations::{Incarnations, ProcessIncarnations};
-use crate::member::Standing;
 
-/// Between two questions.
+/// Between two queries.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// Incarnations before the present one that are asked about.
+/// How many incarnations before the current one are queried.
 const EARLIER_INCARNATIONS: u32 = 4;
 
-/// Everything a checker knows.
 pub(crate) struct Checker {
     pub(crate) name: String,
     pub(crate) client: Client,
-    pub(crate) standing: watch::Receiver<Standing>,
-    pub(crate) engine_incarnations: Vec<Arc<AtomicU32>>,
+    /// How often the scorer has been started.
+    pub(crate) starts: Arc<AtomicU64>,
+    pub(crate) engine_incarnations: Arc<[AtomicU32]>,
     pub(crate) incarnations: Incarnations,
     pub(crate) chains: Vec<AppendedChains>,
     pub(crate) findings: Findings,
-    pub(crate) seed: u64,
+    pub(crate) random: SmallRng,
 }
 
-/// What one process of the scorer has said so far.
-struct Heard {
+/// What one process of the scorer has reported so far.
+struct Seen {
     starts: u64,
     revision: u64,
     incarnations: ProcessIncarnations,
-    /// Per engine: incarnation and next sequence.
-    positions: std::collections::HashMap<String, (u64, u64)>,
+    /// Incarnation and next sequence, by endpoint.
+    positions: HashMap<String, (u64, u64)>,
 }
 
 impl Checker {
-    /// Asks until aborted.
+    /// Runs until aborted.
     pub(crate) async fn run(mut self) {
-        let mut random = SmallRng::seed_from_u64(self.seed);
-        let mut heard = self.nothing_heard();
+        let mut seen = self.new_process();
         loop {
             tokio::time::sleep(PAUSE).await;
-            let standing = *self.standing.borrow();
-            if standing.starts != heard.starts {
-                heard = self.nothing_heard();
+            if self.starts.load(Ordering::SeqCst) != seen.starts {
+                seen = self.new_process();
             }
-            let asked = match random.random_range(0..10) {
-                0..3 => self.ask_prompt(&mut random, &mut heard).await,
-                3..6 => self.ask_incarnation(&mut random, &mut heard).await,
-                6..9 => self.ask_chain(&mut random, &mut heard).await,
-                _ => self.ask_list(&mut heard).await,
+            let checked = match self.random.random_range(0..10) {
+                0..3 => self.check_prompt(&mut seen).await,
+                3..6 => self.check_incarnation(&mut seen).await,
+                6..9 => self.check_chain(&mut seen).await,
+                _ => self.check_list(&mut seen).await,
             };
-            match asked {
+            match checked {
                 Ok(()) => self.findings.count("checks", 1),
-                Err(status) => self.note(&status),
+                Err(status) if is_wrong_answer(&status) => {
+                    let what = format!("{}: {status}", self.name);
+                    self.findings.violation("answer", what);
+                }
+                Err(_) => self.findings.count("checks_unanswered", 1),
             }
         }
     }
 
-    fn nothing_heard(&self) -> Heard {
-        Heard {
-            starts: self.standing.borrow().starts,
+    fn new_process(&self) -> Seen {
+        Seen {
+            starts: self.starts.load(Ordering::SeqCst),
             revision: 0,
             incarnations: self.incarnations.process(),
-            positions: std::collections::HashMap::new(),
+            positions: HashMap::new(),
         }
     }
 
-    /// No answer is no violation here: the scorer may be down, starting or frozen.
-    /// An answer that blames the question is.
-    fn note(&self, status: &Status) {
-        match status.code() {
-            _ if is_of_the_connection(status) => self.findings.count("checks_unanswered", 1),
-            tonic::Code::InvalidArgument | tonic::Code::Internal | tonic::Code::Unimplemented => {
-                let what = format!("{}: {status}", self.name);
-                self.findings.violation("answer", what);
-            }
-            _ => self.findings.count("checks_unanswered", 1),
-        }
+    fn violation(&self, rule: &str, what: &str) {
+        self.findings
+            .violation(rule, format!("{} {what}", self.name));
     }
 
-    /// Whether the answer is from the process that `heard` is about, and I4's
-    /// first half: the revision never goes back.
-    fn same_process(&self, heard: &mut Heard, revision: u64) -> bool {
-        if self.standing.borrow().starts != heard.starts {
+    /// False if the scorer restarted during the call. Otherwise checks the first half of I4: the
+    /// revision never goes back.
+    fn same_process(&self, seen: &mut Seen, revision: u64) -> bool {
+        if self.starts.load(Ordering::SeqCst) != seen.starts {
             return false;
         }
-        if revision < heard.revision {
-            let what = format!(
-                "{} reports revision {revision} after {}",
-                self.name, heard.revision
-            );
-            self.findings.violation("I4", what);
+        if revision < seen.revision {
+            let what = format!("reports revision {revision} after {}", seen.revision);
+            self.violation("I4", &what);
         }
-        heard.revision = heard.revision.max(revision);
-        heard.incarnations.stands_at(revision);
+        seen.revision = seen.revision.max(revision);
+        seen.incarnations.reported(revision);
         true
     }
 
-    async fn ask_prompt(&mut self, random: &mut SmallRng, heard: &mut Heard) -> Result<(), Status> {
-        let prompt = POPULATION.draw(random);
+    async fn check_prompt(&mut self, seen: &mut Seen) -> Result<(), Status> {
+        let prompt = POPULATION.draw(&mut self.random);
         let answer = self.client.score_tokens(fleet::MODEL, &prompt).await?;
-        if !self.same_process(heard, answer.revision) {
+        if !self.same_process(seen, answer.revision) {
             return Ok(());
         }
         for endpoint in &answer.endpoints {
-            if endpoint.matched_blocks as usize > prompt.blocks() {
-                let what = format!(
-                    "{} matches {} blocks of a prompt that has {}",
-                    self.name,
-                    endpoint.matched_blocks,
-                    prompt.blocks()
-                );
-                self.findings.violation("answer", what);
+            let (matched, blocks) = (endpoint.matched_blocks as usize, prompt.blocks());
+            if matched > blocks {
+                let what = format!("matches {matched} blocks of a prompt that has {blocks}");
+                self.violation("answer", &what);
             }
         }
-        let mut names: Vec<_> = answer
-            .endpoints
-            .iter()
-            .map(|endpoint| &endpoint.address)
-            .collect();
+        let mut names: Vec<_> = answer.endpoints.iter().map(|row| &row.address).collect();
         names.sort();
         names.dedup();
         if names.len() != answer.endpoints.len() {
-            let what = format!("{} lists an endpoint twice: {names:?}", self.name);
-            self.findings.violation("I2", what);
+            self.violation("I2", &format!("lists an endpoint twice: {names:?}"));
         }
         Ok(())
     }
 
-    async fn ask_incarnation(
-        &mut self,
-        random: &mut SmallRng,
-        heard: &mut Heard,
-    ) -> Result<(), Status> {
-        let engine = random.random_range(0..self.engine_incarnations.len());
-        let present = self.engine_incarnations[engine].load(Ordering::Acquire);
-        let incarnation = present
-            .saturating_sub(random.random_range(0..=EARLIER_INCARNATIONS))
-            .max(1);
-        let which = random.random_range(0..UNIQUE_PROMPTS);
+    async fn check_incarnation(&mut self, seen: &mut Seen) -> Result<(), Status> {
+        let engine = self.random.random_range(0..self.engine_incarnations.len());
+        let current = self.engine_incarnations[engine].load(Ordering::Acquire);
+        let back = self.random.random_range(0..=EARLIER_INCARNATIONS);
+        let incarnation = current.saturating_sub(back).max(1);
+        let which = self.random.random_range(0..UNIQUE_PROMPTS);
         let prompt = unique(engine, incarnation, which);
-        let answer = self.client.score_prompt(fleet::MODEL, &prompt).await?;
-        if !self.same_process(heard, answer.revision) {
+        let answer = self.client.score_hashes(fleet::MODEL, &prompt).await?;
+        let (owner, revision) = (Engine::address_of(engine), answer.revision);
+        if !self.same_process(seen, revision) {
             return Ok(());
         }
-        let address = Engine::address_of(engine);
-        for endpoint in answer.endpoints.iter().filter(|e| e.matched_blocks > 0) {
-            if endpoint.address != address {
-                let what = format!(
-                    "{} scores {} for a prompt that only {address} ran",
-                    self.name, endpoint.address
-                );
-                self.findings.violation("I9", what);
-            } else if let Some(wrong) =
-                heard
-                    .incarnations
-                    .scored(engine, incarnation, answer.revision)
-            {
+        for row in answer.endpoints.iter().filter(|row| row.matched_blocks > 0) {
+            if row.address != owner {
+                let what = format!("scores {} for a prompt that only {owner} ran", row.address);
+                self.violation("I9", &what);
+            } else if let Some(wrong) = seen.incarnations.scored(engine, incarnation, revision) {
                 let what = format!("{}: {wrong}", self.name);
                 self.findings.violation("I8", what);
             }
@@ -177,80 +144,59 @@ impl Checker {
         Ok(())
     }
 
-    async fn ask_chain(&mut self, random: &mut SmallRng, heard: &mut Heard) -> Result<(), Status> {
-        let Some(chains) = (!self.chains.is_empty())
-            .then(|| self.chains[random.random_range(0..self.chains.len())].clone())
-        else {
-            return self.ask_prompt(random, heard).await;
-        };
+    async fn check_chain(&mut self, seen: &mut Seen) -> Result<(), Status> {
+        if self.chains.is_empty() {
+            return self.check_prompt(seen).await;
+        }
+        let chains = &self.chains[self.random.random_range(0..self.chains.len())];
         let len = chains.len();
         if len == 0 {
             return Ok(());
         }
-        // The newest are the interesting ones, and those about to be removed.
-        let back = random.random_range(0..len.min(chains::WINDOW * 2));
-        let number = len - 1 - back;
-        let answer = self
-            .client
-            .score_rolling(chains::MODEL, chains.rolling(number))
-            .await?;
-        if !self.same_process(heard, answer.revision) {
+        // Recently stored and recently removed chains are the likeliest to be wrong.
+        let number = len - 1 - self.random.random_range(0..len.min(chains::WINDOW * 2));
+        let prompt = chains.prompt(number);
+        let answer = self.client.score_hashes(chains::MODEL, &prompt).await?;
+        let (address, revision) = (chains.address(), answer.revision);
+        if !self.same_process(seen, revision) {
             return Ok(());
         }
-        let held = matched(&answer, &chains.address()) == chains::BLOCKS;
-        let Some(chain) = chains.get(number) else {
-            return Ok(());
-        };
+        let held = matched(&answer, &address) == chains::BLOCKS;
+        let chain = chains.get(number).unwrap_or_default();
         self.findings.count("chain_checks", 1);
-        if !chain.allows(answer.revision, held) {
+        if !chain.allows(revision, held) {
+            let held = if held { "there" } else { "not there" };
             let what = format!(
-                "{} at revision {} says that chain {number} of {} is {}, but it is {chain:?}",
-                self.name,
-                answer.revision,
-                chains.address(),
-                if held { "there" } else { "not there" },
+                "at revision {revision} says that chain {number} of {address} is {held}, \
+                 but it is {chain:?}"
             );
-            self.findings.violation("I4", what);
+            self.violation("I4", &what);
         }
         Ok(())
     }
 
-    async fn ask_list(&mut self, heard: &mut Heard) -> Result<(), Status> {
+    async fn check_list(&mut self, seen: &mut Seen) -> Result<(), Status> {
         let (endpoints, revision) = self.client.endpoints().await?;
-        if !self.same_process(heard, revision) {
+        if !self.same_process(seen, revision) {
             return Ok(());
         }
         for endpoint in endpoints {
             let position = (endpoint.incarnation, endpoint.next_sequence);
-            let before = heard.positions.insert(endpoint.address.clone(), position);
-            let fell = before.is_some_and(|before| before > position);
-            if fell && !self.findings.is_history_lost() {
+            let before = seen.positions.insert(endpoint.address.clone(), position);
+            if before > Some(position) && !self.findings.is_history_lost() {
                 let what = format!(
-                    "{} lists {} at incarnation and sequence {position:?} after {before:?}",
-                    self.name, endpoint.address
+                    "lists {} at incarnation and sequence {position:?} after {before:?}",
+                    endpoint.address
                 );
-                self.findings.violation("I4", what);
+                self.violation("I4", &what);
             }
         }
         Ok(())
     }
 }
 
-/// Whether it is not the scorer that says so, but our side of a connection that
-/// ended: a scorer that stops closes them, and a question may cross that.
-pub(crate) fn is_of_the_connection(status: &Status) -> bool {
-    std::error::Error::source(status).is_some()
-}
-
-/// Blocks matched by the endpoint with this address.
-pub(crate) fn matched(answer: &ScoreResponse, address: &str) -> u32 {
-    let mut endpoints = answer.endpoints.iter();
-    let found = endpoints.find(|endpoint| endpoint.address == address);
-    found.map_or(0, |endpoint| endpoint.matched_blocks)
-}
-
-/// The most blocks that any endpoint matches.
-pub(crate) fn best(answer: &ScoreResponse) -> u32 {
-    let matched = answer.endpoints.iter().map(|e| e.matched_blocks);
-    matched.max().unwrap_or(0)
+/// A scorer may be down, starting or frozen. It must not reject a valid query or fail internally.
+fn is_wrong_answer(status: &Status) -> bool {
+    let wrong = [Code::InvalidArgument, Code::Internal, Code::Unimplemented];
+    wrong.contains(&status.code()) && !is_transport_error(status)
 }

@@ -1,19 +1,16 @@
-//! A day's worth of events: engines whose caches evict and restart publish into one
-//! standalone, as fast as it takes them. At every checkpoint the index must hold what
-//! the caches hold, and the process's memory must not have grown.
+//! A day's worth of events. Engines that evict and restart publish to one standalone as fast as it
+//! accepts. At every checkpoint the index must equal the caches, and memory must not have grown.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use loadtest_engines::{Engine, Population, Process, Program, free_ports, wait_for_port};
+use loadtest_engines::{Engine, Population, Program, free_ports, wait_for_port};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::checker::matched;
-use crate::client::Client;
+use crate::Settings;
+use crate::client::{Client, matched};
 use crate::member::{READY_LIMIT, wait_for};
-use crate::settings::Settings;
 
 const MODEL: &str = "churn";
 const ENGINES: usize = 64;
@@ -49,7 +46,11 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 #[expect(clippy::print_stdout, reason = "the report is this program's output")]
 pub(crate) async fn run(settings: &Settings) -> Result<()> {
     let [events, grpc, http] = free_ports().await?;
-    let process = standalone(&settings.kvatlas, events, grpc, http)?;
+    let args = format!(
+        "standalone --bind=tcp://127.0.0.1:{events} --grpc=127.0.0.1:{grpc} \
+         --http=127.0.0.1:{http} --set=telemetry.log_level=warn"
+    );
+    let process = Program::without_log(&settings.kvatlas, "standalone", &args).start()?;
     wait_for_port(events, READY_LIMIT).await?;
     wait_for_port(grpc, READY_LIMIT).await?;
     let mut client = Client::new(grpc)?;
@@ -65,10 +66,10 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
         let (started, mut sent) = (Instant::now(), 0);
         while sent < CHECKPOINT {
             let engine = &mut engines[random.random_range(0..ENGINES)];
-            if engine.sequence > 0 && random.random_ratio(1, RESTART_EVERY) {
-                engine.restart();
+            if engine.sequence() > 0 && random.random_ratio(1, RESTART_EVERY) {
+                engine.restart(Duration::ZERO).await?;
             }
-            sent += engine.step(&POPULATION, &mut random).await?;
+            sent += engine.run(&POPULATION.draw(&mut random)).await?;
         }
         let held = settle(&mut client, &engines).await?;
         let rate = sent as f64 / started.elapsed().as_secs_f64();
@@ -77,10 +78,11 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
             let answer = client.score_tokens(MODEL, &prompt).await.context("Score")?;
             for engine in &engines {
                 let (truth, said) = (engine.holds(&prompt), matched(&answer, &engine.address));
-                if truth != said as usize {
-                    let address = &engine.address;
-                    bail!("{address} holds {truth} blocks of {prompt:?}, the index says {said}");
-                }
+                let address = &engine.address;
+                ensure!(
+                    truth == said as usize,
+                    "{address} holds {truth} blocks of {prompt:?}, the index says {said}"
+                );
             }
         }
         let resident = process.resident_bytes()?;
@@ -98,24 +100,6 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-fn standalone(kvatlas: &Path, events: u16, grpc: u16, http: u16) -> Result<Process> {
-    let args = [
-        "standalone".to_owned(),
-        format!("--bind=tcp://127.0.0.1:{events}"),
-        format!("--grpc=127.0.0.1:{grpc}"),
-        format!("--http=127.0.0.1:{http}"),
-        "--set=telemetry.log_level=warn".to_owned(),
-    ];
-    let program = Program {
-        name: "standalone".to_owned(),
-        binary: kvatlas.to_owned(),
-        args: args.to_vec(),
-        variables: Vec::new(),
-        log: None,
-    };
-    program.start()
-}
-
 /// Waits until every engine's last message is in the index, then compares the number
 /// of memberships, and returns it.
 async fn settle(client: &mut Client, engines: &[Engine]) -> Result<u64> {
@@ -124,7 +108,7 @@ async fn settle(client: &mut Client, engines: &[Engine]) -> Result<u64> {
         let behind = engines.iter().filter(|engine| {
             let mut listed = listed.iter();
             let found = listed.find(|endpoint| endpoint.address == engine.address);
-            found.map_or(0, |endpoint| endpoint.next_sequence) != engine.sequence
+            found.map_or(0, |endpoint| endpoint.next_sequence) != engine.sequence()
         });
         let behind = behind.count();
         ensure!(

@@ -1,9 +1,9 @@
-//! One scorer, asked over gRPC.
+//! A gRPC client of one scorer.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::{BLOCK_SIZE, Prompt, rolling_hashes};
+use loadtest_engines::{BLOCK_SIZE, Prompt};
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::score_request::Input;
@@ -15,13 +15,11 @@ use proto_api::v1::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::checker::best;
 use crate::fleet::{MODEL, anchor};
 
-/// A call takes microseconds; this is for a machine that is busy with other things.
+/// Generous, for a busy machine.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 
-/// A scorer's two services.
 #[derive(Clone)]
 pub(crate) struct Client {
     scorer: ScorerClient<Channel>,
@@ -40,35 +38,23 @@ impl Client {
         })
     }
 
-    /// Scores a prompt by its tokens.
     pub(crate) async fn score_tokens(
         &mut self,
         model: &str,
         prompt: &Prompt,
     ) -> Result<ScoreResponse, Status> {
-        let tokens = (0..prompt.blocks()).flat_map(|block| prompt.tokens(block));
-        let ids = TokenIds {
-            ids: tokens.collect(),
-        };
-        self.score(model, Input::Tokens(ids)).await
+        let ids = prompt.tokens();
+        self.score(model, Input::Tokens(TokenIds { ids })).await
     }
 
     /// Scores a prompt by rolling hashes computed here.
-    pub(crate) async fn score_prompt(
+    pub(crate) async fn score_hashes(
         &mut self,
         model: &str,
         prompt: &Prompt,
     ) -> Result<ScoreResponse, Status> {
-        self.score_rolling(model, rolling_hashes(prompt)).await
-    }
-
-    pub(crate) async fn score_rolling(
-        &mut self,
-        model: &str,
-        values: Vec<u64>,
-    ) -> Result<ScoreResponse, Status> {
         let keys = BlockKeys {
-            values,
+            values: prompt.rolling_hashes(),
             block_size: BLOCK_SIZE as u32,
             form: Form::Rolling.into(),
             prompt_tokens: 0,
@@ -82,7 +68,7 @@ impl Client {
             input: Some(input),
             ..Default::default()
         };
-        let answer = self.scorer.score(limited(request)).await?;
+        let answer = self.scorer.score(with_timeout(request)).await?;
         Ok(answer.into_inner())
     }
 
@@ -96,7 +82,7 @@ impl Client {
                 page_token,
                 ..Default::default()
             };
-            let page = self.index.list_endpoints(limited(request)).await?;
+            let page = self.index.list_endpoints(with_timeout(request)).await?;
             let page = page.into_inner();
             endpoints.extend(page.endpoints);
             revision = revision.min(page.revision);
@@ -108,18 +94,35 @@ impl Client {
     }
 
     pub(crate) async fn stats(&mut self) -> Result<StatsResponse, Status> {
-        let answer = self.index.stats(limited(StatsRequest {})).await?;
+        let answer = self.index.stats(with_timeout(StatsRequest {})).await?;
         Ok(answer.into_inner())
     }
 
-    /// Blocks that the best endpoint has of the anchor's prompt.
-    pub(crate) async fn anchored(&mut self) -> Result<u32, Status> {
-        let answer = self.score_prompt(MODEL, &anchor()).await?;
-        Ok(best(&answer))
+    /// The longest match of the anchor's prompt, in blocks.
+    pub(crate) async fn anchor_blocks(&mut self) -> Result<u32, Status> {
+        let answer = self.score_hashes(MODEL, &anchor()).await?;
+        Ok(longest_match(&answer))
     }
 }
 
-fn limited<T>(message: T) -> Request<T> {
+/// Whether the status comes from the transport, not from the scorer. A scorer that stops closes its
+/// connections, and a call may race with that.
+pub(crate) fn is_transport_error(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
+
+/// Blocks matched by the endpoint with this address.
+pub(crate) fn matched(answer: &ScoreResponse, address: &str) -> u32 {
+    let found = answer.endpoints.iter().find(|row| row.address == address);
+    found.map_or(0, |row| row.matched_blocks)
+}
+
+pub(crate) fn longest_match(answer: &ScoreResponse) -> u32 {
+    let matched = answer.endpoints.iter().map(|row| row.matched_blocks);
+    matched.max().unwrap_or(0)
+}
+
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CALL_LIMIT);
     request

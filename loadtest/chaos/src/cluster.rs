@@ -6,23 +6,25 @@ mod nodes;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use loadtest_engines::{Program, Proxy, free_port, free_ports};
+use loadtest_engines::{Engine, Program, Proxy, free_port, free_ports, loopback};
 use serde_json::{Value, json};
 
 use self::nodes::DISK_MIB;
 pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use crate::certificates::Certificates;
-use crate::config;
-use crate::fleet::{Fleet, Listed};
+use crate::fleet::{Fleet, MODEL};
 use crate::links::{Links, Who};
 use crate::member::{Member, Probe};
 use crate::scenario::Scenario;
-use crate::settings::{Backend, Settings};
+use crate::{Backend, Settings};
 
 const SCORERS: usize = 2;
 
-/// The variable that names a process's clock.
+/// Names the file from which libfaketime reads a process's clock offset.
 pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
+
+/// How long a draining scorer goes on answering, so that callers can move to the other one.
+const DRAIN_DELAY: &str = "600ms";
 
 /// A scorer, or a standalone.
 pub(crate) struct Scorer {
@@ -31,12 +33,11 @@ pub(crate) struct Scorer {
     pub(crate) http: u16,
 }
 
-/// All processes.
 pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) dir: PathBuf,
     pub(crate) links: Links,
-    /// Store nodes; of a Redis, the one server.
+    /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
     pub(crate) ingestors: Vec<Member>,
     pub(crate) scorers: Vec<Scorer>,
@@ -64,14 +65,14 @@ impl Cluster {
         if settings.scenario == Scenario::NewCertificates {
             cluster.certificates = Some(Certificates::make(dir.join("certificates"))?);
         }
-        let engines = cluster.engines(fleet).await?;
+        let ingest = cluster.ingest_settings(fleet).await?;
         match settings.backend {
-            Backend::Standalone => cluster.prepare_standalone(&engines).await?,
+            Backend::Standalone => cluster.prepare_standalone(&ingest).await?,
             Backend::Raft => cluster.prepare_raft().await?,
             Backend::Redis | Backend::RedisEverysec => cluster.prepare_redis().await?,
         }
         if settings.backend != Backend::Standalone {
-            cluster.prepare_roles(&engines).await?;
+            cluster.prepare_roles(&ingest).await?;
         }
         Ok(cluster)
     }
@@ -82,7 +83,6 @@ impl Cluster {
         proxies.map(|proxy| proxy.address().to_string()).collect()
     }
 
-    /// Starts everything and waits until it is ready.
     pub(crate) async fn start(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.member.start()?;
@@ -100,12 +100,11 @@ impl Cluster {
     }
 
     /// Ingestors and scorers.
-    pub(crate) fn roles(&mut self) -> impl Iterator<Item = &mut Member> {
+    fn roles(&mut self) -> impl Iterator<Item = &mut Member> {
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
         self.ingestors.iter_mut().chain(scorers)
     }
 
-    /// Every process.
     pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut Member> {
         let nodes = self.nodes.iter_mut().map(|node| &mut node.member);
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
@@ -117,91 +116,97 @@ impl Cluster {
         found.with_context(|| format!("no {who}"))
     }
 
-    /// Where ingestors reach the engines.
-    async fn engines(&mut self, fleet: &Fleet) -> Result<Vec<Listed>> {
-        let mut engines: Vec<_> = fleet.listed().cloned().collect();
-        if self.settings.scenario == Scenario::SilentEngines {
-            for (index, engine) in engines.iter_mut().enumerate() {
-                for port in [&mut engine.ports.events, &mut engine.ports.replay] {
-                    let (own, who) = (free_port().await?, Who::Engine(index));
+    /// The section `ingest`, which connects to every engine.
+    async fn ingest_settings(&mut self, fleet: &Fleet) -> Result<Value> {
+        let mut connect = Vec::new();
+        for (number, ports) in fleet.ports.iter().enumerate() {
+            let (mut events, mut replay) = (ports.events, ports.replay);
+            if self.settings.scenario == Scenario::SilentEngines {
+                for port in [&mut events, &mut replay] {
+                    let (own, who) = (free_port().await?, Who::Engine(number));
                     let proxy = self.links.proxy(own, *port, who).await?;
                     self.engine_proxies.push(proxy);
                     *port = own;
                 }
             }
+            connect.push(json!({
+                "address": format!("tcp://127.0.0.1:{events}"),
+                "replay": format!("tcp://127.0.0.1:{replay}"),
+                "endpoint": Engine::address_of(number),
+                "model": MODEL,
+            }));
         }
-        Ok(engines)
+        Ok(json!({"bind": [], "connect": connect, "replay_timeout": "2s"}))
     }
 
-    async fn prepare_roles(&mut self, engines: &[Listed]) -> Result<()> {
-        let store = config::store(self.settings.backend, &self.addresses());
+    async fn prepare_roles(&mut self, ingest: &Value) -> Result<()> {
+        let addresses = self.addresses();
+        let store = if self.settings.backend.is_redis() {
+            json!({"backend": "redis", "redis": {"urls": [format!("redis://{}", addresses[0])]}})
+        } else {
+            json!({"backend": "raft", "addresses": addresses})
+        };
         for index in 0..self.settings.scenario.ingestors() {
             let http = free_port().await?;
-            let config = config::ingestor(&store, http, engines);
-            let program = self.program(&format!("ingestor-{index}"), "ingestor", &config)?;
-            self.ingestors
-                .push(self.make(Who::Ingestor(index), program, Probe::Http(http)));
+            let mut config = json!({"ingest": ingest, "store": store});
+            config["ingest"]["http"] = json!(loopback(http));
+            let program = self.program(&format!("ingestor-{index}"), "ingestor", config)?;
+            let who = Who::Ingestor(index);
+            let member = Member::new(who, program, Probe::Http(http), &self.links);
+            self.ingestors.push(member);
         }
         for index in 0..SCORERS {
-            let [grpc, http] = free_ports().await?;
-            let config = config::scorer(&store, grpc, http);
-            let program = self.program(&format!("scorer-{index}"), "scorer", &config)?;
-            let member = self.make(Who::Scorer(index), program, Probe::Http(http));
-            self.scorers.push(Scorer { member, grpc, http });
+            let config = json!({"scorer": {"drain_delay": DRAIN_DELAY}, "store": store});
+            self.add_scorer(&format!("scorer-{index}"), "scorer", config)
+                .await?;
         }
         Ok(())
     }
 
-    async fn prepare_standalone(&mut self, engines: &[Listed]) -> Result<()> {
-        let [grpc, http] = free_ports().await?;
-        let mut config = config::standalone(grpc, http, engines);
+    async fn prepare_standalone(&mut self, ingest: &Value) -> Result<()> {
+        let mut config = json!({"ingest": ingest});
         if self.settings.scenario == Scenario::DiskFull {
             let folder = self.dir.join("disk");
             self._disk = Some(Tmpfs::mount(&folder, DISK_MIB)?);
             config["store"] = json!({ "data": folder.join("data") });
         }
-        let program = self.program("standalone", "standalone", &config)?;
-        let member = self.make(Who::Scorer(0), program, Probe::Http(http));
+        self.add_scorer("standalone", "standalone", config).await
+    }
+
+    async fn add_scorer(&mut self, name: &str, role: &str, mut config: Value) -> Result<()> {
+        let [grpc, http] = free_ports().await?;
+        config["scorer"]["grpc"] = json!(loopback(grpc));
+        config["scorer"]["http"] = json!(loopback(http));
+        config["scorer"]["index_memory"] = json!("256MiB");
+        let who = Who::Scorer(self.scorers.len());
+        let program = self.program(name, role, config)?;
+        let member = Member::new(who, program, Probe::Http(http), &self.links);
         self.scorers.push(Scorer { member, grpc, http });
         Ok(())
     }
 
-    fn make(&self, who: Who, program: Program, probe: Probe) -> Member {
-        Member::new(who, program, probe, self.links.clone())
-    }
-
-    /// A role of kvatlas with a configuration file.
-    fn program(&self, name: &str, role: &str, config: &Value) -> Result<Program> {
-        let mut config = config.clone();
+    /// Writes the configuration file of a role.
+    fn program(&self, name: &str, role: &str, mut config: Value) -> Result<Program> {
         config["telemetry"] = json!({"log_level": "info"});
         config["drain_timeout"] = json!("20s");
         if let Some(certificates) = &self.certificates {
             config["store"]["tls"] = certificates.setting();
         }
-        let program = Program::role(&self.settings.kvatlas, &self.dir, name, role, &config)?;
-        Ok(Program {
-            variables: self.clock_variables(name)?,
-            ..program
-        })
-    }
-
-    /// What makes a process read its time from a file; none if it need not.
-    fn clock_variables(&self, name: &str) -> Result<Vec<(String, String)>> {
-        if self.settings.scenario != Scenario::ClockJump {
-            return Ok(Vec::new());
+        let mut program = Program::role(&self.settings.kvatlas, &self.dir, name, role, &config)?;
+        if self.settings.scenario == Scenario::ClockJump {
+            let clock = self.dir.join(format!("{name}.clock"));
+            std::fs::write(&clock, "+0")?;
+            let variables = [
+                ("LD_PRELOAD", self.settings.faketime.display().to_string()),
+                (CLOCK_VARIABLE, clock.display().to_string()),
+                // A jump takes effect at once. The monotonic clock is not faked.
+                ("FAKETIME_NO_CACHE", "1".to_owned()),
+                ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+            ];
+            program.variables = variables
+                .map(|(name, value)| (name.to_owned(), value))
+                .into();
         }
-        let clock = self.dir.join(format!("{name}.clock"));
-        std::fs::write(&clock, "+0")?;
-        let variables = [
-            ("LD_PRELOAD", self.settings.faketime.display().to_string()),
-            (CLOCK_VARIABLE, clock.display().to_string()),
-            // A jump counts at once; what measures durations is left alone.
-            ("FAKETIME_NO_CACHE", "1".to_owned()),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-        ];
-        let variables = variables.into_iter();
-        Ok(variables
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect())
+        Ok(program)
     }
 }

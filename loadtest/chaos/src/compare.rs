@@ -1,190 +1,150 @@
-//! The end of a run: nothing moves any more, and every scorer must say exactly
-//! what the engines hold.
+//! The end of a run: the load has stopped, and every scorer must report exactly what the engines
+//! hold.
 //!
-//! Every block of an engine lies on a prefix of a known prompt. If every known
-//! prompt matches as many blocks as the engine holds of it, no block is missing;
-//! if the number of blocks is right too, there is none too many.
+//! Every block of an engine lies on a prefix of a known prompt. If every known prompt matches as
+//! many blocks as the engine holds of it, no block is missing. If the number of blocks is right
+//! too, there is no extra one.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use loadtest_engines::Prompt;
 use proto_api::v1::{EndpointInfo, ReplicaState, Trust};
 use tonic::Status;
 
-use crate::chains::{self, AppendedChains};
-use crate::checker::matched;
-use crate::client::Client;
-use crate::findings::Findings;
-use crate::fleet::{self, Fleet, POPULATION, UNIQUE_PROMPTS, anchor, unique};
+use crate::chains;
+use crate::client::{Client, matched};
+use crate::fleet::{self, ENGINES, POPULATION, UNIQUE_PROMPTS, anchor, unique};
 use crate::member::wait_for;
+use crate::world::World;
 
-/// What one engine, or a publisher of chains, holds.
+const ORACLE: &str = "I2/I7 oracle";
+
+/// What one engine, or one publisher of chains, holds.
 struct Truth {
     address: String,
     next_sequence: u64,
     blocks: u64,
 }
 
-/// What all scorers must come to.
-pub(crate) struct Comparison<'a> {
-    pub(crate) fleet: &'a Fleet,
-    pub(crate) chains: &'a [AppendedChains],
-    pub(crate) findings: &'a Findings,
-    pub(crate) limit: Duration,
-    /// Whether all endpoints must be exact: nothing was lost that could not be
-    /// had again.
-    pub(crate) all_exact: bool,
+/// Waits until the scorer has caught up, and records every difference as a violation.
+pub(crate) async fn compare(world: &World, name: &str, mut client: Client) {
+    let (findings, limit) = (&world.findings, world.cluster.settings.settle_limit);
+    let (truths, exact) = (truths(world).await, !findings.is_history_lost());
+    let totals = async || compare_totals(&truths, exact, &mut client).await;
+    if let Err(wrong) = wait_for(limit, totals).await {
+        return findings.violation(ORACLE, format!("{name} at rest: {wrong:#}"));
+    }
+    let differs = |wrong| findings.violation(ORACLE, format!("{name}: {wrong}"));
+    if let Err(status) = compare_prompts(world, &mut client, differs).await {
+        findings.violation("availability", format!("{name} fails at rest: {status}"));
+    }
 }
 
-impl Comparison<'_> {
-    /// Waits until the scorer has come to rest, and compares. What is wrong is
-    /// noted.
-    pub(crate) async fn run(&self, name: &str, mut client: Client) {
-        let truths = self.truths().await;
-        let counted = wait_for(self.limit, async || self.count(&truths, &mut client).await);
-        if let Err(wrong) = counted.await {
-            let what = format!("{name} at rest: {wrong:#}");
-            self.findings.violation("I2/I7 oracle", what);
-            return;
-        }
-        match self.prompts(&mut client).await {
-            Ok(wrong) => {
-                for wrong in wrong {
-                    let what = format!("{name}: {wrong}");
-                    self.findings.violation("I2/I7 oracle", what);
-                }
-            }
-            Err(status) => {
-                let what = format!("{name} fails at rest: {status}");
-                self.findings.violation("availability", what);
-            }
-        }
-    }
-
-    async fn truths(&self) -> Vec<Truth> {
-        let mut truths = Vec::new();
-        for number in 0..=self.fleet.restartable() {
-            let engine = self.fleet.engine(number).await;
-            truths.push(Truth {
-                address: engine.address.clone(),
-                next_sequence: engine.sequence,
-                blocks: engine.cache.len() as u64,
-            });
-        }
-        for chains in self.chains {
-            truths.push(Truth {
-                address: chains.address(),
-                next_sequence: chains.len(),
-                blocks: chains.held().len() as u64 * u64::from(chains::BLOCKS),
-            });
-        }
-        truths
-    }
-
-    /// The first thing that is not as it must be is the error.
-    async fn count(&self, truths: &[Truth], client: &mut Client) -> Result<()> {
-        let stats = client.stats().await?;
-        let state = stats.state();
-        ensure!(state == ReplicaState::Live, "state {state:?}");
-        let (listed, _) = client.endpoints().await?;
-        for truth in truths {
-            let address = &truth.address;
-            let mut listed = listed.iter();
-            match listed.find(|endpoint| endpoint.address == *address) {
-                // Nothing was ever published there.
-                None if truth.next_sequence == 0 && truth.blocks == 0 => {}
-                None => bail!("{address} is not listed"),
-                Some(endpoint) => {
-                    if let Some(wrong) = self.difference(truth, endpoint) {
-                        bail!("{address} {wrong}");
-                    }
-                }
-            }
-        }
-        let held: u64 = truths.iter().map(|truth| truth.blocks).sum();
-        let seen = stats.memberships;
-        ensure!(
-            seen == held,
-            "the engines hold {held} blocks, the index {seen}"
-        );
-        Ok(())
-    }
-
-    fn difference(&self, truth: &Truth, endpoint: &EndpointInfo) -> Option<String> {
-        let held = endpoint.blocks.as_ref().map_or(0, |blocks| {
-            blocks.gpu + blocks.cpu + blocks.disk + blocks.remote
+async fn truths(world: &World) -> Vec<Truth> {
+    let mut truths = Vec::new();
+    for number in 0..=ENGINES {
+        let engine = world.fleet.engine(number).await;
+        truths.push(Truth {
+            address: engine.address.clone(),
+            next_sequence: engine.sequence(),
+            blocks: engine.cache.len() as u64,
         });
-        if endpoint.next_sequence != truth.next_sequence {
-            let (seen, true_one) = (endpoint.next_sequence, truth.next_sequence);
-            return Some(format!("is at {seen}, the engine at {true_one}"));
-        }
-        if held != truth.blocks {
-            return Some(format!("has {held} blocks, the engine {}", truth.blocks));
-        }
-        if self.all_exact && endpoint.trust() != Trust::Exact {
-            return Some(format!(
-                "is {:?} with {} lost, though nothing was lost",
-                endpoint.trust(),
-                endpoint.lost
-            ));
-        }
-        None
     }
+    truths.extend(world.chains.iter().map(|chains| Truth {
+        address: chains.address(),
+        next_sequence: chains.len(),
+        blocks: chains.held().len() as u64 * u64::from(chains::BLOCKS),
+    }));
+    truths
+}
 
-    /// Every known prompt against every engine, every chain against the notes.
-    async fn prompts(&self, client: &mut Client) -> Result<Vec<String>, Status> {
-        let mut wrong = Vec::new();
-        let mut prompts: Vec<Prompt> = POPULATION.chains().collect();
-        prompts.push(anchor());
-        for number in 0..self.fleet.restartable() {
-            let incarnation = self.fleet.engine(number).await.incarnation;
-            let incarnations = (1..=incarnation)
-                .flat_map(|incarnation| (0..=UNIQUE_PROMPTS).map(move |w| (incarnation, w)));
-            prompts.extend(
-                incarnations.map(|(incarnation, which)| unique(number, incarnation, which)),
-            );
+/// The error is the first difference. With `exact`, every endpoint's trust must be exact.
+async fn compare_totals(truths: &[Truth], exact: bool, client: &mut Client) -> Result<()> {
+    let stats = client.stats().await?;
+    let state = stats.state();
+    ensure!(state == ReplicaState::Live, "state {state:?}");
+    let (listed, _) = client.endpoints().await?;
+    for truth in truths {
+        match listed.iter().find(|row| row.address == truth.address) {
+            Some(endpoint) => compare_endpoint(truth, endpoint, exact)?,
+            // Nothing was ever published there.
+            None if truth.next_sequence == 0 && truth.blocks == 0 => {}
+            None => bail!("{} is not listed", truth.address),
         }
-        for (index, prompt) in prompts.iter().enumerate() {
-            // By turns, so that both ways to ask are held to be equal.
-            let answer = if index % 2 == 0 {
-                client.score_prompt(fleet::MODEL, prompt).await?
-            } else {
-                client.score_tokens(fleet::MODEL, prompt).await?
-            };
-            let mut said: BTreeMap<_, _> = answer
-                .endpoints
-                .iter()
-                .map(|endpoint| (endpoint.address.clone(), endpoint.matched_blocks as usize))
-                .collect();
-            for number in 0..=self.fleet.restartable() {
-                let engine = self.fleet.engine(number).await;
-                let truth = engine.holds(prompt);
-                let said = said.remove(&engine.address).unwrap_or(0);
-                if said != truth {
-                    wrong.push(format!(
-                        "{} holds {truth} blocks of {prompt:?}, the index says {said}",
-                        engine.address
-                    ));
-                }
-            }
-            if let Some((address, _)) = said.iter().find(|(_, blocks)| **blocks > 0) {
-                wrong.push(format!("{address} is said to hold blocks of {prompt:?}"));
-            }
-        }
-        for chains in self.chains {
-            for number in chains.held() {
-                let values = chains.rolling(number);
-                let answer = client.score_rolling(chains::MODEL, values).await?;
-                if matched(&answer, &chains.address()) != chains::BLOCKS {
-                    wrong.push(format!(
-                        "acknowledged chain {number} of {} is not there",
-                        chains.address()
-                    ));
-                }
-            }
-        }
-        Ok(wrong)
     }
+    let held: u64 = truths.iter().map(|truth| truth.blocks).sum();
+    let seen = stats.memberships;
+    ensure!(
+        seen == held,
+        "the engines hold {held} blocks, the index {seen}"
+    );
+    Ok(())
+}
+
+fn compare_endpoint(truth: &Truth, endpoint: &EndpointInfo, exact: bool) -> Result<()> {
+    let address = &truth.address;
+    let (seen, sent) = (endpoint.next_sequence, truth.next_sequence);
+    ensure!(seen == sent, "{address} is at {seen}, the engine at {sent}");
+    let blocks = endpoint.blocks.unwrap_or_default();
+    let seen = blocks.gpu + blocks.cpu + blocks.disk + blocks.remote;
+    let held = truth.blocks;
+    ensure!(
+        seen == held,
+        "{address} has {seen} blocks, the engine {held}"
+    );
+    let (trust, lost) = (endpoint.trust(), endpoint.lost);
+    ensure!(
+        !exact || trust == Trust::Exact,
+        "{address} is {trust:?} with {lost} lost, though nothing was lost"
+    );
+    Ok(())
+}
+
+/// Compares every known prompt with every engine, and looks for every acknowledged chain.
+async fn compare_prompts(
+    world: &World,
+    client: &mut Client,
+    differs: impl Fn(String),
+) -> Result<(), Status> {
+    let mut prompts: Vec<_> = POPULATION.chains().chain([anchor()]).collect();
+    for number in 0..ENGINES {
+        for incarnation in 1..=world.fleet.engine(number).await.incarnation {
+            prompts.extend((0..=UNIQUE_PROMPTS).map(|which| unique(number, incarnation, which)));
+        }
+    }
+    for (index, prompt) in prompts.iter().enumerate() {
+        // Alternate, so that both forms of a query are checked.
+        let answer = if index % 2 == 0 {
+            client.score_hashes(fleet::MODEL, prompt).await?
+        } else {
+            client.score_tokens(fleet::MODEL, prompt).await?
+        };
+        let rows = answer.endpoints.into_iter();
+        let mut rows: BTreeMap<_, _> = rows.map(|row| (row.address, row.matched_blocks)).collect();
+        for number in 0..=ENGINES {
+            let engine = world.fleet.engine(number).await;
+            let (address, truth) = (&engine.address, engine.holds(prompt));
+            let seen = rows.remove(address).unwrap_or(0) as usize;
+            if seen != truth {
+                differs(format!(
+                    "{address} holds {truth} blocks of {prompt:?}, the index says {seen}"
+                ));
+            }
+        }
+        if let Some((address, _)) = rows.iter().find(|(_, blocks)| **blocks > 0) {
+            differs(format!("{address} is said to hold blocks of {prompt:?}"));
+        }
+    }
+    for chains in &world.chains {
+        for number in chains.held() {
+            let (address, prompt) = (chains.address(), chains.prompt(number));
+            let answer = client.score_hashes(chains::MODEL, &prompt).await?;
+            if matched(&answer, &address) != chains::BLOCKS {
+                differs(format!(
+                    "acknowledged chain {number} of {address} is not there"
+                ));
+            }
+        }
+    }
+    Ok(())
 }

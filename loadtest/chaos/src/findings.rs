@@ -1,4 +1,4 @@
-//! What went wrong, where in the run, and what was counted.
+//! The violations, counts and times of a run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,128 +6,104 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Beyond this many, violations are counted only.
-const KEPT: usize = 50;
-
-/// Something that must not happen, and did.
-#[derive(Debug, Clone)]
-pub(crate) struct Violation {
-    /// The invariant's name, or `hang`, `exit`, `availability`.
-    pub(crate) rule: &'static str,
-    pub(crate) what: String,
-    /// The step of the schedule in which it was noticed.
-    pub(crate) step: String,
-    /// Since the run began.
-    pub(crate) at: Duration,
-}
+/// Further violations of a run are only counted.
+const VIOLATIONS_SHOWN: usize = 6;
 
 /// Clones write into the same run.
 #[derive(Clone)]
 pub(crate) struct Findings {
-    inner: Arc<Mutex<Inner>>,
+    run: Arc<Mutex<Run>>,
     verbose: bool,
 }
 
-struct Inner {
-    began: Instant,
+pub(crate) struct Run {
+    pub(crate) began: Instant,
     step: String,
-    found: Found,
     history_lost: bool,
+    /// The first violations, each with its time, step and rule.
+    pub(crate) violations: Vec<String>,
+    pub(crate) more_violations: usize,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+    pub(crate) longest: BTreeMap<&'static str, Duration>,
 }
 
-impl Inner {
+impl Run {
     fn new() -> Self {
         Self {
             began: Instant::now(),
             step: "start".to_owned(),
-            found: Found::default(),
             history_lost: false,
+            violations: Vec::new(),
+            more_violations: 0,
+            counts: BTreeMap::new(),
+            longest: BTreeMap::new(),
         }
     }
-}
 
-/// What one run found.
-#[derive(Default)]
-pub(crate) struct Found {
-    pub(crate) violations: Vec<Violation>,
-    /// All of them, also those that were not kept.
-    pub(crate) total: u64,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
-    /// The longest time of each kind.
-    pub(crate) times: BTreeMap<&'static str, Duration>,
-    pub(crate) took: Duration,
+    pub(crate) fn is_violated(&self) -> bool {
+        !self.violations.is_empty()
+    }
 }
 
 impl Findings {
     pub(crate) fn new(verbose: bool) -> Self {
-        Self {
-            inner: Arc::new(Mutex::new(Inner::new())),
-            verbose,
-        }
+        let run = Arc::new(Mutex::new(Run::new()));
+        Self { run, verbose }
     }
 
-    /// A new run: everything is handed over and begins anew.
-    pub(crate) fn take(&self) -> Found {
-        let inner = std::mem::replace(&mut *self.inner.lock(), Inner::new());
-        Found {
-            took: inner.began.elapsed(),
-            ..inner.found
-        }
+    /// Ends the run and begins the next one.
+    pub(crate) fn take(&self) -> Run {
+        std::mem::replace(&mut *self.run.lock(), Run::new())
     }
 
-    /// What the schedule does from now on.
-    pub(crate) fn step(&self, step: impl Into<String>) {
-        let step = step.into();
-        self.say(&step);
-        self.inner.lock().step = step;
+    /// Names the step of the schedule that begins now.
+    pub(crate) fn step(&self, step: String) {
+        self.log(&step);
+        self.run.lock().step = step;
     }
 
-    /// The schedule's present step.
-    pub(crate) fn present_step(&self) -> String {
-        self.inner.lock().step.clone()
+    pub(crate) fn current_step(&self) -> String {
+        self.run.lock().step.clone()
     }
 
-    pub(crate) fn violation(&self, rule: &'static str, what: impl Into<String>) {
-        let what = what.into();
-        self.say(&format!("VIOLATION of {rule}: {what}"));
-        let mut inner = self.inner.lock();
-        inner.found.total += 1;
-        if inner.found.violations.len() < KEPT {
-            let violation = Violation {
-                rule,
-                what,
-                step: inner.step.clone(),
-                at: inner.began.elapsed(),
-            };
-            inner.found.violations.push(violation);
+    /// `rule` is an invariant's name, or a word such as `hang`, `exit`, `availability`.
+    pub(crate) fn violation(&self, rule: &str, what: String) {
+        self.log(&format!("VIOLATION of {rule}: {what}"));
+        let mut run = self.run.lock();
+        if run.violations.len() < VIOLATIONS_SHOWN {
+            let at = run.began.elapsed().as_secs_f64();
+            let line = format!("{at:.3} s, step `{}`: {rule}: {what}", run.step);
+            run.violations.push(line);
+        } else {
+            run.more_violations += 1;
         }
     }
 
     pub(crate) fn count(&self, name: &'static str, more: u64) {
-        *self.inner.lock().found.counts.entry(name).or_default() += more;
+        *self.run.lock().counts.entry(name).or_default() += more;
     }
 
-    /// Something took so long.
+    /// Keeps the longest time of each name.
     pub(crate) fn measure(&self, name: &'static str, time: Duration) {
-        let times = &mut self.inner.lock().found.times;
-        let longest = times.entry(name).or_default();
+        let mut run = self.run.lock();
+        let longest = run.longest.entry(name).or_default();
         *longest = time.max(*longest);
     }
 
-    /// From now on the store has lost its history, as it was made to: what it says
-    /// of engines begins anew, and may be less than exact.
-    pub(crate) fn history_is_lost(&self) {
-        self.inner.lock().history_lost = true;
+    /// The scenario wiped the store. From now on engines' positions may go back, and endpoints need
+    /// not be exact.
+    pub(crate) fn set_history_lost(&self) {
+        self.run.lock().history_lost = true;
     }
 
     pub(crate) fn is_history_lost(&self) -> bool {
-        self.inner.lock().history_lost
+        self.run.lock().history_lost
     }
 
-    #[expect(clippy::print_stderr, reason = "progress, asked for")]
-    pub(crate) fn say(&self, line: &str) {
+    #[expect(clippy::print_stderr, reason = "the output of --verbose")]
+    pub(crate) fn log(&self, line: &str) {
         if self.verbose {
-            let at = self.inner.lock().began.elapsed().as_secs_f64();
+            let at = self.run.lock().began.elapsed().as_secs_f64();
             eprintln!("{at:9.3} {line}");
         }
     }

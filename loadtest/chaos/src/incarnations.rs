@@ -1,23 +1,21 @@
-//! I8: once a scorer has shown an incarnation of an engine, nothing of an earlier one
-//! is ever scored again.
+//! I8: once a scorer has shown an incarnation of an engine, it never scores an earlier one.
 //!
-//! A prompt that only one incarnation runs says which incarnation an answer is from. Two
-//! rules follow: of one scorer process, later answers show no earlier incarnation; and no
-//! scorer that stands beyond a revision shows an earlier incarnation than another one
-//! did before that revision.
+//! Prompts that are unique to an incarnation reveal which one an answer counts. Two rules are
+//! checked. One scorer process never goes back to an earlier incarnation. A scorer at revision r
+//! shows no earlier incarnation than any scorer showed before r.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// What all scorers have shown of all engines. Clones are the same knowledge.
+/// The incarnations that any scorer has shown. Clones share the data.
 #[derive(Clone)]
 pub(crate) struct Incarnations {
     /// Per engine.
     shown: Arc<Mutex<Vec<Shown>>>,
 }
 
-/// At this revision a scorer had shown this incarnation, rising.
+/// Revisions, each with the incarnation that had been shown before it, in rising order.
 type Shown = Vec<(u64, u32)>;
 
 /// What one scorer process has shown.
@@ -34,7 +32,6 @@ impl Incarnations {
         }
     }
 
-    /// A scorer process that has said nothing yet.
     pub(crate) fn process(&self) -> ProcessIncarnations {
         let engines = self.shown.lock().len();
         ProcessIncarnations {
@@ -45,8 +42,7 @@ impl Incarnations {
 }
 
 impl ProcessIncarnations {
-    /// An answer at `revision` that scored a block of this incarnation of the engine.
-    /// What is wrong with it, if anything.
+    /// Records an answer at `revision` that scored this incarnation. Returns the violation, if any.
     pub(crate) fn scored(
         &mut self,
         engine: usize,
@@ -76,9 +72,9 @@ impl ProcessIncarnations {
         })
     }
 
-    /// The process stands at `revision` now: an answer may hold a little more than
-    /// the revision that it reports, but not more than the next one reported.
-    pub(crate) fn stands_at(&mut self, revision: u64) {
+    /// Records that the process reported `revision`. An answer may be newer than the revision that
+    /// it reports, but not newer than the next higher one reported.
+    pub(crate) fn reported(&mut self, revision: u64) {
         for (engine, (incarnation, seen)) in self.newest.iter().enumerate() {
             if *incarnation == 0 || *seen >= revision {
                 continue;
@@ -97,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_never_goes_back_to_an_earlier_life() {
+    fn a_process_never_goes_back_to_an_earlier_incarnation() {
         let mut process = Incarnations::new(1).process();
         assert_eq!(process.scored(0, 1, 10), None);
         assert_eq!(process.scored(0, 2, 10), None);
@@ -110,9 +106,9 @@ mod tests {
         let incarnations = Incarnations::new(1);
         let (mut ahead, mut behind) = (incarnations.process(), incarnations.process());
         assert_eq!(ahead.scored(0, 2, 10), None);
-        ahead.stands_at(10);
+        ahead.reported(10);
         assert_eq!(behind.scored(0, 1, 10), None);
-        ahead.stands_at(12);
+        ahead.reported(12);
         assert_eq!(behind.scored(0, 1, 11), None);
         assert!(behind.scored(0, 1, 12).is_some());
     }

@@ -1,16 +1,15 @@
-//! The network between the processes: who may talk to which node, and how well.
+//! The simulated network: the quality of every link, by source and target process.
 
 use std::collections::HashMap;
 use std::fs;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, Quality, loopback};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// One process of the system under test, or this one.
+/// A process of the system under test, or the suite itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Who {
     /// A store node, by its number.
@@ -18,7 +17,7 @@ pub(crate) enum Who {
     Ingestor(usize),
     Scorer(usize),
     Engine(usize),
-    /// This process, and whatever is not known.
+    /// Also any process that cannot be identified.
     Suite,
 }
 
@@ -34,7 +33,7 @@ impl std::fmt::Display for Who {
     }
 }
 
-/// The qualities of all connections to nodes. Clones are the same network.
+/// Clones share the same network.
 #[derive(Clone, Default)]
 pub(crate) struct Links {
     inner: Arc<Mutex<Inner>>,
@@ -42,13 +41,12 @@ pub(crate) struct Links {
 
 #[derive(Default)]
 struct Inner {
-    /// Process numbers of those that are running.
+    /// By process id.
     running: HashMap<u32, Who>,
     qualities: HashMap<(Who, Who), watch::Sender<Quality>>,
 }
 
 impl Links {
-    /// A process has been started.
     pub(crate) fn started(&self, process: u32, who: Who) {
         self.inner.lock().running.insert(process, who);
     }
@@ -62,24 +60,22 @@ impl Links {
         self.inner.lock().link(from, to).send_replace(quality);
     }
 
-    /// Sets it in both directions; each of two nodes connects to the other.
+    /// Each of two nodes connects to the other, so there are two links.
     pub(crate) fn set_both(&self, one: Who, other: Who, quality: Quality) {
         self.set(one, other, quality);
         self.set(other, one, quality);
     }
 
-    /// Everything is as it should be again.
     pub(crate) fn heal(&self) {
         for quality in self.inner.lock().qualities.values() {
             quality.send_replace(Quality::Open);
         }
     }
 
-    /// A proxy in front of a node: its address is the one that others know the node by, so
-    /// that everything said to the node goes through it.
+    /// Starts a proxy in front of `to`. Other processes get only the proxy's address.
     pub(crate) async fn proxy(&self, port: u16, target: u16, to: Who) -> Result<Proxy> {
         let links = self.clone();
-        let target = SocketAddr::from(([127, 0, 0, 1], target));
+        let target = loopback(target);
         Proxy::start(port, target, move |peer| {
             let from = links.identify(peer, port);
             links.inner.lock().link(from, to).subscribe()
@@ -87,7 +83,7 @@ impl Links {
         .await
     }
 
-    /// Who made the connection from port `peer` to port `local`.
+    /// The process that connected from port `peer` to port `local`.
     fn identify(&self, peer: u16, local: u16) -> Who {
         let running = self.inner.lock().running.clone();
         process_behind(peer, local, running.keys().copied())
@@ -103,11 +99,11 @@ impl Inner {
     }
 }
 
-/// All processes have the address 127.0.0.1, so the system's list of sockets has to tell them
-/// apart: the process, out of `candidates`, that holds the other end of a connection
-/// from `peer` to `local`, both ports of 127.0.0.1.
+/// The candidate that owns the client socket of the connection from port `peer` to port `local`.
+/// All processes have the address 127.0.0.1, so only the kernel's socket table tells them apart.
 fn process_behind(peer: u16, local: u16, candidates: impl Iterator<Item = u32>) -> Option<u32> {
-    let socket = format!("socket:[{}]", socket_inode(peer, local)?);
+    let table = fs::read_to_string("/proc/net/tcp").ok()?;
+    let socket = format!("socket:[{}]", inode_in(&table, peer, local)?);
     candidates.into_iter().find(|id| holds(*id, &socket))
 }
 
@@ -119,11 +115,6 @@ fn holds(process: u32, socket: &str) -> bool {
         .flatten()
         .filter_map(|file| fs::read_link(file.path()).ok())
         .any(|target| target.as_os_str() == socket)
-}
-
-fn socket_inode(from: u16, to: u16) -> Option<u64> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    inode_in(&table, from, to)
 }
 
 /// Rows: number, local address, remote address, state, ..., inode as the tenth.

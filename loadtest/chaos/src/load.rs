@@ -1,71 +1,53 @@
 //! Callers that must never be left without an answer.
 //!
-//! A caller does what callers of a replicated service do: it uses those scorers
-//! that say that they are ready, and tries the next one if a call fails.
+//! Like any client of a replicated service, a caller prefers ready scorers and tries the next one
+//! if a call fails.
 
 use std::time::Duration;
 
 use loadtest_engines::readyz;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::checker::{best, is_of_the_connection};
-use crate::client::Client;
+use crate::client::{Client, is_transport_error, longest_match};
 use crate::cluster::Scorer;
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, MODEL, anchor};
 
-/// How long one answer of a readiness probe may take.
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
-
-/// Between two probes of readiness.
+/// Between two readiness probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Between two calls of one caller.
 const PACE: Duration = Duration::from_millis(2);
 
-/// Calls until dropped.
-pub(crate) struct Load {
-    _tasks: JoinSet<()>,
-}
+const CALLERS: usize = 3;
 
-impl Load {
-    /// Starts so many callers.
-    pub(crate) fn start(
-        scorers: &[Scorer],
-        callers: usize,
-        findings: &Findings,
-    ) -> anyhow::Result<Self> {
-        let mut tasks = JoinSet::new();
-        let mut ready = Vec::new();
-        for scorer in scorers {
-            let (sender, receiver) = watch::channel(true);
-            tasks.spawn(probe(scorer.http, sender));
-            ready.push(receiver);
-        }
-        for turn in 0..callers {
-            let clients = scorers
-                .iter()
-                .map(|scorer| Client::new(scorer.grpc))
-                .collect::<Result<_, _>>()?;
-            let caller = Caller {
-                clients,
-                ready: ready.clone(),
-                turn,
-                findings: findings.clone(),
-            };
-            tasks.spawn(caller.run());
-        }
-        Ok(Self { _tasks: tasks })
+/// The callers run until the result is dropped.
+pub(crate) fn start(scorers: &[Scorer], findings: &Findings) -> anyhow::Result<JoinSet<()>> {
+    let mut tasks = JoinSet::new();
+    let mut ready = Vec::new();
+    for scorer in scorers {
+        let (sender, receiver) = watch::channel(true);
+        tasks.spawn(probe(scorer.http, sender));
+        ready.push(receiver);
     }
+    for offset in 0..CALLERS {
+        let clients = scorers.iter().map(|scorer| Client::new(scorer.grpc));
+        let caller = Caller {
+            clients: clients.collect::<Result<_, _>>()?,
+            ready: ready.clone(),
+            offset,
+            findings: findings.clone(),
+        };
+        tasks.spawn(caller.run());
+    }
+    Ok(tasks)
 }
 
 async fn probe(port: u16, ready: watch::Sender<bool>) {
     loop {
-        let answer = timeout(PROBE_LIMIT, readyz(port)).await;
-        ready.send_replace(matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200")));
+        ready.send_replace(readyz(port).await.is_ok());
         tokio::time::sleep(PROBE_PAUSE).await;
     }
 }
@@ -73,7 +55,7 @@ async fn probe(port: u16, ready: watch::Sender<bool>) {
 struct Caller {
     clients: Vec<Client>,
     ready: Vec<watch::Receiver<bool>>,
-    turn: usize,
+    offset: usize,
     findings: Findings,
 }
 
@@ -92,34 +74,32 @@ impl Caller {
 
     /// Asks each scorer at most once, ready ones first.
     async fn call(&mut self) -> Result<(), Vec<String>> {
-        self.turn += 1;
+        self.offset += 1;
         let count = self.clients.len();
-        let mut order: Vec<_> = (0..count).map(|step| (self.turn + step) % count).collect();
+        let mut order: Vec<_> = (0..count)
+            .map(|step| (self.offset + step) % count)
+            .collect();
         order.sort_by_key(|index| !*self.ready[*index].borrow());
         let mut tried = Vec::new();
         for index in order {
-            match self.ask(index).await {
-                Ok(()) => return Ok(()),
-                Err(status) => {
-                    let code = status.code();
-                    tried.push(format!("scorer {index}: {code:?} {}", status.message()));
-                    let is_passing =
-                        matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled);
-                    if !is_passing && !is_of_the_connection(&status) {
-                        break;
-                    }
-                    self.findings.count("scores_retried", 1);
-                }
+            let Err(status) = self.ask(index).await else {
+                return Ok(());
+            };
+            let code = status.code();
+            tried.push(format!("scorer {index}: {code:?} {}", status.message()));
+            let is_transient = matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled);
+            if !is_transient && !is_transport_error(&status) {
+                break;
             }
+            self.findings.count("scores_retried", 1);
         }
         Err(tried)
     }
 
-    /// The anchor holds this prompt from the beginning to the end: an answer
-    /// without it is a decision without an index.
+    /// The anchor holds this prompt for the whole run, so an answer without it had no index.
     async fn ask(&mut self, index: usize) -> Result<(), Status> {
         let answer = self.clients[index].score_tokens(MODEL, &anchor()).await?;
-        let best = best(&answer);
+        let best = longest_match(&answer);
         if best != ANCHOR_BLOCKS {
             let what = format!(
                 "scorer {index} answers without an index: the best endpoint has {best} of \

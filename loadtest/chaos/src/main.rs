@@ -1,10 +1,9 @@
 //! Faults injected into real processes, and an oracle that compares.
 //!
-//! Simulated engines with real caches publish to real `kvatlas` processes. Faults
-//! come by a seeded schedule; meanwhile every scorer is asked all the time and its
-//! answers are held against what must be true whatever happens. In the end
-//! everything comes to rest, and every scorer must say exactly what the engines
-//! hold. `docs/testing.md` says what is checked and how.
+//! Simulated engines with real caches publish to real `kvatlas` processes while a seeded schedule
+//! injects faults. Every scorer is queried all the time, and its answers are checked against the
+//! invariants. At the end the load stops, and every scorer must report exactly what the engines
+//! hold. `docs/testing.md` lists the checks.
 
 mod certificates;
 mod chains;
@@ -13,7 +12,6 @@ mod churn;
 mod client;
 mod cluster;
 mod compare;
-mod config;
 mod findings;
 mod fleet;
 mod incarnations;
@@ -22,29 +20,24 @@ mod load;
 mod member;
 mod scenario;
 mod series;
-mod settings;
 mod world;
 mod writer;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use loadtest_engines::until_interrupted;
 
 use crate::scenario::Scenario;
-use crate::series::Row;
-use crate::settings::{Settings, name};
 
 /// The exit code of a scenario that this machine cannot run.
 const SKIPPED: u8 = 77;
 
 #[tokio::main]
-#[expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "the report is this program's output"
-)]
+#[expect(clippy::print_stderr, reason = "the report is this program's output")]
 async fn main() -> Result<ExitCode> {
     let settings = Settings::parse();
     let (scenario, backend) = (name(&settings.scenario), name(&settings.backend));
@@ -59,11 +52,86 @@ async fn main() -> Result<ExitCode> {
         eprintln!("SKIPPED {scenario}: {missing}");
         return Ok(ExitCode::from(SKIPPED));
     }
-    let rows = until_interrupted(Box::pin(series::run(&settings))).await?;
-    println!("{}", series::summary(&settings, &rows));
-    Ok(if rows.iter().any(Row::violated) {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    let passed = until_interrupted(Box::pin(series::run(&settings))).await?;
+    Ok(ExitCode::from(u8::from(!passed)))
+}
+
+#[derive(Debug, Clone, Parser)]
+#[command(about = "Injects faults into real kvatlas processes and compares with an oracle.")]
+pub(crate) struct Settings {
+    pub(crate) scenario: Scenario,
+    /// The first run's seed; run n has this plus n. The same seed gives the same
+    /// schedule.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Runs; of churn, checkpoints.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) runs: u64,
+    /// What keeps the index.
+    #[arg(long, default_value = "raft")]
+    pub(crate) backend: Backend,
+    /// The kvatlas binary; default: the one beside this program.
+    #[arg(long, default_value_os_t = beside_this_program(), value_parser = binary)]
+    pub(crate) kvatlas: PathBuf,
+    /// The kvatlas of another release, for upgrade.
+    #[arg(long, value_parser = binary)]
+    pub(crate) other_release: Option<PathBuf>,
+    #[arg(long, default_value = "redis-server")]
+    pub(crate) redis_server: PathBuf,
+    /// The library that shows processes a false time, for clock-jump.
+    #[arg(
+        long,
+        default_value = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
+    )]
+    pub(crate) faketime: PathBuf,
+    /// How long the system may take to come to rest after the last fault.
+    #[arg(long = "settle-seconds", default_value = "60", value_parser = seconds)]
+    pub(crate) settle_limit: Duration,
+    /// Before the comparison, one engine loses its blocks without a word: every run
+    /// must be violated. Shows that the suite notices.
+    #[arg(long)]
+    pub(crate) forget_unheard: bool,
+    /// Say every step.
+    #[arg(long, short)]
+    pub(crate) verbose: bool,
+}
+
+fn beside_this_program() -> PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    program.with_file_name("kvatlas")
+}
+
+/// Makes the path absolute, and fails early if there is no such file.
+fn binary(path: &str) -> Result<PathBuf, String> {
+    let found = std::fs::canonicalize(path);
+    found.map_err(|error| format!("{error}; build kvatlas beside this program, or give its path"))
+}
+
+fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
+    text.parse().map(Duration::from_secs)
+}
+
+/// The command-line name of a scenario or backend.
+pub(crate) fn name(value: &impl ValueEnum) -> String {
+    let value = value.to_possible_value();
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
+/// What keeps the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Backend {
+    /// One process with an embedded store in memory.
+    Standalone,
+    /// Three nodes of `kvatlas store`.
+    Raft,
+    /// A `redis-server` that syncs every write before it answers.
+    Redis,
+    /// A `redis-server` that syncs once a second, and may lose that second.
+    RedisEverysec,
+}
+
+impl Backend {
+    pub(crate) fn is_redis(self) -> bool {
+        matches!(self, Self::Redis | Self::RedisEverysec)
+    }
 }

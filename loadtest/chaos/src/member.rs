@@ -1,11 +1,12 @@
 //! One process of the system under test: started, killed, frozen, started again.
 
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Output};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use loadtest_engines::{Process, Program, wait_for_port};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::CLOCK_VARIABLE;
@@ -14,24 +15,15 @@ use crate::links::{Links, Who};
 /// How long a process may take to become ready.
 pub(crate) const READY_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a process may take to end when asked to.
+/// How long a process may take to exit after SIGTERM.
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
 
-/// What is known of a member from outside.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Standing {
-    /// Processes started so far; tells one from the next.
-    pub(crate) starts: u64,
-    /// Whether it runs and is not frozen.
-    pub(crate) running: bool,
-}
-
-/// How a process says that it is ready.
+/// How readiness is detected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Probe {
     /// `/readyz` at this port.
     Http(u16),
-    /// It listens at this port.
+    /// The process listens at this port.
     Port(u16),
 }
 
@@ -39,27 +31,23 @@ pub(crate) enum Probe {
 pub(crate) struct Member {
     pub(crate) who: Who,
     pub(crate) program: Program,
+    /// Counts the starts, so that checkers can tell one process from the next.
+    pub(crate) starts: Arc<AtomicU64>,
     probe: Probe,
     process: Option<Process>,
-    standing: watch::Sender<Standing>,
     links: Links,
 }
 
 impl Member {
-    pub(crate) fn new(who: Who, program: Program, probe: Probe, links: Links) -> Self {
+    pub(crate) fn new(who: Who, program: Program, probe: Probe, links: &Links) -> Self {
         Self {
             who,
             program,
             probe,
             process: None,
-            standing: watch::channel(Standing::default()).0,
-            links,
+            starts: Arc::default(),
+            links: links.clone(),
         }
-    }
-
-    /// Follows whether it runs.
-    pub(crate) fn standing(&self) -> watch::Receiver<Standing> {
-        self.standing.subscribe()
     }
 
     /// Whether there is a process, frozen or not.
@@ -67,14 +55,14 @@ impl Member {
         self.process.is_some()
     }
 
-    /// The file that it reads its time from, if it has one.
+    /// The file with the process's clock offset, if it runs under libfaketime.
     pub(crate) fn clock(&self) -> Option<&str> {
         let mut variables = self.program.variables.iter();
         let found = variables.find(|(name, _)| name == CLOCK_VARIABLE);
         found.map(|(_, file)| file.as_str())
     }
 
-    /// Starts it; it is not waited for.
+    /// Does nothing if the process is up. Does not wait for readiness.
     pub(crate) fn start(&mut self) -> Result<()> {
         if self.is_up() {
             return Ok(());
@@ -82,16 +70,12 @@ impl Member {
         let process = self.program.start()?;
         self.links.started(process.id(), self.who);
         self.process = Some(process);
-        self.standing.send_modify(|standing| {
-            standing.starts += 1;
-            standing.running = true;
-        });
+        self.starts.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
     /// SIGKILL.
     pub(crate) async fn kill(&mut self) -> Result<()> {
-        self.set_running(false);
         if let Some(mut process) = self.process.take() {
             self.links.ended(process.id());
             process.kill().await?;
@@ -99,45 +83,31 @@ impl Member {
         Ok(())
     }
 
-    /// SIGTERM; it must end well, and in time.
+    /// SIGTERM. Fails unless the process exits with status 0 in time.
     pub(crate) async fn terminate(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else {
             return Ok(());
         };
-        let ended = process.terminate(DRAIN_LIMIT).await;
-        self.set_running(false);
+        let status = process.terminate(DRAIN_LIMIT).await;
         self.links.ended(process.id());
-        let status = ended?;
-        if !status.success() {
-            bail!("{} ended with {status} on SIGTERM", self.who);
-        }
+        let (who, status) = (self.who, status?);
+        ensure!(status.success(), "{who} ended with {status} on SIGTERM");
         Ok(())
     }
 
-    /// SIGSTOP.
-    pub(crate) async fn freeze(&mut self) -> Result<()> {
-        if let Some(process) = &self.process {
-            self.set_running(false);
-            process.signal("STOP").await?;
+    /// `name` is without `SIG`. Does nothing if the process is down.
+    pub(crate) async fn signal(&self, name: &str) -> Result<()> {
+        match &self.process {
+            Some(process) => process.signal(name).await,
+            None => Ok(()),
         }
-        Ok(())
     }
 
-    /// SIGCONT.
-    pub(crate) async fn thaw(&mut self) -> Result<()> {
-        if let Some(process) = &self.process {
-            process.signal("CONT").await?;
-            self.set_running(true);
-        }
-        Ok(())
-    }
-
-    /// How it ended, if it did so without being asked to, and the end of its log for a message.
+    /// The exit status and the end of the log, if the process has exited by itself.
     pub(crate) fn ended_by_itself(&mut self) -> Option<(ExitStatus, String)> {
         let status = self.process.as_mut()?.ended()?;
         let process = self.process.take()?;
         self.links.ended(process.id());
-        self.set_running(false);
         Some((status, process.log_end()))
     }
 
@@ -150,7 +120,6 @@ impl Member {
         .await
     }
 
-    /// Waits until it says that it is ready.
     pub(crate) async fn ready(&mut self) -> Result<()> {
         let process = self.process.as_mut();
         let process = process.with_context(|| format!("{} does not run", self.who))?;
@@ -164,26 +133,27 @@ impl Member {
         self.start()?;
         self.ready().await
     }
-
-    fn set_running(&self, running: bool) {
-        self.standing
-            .send_modify(|standing| standing.running = running);
-    }
 }
 
-/// Between two questions.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The error has the command's standard error.
+pub(crate) fn succeeded(output: &Output, command: &str) -> Result<()> {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command}: {}", stderr.trim());
+    Ok(())
+}
 
-/// Asks until there is no error, or the last one comes after `limit`.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// Retries until success. Returns the last error after `limit`.
 pub(crate) async fn wait_for<T>(
     limit: Duration,
-    mut ask: impl AsyncFnMut() -> Result<T>,
+    mut attempt: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
     let deadline = Instant::now() + limit;
     loop {
-        match ask().await {
-            Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
-            answer => return answer.with_context(|| format!("after {limit:?}")),
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            result => return result.with_context(|| format!("after {limit:?}")),
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The scenarios by name, and what becomes of one run.
+//! The scenarios, and the course of one run.
 
 mod disks;
 mod nodes;
 mod operations;
 mod processes;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -13,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::settings::Backend;
+use crate::Backend;
 use crate::world::World;
 
 /// Which faults, in which order.
@@ -60,7 +61,7 @@ pub(crate) enum Scenario {
 }
 
 impl Scenario {
-    /// Backends that it makes sense on.
+    /// Whether the scenario applies to this backend.
     pub(crate) fn fits(self, backend: Backend) -> bool {
         match self {
             Self::Partition
@@ -98,39 +99,39 @@ impl Scenario {
 
     /// Whether the runs of a series may share one system under test.
     pub(crate) fn may_share(self) -> bool {
-        // After a loss, nothing is exact any more; and when every node has been
-        // replaced, ingestors and scorers would have to be told where to look.
+        // After a lost store no endpoint is exact. After all nodes have moved or been replaced,
+        // ingestors and scorers would need new addresses.
         !matches!(
             self,
             Self::StoreLost | Self::DamagedDisk | Self::NewAddresses | Self::OneSurvivor
         )
     }
 
-    /// The faults of one run, healing, and the comparison.
+    /// Injects the faults, heals, and compares.
     pub(crate) async fn run(self, world: &mut World, seed: u64) -> Result<()> {
-        let mut dice = Dice::new(seed);
+        let dice = &mut Dice(SmallRng::seed_from_u64(seed));
         world.step("work");
         world.resume();
         dice.wait(150..400).await;
         match self {
-            Self::LeaderKill => nodes::leader_kill(world, &mut dice).await?,
-            Self::PowerLoss => nodes::power_loss(world, &mut dice).await?,
-            Self::RollingRestart => processes::rolling_restart(world, &mut dice).await?,
-            Self::Partition => nodes::partition(world, &mut dice).await?,
-            Self::DiskFull => disks::disk_full(world, &mut dice).await?,
-            Self::DamagedDisk => disks::damaged_disk(world, &mut dice).await?,
-            Self::Freeze => processes::freeze(world, &mut dice).await?,
-            Self::ActiveActive => processes::active_active(world, &mut dice).await?,
-            Self::ColdStart => processes::cold_start(world, &mut dice).await?,
-            Self::EngineRestart => processes::engine_restarts(world, &mut dice).await?,
-            Self::ClockJump => processes::clock_jump(world, &mut dice).await?,
-            Self::StoreLost => processes::store_lost(world, &mut dice).await?,
-            Self::NewAddresses => operations::new_addresses(world, &mut dice).await?,
-            Self::OneSurvivor => operations::one_survivor(world, &mut dice).await?,
-            Self::NewCertificates => operations::new_certificates(world, &mut dice).await?,
-            Self::SilentEngines => processes::silent_engines(world, &mut dice).await?,
-            Self::Upgrade => operations::upgrade(world, &mut dice).await?,
-            Self::Mixed => processes::mixed(world, &mut dice).await?,
+            Self::LeaderKill => nodes::leader_kill(world, dice).await?,
+            Self::PowerLoss => nodes::power_loss(world, dice).await?,
+            Self::RollingRestart => processes::rolling_restart(world, dice).await?,
+            Self::Partition => nodes::partition(world, dice).await?,
+            Self::DiskFull => disks::disk_full(world, dice).await?,
+            Self::DamagedDisk => disks::damaged_disk(world, dice).await?,
+            Self::Freeze => processes::freeze(world, dice).await?,
+            Self::ActiveActive => processes::active_active(world, dice).await?,
+            Self::ColdStart => processes::cold_start(world, dice).await?,
+            Self::EngineRestart => processes::engine_restarts(world, dice).await?,
+            Self::ClockJump => processes::clock_jump(world, dice).await?,
+            Self::StoreLost => processes::store_lost(world, dice).await?,
+            Self::NewAddresses => operations::new_addresses(world, dice).await?,
+            Self::OneSurvivor => operations::one_survivor(world, dice).await?,
+            Self::NewCertificates => operations::new_certificates(world, dice).await?,
+            Self::SilentEngines => processes::silent_engines(world, dice).await?,
+            Self::Upgrade => operations::upgrade(world, dice).await?,
+            Self::Mixed => processes::mixed(world, dice).await?,
             Self::Churn => bail!("churn has a system of its own"),
         }
         world.recover().await?;
@@ -139,36 +140,27 @@ impl Scenario {
     }
 }
 
-/// The chance of one run: all of it from the seed.
-pub(crate) struct Dice {
-    random: SmallRng,
-}
+/// The source of all random choices of a schedule.
+struct Dice(SmallRng);
 
 impl Dice {
-    fn new(seed: u64) -> Self {
-        Self {
-            random: SmallRng::seed_from_u64(seed),
-        }
+    fn below(&mut self, count: usize) -> usize {
+        self.0.random_range(0..count)
     }
 
-    /// One of `0..count`.
-    pub(crate) fn of(&mut self, count: usize) -> usize {
-        self.random.random_range(0..count)
+    fn coin(&mut self) -> bool {
+        self.0.random()
     }
 
-    pub(crate) fn coin(&mut self) -> bool {
-        self.random.random()
+    fn milliseconds(&mut self, range: Range<u64>) -> Duration {
+        Duration::from_millis(self.0.random_range(range))
     }
 
-    pub(crate) fn milliseconds(&mut self, range: std::ops::Range<u64>) -> Duration {
-        Duration::from_millis(self.random.random_range(range))
+    fn shuffle<T>(&mut self, values: &mut [T]) {
+        values.shuffle(&mut self.0);
     }
 
-    pub(crate) fn shuffle<T>(&mut self, values: &mut [T]) {
-        values.shuffle(&mut self.random);
-    }
-
-    pub(crate) async fn wait(&mut self, milliseconds: std::ops::Range<u64>) {
+    async fn wait(&mut self, milliseconds: Range<u64>) {
         tokio::time::sleep(self.milliseconds(milliseconds)).await;
     }
 }

@@ -1,20 +1,21 @@
-//! Many runs of one scenario, and what they print.
+//! A series of runs of one scenario, and its report.
+
+#![expect(clippy::print_stdout, reason = "the report is this program's output")]
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::time::timeout;
 
 use crate::cluster::Tmpfs;
-use crate::findings::{Findings, Found};
+use crate::findings::{Findings, Run};
 use crate::scenario::Scenario;
-use crate::settings::{Settings, name};
 use crate::world::World;
+use crate::{Settings, name};
 
-/// Runs with the same processes, where the scenario allows it.
-const SHARE: u64 = 25;
+/// Runs that share one set of processes, where the scenario allows it.
+const RUNS_PER_WORLD: usize = 25;
 
 /// What the scenario needs and this machine does not have.
 pub(crate) fn missing(settings: &Settings) -> Option<String> {
@@ -34,125 +35,86 @@ pub(crate) fn missing(settings: &Settings) -> Option<String> {
     }
 }
 
-/// Until all runs are done, or one is violated.
-pub(crate) async fn run(settings: &Settings) -> Result<Vec<Row>> {
-    let share = if settings.scenario.may_share() {
-        SHARE
+/// Stops after the first run with a violation. Returns whether there was none.
+pub(crate) async fn run(settings: &Settings) -> Result<bool> {
+    let per_world = if settings.scenario.may_share() {
+        RUNS_PER_WORLD
     } else {
         1
     };
-    let mut rows: Vec<Row> = Vec::new();
-    while (rows.len() as u64) < settings.runs && !rows.last().is_some_and(Row::violated) {
-        let done = rows.len() as u64;
-        let seeds = settings.seed + done..settings.seed + settings.runs.min(done + share);
+    let end = settings.seed + settings.runs;
+    let mut runs = Vec::new();
+    'series: for first in (settings.seed..end).step_by(per_world) {
         let dir = tempfile::tempdir().context("a folder for the processes")?;
-        rows.extend(share_processes(settings, dir.path(), seeds).await);
-        if rows.last().is_some_and(Row::violated) {
-            let kept = dir.keep();
-            say(&format!("  logs and data are kept in {}", kept.display()));
+        let findings = Findings::new(settings.verbose);
+        let mut world = World::start(settings, dir.path(), first, &findings).await;
+        for seed in (first..end).take(per_world) {
+            match &mut world {
+                Ok(world) => run_one(settings, world, seed).await,
+                Err(error) => findings.violation("start", format!("{error:#}")),
+            }
+            let run = findings.take();
+            print_run(settings, seed, &run);
+            runs.push(run);
+            if runs.last().is_some_and(Run::is_violated) {
+                println!("  logs and data are kept in {}", dir.keep().display());
+                break 'series;
+            }
         }
     }
-    Ok(rows)
+    print_summary(settings, &runs);
+    Ok(!runs.iter().any(Run::is_violated))
 }
 
-/// Runs with the same processes; a violated one is the last.
-async fn share_processes(settings: &Settings, dir: &Path, seeds: std::ops::Range<u64>) -> Vec<Row> {
-    let findings = Findings::new(settings.verbose);
-    let mut rows = Vec::new();
-    let mut world = World::start(settings, dir, seeds.start, &findings).await;
-    for seed in seeds {
-        match &mut world {
-            Ok(world) => run_one(world, seed, &findings).await,
-            Err(error) => findings.violation("start", format!("{error:#}")),
-        }
-        let row = Row {
-            seed,
-            found: findings.take(),
-        };
-        say(&row.lines(&name(&settings.scenario)));
-        rows.push(row);
-        if rows.last().is_some_and(Row::violated) {
-            break;
-        }
-    }
-    rows
-}
-
-/// A run that fails or does not end is violated.
-async fn run_one(world: &mut World, seed: u64, findings: &Findings) {
-    let (scenario, limit) = {
-        let settings = &world.cluster.settings;
-        (settings.scenario, settings.settle_limit * 4)
-    };
-    match timeout(limit, Box::pin(scenario.run(world, seed))).await {
+/// An error or a timeout is a violation.
+async fn run_one(settings: &Settings, world: &mut World, seed: u64) {
+    let limit = settings.settle_limit * 4;
+    match timeout(limit, Box::pin(settings.scenario.run(world, seed))).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => findings.violation("run", format!("{error:#}")),
+        Ok(Err(error)) => world.findings.violation("run", format!("{error:#}")),
         Err(_) => {
-            let step = findings.present_step();
-            findings.violation("hang", format!("step `{step}` has not ended for {limit:?}"));
+            let step = world.findings.current_step();
+            let what = format!("step `{step}` has not ended for {limit:?}");
+            world.findings.violation("hang", what);
         }
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the report is this program's output")]
-fn say(line: &str) {
-    println!("{line}");
-}
-
-/// Violations of one run that its lines name.
-const SHOWN: usize = 6;
-
-/// One run.
-pub(crate) struct Row {
-    pub(crate) seed: u64,
-    pub(crate) found: Found,
-}
-
-impl Row {
-    pub(crate) fn violated(&self) -> bool {
-        self.found.total > 0
+fn print_run(settings: &Settings, seed: u64, run: &Run) {
+    let verdict = if run.is_violated() { "VIOLATED" } else { "ok" };
+    let (scenario, took) = (name(&settings.scenario), run.began.elapsed().as_secs_f64());
+    print!("{scenario:<16} seed {seed:<6} {verdict:<8} {took:>6.1} s");
+    for (name, time) in &run.longest {
+        print!("  {name} {} ms", time.as_millis());
     }
-
-    /// One line, and one more for each violation.
-    pub(crate) fn lines(&self, scenario: &str) -> String {
-        let verdict = if self.violated() { "VIOLATED" } else { "ok" };
-        let (seed, total, took) = (self.seed, self.found.total, self.found.took.as_secs_f64());
-        let mut line = format!("{scenario:<16} seed {seed:<6} {verdict:<8} {took:>6.1} s");
-        for (name, time) in &self.found.times {
-            line += &format!("  {name} {} ms", time.as_millis());
-        }
-        for violation in self.found.violations.iter().take(SHOWN) {
-            let (at, step) = (violation.at.as_secs_f64(), &violation.step);
-            let (rule, what) = (violation.rule, &violation.what);
-            line += &format!("\n  seed {seed}, {at:.3} s, step `{step}`: {rule}: {what}");
-        }
-        if total > SHOWN as u64 {
-            line += &format!("\n  and {} more", total - SHOWN as u64);
-        }
-        line
+    println!();
+    for violation in &run.violations {
+        println!("  seed {seed}, {violation}");
+    }
+    if run.more_violations > 0 {
+        println!("  and {} more", run.more_violations);
     }
 }
 
-pub(crate) fn summary(settings: &Settings, rows: &[Row]) -> String {
+fn print_summary(settings: &Settings, runs: &[Run]) {
     let (scenario, backend) = (name(&settings.scenario), name(&settings.backend));
-    let (runs, violated) = (rows.len(), rows.iter().filter(|row| row.violated()).count());
-    let mut text = format!("\n{scenario} on {backend}: {runs} runs, {violated} with violations\n");
+    let count = runs.len();
+    let violated = runs.iter().filter(|run| run.is_violated()).count();
+    println!("\n{scenario} on {backend}: {count} runs, {violated} with violations");
     let mut totals: BTreeMap<_, u64> = BTreeMap::new();
-    let mut longest: BTreeMap<_, Duration> = BTreeMap::new();
-    for Row { found, .. } in rows {
-        for (name, count) in &found.counts {
-            *totals.entry(name).or_default() += count;
-        }
-        for (name, time) in &found.times {
-            let longest = longest.entry(name).or_default();
-            *longest = (*longest).max(*time);
-        }
+    for (name, count) in runs.iter().flat_map(|run| &run.counts) {
+        *totals.entry(name).or_default() += count;
     }
     for (name, count) in totals {
-        text += &format!("  {name:<20} {count:>12}\n");
+        println!("  {name:<20} {count:>12}");
+    }
+    let mut longest: BTreeMap<_, Duration> = BTreeMap::new();
+    for (name, time) in runs.iter().flat_map(|run| &run.longest) {
+        let longest = longest.entry(name).or_default();
+        *longest = (*longest).max(*time);
     }
     for (name, time) in longest {
-        text += &format!("  {name} at most {} ms\n", time.as_millis());
+        println!("  {name} at most {} ms", time.as_millis());
     }
-    text
+    println!();
 }

@@ -1,17 +1,18 @@
-//! Appends chain messages through the store's own API, one after another, and
-//! notes what is acknowledged.
+//! Appends chain messages through the Store API, one at a time, and records the acknowledgements.
 //!
-//! A writer does what any writer of a replicated store must: it goes where the
-//! leader is said to be, and sends the same batch again until it is acknowledged.
+//! Like any client of a replicated store, a writer follows leader hints and repeats a batch until
+//! it is acknowledged.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use proto_api::AppendRequest;
 use proto_api::v1::AppendResponse;
 use proto_api::v1::store_client::StoreClient;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -40,14 +41,14 @@ pub(crate) struct LastAck {
 
 #[derive(Default)]
 struct Acks {
-    /// Of the newest: when it was sent, and when it was answered.
+    /// When the most recently sent of the acknowledged appends was sent and answered.
     newest: Option<(Instant, Instant)>,
     answered: Option<Instant>,
     longest_gap: Duration,
 }
 
 impl LastAck {
-    fn note(&self, sent: Instant) {
+    fn record(&self, sent: Instant) {
         let now = Instant::now();
         let mut acks = self.inner.lock();
         if let Some(before) = acks.answered.replace(now) {
@@ -58,20 +59,20 @@ impl LastAck {
         }
     }
 
-    /// Gaps count from now on.
+    /// Resets the longest gap.
     pub(crate) fn begin_gap(&self) {
         let mut acks = self.inner.lock();
         acks.answered = Some(Instant::now());
         acks.longest_gap = Duration::ZERO;
     }
 
-    /// The longest time between two answers.
+    /// The longest time between two acknowledgements.
     pub(crate) fn longest_gap(&self) -> Duration {
         self.inner.lock().longest_gap
     }
 
-    /// Waits for the acknowledgement of something sent after `when`, and says how
-    /// long after `when` it came.
+    /// Waits until an append sent after `when` is acknowledged. Returns the time from `when` to
+    /// that.
     pub(crate) async fn after(&self, when: Instant) -> Duration {
         loop {
             let newest = self.inner.lock().newest;
@@ -92,37 +93,33 @@ pub(crate) struct Writer {
     pub(crate) addresses: Vec<String>,
     pub(crate) certificates: Option<Certificates>,
     pub(crate) working: watch::Receiver<bool>,
-    /// Whether a message is under way.
-    pub(crate) busy: watch::Sender<bool>,
+    /// Held for reading while an append is in flight.
+    pub(crate) in_flight: Arc<RwLock<()>>,
     pub(crate) last: LastAck,
     pub(crate) findings: Findings,
 }
 
+#[derive(Default)]
 struct Connections {
-    addresses: Vec<String>,
-    certificates: Option<Certificates>,
     open: HashMap<String, StoreClient<Channel>>,
-    /// The one to ask next.
-    present: String,
-    turn: usize,
+    /// The address to try next.
+    target: String,
+    round_robin: usize,
 }
 
 impl Writer {
     /// Writes until aborted.
     pub(crate) async fn run(mut self) {
-        let mut connections = Connections::new(self.addresses.clone(), self.certificates.clone());
+        let mut connections = Connections::default();
+        connections.target.clone_from(&self.addresses[0]);
         let mut number = self.chains.len();
-        loop {
-            let _ = self.busy.send_replace(false);
-            if self.working.wait_for(|working| *working).await.is_err() {
-                return;
+        while self.working.wait_for(|working| *working).await.is_ok() {
+            let _in_flight = self.in_flight.read().await;
+            // Writing may have been paused before the lock was taken.
+            if *self.working.borrow() {
+                number = self.write(number, &mut connections).await;
+                tokio::time::sleep(PACE).await;
             }
-            let _ = self.busy.send_replace(true);
-            if !*self.working.borrow() {
-                continue;
-            }
-            number = self.write(number, &mut connections).await;
-            tokio::time::sleep(PACE).await;
         }
     }
 
@@ -132,107 +129,88 @@ impl Writer {
         let mut retried = false;
         loop {
             let sent = Instant::now();
-            match connections.append(&request).await {
+            let status = match self.append(&request, connections).await {
                 Ok(response) => {
-                    let next = self.take(number, &response);
-                    self.last.note(sent);
+                    let next = self.check(number, &response);
+                    self.last.record(sent);
                     return next;
                 }
-                Err(status) => {
-                    if status.code() == Code::InvalidArgument {
-                        self.findings.violation("append", status.to_string());
-                        return number;
-                    }
-                    if !std::mem::replace(&mut retried, true) {
-                        let said = format!("append: {:?} {}", status.code(), status.message());
-                        self.findings.say(&said);
-                    }
-                    self.findings.count("append_retries", 1);
-                    connections.go_on(&status);
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
+                Err(status) => status,
+            };
+            if status.code() == Code::InvalidArgument {
+                self.findings.violation("append", status.to_string());
+                return number;
             }
+            if !std::mem::replace(&mut retried, true) {
+                let line = format!("append: {:?} {}", status.code(), status.message());
+                self.findings.log(&line);
+            }
+            self.findings.count("append_retries", 1);
+            self.next_target(&status, connections);
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// I7, as early as it shows: the store must know every message before this
-    /// one, for they were acknowledged.
-    fn take(&self, number: u64, response: &AppendResponse) -> u64 {
-        let outcome = response.outcomes.first();
+    async fn append(
+        &self,
+        request: &AppendRequest,
+        connections: &mut Connections,
+    ) -> Result<AppendResponse, Status> {
+        let client = match connections.open.entry(connections.target.clone()) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(vacant) => {
+                let endpoint = endpoint(vacant.key(), self.certificates.as_ref());
+                let endpoint = endpoint.map_err(|error| Status::internal(error.to_string()))?;
+                let channel = endpoint.connect_timeout(ATTEMPT_LIMIT).connect_lazy();
+                vacant.insert(StoreClient::new(channel))
+            }
+        };
+        let mut request = Request::new(request.clone());
+        request.set_timeout(ATTEMPT_LIMIT);
+        Ok(client.append(request).await?.into_inner())
+    }
+
+    /// Follows the leader hint if it names another node. Otherwise takes the next node.
+    fn next_target(&self, status: &Status, connections: &mut Connections) {
+        if self.certificates.is_some() {
+            // The certificates may have been renewed.
+            connections.open.remove(&connections.target);
+        }
+        let hint = status.metadata().get(LEADER_HINT);
+        connections.target = match hint.and_then(|hint| hint.to_str().ok()) {
+            Some(leader) if leader != connections.target => leader.to_owned(),
+            _ => {
+                connections.round_robin += 1;
+                self.addresses[connections.round_robin % self.addresses.len()].clone()
+            }
+        };
+    }
+
+    /// Checks I7 on every append: the store must have all earlier messages, because it acknowledged
+    /// them. Returns the next number.
+    fn check(&self, number: u64, response: &AppendResponse) -> u64 {
+        let (address, outcome) = (self.chains.address(), response.outcomes.first());
         let gap = outcome.and_then(|outcome| outcome.gap.as_ref());
         if let Some(gap) = gap {
-            let lost = self.chains.acknowledged_from(gap.expected);
+            let (expected, lost) = (gap.expected, self.chains.acknowledged_from(gap.expected));
             let what = format!(
-                "the store has lost {lost} acknowledged messages of {}: it expects {}, \
-                 and {number} is due",
-                self.chains.address(),
-                gap.expected
+                "the store has lost {lost} acknowledged messages of {address}: it expects \
+                 {expected}, and {number} is due"
             );
             self.findings.violation("I7", what);
-            return gap.expected;
+            return expected;
         }
         let cursor = outcome.and_then(|outcome| outcome.cursor.as_ref());
         let next = cursor.map(|cursor| cursor.next);
         if next != Some(number + 1) {
             let what = format!(
-                "message {number} of {} was acknowledged, but the store expects {next:?} next: \
-                 {outcome:?}",
-                self.chains.address()
+                "message {number} of {address} was acknowledged, but the store expects {next:?} \
+                 next: {outcome:?}"
             );
             self.findings.violation("I2", what);
         }
         self.chains.acknowledged(number, response.revision);
         self.findings.count("acknowledged", 1);
         number + 1
-    }
-}
-
-impl Connections {
-    fn new(addresses: Vec<String>, certificates: Option<Certificates>) -> Self {
-        let present = addresses.first().cloned().unwrap_or_default();
-        Self {
-            addresses,
-            certificates,
-            open: HashMap::new(),
-            present,
-            turn: 0,
-        }
-    }
-
-    async fn append(
-        &mut self,
-        request: &proto_api::AppendRequest,
-    ) -> Result<AppendResponse, Status> {
-        if !self.open.contains_key(&self.present) {
-            let endpoint = endpoint(&self.present, self.certificates.as_ref());
-            let endpoint = endpoint.map_err(|error| Status::internal(error.to_string()))?;
-            let channel = endpoint.connect_timeout(ATTEMPT_LIMIT).connect_lazy();
-            let client = StoreClient::new(channel);
-            self.open.insert(self.present.clone(), client);
-        }
-        let client = self
-            .open
-            .get_mut(&self.present)
-            .ok_or_else(|| Status::internal("no connection"))?;
-        let mut request = Request::new(request.clone());
-        request.set_timeout(ATTEMPT_LIMIT);
-        Ok(client.append(request).await?.into_inner())
-    }
-
-    /// To the leader, if it was named and is another; else to the next node.
-    fn go_on(&mut self, status: &Status) {
-        if self.certificates.is_some() {
-            // They may have been renewed.
-            self.open.remove(&self.present);
-        }
-        let hint = status.metadata().get(LEADER_HINT);
-        let hint = hint.and_then(|hint| hint.to_str().ok());
-        match hint {
-            Some(leader) if leader != self.present => self.present = leader.to_owned(),
-            _ => {
-                self.turn = (self.turn + 1) % self.addresses.len();
-                self.present = self.addresses[self.turn].clone();
-            }
-        }
     }
 }

@@ -1,14 +1,13 @@
-//! One simulated engine: a cache, its sockets, a sequence.
+//! An engine without scheduler or HTTP: a cache whose changes are published.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
-use rand::rngs::SmallRng;
+use anyhow::Result;
 
 use crate::cache::Cache;
 use crate::kv_events::payload;
-use crate::prompts::{Population, Prompt};
+use crate::process::loopback;
+use crate::prompts::Prompt;
 use crate::publisher::{EventsEndpoint, Feed, Publisher, PublisherConfig};
 use crate::sim::engine::CacheEvent;
 
@@ -22,29 +21,22 @@ pub struct Ports {
 
 enum Outlet {
     Connected(Feed),
-    /// None while the engine's process is dead.
-    Bound(PublisherConfig, Option<Publisher>),
+    Bound(Box<Publisher>),
 }
 
-/// One engine of the fleet.
 pub struct Engine {
     /// `ip:port`, as requests would be routed to it.
     pub address: String,
-    /// The truth that the index is compared with.
     pub cache: Cache,
-    /// The sequence of the next message.
-    pub sequence: u64,
-    /// Lifetimes so far, from 1.
+    /// Counts from 1.
     pub incarnation: u32,
-    /// How far its clock is from the machine's, in seconds.
+    /// Offset from the machine's clock, in seconds.
     pub clock_offset: f64,
     outlet: Outlet,
-    hashes: Vec<u64>,
 }
 
 impl Engine {
-    /// Connects to a subscriber that binds, and waits for its subscription. Such an
-    /// engine has no replay socket.
+    /// Connects to a subscriber and waits for its subscription. There is no replay socket.
     pub async fn connect(
         subscriber: &str,
         number: usize,
@@ -55,8 +47,7 @@ impl Engine {
         Ok(Self::new(Outlet::Connected(feed), number, capacity))
     }
 
-    /// Binds its sockets, and keeps the last `replay_steps` messages of its
-    /// incarnation for replays.
+    /// Binds the sockets. The last `replay_steps` messages are kept for replays.
     pub async fn bind(
         ports: Ports,
         number: usize,
@@ -64,56 +55,47 @@ impl Engine {
         capacity: usize,
         replay_steps: usize,
     ) -> Result<Self> {
-        let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let config = PublisherConfig {
-            events: EventsEndpoint::Bind(local(ports.events)),
-            replay: Some(local(ports.replay)),
+            events: EventsEndpoint::Bind(loopback(ports.events)),
+            replay: Some(loopback(ports.replay)),
             replay_steps,
-            topic: format!("kv@{}@{model}", Self::address_of(number)),
+            topic: format!("kv@{}@{model}", Self::address_of(number)).into(),
             topic_in_replays: false,
         };
-        let publisher = Publisher::open(&config).await?;
-        let outlet = Outlet::Bound(config, Some(publisher));
+        let outlet = Outlet::Bound(Box::new(Publisher::open(config).await?));
         Ok(Self::new(outlet, number, capacity))
     }
 
-    /// The address that the engine with this number has.
     pub fn address_of(number: usize) -> String {
-        format!(
-            "10.{}.{}.{}:8000",
-            number >> 16 & 255,
-            number >> 8 & 255,
-            number & 255
-        )
+        let [.., high, middle, low] = number.to_be_bytes();
+        format!("10.{high}.{middle}.{low}:8000")
     }
 
     fn new(outlet: Outlet, number: usize, capacity: usize) -> Self {
         Self {
             address: Self::address_of(number),
             cache: Cache::new(capacity),
-            sequence: 0,
             incarnation: 1,
             clock_offset: 0.0,
             outlet,
-            hashes: Vec::new(),
         }
     }
 
-    /// Runs one prompt of the population. Returns the block events published.
-    pub async fn step(&mut self, population: &Population, random: &mut SmallRng) -> Result<u64> {
-        let prompt = population.draw(random);
-        self.run(&prompt).await
+    /// The sequence number of the next message.
+    pub fn sequence(&self) -> u64 {
+        match &self.outlet {
+            Outlet::Connected(feed) => feed.sequence,
+            Outlet::Bound(publisher) => publisher.sequence,
+        }
     }
 
-    /// Runs one prompt and publishes what changed. Returns the block events
-    /// published: none if the cache held all of it.
+    /// Runs a prompt and publishes the changes. Returns the number of block events.
     pub async fn run(&mut self, prompt: &Prompt) -> Result<u64> {
-        prompt.hashes(&mut self.hashes);
-        let events = self.cache.run(prompt, &self.hashes);
+        let events = self.cache.run(prompt);
         if events.is_empty() {
             return Ok(0);
         }
-        self.publish(payload(self.now(), &events)?).await?;
+        self.publish(&events).await?;
         let blocks = events.iter().map(|event| match event {
             CacheEvent::Stored(stored) => stored.links.len() as u64,
             _ => 1,
@@ -121,64 +103,43 @@ impl Engine {
         Ok(blocks.sum())
     }
 
-    /// Blocks of the prompt that it holds, without a hole from the first one on.
+    /// Length in blocks of the cached prefix of the prompt.
     pub fn holds(&self, prompt: &Prompt) -> usize {
-        let mut hashes = Vec::new();
-        prompt.hashes(&mut hashes);
-        self.cache.matched(&hashes)
+        self.cache.matched(&prompt.hashes())
     }
 
-    /// Drops every block and says so, as an engine does whose weights change.
+    /// Clears the cache and publishes that, as an engine does when its weights change.
     pub async fn clear(&mut self) -> Result<()> {
         self.cache.clear();
-        let payload = payload(self.now(), &[CacheEvent::Cleared])?;
-        self.publish(payload).await
+        self.publish(&[CacheEvent::Cleared]).await
     }
 
-    /// The process dies and comes back with an empty cache and sequence 0, but on
-    /// the same connection. For engines that [`connect`](Self::connect).
-    pub fn restart(&mut self) {
+    /// Starts a new incarnation, with an empty cache and sequence 0. An engine that binds closes
+    /// its sockets for `downtime` and loses its replay buffer. One that connects stays connected.
+    pub async fn restart(&mut self, downtime: Duration) -> Result<()> {
         self.cache.clear();
-        self.sequence = 0;
         self.incarnation += 1;
-        if let Outlet::Connected(feed) = &mut self.outlet {
-            feed.sequence = 0;
-        }
-    }
-
-    /// The process dies: connections are cut, what was kept for replays is lost.
-    pub async fn stop(&mut self) {
-        if let Outlet::Bound(_, publisher) = &mut self.outlet
-            && let Some(publisher) = publisher.take()
-        {
-            publisher.close().await;
-        }
-    }
-
-    /// A new process takes the place of the one that was [`stop`](Self::stop)ped.
-    pub async fn start(&mut self) -> Result<()> {
-        self.restart();
-        if let Outlet::Bound(config, publisher @ None) = &mut self.outlet {
-            *publisher = Some(Publisher::open(config).await?);
+        match &mut self.outlet {
+            Outlet::Connected(feed) => feed.sequence = 0,
+            Outlet::Bound(publisher) => {
+                publisher.close().await;
+                tokio::time::sleep(downtime).await;
+                publisher.open_sockets().await?;
+            }
         }
         Ok(())
     }
 
-    async fn publish(&mut self, payload: Vec<u8>) -> Result<()> {
-        let (sent, sequence) = match &mut self.outlet {
-            Outlet::Connected(feed) => (feed.publish(payload.into()).await, feed.sequence),
-            Outlet::Bound(_, publisher) => {
-                let publisher = publisher.as_mut().context("the engine is down")?;
-                let sent = publisher.publish(payload.into(), true).await;
-                (sent, publisher.sequence())
-            }
-        };
-        self.sequence = sequence;
-        sent
+    async fn publish(&mut self, events: &[CacheEvent]) -> Result<()> {
+        let payload = payload(unix_time().as_secs_f64() + self.clock_offset, events)?.into();
+        match &mut self.outlet {
+            Outlet::Connected(feed) => feed.publish(payload).await,
+            Outlet::Bound(publisher) => publisher.publish(payload, true).await,
+        }
     }
+}
 
-    fn now(&self) -> f64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        since.map_or(0.0, |since| since.as_secs_f64()) + self.clock_offset
-    }
+/// The machine's clock, as the time since the Unix epoch.
+pub fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

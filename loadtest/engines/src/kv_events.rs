@@ -121,12 +121,12 @@ fn extra_keys(stored: &Stored) -> Vec<Option<Vec<&str>>> {
     (0..stored.links.len()).map(keys).collect()
 }
 
-/// The payload of an engine of the population's.
+/// The payload of a message of an [`Engine`](crate::Engine): vLLM 0.32, [`BLOCK_SIZE`].
 pub fn payload(timestamp: f64, events: &[CacheEvent]) -> Result<Vec<u8>> {
     event_batch(Generation::V0_32, timestamp, BLOCK_SIZE, events)
 }
 
-/// Gives a payload another time, in seconds since the Unix epoch.
+/// Overwrites a payload's timestamp, in seconds since the Unix epoch.
 pub fn stamp(payload: &mut [u8], timestamp: f64) {
     // A list of three, then a 64-bit float.
     assert_eq!(payload[..2], [0x93, 0xcb], "not a payload of this module");

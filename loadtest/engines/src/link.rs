@@ -1,8 +1,7 @@
-//! A publishing socket that connects to a subscriber that binds, and connects
-//! again whenever it is gone: what libzmq does for vLLM.
+//! A PUB socket that connects to a subscriber and reconnects, as libzmq does for vLLM.
 //!
-//! It speaks ZMTP 3.0 itself, because the library's sockets do not say when a
-//! subscription has arrived *and* when its connection has ended.
+//! It speaks ZMTP 3.0 itself, because no socket of the crate `zeromq` reports both the arrival of a
+//! subscription and the end of its connection.
 
 use std::time::Duration;
 
@@ -10,13 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, watch};
 
-/// Before a connection is tried again.
-const RETRY: Duration = Duration::from_millis(100);
-
-/// How long the other side may take to greet.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 const GREETING_LIMIT: Duration = Duration::from_secs(10);
 
 /// Subscriptions and commands are short.
@@ -26,86 +21,54 @@ const MORE: u8 = 1;
 const LONG: u8 = 2;
 const COMMAND: u8 = 4;
 
-/// One message to publish.
 pub(crate) type Frames = [Bytes; 3];
 
-/// Publishes what comes in, for as long as somebody can send more.
-///
-/// As with any PUB socket, what comes while nobody is subscribed is lost.
-/// `subscribed` says whether somebody is.
+/// Publishes `messages` until the channel closes. As with any PUB socket, messages are lost while
+/// there is no subscription.
 pub(crate) async fn run(
     subscriber: String,
     mut messages: mpsc::Receiver<Frames>,
     subscribed: watch::Sender<bool>,
 ) {
-    loop {
-        let Ok(connection) = connect(&subscriber).await else {
-            if !wait(&mut messages).await {
-                return;
-            }
-            continue;
-        };
-        let (reader, writer) = connection.into_split();
-        let open = serve(reader, writer, &mut messages, &subscribed).await;
-        subscribed.send_replace(false);
-        if !open {
-            return;
+    while !(messages.is_closed() && messages.is_empty()) {
+        if let Ok(connection) = connect(&subscriber).await {
+            serve(connection, &mut messages, &subscribed).await;
+            subscribed.send_replace(false);
+        } else {
+            let discard = async { while messages.recv().await.is_some() {} };
+            let _ = tokio::time::timeout(RECONNECT_PAUSE, discard).await;
         }
     }
 }
 
-/// Drops what comes for a moment. False if nothing more can come.
-async fn wait(messages: &mut mpsc::Receiver<Frames>) -> bool {
-    let pause = tokio::time::sleep(RETRY);
-    tokio::pin!(pause);
-    loop {
-        tokio::select! {
-            () = &mut pause => return true,
-            message = messages.recv() => if message.is_none() { return false },
-        }
-    }
-}
-
-/// Until the connection ends (true) or nothing more can come (false).
+/// Returns when the connection or the channel closes.
 async fn serve(
-    reader: OwnedReadHalf,
-    mut writer: OwnedWriteHalf,
+    connection: TcpStream,
     messages: &mut mpsc::Receiver<Frames>,
     subscribed: &watch::Sender<bool>,
-) -> bool {
-    let follow = follow_subscriptions(reader, subscribed);
-    tokio::pin!(follow);
-    loop {
-        let message = tokio::select! {
-            () = &mut follow => return true,
-            message = messages.recv() => message,
-        };
-        let Some(message) = message else {
-            return false;
-        };
-        if !*subscribed.borrow() {
-            continue;
+) {
+    let (mut reader, mut writer) = connection.into_split();
+    // Any subscription gets all messages: an engine has one topic.
+    let read = async {
+        while let Ok((flags, body)) = read_frame(&mut reader).await {
+            if flags & COMMAND == 0
+                && let Some(kind) = body.first()
+            {
+                subscribed.send_replace(*kind == 1);
+            }
         }
-        let bytes = encode(&message);
-        let sent = tokio::select! {
-            () = &mut follow => return true,
-            sent = writer.write_all(&bytes) => sent,
-        };
-        if sent.is_err() {
-            return true;
+    };
+    let write = async {
+        while let Some(message) = messages.recv().await {
+            let is_subscribed = *subscribed.borrow();
+            if is_subscribed && writer.write_all(&encode(&message)).await.is_err() {
+                break;
+            }
         }
-    }
-}
-
-/// Ends with the connection. Whatever the subscriber asks for, it gets all: an
-/// engine has one topic.
-async fn follow_subscriptions(mut reader: OwnedReadHalf, subscribed: &watch::Sender<bool>) {
-    while let Ok((flags, body)) = read_frame(&mut reader).await {
-        if flags & COMMAND == 0
-            && let Some(kind) = body.first()
-        {
-            subscribed.send_replace(*kind == 1);
-        }
+    };
+    tokio::select! {
+        () = read => {}
+        () = write => {}
     }
 }
 
@@ -132,12 +95,9 @@ async fn greet(connection: &mut TcpStream) -> Result<()> {
         theirs[0] == 0xff && theirs[10] >= 3,
         "the other side does not speak ZMTP 3"
     );
-    let mut ready = BytesMut::new();
-    ready.put_slice(b"\x05READY\x0bSocket-Type");
-    ready.put_u32(3);
-    ready.put_slice(b"PUB");
+    let ready = b"\x05READY\x0bSocket-Type\0\0\0\x03PUB";
     let mut frame = BytesMut::new();
-    put_frame(&mut frame, COMMAND, &ready);
+    put_frame(&mut frame, COMMAND, ready);
     connection.write_all(&frame).await?;
     let (flags, body) = read_frame(connection).await?;
     ensure!(

@@ -1,12 +1,13 @@
 //! Processes under test: started, signalled, measured, and killed when dropped.
 
 use std::fs::{self, OpenOptions};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,28 +15,24 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-/// Ports below those that the system gives to outgoing connections: nobody takes
-/// one by chance while the process that owns it is down.
+/// Below the ephemeral range, so that no outgoing connection takes a port while its owner is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
 
-/// How long one answer of a readiness probe may take.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Lines of a log that a message shows.
+/// Lines of a log that an error message shows.
 const LOG_LINES: usize = 12;
 
-/// How a process is started; again and again, the same way.
+/// A command line that can be started repeatedly.
 #[derive(Debug, Clone)]
 pub struct Program {
-    /// What reports call it.
+    /// The name in reports and errors.
     pub name: String,
-    /// The executable file.
     pub binary: PathBuf,
-    /// Its arguments.
     pub args: Vec<String>,
-    /// Variables added to this process's own.
+    /// Additional environment variables.
     pub variables: Vec<(String, String)>,
-    /// Where its output is appended. None: this process's own.
+    /// The file that output is appended to. `None`: output is inherited.
     pub log: Option<PathBuf>,
 }
 
@@ -64,6 +61,14 @@ impl Program {
         }
     }
 
+    /// A program that inherits this process's output. `args` are separated by spaces.
+    pub fn without_log(binary: &Path, name: &str, args: &str) -> Self {
+        let args = args.split(' ').map(str::to_owned);
+        let mut program = Self::new(binary, Path::new(""), name, args);
+        program.log = None;
+        program
+    }
+
     /// A role of `kvatlas`. Its settings and its log are `NAME.yaml` and `NAME.log` in the
     /// folder.
     pub fn role(
@@ -82,7 +87,6 @@ impl Program {
         Ok(Self::new(kvatlas, folder, name, args))
     }
 
-    /// Starts it. It is not waited for.
     pub fn start(&self) -> Result<Process> {
         let mut command = Command::new(&self.binary);
         command
@@ -108,23 +112,21 @@ impl Program {
 }
 
 impl Process {
-    /// Starts it again, the same way, after its end.
+    /// Starts the same program again. Call it after the process has ended.
     pub fn start_again(&mut self) -> Result<()> {
         *self = self.program.start()?;
         Ok(())
     }
 
-    /// What reports call it.
     pub fn name(&self) -> &str {
         &self.program.name
     }
 
-    /// The system's number of it.
     pub fn id(&self) -> u32 {
         self.id
     }
 
-    /// How it ended; `None` while it runs.
+    /// `None` while the process runs.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
@@ -132,24 +134,22 @@ impl Process {
     /// Waits until `/readyz` at this port of 127.0.0.1 answers 200.
     pub async fn ready(&mut self, port: u16, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
-        let mut said = String::new();
+        let mut last_error = String::new();
         while Instant::now() < deadline {
             if let Some(status) = self.ended() {
                 bail!("{} ended with {status}{}", self.name(), self.log_end());
             }
-            match tokio::time::timeout(PROBE_LIMIT, readyz(port)).await {
-                Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200") => return Ok(()),
-                Ok(Ok(answer)) => said = answer,
-                Ok(Err(error)) => said = error.to_string(),
-                Err(_) => said = format!("no answer within {PROBE_LIMIT:?}"),
+            match readyz(port).await {
+                Ok(()) => return Ok(()),
+                Err(error) => last_error = error.to_string(),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let (name, log) = (self.name(), self.log_end());
-        bail!("{name} is not ready after {limit:?}: {said}{log}")
+        bail!("{name} is not ready after {limit:?}: {last_error}{log}")
     }
 
-    /// The last lines of its log, for a message.
+    /// The last lines of the log, as a suffix for an error message.
     pub fn log_end(&self) -> String {
         let text = self.program.log.as_ref().map(fs::read_to_string);
         let text = text.and_then(Result::ok).unwrap_or_default();
@@ -158,13 +158,13 @@ impl Process {
         format!("; its log ends:\n{}", last.join("\n"))
     }
 
-    /// SIGKILL. On return it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) -> Result<()> {
         let killed = self.child.kill().await;
         killed.with_context(|| format!("kill {}", self.name()))
     }
 
-    /// SIGTERM, and how it ended.
+    /// Sends SIGTERM and waits for the exit. Kills the process and fails after `limit`.
     pub async fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal("TERM").await?;
         match tokio::time::timeout(limit, self.child.wait()).await {
@@ -176,7 +176,7 @@ impl Process {
         }
     }
 
-    /// Any signal, by its name without `SIG`.
+    /// `name` is without `SIG`.
     pub async fn signal(&self, name: &str) -> Result<()> {
         let id = self.id.to_string();
         let mut command = Command::new("kill");
@@ -187,28 +187,33 @@ impl Process {
         Ok(())
     }
 
-    /// Resident memory in bytes, as the system counts it.
     pub fn resident_bytes(&self) -> Result<u64> {
-        self.status_kib("VmRSS:").map(|kib| kib << 10)
-    }
-
-    fn status_kib(&self, field: &str) -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.id))
             .with_context(|| format!("{} has ended", self.name()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(field));
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = line.and_then(|line| line.split_whitespace().next());
-        Ok(kib.with_context(|| format!("no {field}"))?.parse()?)
+        Ok(kib.context("no VmRSS:")?.parse::<u64>()? << 10)
     }
 }
 
-/// What `/readyz` at this port of 127.0.0.1 answers.
-pub async fn readyz(port: u16) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-    let question = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    stream.write_all(question.as_bytes()).await?;
+/// Probes `/readyz` at this port of 127.0.0.1 once. Any answer but 200 is the error.
+pub async fn readyz(port: u16) -> Result<()> {
     let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let exchange = async {
+        let mut stream = TcpStream::connect(loopback(port)).await?;
+        let request = "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_to_end(&mut answer).await
+    };
+    let exchanged = tokio::time::timeout(PROBE_LIMIT, exchange).await;
+    exchanged.with_context(|| format!("no answer within {PROBE_LIMIT:?}"))??;
+    let answer = String::from_utf8_lossy(&answer);
+    ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    Ok(())
+}
+
+pub fn loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
 }
 
 /// For tests: the `kvatlas` that `KVATLAS_BINARY` names; or one that is built now, beside the
@@ -228,8 +233,8 @@ pub fn kvatlas_for_tests(beside: &str) -> PathBuf {
     Path::new(beside).with_file_name("kvatlas")
 }
 
-/// Does the work unless a signal asks this process to end. Processes are killed when
-/// dropped, so this one must not end without dropping them.
+/// Fails on SIGINT or SIGTERM, and drops `work`. Child processes are killed on drop, so the
+/// signals' default action would leak them.
 pub async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -239,24 +244,22 @@ pub async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Resu
     }
 }
 
-/// A port on 127.0.0.1 that nobody listens on, and that this process is not given
-/// again soon.
+/// A free port of 127.0.0.1. Successive calls return different ports.
 pub async fn free_port() -> Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let width = PORTS.end - PORTS.start;
-    // Processes that run beside this one begin elsewhere.
+    // Concurrent test processes start at different ports.
     let first = u16::try_from(std::process::id().wrapping_mul(797) % u32::from(width))?;
     for _ in 0..width {
         let offset = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = PORTS.start + (first.wrapping_add(offset)) % width;
-        if TcpListener::bind(("127.0.0.1", port)).await.is_ok() {
+        if TcpListener::bind(loopback(port)).await.is_ok() {
             return Ok(port);
         }
     }
     bail!("no free port in {PORTS:?}")
 }
 
-/// Several of [`free_port`].
 pub async fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let mut ports = [0; N];
     for port in &mut ports {
@@ -269,7 +272,7 @@ pub async fn free_ports<const N: usize>() -> Result<[u16; N]> {
 pub async fn wait_for_port(port: u16, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     while Instant::now() < deadline {
-        if TcpStream::connect(("127.0.0.1", port)).await.is_ok() {
+        if TcpStream::connect(loopback(port)).await.is_ok() {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

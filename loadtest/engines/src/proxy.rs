@@ -15,17 +15,17 @@ use tokio::time::Instant;
 /// Bytes read at once.
 const CHUNK: usize = 64 << 10;
 
-/// Chunks on their way in one direction.
+/// Chunks buffered per direction.
 const IN_FLIGHT: usize = 64;
 
 /// How well a connection works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quality {
     Open,
-    /// Every byte arrives so much later.
+    /// Every byte is delayed by this time.
     Delayed(Duration),
-    /// Nothing arrives, and nobody is told: packets are dropped. What was sent
-    /// arrives after the end of it, as TCP sends it again.
+    /// Packets are dropped silently. The bytes arrive once the link works again, as with TCP's
+    /// retransmission.
     Held,
     /// Connections are closed, and new ones too.
     Cut,
@@ -39,8 +39,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Passes connections to this port of 127.0.0.1 (0: any) on to the target. `link` gives
-    /// the quality of the connection that a client makes from its port.
+    /// Forwards connections from `port` of 127.0.0.1 (0: any) to `target`. `link` maps a client's
+    /// source port to the quality of its connection.
     pub async fn start(
         port: u16,
         target: SocketAddr,
@@ -60,13 +60,12 @@ impl Proxy {
         })
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-/// Passes bytes both ways until either side ends or the link is cut.
+/// Forwards both directions until either side closes or the link is cut.
 async fn serve(client: TcpStream, target: SocketAddr, mut quality: watch::Receiver<Quality>) {
     if delay_of(&mut quality).await.is_none() || *quality.borrow() == Quality::Cut {
         return;
@@ -84,19 +83,19 @@ async fn serve(client: TcpStream, target: SocketAddr, mut quality: watch::Receiv
             .await
             .is_err()
         {
-            // Nobody can change it any more.
+            // Without a sender the link can never be cut.
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
-        () = pass(client_read, server_write, quality.clone()) => {}
-        () = pass(server_read, client_write, quality) => {}
+        () = forward(client_read, server_write, quality.clone()) => {}
+        () = forward(server_read, client_write, quality) => {}
         () = cut => {}
     }
 }
 
-/// Passes bytes one way, each as late as the link says.
-async fn pass(
+/// Forwards one direction with the link's delay.
+async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     mut quality: watch::Receiver<Quality>,
@@ -124,11 +123,11 @@ async fn pass(
             }
         }
     };
-    // What was read before the end still arrives.
+    // Bytes read before the close are still delivered.
     tokio::join!(read, write);
 }
 
-/// Waits while the link is held; `None` if the network is gone.
+/// Waits while the link is held. `None` if its sender was dropped meanwhile.
 async fn delay_of(quality: &mut watch::Receiver<Quality>) -> Option<Duration> {
     let passing = quality.wait_for(|quality| *quality != Quality::Held);
     match *passing.await.ok()? {

@@ -1,5 +1,4 @@
-//! An engine's publisher as its users configure it: a socket that binds or
-//! connects, and a replay socket that binds.
+//! The sockets of an engine's KV events: a PUB socket that binds or connects, and a replay socket.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use zeromq::{
     Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage,
 };
@@ -17,16 +17,16 @@ use zeromq::{
 use crate::engine::Engine;
 use crate::link::{self, Frames};
 
-/// Messages that may be under way; more are lost, as at vLLM's high water mark.
-const UNDER_WAY: usize = 100_000;
+/// vLLM's high water mark: messages beyond it are dropped.
+const HIGH_WATER_MARK: usize = 100_000;
 
-/// The end mark of a replay.
-const END: [u8; 8] = [0xff; 8];
+/// The sequence number that ends a replay.
+const END: u64 = u64::MAX;
 
-/// How long one reader of a replay may keep it from going on.
-const REPLAY_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a slow reader may block a replay.
+const REPLAY_SEND_LIMIT: Duration = Duration::from_secs(2);
 
-/// How long a port of the last incarnation may stay taken.
+/// How long the previous incarnation may still occupy a port.
 const BIND_LIMIT: Duration = Duration::from_secs(10);
 
 /// Where the events go.
@@ -38,212 +38,134 @@ pub enum EventsEndpoint {
     Bind(SocketAddr),
 }
 
-/// How an engine publishes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublisherConfig {
-    /// Where the events go.
-    pub events: EventsEndpoint,
-    /// Where replays are asked for.
-    pub replay: Option<SocketAddr>,
+#[derive(Debug)]
+pub(crate) struct PublisherConfig {
+    pub(crate) events: EventsEndpoint,
+    pub(crate) replay: Option<SocketAddr>,
     /// Messages kept for replays.
-    pub replay_steps: usize,
+    pub(crate) replay_steps: usize,
     /// The first frame of every message.
-    pub topic: String,
-    /// Whether replays carry the topic: vLLM from 0.26 on.
-    pub topic_in_replays: bool,
+    pub(crate) topic: Bytes,
+    /// Whether replays carry the topic, as from vLLM 0.26 on.
+    pub(crate) topic_in_replays: bool,
 }
 
-/// One message as it was published, kept for replays.
-#[derive(Clone)]
-struct Sent {
-    sequence: u64,
-    payload: Bytes,
+/// Sequence numbers and payloads, oldest first.
+type ReplayBuffer = Arc<Mutex<VecDeque<(u64, Bytes)>>>;
+
+pub(crate) struct Publisher {
+    /// Port 0 is replaced by the bound port, so that a restart binds the same one.
+    pub(crate) config: PublisherConfig,
+    /// The sequence number of the next message.
+    pub(crate) sequence: u64,
+    /// Whether the subscriber has subscribed. Always false for a socket that binds.
+    pub(crate) subscribed: watch::Sender<bool>,
+    /// `None` while closed.
+    socket: Option<EventsSocket>,
+    buffer: ReplayBuffer,
+    tasks: JoinSet<()>,
 }
 
-/// One incarnation of a publisher: messages are numbered from 0.
-pub struct Publisher {
-    topic: Bytes,
-    steps: usize,
-    sequence: u64,
-    socket: Outward,
-    replay: Option<Replay>,
-}
-
-enum Outward {
-    Bound {
-        socket: PubSocket,
-        address: SocketAddr,
-    },
-    Connected {
-        messages: mpsc::Sender<Frames>,
-        subscribed: watch::Receiver<bool>,
-        task: JoinSet<()>,
-    },
-}
-
-struct Replay {
-    address: SocketAddr,
-    kept: Arc<Mutex<VecDeque<Sent>>>,
-    task: JoinSet<()>,
+enum EventsSocket {
+    Bound(PubSocket),
+    Connected(mpsc::Sender<Frames>),
 }
 
 impl Publisher {
-    /// Opens the sockets. A subscriber to connect to need not be there yet.
-    pub async fn open(config: &PublisherConfig) -> Result<Self> {
-        let topic = Bytes::from(config.topic.clone());
-        let socket = match &config.events {
-            EventsEndpoint::Bind(address) => {
-                let mut socket = PubSocket::new();
-                let address = bind(&mut socket, *address).await?;
-                Outward::Bound { socket, address }
-            }
-            EventsEndpoint::Connect(subscriber) => connected(subscriber),
-        };
-        let replay = match config.replay {
-            Some(address) => {
-                let topic = config.topic_in_replays.then(|| topic.clone());
-                Some(Replay::open(address, topic).await?)
-            }
-            None => None,
-        };
-        Ok(Self {
-            topic,
-            steps: config.replay_steps,
+    /// A subscriber to connect to need not be listening yet.
+    pub(crate) async fn open(config: PublisherConfig) -> Result<Self> {
+        let mut publisher = Self {
+            config,
             sequence: 0,
-            socket,
-            replay,
-        })
+            subscribed: watch::Sender::new(false),
+            socket: None,
+            buffer: Arc::default(),
+            tasks: JoinSet::new(),
+        };
+        publisher.open_sockets().await?;
+        Ok(publisher)
     }
 
-    /// Where subscribers connect to, if they do.
-    pub fn events_address(&self) -> Option<SocketAddr> {
-        match &self.socket {
-            Outward::Bound { address, .. } => Some(*address),
-            Outward::Connected { .. } => None,
+    /// Starts a new incarnation after [`close`](Self::close).
+    pub(crate) async fn open_sockets(&mut self) -> Result<()> {
+        let config = &mut self.config;
+        let socket = match &mut config.events {
+            EventsEndpoint::Bind(address) => EventsSocket::Bound(bind(address).await?),
+            EventsEndpoint::Connect(subscriber) => {
+                let (messages, queue) = mpsc::channel(HIGH_WATER_MARK);
+                let link = link::run(subscriber.clone(), queue, self.subscribed.clone());
+                self.tasks.spawn(link);
+                EventsSocket::Connected(messages)
+            }
+        };
+        if let Some(address) = &mut config.replay {
+            let topic = config.topic_in_replays.then(|| config.topic.clone());
+            let replays = serve_replays(bind(address).await?, Arc::clone(&self.buffer), topic);
+            self.tasks.spawn(replays);
         }
+        self.socket = Some(socket);
+        Ok(())
     }
 
-    /// Where replays are asked for.
-    pub fn replay_address(&self) -> Option<SocketAddr> {
-        self.replay.as_ref().map(|replay| replay.address)
-    }
-
-    /// Whether the subscriber that this one connects to has subscribed: from then on
-    /// nothing is lost. `None` if it binds and cannot know.
-    pub fn subscribed(&self) -> Option<watch::Receiver<bool>> {
-        match &self.socket {
-            Outward::Bound { .. } => None,
-            Outward::Connected { subscribed, .. } => Some(subscribed.clone()),
-        }
-    }
-
-    /// The number of the next message.
-    pub fn sequence(&self) -> u64 {
-        self.sequence
-    }
-
-    /// Publishes the next message. Without `send` it is kept for replays only: lost
-    /// on its way, as far as a subscriber can tell.
-    pub async fn publish(&mut self, payload: Bytes, send: bool) -> Result<()> {
-        let sequence = self.sequence;
+    /// Without `send` the message is only kept for replays, so subscribers see a gap.
+    pub(crate) async fn publish(&mut self, payload: Bytes, send: bool) -> Result<()> {
+        let socket = self.socket.as_mut().context("the engine is down")?;
+        let (topic, sequence) = (&self.config.topic, self.sequence);
         self.sequence += 1;
-        if let Some(replay) = &self.replay {
-            replay.keep(sequence, &payload, self.steps).await;
+        // Buffer first: a subscriber that sees a gap may request a replay at once.
+        if self.config.replay.is_some() {
+            let mut buffer = self.buffer.lock().await;
+            if buffer.len() >= self.config.replay_steps {
+                buffer.pop_front();
+            }
+            buffer.push_back((sequence, payload.clone()));
         }
-        if !send {
-            return Ok(());
-        }
-        match &mut self.socket {
-            Outward::Bound { socket, .. } => {
-                let message = frames(&self.topic, sequence, payload);
+        match socket {
+            _ if !send => {}
+            EventsSocket::Bound(socket) => {
+                let message = frames(topic, sequence, payload);
                 socket.send(message).await.context("publish")?;
             }
-            Outward::Connected { messages, .. } => {
+            EventsSocket::Connected(messages) => {
                 let number = Bytes::copy_from_slice(&sequence.to_be_bytes());
                 // A full queue loses the message, as any PUB socket does.
-                let _ = messages.try_send([self.topic.clone(), number, payload]);
+                let _ = messages.try_send([topic.clone(), number, payload]);
             }
         }
         Ok(())
     }
 
-    /// Closes the sockets, as when the process dies.
-    pub async fn close(mut self) {
-        if let Some(mut replay) = self.replay.take() {
-            replay.task.shutdown().await;
+    /// Closes the sockets and drops all state, as the death of the process would.
+    pub(crate) async fn close(&mut self) {
+        self.tasks.shutdown().await;
+        if let Some(EventsSocket::Bound(socket)) = self.socket.take() {
+            socket.close().await;
         }
-        match self.socket {
-            Outward::Bound { socket, .. } => {
-                socket.close().await;
-            }
-            Outward::Connected { mut task, .. } => task.shutdown().await,
-        }
+        self.sequence = 0;
+        self.buffer = Arc::default();
+        self.subscribed.send_replace(false);
     }
 }
 
-impl Replay {
-    async fn open(address: SocketAddr, topic: Option<Bytes>) -> Result<Self> {
-        let mut router = RouterSocket::new();
-        let address = bind(&mut router, address).await?;
-        let kept = Arc::new(Mutex::new(VecDeque::new()));
-        let task = JoinSet::from_iter([serve_replays(router, Arc::clone(&kept), topic)]);
-        Ok(Self {
-            address,
-            kept,
-            task,
-        })
-    }
-
-    /// Before it is sent: a reader that sees a gap may ask for it at once.
-    async fn keep(&self, sequence: u64, payload: &Bytes, steps: usize) {
-        let mut kept = self.kept.lock().await;
-        while kept.len() >= steps.max(1) {
-            kept.pop_front();
-        }
-        kept.push_back(Sent {
-            sequence,
-            payload: payload.clone(),
-        });
-    }
-}
-
-fn connected(subscriber: &str) -> Outward {
-    let (messages, queue) = mpsc::channel(UNDER_WAY);
-    let (say, subscribed) = watch::channel(false);
-    let task = JoinSet::from_iter([link::run(subscriber.to_owned(), queue, say)]);
-    Outward::Connected {
-        messages,
-        subscribed,
-        task,
-    }
-}
-
-/// Returns the address with the port that port 0 became.
-async fn bind(socket: &mut impl Socket, address: SocketAddr) -> Result<SocketAddr> {
-    let mut bound = address;
-    let address = format!("tcp://{address}");
-    let deadline = tokio::time::Instant::now() + BIND_LIMIT;
+/// Writes the bound port back into `address`.
+async fn bind<S: Socket>(address: &mut SocketAddr) -> Result<S> {
+    let mut socket = S::new();
+    let url = format!("tcp://{address}");
+    let deadline = Instant::now() + BIND_LIMIT;
     loop {
-        match socket.bind(&address).await {
+        match socket.bind(&url).await {
             Ok(Endpoint::Tcp(_, port)) => {
-                bound.set_port(port);
-                return Ok(bound);
+                address.set_port(port);
+                return Ok(socket);
             }
-            Ok(other) => bail!("{address} was bound as {other}"),
-            Err(error) if tokio::time::Instant::now() > deadline => {
-                return Err(error).with_context(|| format!("bind {address}"));
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+            Ok(other) => bail!("{url} was bound as {other}"),
+            Err(_) if Instant::now() <= deadline => sleep(Duration::from_millis(10)).await,
+            Err(error) => return Err(error).with_context(|| format!("bind {url}")),
         }
     }
 }
 
-/// With a topic, as vLLM from 0.26 on answers; without, as before.
-async fn serve_replays(
-    mut router: RouterSocket,
-    kept: Arc<Mutex<VecDeque<Sent>>>,
-    topic: Option<Bytes>,
-) {
+async fn serve_replays(mut router: RouterSocket, buffer: ReplayBuffer, topic: Option<Bytes>) {
     while let Ok(request) = router.recv().await {
         let frames = request.into_vec();
         let [identity, .., start] = frames.as_slice() else {
@@ -252,14 +174,13 @@ async fn serve_replays(
         let Ok(start) = <[u8; 8]>::try_from(start.as_ref()).map(u64::from_be_bytes) else {
             continue;
         };
-        let wanted: Vec<Sent> = {
-            let kept = kept.lock().await;
-            let late = kept.iter().filter(|sent| sent.sequence >= start);
-            late.cloned().collect()
+        let wanted: Vec<_> = {
+            let buffer = buffer.lock().await;
+            let wanted = buffer.iter().filter(|(sequence, _)| *sequence >= start);
+            wanted.cloned().collect()
         };
-        for sent in wanted {
-            let sequence = sent.sequence.to_be_bytes();
-            if !reply(&mut router, identity, topic.clone(), sequence, sent.payload).await {
+        for (sequence, payload) in wanted {
+            if !reply(&mut router, identity, topic.clone(), sequence, payload).await {
                 break;
             }
         }
@@ -268,12 +189,12 @@ async fn serve_replays(
     }
 }
 
-/// Whether the reader took it.
+/// Returns whether the message was sent in time.
 async fn reply(
     router: &mut RouterSocket,
     identity: &Bytes,
     topic: Option<Bytes>,
-    sequence: [u8; 8],
+    sequence: u64,
     payload: Bytes,
 ) -> bool {
     let mut message = ZmqMessage::from(identity.clone());
@@ -281,9 +202,9 @@ async fn reply(
     if let Some(topic) = topic {
         message.push_back(topic);
     }
-    message.push_back(Bytes::copy_from_slice(&sequence));
+    message.push_back(Bytes::copy_from_slice(&sequence.to_be_bytes()));
     message.push_back(payload);
-    let sent = tokio::time::timeout(REPLAY_PATIENCE, router.send(message)).await;
+    let sent = tokio::time::timeout(REPLAY_SEND_LIMIT, router.send(message)).await;
     matches!(sent, Ok(Ok(())))
 }
 
@@ -294,8 +215,8 @@ fn frames(topic: &Bytes, sequence: u64, payload: Bytes) -> ZmqMessage {
     message
 }
 
-/// A publisher that connects to one subscriber, and waits where it does not read. It has no
-/// replay socket.
+/// A publisher that connects to one subscriber and blocks under back-pressure. It has no replay
+/// socket.
 pub struct Feed {
     /// `ip:port`, as requests would be routed to it.
     pub address: String,

@@ -1,9 +1,8 @@
 //! Simulated vLLM engines: prefix cache, scheduler, OpenAI HTTP, metrics, events.
 //!
-//! [`engine`] is the engine without a clock and without sockets; virtual time can
-//! drive it. [`EngineSim`] gives it the sockets that vLLM has and drives it by the
-//! wall clock. What it knows of the index is nothing: it is a black box beside it.
-//! `docs/testing.md` says how it is used and what it was compared with.
+//! [`engine`] has no clock and no sockets, so virtual time can drive it. [`EngineSim`] adds vLLM's
+//! sockets and the wall clock. `docs/testing.md` describes their use and the recordings that they
+//! were compared with.
 
 pub mod engine;
 mod server;

@@ -1,13 +1,13 @@
-//! Callers of Score and of `/query`. Their requests are made beforehand, because they use
-//! the cores that the servers are measured on.
+//! Callers of Score and of `/query`. Requests are encoded beforehand, because callers share the
+//! cores with the measured servers.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use bytes::{BufMut as _, Bytes};
+use loadtest_engines::loopback;
 use prost::Message as _;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{ScoreRequest, ScoreResponse, TokenIds};
@@ -19,7 +19,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
-use super::prompts::Asked;
+use super::prompts::TestPrompt;
 use crate::credentials::{self, Credentials, GrpcChannel};
 use crate::gateway::{Answer, Client, post_bytes};
 use crate::publishers::MODEL;
@@ -28,33 +28,35 @@ use crate::store::Deployment;
 /// How long an index may take to hold all that was sent.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Requests as they go over the wire, asked one after the other.
-pub(crate) type Questions = Arc<Vec<Bytes>>;
+/// Encoded requests.
+pub(crate) type Requests = Arc<Vec<Bytes>>;
 
 /// Score requests with `tokens`.
-pub(crate) fn tokens(asked: &[Asked]) -> Questions {
-    scores(asked, |ids| Input::Tokens(TokenIds { ids: ids.to_vec() }))
+pub(crate) fn tokens(prompts: &[TestPrompt]) -> Requests {
+    scores(prompts, |ids| Input::Tokens(TokenIds { ids: ids.to_vec() }))
 }
 
 /// Score requests with `token_ids_le`, which needs no decoding.
-pub(super) fn dense(asked: &[Asked]) -> Questions {
-    scores(asked, Input::dense)
+pub(super) fn dense(prompts: &[TestPrompt]) -> Requests {
+    scores(prompts, Input::dense)
 }
 
-fn scores(asked: &[Asked], input: impl Fn(&[u32]) -> Input) -> Questions {
-    let request = |asked: &Asked| ScoreRequest {
+fn scores(prompts: &[TestPrompt], input: impl Fn(&[u32]) -> Input) -> Requests {
+    let request = |prompt: &TestPrompt| ScoreRequest {
         model: MODEL.to_owned(),
-        input: Some(input(&asked.tokens)),
+        input: Some(input(&prompt.tokens)),
         ..ScoreRequest::default()
     };
-    let encoded = asked.iter().map(|asked| request(asked).encode_to_vec());
+    let encoded = prompts.iter().map(|prompt| request(prompt).encode_to_vec());
     Arc::new(encoded.map(Bytes::from).collect())
 }
 
 /// Bodies for `/query`, in Dynamo's form.
-pub(super) fn queries(asked: &[Asked]) -> Questions {
-    let query = |asked: &Asked| json!({ "token_ids": asked.tokens, "model_name": MODEL });
-    let encoded = asked.iter().map(|asked| query(asked).to_string().into());
+pub(super) fn queries(prompts: &[TestPrompt]) -> Requests {
+    let query = |prompt: &TestPrompt| json!({ "token_ids": prompt.tokens, "model_name": MODEL });
+    let encoded = prompts
+        .iter()
+        .map(|prompt| query(prompt).to_string().into());
     Arc::new(encoded.collect())
 }
 
@@ -103,73 +105,66 @@ impl Encoder for Encoded {
     }
 }
 
-async fn query(client: &mut Client, question: &Bytes) -> Result<Answer> {
-    let request = post_bytes("localhost", "/query", question.clone());
+async fn query(client: &mut Client, encoded: &Bytes) -> Result<Answer> {
+    let request = post_bytes("localhost", "/query", encoded.clone());
     let answer = client.ask(request).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
     Ok(answer)
 }
 
-/// So many callers ask for a while, each over a connection of its own. Questions in JSON go to
-/// `/query`, others to Score. Returns how many were answered.
-pub(super) async fn ask_for(
+/// Runs `callers` for `time`, each on its own connection. JSON requests go to `/query`, others to
+/// Score. Returns the number of answers.
+pub(super) async fn call_for(
     port: u16,
-    questions: &Questions,
+    requests: &Requests,
     callers: usize,
     time: Duration,
 ) -> Result<u64> {
     let until = Instant::now() + time;
-    let mut asking = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for first in 0..callers {
-        let questions = Arc::clone(questions);
-        asking.spawn(async move {
-            let mut answered = 0;
-            let mut next = questions.iter().cycle().skip(first);
-            if questions[0].starts_with(b"{") {
-                let mut client = Client::connect(SocketAddr::from(([127, 0, 0, 1], port))).await?;
-                while let Some(question) = next.next().filter(|_| Instant::now() < until) {
-                    query(&mut client, question).await?;
+        let requests = Arc::clone(requests);
+        tasks.spawn(async move {
+            let mut answered = 0_u64;
+            let mut next = requests.iter().cycle().skip(first);
+            if requests[0].starts_with(b"{") {
+                let mut client = Client::connect(loopback(port)).await?;
+                while let Some(encoded) = next.next().filter(|_| Instant::now() < until) {
+                    query(&mut client, encoded).await?;
                     answered += 1;
                 }
             } else {
                 let mut caller = Caller::connect(port, None).await?;
-                while let Some(question) = next.next().filter(|_| Instant::now() < until) {
-                    caller.score(question.clone()).await?;
+                while let Some(encoded) = next.next().filter(|_| Instant::now() < until) {
+                    caller.score(encoded.clone()).await?;
                     answered += 1;
                 }
             }
             anyhow::Ok(answered)
         });
     }
-    let mut answered = 0;
-    while let Some(asked) = asking.join_next().await {
-        answered += asked??;
-    }
-    Ok(answered)
+    tasks.join_all().await.into_iter().sum()
 }
 
-/// Waits until every question is answered with what the engines hold, in every form; without
-/// those over HTTP where that has TLS.
-pub(crate) async fn verify(kvatlas: &Deployment, asked: &[Asked]) -> Result<()> {
+/// Waits until every prompt, in every form, is answered with what the engines hold. Skips HTTP
+/// under TLS.
+pub(crate) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Result<()> {
     let started = Instant::now();
     let mut caller = Caller::connect(kvatlas.grpc, kvatlas.credentials.as_ref()).await?;
-    for questions in [tokens(asked), dense(asked)] {
-        for (asked, question) in asked.iter().zip(questions.iter()) {
+    for requests in [tokens(prompts), dense(prompts)] {
+        for (prompt, encoded) in prompts.iter().zip(requests.iter()) {
             loop {
                 // Before the first message the model is not known, which is an error.
-                let answer = caller.score(question.clone()).await;
+                let answer = caller.score(encoded.clone()).await;
                 let held = answer.map(|answer| {
                     let rows = answer.endpoints.into_iter();
                     let held = rows.filter(|row| row.matched_tokens > 0);
-                    held.map(|row| (row.address, row.matched_tokens)).collect()
+                    BTreeMap::from_iter(held.map(|row| (row.address, row.matched_tokens)))
                 });
-                if held
-                    .as_ref()
-                    .is_ok_and(|held: &BTreeMap<_, _>| *held == asked.held)
-                {
+                let wanted = &prompt.held;
+                if held.as_ref().is_ok_and(|held| held == wanted) {
                     break;
                 }
-                let wanted = &asked.held;
                 ensure!(started.elapsed() < LIMIT, "wanted {wanted:?}, got {held:?}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -178,10 +173,10 @@ pub(crate) async fn verify(kvatlas: &Deployment, asked: &[Asked]) -> Result<()> 
     if kvatlas.credentials.is_some() {
         return Ok(());
     }
-    let mut client = Client::connect(SocketAddr::from(([127, 0, 0, 1], kvatlas.http))).await?;
-    for (asked, question) in asked.iter().zip(queries(asked).iter()) {
-        let answer = query(&mut client, question).await?.json()?;
-        let held = asked.held.iter();
+    let mut client = Client::connect(loopback(kvatlas.http)).await?;
+    for (prompt, encoded) in prompts.iter().zip(queries(prompts).iter()) {
+        let answer = query(&mut client, encoded).await?.json()?;
+        let held = prompt.held.iter();
         let scores: Value = held
             .map(|(address, tokens)| (address.clone(), json!({ "0": tokens })))
             .collect();

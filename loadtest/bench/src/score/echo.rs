@@ -1,4 +1,4 @@
-//! The yardstick: decodes Score requests and answers without work.
+//! The baseline: decodes Score requests and answers without work.
 
 use std::net::Ipv4Addr;
 use std::pin::Pin;

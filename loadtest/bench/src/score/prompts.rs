@@ -1,4 +1,4 @@
-//! The prompts that are asked, and which engine holds how much of each.
+//! The queried prompts, and how much of each every engine holds.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,11 @@ const SHARING: usize = 8;
 /// Tails of a customer that each of these engines holds.
 const TAILS: usize = 4;
 
-/// Customers that are asked about.
-const ASKED: usize = 128;
+/// Customers whose prompts are queried.
+const QUERIED: usize = 128;
 
-/// Prompts that an engine's cache holds beside these, to be exchanged while questions are
-/// asked.
-const EXCHANGED: usize = 8;
+/// Further prompts in each engine's cache, which are replaced during the measurement.
+const CHURN_PROMPTS: usize = 8;
 
 /// Which customer's context is on which engines: every customer is served by [`SHARING`]
 /// engines, every engine by as many customers.
@@ -30,16 +29,15 @@ pub(crate) struct Placement {
     customers: Vec<Vec<Prompt>>,
 }
 
-/// One prompt to ask, with the answer.
-pub(crate) struct Asked {
+/// A prompt with its expected answer.
+pub(crate) struct TestPrompt {
     pub(crate) tokens: Vec<u32>,
     /// Matched tokens by the engine's address; engines that hold none are left out.
     pub(crate) held: BTreeMap<String, u32>,
 }
 
 impl Placement {
-    /// A fleet with about so many memberships, and prompts of so many tokens, five sixths of
-    /// which are the customer's context.
+    /// About `memberships` in all. Five sixths of a prompt's `tokens` are the customer's context.
     pub(crate) fn new(engines: usize, memberships: usize, tokens: usize) -> Self {
         let sharing = SHARING.min(engines);
         let blocks = tokens / BLOCK_SIZE;
@@ -47,12 +45,11 @@ impl Placement {
         let context_blocks = blocks - tail_blocks;
         let per_customer = sharing * (context_blocks + TAILS * tail_blocks);
         let users = TAILS * sharing + 1;
-        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let population = Population {
-            customers: count((memberships / per_customer).max(1)),
-            users: count(users),
-            context_blocks: count(context_blocks),
-            tail_blocks: count(tail_blocks),
+            customers: (memberships / per_customer).max(1) as u32,
+            users: users as u32,
+            context_blocks: context_blocks as u32,
+            tail_blocks: tail_blocks as u32,
         };
         let prompts: Vec<Prompt> = population.chains().collect();
         Self {
@@ -67,24 +64,23 @@ impl Placement {
         SHARING.min(self.engines)
     }
 
-    /// The `place`th engine of a customer.
-    fn engine(&self, customer: usize, place: usize) -> usize {
-        (customer * self.sharing() + place) % self.engines
+    /// The number of a customer's `replica`th engine.
+    fn engine(&self, customer: usize, replica: usize) -> usize {
+        (customer * self.sharing() + replica) % self.engines
     }
 
     /// Connects the engines, and sends what they hold.
     pub(crate) async fn publish(&self, subscriber: &str) -> Result<Fleet> {
-        let mut fleet = Fleet::connect(subscriber, self.engines, EXCHANGED).await?;
-        let (mut hashes, mut time) = (Vec::new(), 0.0);
+        let mut fleet = Fleet::connect(subscriber, self.engines, CHURN_PROMPTS).await?;
+        let mut time = 0.0;
         for (customer, prompts) in self.customers.iter().enumerate() {
-            for (place, tails) in prompts.chunks_exact(TAILS).enumerate() {
+            for (replica, tails) in prompts.chunks_exact(TAILS).enumerate() {
                 for (index, prompt) in tails.iter().enumerate() {
-                    prompt.hashes(&mut hashes);
                     let first = if index == 0 { 0 } else { self.context_blocks };
-                    let stored = prompt.stored(&hashes, first..prompt.blocks());
+                    let stored = prompt.stored(&prompt.hashes(), first..prompt.blocks());
                     time += 1.0;
                     let message = payload(time, &[stored])?;
-                    let engine = self.engine(customer, place);
+                    let engine = self.engine(customer, replica);
                     fleet.publish(engine, message.into()).await?;
                 }
             }
@@ -94,34 +90,31 @@ impl Placement {
 
     /// Of each customer, a prompt whose tail an engine holds, and one whose tail no engine
     /// has seen.
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        let customers = (0..self.customers.len()).take(ASKED);
+    pub(crate) fn asked(&self) -> Vec<TestPrompt> {
+        let customers = (0..self.customers.len()).take(QUERIED);
         let asked = customers.flat_map(|customer| {
-            let place = customer % self.sharing();
-            let known = self.ask(customer, place * TAILS, Some(place));
-            let new = self.ask(customer, self.sharing() * TAILS, None);
+            let replica = customer % self.sharing();
+            let known = self.test_prompt(customer, replica * TAILS, Some(replica));
+            let new = self.test_prompt(customer, self.sharing() * TAILS, None);
             [known, new]
         });
         asked.collect()
     }
 
-    fn ask(&self, customer: usize, user: usize, holder: Option<usize>) -> Asked {
+    fn test_prompt(&self, customer: usize, user: usize, holder: Option<usize>) -> TestPrompt {
         let prompt = self.customers[customer][user];
-        let held = (0..self.sharing()).map(|place| {
-            let blocks = if holder == Some(place) {
+        let held = (0..self.sharing()).map(|replica| {
+            let blocks = if holder == Some(replica) {
                 prompt.blocks()
             } else {
                 self.context_blocks
             };
-            let address = loadtest_engines::Engine::address_of(self.engine(customer, place));
-            let tokens = u32::try_from(blocks * BLOCK_SIZE).unwrap_or(u32::MAX);
-            (address, tokens)
+            let address = loadtest_engines::Engine::address_of(self.engine(customer, replica));
+            (address, (blocks * BLOCK_SIZE) as u32)
         });
-        Asked {
+        TestPrompt {
             held: held.collect(),
-            tokens: (0..prompt.blocks())
-                .flat_map(|block| prompt.tokens(block))
-                .collect(),
+            tokens: prompt.tokens(),
         }
     }
 }

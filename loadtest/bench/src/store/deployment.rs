@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
-use loadtest_engines::{Process, Program, free_ports, wait_for_port};
+use loadtest_engines::{Process, Program, free_ports, loopback, wait_for_port};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use crate::credentials::{self, Credentials};
 use crate::usage::processor_seconds;
 
-/// How long a process may take until it is ready, or has ended.
+/// How long a process may take to become ready or to exit.
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// Nodes of a Raft store.
@@ -33,24 +33,20 @@ pub(crate) enum Store {
 }
 
 impl Store {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Embedded => "embedded",
-            Self::EmbeddedDisk => "embedded-disk",
-            Self::Raft => "raft",
-            Self::Redis => "redis",
-        }
+    pub(crate) fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
-/// Running processes, killed when dropped; their files go with them.
+/// Running processes. Dropping it kills them and deletes their files.
 pub(crate) struct Deployment {
     /// Where engines connect.
     pub(crate) events: String,
     /// The scorer's ports.
     pub(crate) grpc: u16,
     pub(crate) http: u16,
-    /// With them all ports have TLS and answer known clients only.
+    /// If set, all ports have TLS and allow known clients only.
     pub(crate) credentials: Option<Credentials>,
     store: Store,
     members: Vec<Member>,
@@ -61,7 +57,7 @@ pub(crate) struct Deployment {
 
 struct Member {
     process: Process,
-    /// Where it answers `/readyz`.
+    /// The port of `/readyz`, or Redis's own.
     http: u16,
 }
 
@@ -99,7 +95,7 @@ impl Deployment {
             folder: tempfile::tempdir()?,
         };
         let mut ingest = json!({ "bind": [{ "address": started.events }] });
-        let scorer = json!({ "grpc": local(grpc), "http": local(http) });
+        let scorer = json!({ "grpc": loopback(grpc), "http": loopback(http) });
         let source = match store {
             Store::Embedded | Store::EmbeddedDisk => {
                 let mut settings = json!({ "ingest": ingest, "scorer": scorer });
@@ -112,10 +108,10 @@ impl Deployment {
             Store::Raft => started.raft().await?,
             Store::Redis => started.redis(redis_server).await?,
         };
-        // No node of several is ready before a majority runs.
+        // Ingestor and scorer start once the store is ready.
         started = started.ready().await?;
         let [ingestor] = free_ports().await?;
-        ingest["http"] = json!(local(ingestor));
+        ingest["http"] = json!(loopback(ingestor));
         let settings = json!({ "ingest": ingest, "store": source });
         started.role("ingestor", "ingestor", settings, ingestor)?;
         let settings = json!({ "scorer": scorer, "store": source });
@@ -134,14 +130,14 @@ impl Deployment {
             .collect()
     }
 
-    /// The process that answers questions.
+    /// The scorer's process id.
     pub(crate) fn scorer(&self) -> Result<u32> {
         let scorer = self.members.last().context("nothing was started")?;
         Ok(scorer.process.id())
     }
 
-    /// Ends the scorer and starts it again. Returns how long it took until it was ready;
-    /// `None` for a store that would be lost with it.
+    /// Restarts the scorer and returns its time to readiness. `None` if the store would be lost
+    /// with the process.
     pub(crate) async fn restart_scorer(&mut self) -> Result<Option<Duration>> {
         if self.store == Store::Embedded {
             return Ok(None);
@@ -162,9 +158,9 @@ impl Deployment {
         Ok(self)
     }
 
-    /// Starts the nodes. Returns how other roles reach them.
+    /// Starts the nodes. Returns the section `store` of the other roles.
     async fn raft(&mut self) -> Result<Value> {
-        let addresses = free_ports::<NODES>().await?.map(local);
+        let addresses = free_ports::<NODES>().await?.map(loopback);
         let numbered = (1..).zip(&addresses);
         let peers: Map<String, Value> = numbered
             .map(|(id, address): (usize, _)| (id.to_string(), json!(address)))
@@ -176,7 +172,7 @@ impl Deployment {
                 "node_id": id,
                 "listen": address,
                 "advertise": address,
-                "http": local(http),
+                "http": loopback(http),
                 "data": self.folder.path().join(&name),
                 "peers": peers,
                 "bootstrap": true,
@@ -197,7 +193,7 @@ impl Deployment {
         args.extend(["--save", "", "--dir", &data].map(str::to_owned));
         let program = Program::new(server, self.folder.path(), "redis-server", args);
         self.run(&program, port)?;
-        let url = format!("redis://{}", local(port));
+        let url = format!("redis://{}", loopback(port));
         Ok(json!({ "backend": "redis", "redis": { "urls": [url], "prefix": "bench" } }))
     }
 
@@ -221,8 +217,4 @@ impl Deployment {
         self.members.push(Member { process, http });
         Ok(())
     }
-}
-
-fn local(port: u16) -> String {
-    format!("127.0.0.1:{port}")
 }

@@ -16,11 +16,11 @@ use proto_api::v1::{
 use crate::credentials::{self, Credentials, GrpcChannel};
 use crate::publishers::{Fleet, MODEL};
 
-/// How long a scorer may take to catch up without getting any further.
+/// How long a scorer that is behind may make no progress.
 const STUCK_LIMIT: Duration = Duration::from_secs(60);
 
-/// Between two questions of a scorer that is catching up.
-const LOOK: Duration = Duration::from_millis(5);
+/// Between two polls of a scorer that is catching up.
+const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
 pub(crate) struct ScorerView {
@@ -37,8 +37,8 @@ impl ScorerView {
         })
     }
 
-    /// The time of the newest message that is counted, by endpoint: from an answer to a
-    /// prompt that nobody holds.
+    /// The timestamp of each endpoint's newest counted message, from the answer to an unknown
+    /// prompt.
     pub(crate) async fn newest(&mut self) -> Result<HashMap<String, u64>> {
         let keys = BlockKeys {
             values: vec![1],
@@ -78,7 +78,7 @@ impl ScorerView {
                 since.elapsed() < STUCK_LIMIT,
                 "the scorer lacks messages, and has counted none for {STUCK_LIMIT:?}"
             );
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_PAUSE).await;
         }
     }
 

@@ -1,38 +1,36 @@
-//! Who leads, as the nodes say themselves.
+//! The leader and the nodes' log positions, as the nodes report them.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use proto_api::v1::store_admin_client::StoreAdminClient;
-use proto_api::v1::{StoreNode as Said, StoreRole, StoreStatusRequest};
+use proto_api::v1::{StoreNode as NodeStatus, StoreRole, StoreStatusRequest};
 use tonic::Request;
 
 use super::{Cluster, StoreNode};
 use crate::certificates::endpoint;
 use crate::member::wait_for;
 
-/// One node may take so long to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// The cluster may take so long to have a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(60);
 
-/// Log entries that may lie between nodes that have caught up.
-const NEAR: u64 = 100;
+/// Log entries by which a node that has caught up may lag.
+const MAX_LAG: u64 = 100;
 
 impl Cluster {
-    /// The node that leads: of those that say so, the one with the newest term.
+    /// Of the nodes that claim to lead, the one with the newest term.
     pub(crate) async fn leader(&self) -> Result<u64> {
         wait_for(LEADER_LIMIT, async || {
-            let said = self.said().await;
-            let leaders = said.iter().filter(|node| node.role() == StoreRole::Leader);
-            let leader = leaders.max_by_key(|node| node.term);
+            let statuses = self.statuses().await;
+            let leads = |node: &&NodeStatus| node.role() == StoreRole::Leader;
+            let leader = statuses.iter().filter(leads).max_by_key(|node| node.term);
             Ok(leader.context("no node leads")?.node_id)
         })
         .await
     }
 
-    /// A running node that does not lead; by `choice`, if there are several.
+    /// A running follower. `choice` selects among several.
     pub(crate) async fn follower(&self, choice: usize) -> Result<u64> {
         let leader = self.leader().await?;
         let running = self.nodes.iter().filter(|node| node.member.is_up());
@@ -41,63 +39,62 @@ impl Cluster {
         Ok(chosen.context("no follower runs")?.id)
     }
 
-    /// Waits until every node that runs is ready and nearly where the others are:
-    /// work goes on meanwhile.
+    /// Waits until every running node is ready and within [`MAX_LAG`] of the others. Appends may go
+    /// on meanwhile.
     pub(crate) async fn caught_up(&self, limit: Duration) -> Result<()> {
         wait_for(limit, async || {
             let running = self.nodes.iter().filter(|node| node.member.is_up()).count();
-            let said = self.said().await;
-            let furthest = said.iter().filter_map(|node| node.applied).max();
-            let near = |node: &Said| {
-                node.ready && node.applied.unwrap_or(0) + NEAR >= furthest.unwrap_or(0)
+            let statuses = self.statuses().await;
+            let furthest = statuses.iter().filter_map(|node| node.applied).max();
+            let near = |node: &NodeStatus| {
+                node.ready && node.applied.unwrap_or(0) + MAX_LAG >= furthest.unwrap_or(0)
             };
             ensure!(
-                said.len() == running && said.iter().all(near),
-                "the nodes' positions differ: {said:?}"
+                statuses.len() == running && statuses.iter().all(near),
+                "the nodes' positions differ: {statuses:?}"
             );
             Ok(())
         })
         .await
     }
 
-    /// Waits until every node has everything. Nothing may be written meanwhile.
-    pub(crate) async fn level(&self, limit: Duration) -> Result<()> {
+    /// Waits until all nodes have applied the same, whole log. Appends must be paused.
+    pub(crate) async fn in_sync(&self, limit: Duration) -> Result<()> {
         wait_for(limit, async || {
-            let said = self.said().await;
-            let last = said.first().and_then(|node| node.last_log);
-            let level = |node: &Said| node.applied == last && node.last_log == last;
+            let statuses = self.statuses().await;
+            let last = statuses.first().and_then(|node| node.last_log);
+            let in_sync = |node: &NodeStatus| node.applied == last && node.last_log == last;
             ensure!(
-                said.len() == self.nodes.len() && said.iter().all(level),
-                "the nodes are not level: {said:?}"
+                statuses.len() == self.nodes.len() && statuses.iter().all(in_sync),
+                "the nodes are not level: {statuses:?}"
             );
             Ok(())
         })
         .await
     }
 
-    /// Gives a joined node its vote, once it has caught up.
+    /// Makes a joined node a voter, once it has caught up.
     pub(super) async fn promote(&self, id: u64) -> Result<()> {
         let promote = ["promote", &id.to_string()];
         wait_for(LEADER_LIMIT, async || {
             let leader = self.leader().await?;
             self.administer(leader, &promote).await
         })
-        .await?;
-        Ok(())
+        .await
     }
 
-    /// What each node says of itself, if it answers.
-    pub(crate) async fn said(&self) -> Vec<Said> {
-        let mut said = Vec::new();
+    /// The status of every node that answers.
+    async fn statuses(&self) -> Vec<NodeStatus> {
+        let mut statuses = Vec::new();
         for node in self.nodes.iter().filter(|node| node.member.is_up()) {
-            if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_LIMIT, self.ask(node)).await {
-                said.push(answer);
+            if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_LIMIT, self.status_of(node)).await {
+                statuses.push(answer);
             }
         }
-        said
+        statuses
     }
 
-    async fn ask(&self, node: &StoreNode) -> Result<Said> {
+    async fn status_of(&self, node: &StoreNode) -> Result<NodeStatus> {
         let address = format!("127.0.0.1:{}", node.grpc);
         let endpoint = endpoint(&address, self.certificates.as_ref())?;
         let mut client = StoreAdminClient::new(endpoint.connect().await?);
@@ -105,7 +102,7 @@ impl Cluster {
         request.set_timeout(ANSWER_LIMIT);
         let status = client.status(request).await?.into_inner();
         let mut own = status.nodes.into_iter().filter_map(|node| node.node);
-        own.find(|said| said.node_id == node.id)
+        own.find(|status| status.node_id == node.id)
             .context("the node says nothing of itself")
     }
 }

@@ -3,21 +3,27 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context, Result, bail};
-use loadtest_engines::{Program, Proxy, free_ports, wait_for_port};
+use anyhow::{Context, Result};
+use loadtest_engines::{Program, Proxy, free_ports, loopback, wait_for_port};
+use serde_json::{Map, Value, json};
 use tokio::process::Command;
 
 use super::Cluster;
-use crate::config;
+use crate::Backend;
 use crate::links::Who;
-use crate::member::{Member, Probe, READY_LIMIT};
+use crate::member::{Member, Probe, READY_LIMIT, succeeded};
 use crate::scenario::Scenario;
-use crate::settings::Backend;
 
 const NODES: u64 = 3;
 
-/// The size of a small disk.
+/// The size at which nodes replace their log by a snapshot. Small, so that this happens often.
+const LOG_BYTES: &str = "1MiB";
+
+/// The size of the disks of `disk-full`.
 pub(super) const DISK_MIB: u32 = 64;
+
+/// Addresses by node id.
+type Peers = Map<String, Value>;
 
 /// One node and the proxy in front of it.
 pub(crate) struct StoreNode {
@@ -38,10 +44,8 @@ impl Cluster {
         for id in 1..=NODES {
             ports.push((id, free_ports::<3>().await?));
         }
-        let peers: Vec<_> = ports
-            .iter()
-            .map(|(id, [proxy, ..])| (*id, format!("127.0.0.1:{proxy}")))
-            .collect();
+        let peer = |(id, [proxy, ..]): &(u64, [u16; 3])| (id.to_string(), json!(loopback(*proxy)));
+        let peers = ports.iter().map(peer).collect();
         for (id, ports) in ports {
             let node = self.raft_node(id, ports, &peers).await?;
             self.nodes.push(node);
@@ -49,28 +53,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a node that does not run another address.
+    /// Gives a stopped node another address.
     pub(crate) async fn relocate(&mut self, id: u64) -> Result<()> {
         let [port] = free_ports().await?;
-        let (grpc, http, data) = {
-            let node = self.node(id)?;
-            (node.grpc, node.http, node.data.clone())
-        };
-        let proxy = self.links.proxy(port, grpc, Who::Node(id)).await?;
-        let address = proxy.address().to_string();
-        let config = config::node(id, (grpc, http), &address, &data, &[]);
-        // The same file, under the same name.
-        self.program(&format!("node-{id}"), "store", &config)?;
-        self.node(id)?.proxy = proxy;
+        let node = self.node(id)?;
+        let (grpc, http) = (node.grpc, node.http);
+        self.node(id)?.proxy = self.links.proxy(port, grpc, Who::Node(id)).await?;
+        // Overwrites the file that the node's member is started with.
+        self.node_program(id, [port, grpc, http], &Map::new())?;
         Ok(())
     }
 
-    /// A new node with a vote takes the place of a lost one, by commands to the node `at`.
+    /// Replaces a lost node by a new voter. The join command goes to the node `at`.
     pub(crate) async fn replace(&mut self, lost: u64, at: u64) -> Result<()> {
         let last = self.nodes.iter().map(|node| node.id).max();
         let id = last.context("no nodes")? + 1;
         self.nodes.retain(|node| node.id != lost);
-        let mut node = self.raft_node(id, free_ports().await?, &[]).await?;
+        let mut node = self.raft_node(id, free_ports().await?, &Map::new()).await?;
         let named = format!("{id}={}", node.proxy.address());
         node.member.start()?;
         wait_for_port(node.http, READY_LIMIT).await?;
@@ -79,30 +78,37 @@ impl Cluster {
         self.promote(id).await
     }
 
-    async fn raft_node(
-        &self,
-        id: u64,
-        [proxy, grpc, http]: [u16; 3],
-        peers: &[(u64, String)],
-    ) -> Result<StoreNode> {
-        let who = Who::Node(id);
-        let proxy = self.links.proxy(proxy, grpc, who).await?;
+    async fn raft_node(&self, id: u64, ports: [u16; 3], peers: &Peers) -> Result<StoreNode> {
+        let ([proxy, grpc, http], who) = (ports, Who::Node(id));
         let folder = self.dir.join(format!("node-{id}"));
         std::fs::create_dir_all(&folder)?;
-        let data = folder.join("data");
-        let config = config::node(id, (grpc, http), &proxy.address().to_string(), &data, peers);
-        let program = self.program(&format!("node-{id}"), "store", &config)?;
+        let program = self.node_program(id, ports, peers)?;
         let small = self.settings.scenario == Scenario::DiskFull;
-        let disk = small.then(|| Tmpfs::mount(&folder, DISK_MIB)).transpose()?;
         Ok(StoreNode {
             id,
-            member: self.make(who, program, Probe::Http(http)),
+            member: Member::new(who, program, Probe::Http(http), &self.links),
             grpc,
             http,
-            proxy,
-            data,
-            _disk: disk,
+            proxy: self.links.proxy(proxy, grpc, who).await?,
+            data: folder.join("data"),
+            _disk: small.then(|| Tmpfs::mount(&folder, DISK_MIB)).transpose()?,
         })
+    }
+
+    /// With peers the node bootstraps a cluster. Without, it waits to be joined.
+    fn node_program(&self, id: u64, ports: [u16; 3], peers: &Peers) -> Result<Program> {
+        let ([proxy, grpc, http], name) = (ports.map(loopback), format!("node-{id}"));
+        let store = json!({
+            "node_id": id,
+            "listen": grpc,
+            "http": http,
+            "advertise": proxy,
+            "data": self.dir.join(&name).join("data"),
+            "peers": peers,
+            "bootstrap": !peers.is_empty(),
+            "raft": {"log_bytes": LOG_BYTES},
+        });
+        self.program(&name, "store", json!({"store": store}))
     }
 
     pub(super) async fn prepare_redis(&mut self) -> Result<()> {
@@ -116,16 +122,16 @@ impl Cluster {
         } else {
             "everysec"
         };
-        let program = Program {
-            name: "redis".to_owned(),
-            binary: self.settings.redis_server.clone(),
-            args: redis_arguments(port, &data, sync),
-            variables: Vec::new(),
-            log: Some(self.dir.join("redis.log")),
-        };
+        let args = format!(
+            "--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync {sync} \
+             --maxmemory-policy noeviction"
+        );
+        let args = args.split(' ').map(str::to_owned);
+        let args = args.chain(["--save", "", "--dir", &data.to_string_lossy()].map(str::to_owned));
+        let program = Program::new(&self.settings.redis_server, &self.dir, "redis", args);
         self.nodes.push(StoreNode {
             id: 1,
-            member: self.make(who, program, Probe::Port(port)),
+            member: Member::new(who, program, Probe::Port(port), &self.links),
             grpc: port,
             http: port,
             proxy,
@@ -135,6 +141,10 @@ impl Cluster {
         Ok(())
     }
 
+    pub(crate) fn node_ids(&self) -> Vec<u64> {
+        self.nodes.iter().map(|node| node.id).collect()
+    }
+
     pub(crate) fn node(&mut self, id: u64) -> Result<&mut StoreNode> {
         let mut nodes = self.nodes.iter_mut();
         let found = nodes.find(|node| node.id == id);
@@ -142,7 +152,7 @@ impl Cluster {
     }
 
     /// `kvatlas store ACTION --at ADDRESS ...`, as an operator types it.
-    pub(crate) async fn administer(&self, at: u64, arguments: &[&str]) -> Result<String> {
+    pub(crate) async fn administer(&self, at: u64, arguments: &[&str]) -> Result<()> {
         let node = self.nodes.iter().find(|node| node.id == at);
         let address = node.context("no such node")?.proxy.address().to_string();
         self.store_command(&[arguments, &["--at", &address]].concat())
@@ -150,7 +160,7 @@ impl Cluster {
     }
 
     /// `kvatlas store ...`
-    pub(crate) async fn store_command(&self, arguments: &[&str]) -> Result<String> {
+    pub(crate) async fn store_command(&self, arguments: &[&str]) -> Result<()> {
         let output = Command::new(&self.settings.kvatlas)
             .arg("store")
             .args(arguments)
@@ -158,67 +168,30 @@ impl Cluster {
             .output()
             .await
             .context("run kvatlas store")?;
-        if !output.status.success() {
-            bail!(
-                "kvatlas store {}: {}",
-                arguments.join(" "),
-                String::from_utf8_lossy(&output.stderr).trim()
-            );
-        }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        succeeded(&output, &format!("kvatlas store {}", arguments.join(" ")))
     }
-}
-
-fn redis_arguments(port: u16, data: &Path, sync: &str) -> Vec<String> {
-    let port = port.to_string();
-    let data = data.to_string_lossy();
-    let arguments = [
-        ("--port", port.as_str()),
-        ("--bind", "127.0.0.1"),
-        ("--dir", &data),
-        ("--save", ""),
-        ("--appendonly", "yes"),
-        ("--appendfsync", sync),
-        ("--maxmemory-policy", "noeviction"),
-    ];
-    let arguments = arguments.iter().flat_map(|(name, value)| [*name, *value]);
-    arguments.map(str::to_owned).collect()
 }
 
 /// A small disk: a file system in memory. Unmounted when dropped.
 #[derive(Debug)]
-pub(crate) struct Tmpfs {
-    path: PathBuf,
-}
+pub(crate) struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     /// Needs the right to mount.
     pub(crate) fn mount(path: &Path, mebibytes: u32) -> Result<Self> {
         std::fs::create_dir_all(path)?;
-        let size = format!("size={mebibytes}m");
-        let mut command = std::process::Command::new("mount");
-        command
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(path);
-        let output = command.output().context("run mount")?;
-        if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("mount {}: {}", path.display(), said.trim());
-        }
-        Ok(Self {
-            path: path.to_owned(),
-        })
+        let args = ["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "tmpfs"];
+        let mut mount = std::process::Command::new("mount");
+        let output = mount.args(args).arg(path).output().context("run mount")?;
+        succeeded(&output, &format!("mount {}", path.display()))?;
+        Ok(Self(path.to_owned()))
     }
 }
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
         // Lazily: a process that is being killed may still hold files.
-        let mut command = std::process::Command::new("umount");
-        let _ = command
-            .arg("-l")
-            .arg(&self.path)
-            .stderr(Stdio::null())
-            .status();
+        let mut umount = std::process::Command::new("umount");
+        let _ = umount.arg("-l").arg(&self.0).stderr(Stdio::null()).status();
     }
 }

@@ -1,4 +1,4 @@
-//! Disks that are full, and files that are not as they were written.
+//! Full disks and damaged files.
 
 use std::fs;
 use std::io::Write;
@@ -8,21 +8,21 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::Dice;
-use crate::settings::Backend;
+use crate::Backend;
 use crate::world::World;
 
-/// How long a node whose data is damaged may take to say so.
+/// How long a node with damaged data may take to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 
-/// A disk has no room left, then it has again. Other nodes go on, or nobody does; nothing
-/// acknowledged is lost either way. A standalone answers all the time, and goes on by itself.
+/// Fills the disk of one node or of all, then frees it. No acknowledged append may be lost. A
+/// standalone keeps answering and recovers without a restart.
 pub(super) async fn disk_full(world: &mut World, dice: &mut Dice) -> Result<()> {
     let cluster = &mut world.cluster;
-    let victims = match dice.of(9) {
+    let victims = match dice.below(9) {
         _ if cluster.settings.backend == Backend::Standalone => Vec::new(),
         0..2 => vec![cluster.leader().await?],
-        2..6 => vec![cluster.follower(dice.of(2)).await?],
-        _ => cluster.nodes.iter().map(|node| node.id).collect(),
+        2..6 => vec![cluster.follower(dice.below(2)).await?],
+        _ => cluster.node_ids(),
     };
     let mut fillers = Vec::new();
     for id in &victims {
@@ -35,14 +35,14 @@ pub(super) async fn disk_full(world: &mut World, dice: &mut Dice) -> Result<()> 
     for filler in &fillers {
         fill(filler)?;
     }
-    // Appends take what was left, and more.
+    // Long enough for appends to use up any space that is left.
     dice.wait(1000..3000).await;
     world.step("make room");
     for filler in &fillers {
         fs::remove_file(filler).context("make room")?;
     }
     for id in victims {
-        // A node may have stopped, which is right, or have waited, which is too.
+        // A node may have exited or have waited. Both are correct.
         let member = &mut world.cluster.node(id)?.member;
         if member.ended_by_itself().is_some() {
             world.findings.count("nodes_stopped_by_disk", 1);
@@ -63,13 +63,13 @@ fn fill(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A node's files are damaged while it is down. It must refuse to start; then
-/// another node takes its place, with a number and a folder of its own.
+/// Damages a stopped node's files. The node must refuse to start. Then a new node replaces it, with
+/// its own id and folder.
 pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<()> {
     let victim = if dice.coin() {
         world.cluster.leader().await?
     } else {
-        world.cluster.follower(dice.of(2)).await?
+        world.cluster.follower(dice.below(2)).await?
     };
     world.step(format!("kill node {victim}"));
     let node = world.cluster.node(victim)?;
@@ -85,8 +85,8 @@ pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<(
         }
         Ok(_) => world.findings.count("damage_refused", 1),
         Err(_) => {
-            // Nobody reads every byte: what was damaged may be no part of what the
-            // node holds. Then it must be right, which the comparison shows.
+            // Flipped bytes may lie outside the live data, and the final comparison then checks the
+            // node. A truncated file must always be noticed.
             world.findings.count("damage_not_met", 1);
             if damage.contains("cut") {
                 let what = format!("node {victim} started with {damage}");
@@ -103,7 +103,7 @@ pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<(
     world.cluster.replace(victim, leader).await
 }
 
-/// Damages the largest files: bytes in them, or their end. Says what was done.
+/// Truncates the largest file or flips bytes in it. Returns a description.
 fn damage(data: &Path, dice: &mut Dice) -> Result<String> {
     let mut files = files(data)?;
     files.sort_by_key(|(path, length)| (std::cmp::Reverse(*length), path.clone()));
@@ -116,16 +116,16 @@ fn damage(data: &Path, dice: &mut Dice) -> Result<String> {
         return Ok(format!("{name} cut from {length} to {left} bytes"));
     }
     let mut bytes = fs::read(path)?;
-    // Where there is something: a file's unused part is zeros.
+    // Only bytes in use: a file's unused part is zeros.
     let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
     for _ in 0..64 {
-        bytes[used[dice.of(used.len())]] ^= 0x55;
+        bytes[used[dice.below(used.len())]] ^= 0x55;
     }
     fs::write(path, bytes)?;
     Ok(format!("64 bytes of {name} flipped"))
 }
 
-/// Files with something in them, and their lengths.
+/// The non-empty files and their lengths.
 fn files(folder: &Path) -> Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {

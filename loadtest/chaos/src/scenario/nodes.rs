@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use loadtest_engines::Quality;
 use tokio::time::Instant;
 
 use super::Dice;
+use crate::Backend;
 use crate::links::Who;
-use crate::settings::Backend;
 use crate::world::World;
-use loadtest_engines::Quality;
 
 /// The delay of a slow link: an eighth of the shortest election timeout.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// SIGKILL of the leader; writes go on at another node, and it comes back.
+/// SIGKILL of the leader. Appends must resume at another node before it is restarted.
 pub(super) async fn leader_kill(world: &mut World, dice: &mut Dice) -> Result<()> {
-    if world.cluster.settings.backend != Backend::Raft {
+    if world.backend() != Backend::Raft {
         return power_loss(world, dice).await;
     }
     let leader = world.cluster.leader().await?;
@@ -45,19 +45,19 @@ pub(super) async fn power_loss(world: &mut World, dice: &mut Dice) -> Result<()>
     for node in &mut world.cluster.nodes {
         node.member.ready().await?;
     }
-    if world.cluster.settings.backend == Backend::Raft {
+    if world.backend() == Backend::Raft {
         world.writes_resume(killed).await;
     }
     Ok(())
 }
 
-/// A node loses others for a while, in one of many ways.
+/// Cuts a node off for a while, in one of five ways.
 pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let victim = if dice.coin() {
         leader
     } else {
-        world.cluster.follower(dice.of(2)).await?
+        world.cluster.follower(dice.below(2)).await?
     };
     let quality = if dice.coin() {
         Quality::Held
@@ -65,11 +65,11 @@ pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> 
         Quality::Cut
     };
     let began = Instant::now();
-    let kind = dice.of(5);
+    let kind = dice.below(5);
     if kind == 4 {
         return lagging(world, dice, leader).await;
     }
-    apply(world, victim, kind, quality);
+    cut_off(world, victim, kind, quality);
     if victim == leader && kind != 3 {
         world.writes_resume(began).await;
     }
@@ -79,14 +79,12 @@ pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> 
     Ok(())
 }
 
-/// A follower falls behind, and then is the only node that scorers reach. They
-/// must stay where they stand.
+/// A follower falls behind and then becomes the only node that scorers reach. Scorers must not go
+/// back to its older state.
 async fn lagging(world: &mut World, dice: &mut Dice, leader: u64) -> Result<()> {
-    let behind = world.cluster.follower(dice.of(2)).await?;
+    let behind = world.cluster.follower(dice.below(2)).await?;
     let links = world.cluster.links.clone();
-    let nodes: Vec<_> = world.cluster.nodes.iter().map(|node| node.id).collect();
-    let others = nodes.into_iter().filter(|id| *id != behind);
-    let others: Vec<_> = others.map(Who::Node).collect();
+    let others = other_nodes(world, behind);
     let step = format!("node {behind} falls behind; the leader is node {leader}");
     world.step(step);
     for other in &others {
@@ -105,37 +103,35 @@ async fn lagging(world: &mut World, dice: &mut Dice, leader: u64) -> Result<()> 
     Ok(())
 }
 
-fn apply(world: &World, victim: u64, kind: usize, quality: Quality) {
+fn cut_off(world: &World, victim: u64, kind: usize, quality: Quality) {
     let links = &world.cluster.links;
     let node = Who::Node(victim);
-    let others = world.cluster.nodes.iter().map(|node| node.id);
-    let others = others.filter(|id| *id != victim).map(Who::Node);
-    let (how, back, quality) = match kind {
-        // Clients still reach it, other nodes do not.
+    let (how, both_ways, quality) = match kind {
+        // Clients still reach the node.
         0 => ("from the nodes", true, quality),
-        // Nobody reaches it, and it reaches nobody.
+        // Clients do not reach the node either.
         1 => ("from everybody", true, quality),
-        // It hears others, but they do not hear it.
+        // Only the node's outgoing connections fail.
         2 => ("in what it says", false, quality),
-        // Everything to it is slow, as over a bad line.
         _ => ("by delay", true, Quality::Delayed(SLOW)),
     };
-    for other in others {
+    for other in other_nodes(world, victim) {
         links.set(node, other, quality);
-        if back {
+        if both_ways {
             links.set(other, node, quality);
         }
     }
     if kind == 1 {
-        for client in clients(world) {
+        let ingestors = (0..world.cluster.ingestors.len()).map(Who::Ingestor);
+        let scorers = (0..world.cluster.scorers.len()).map(Who::Scorer);
+        for client in ingestors.chain(scorers).chain([Who::Suite]) {
             links.set(client, node, quality);
         }
     }
     world.step(format!("cut node {victim} off {how} ({quality:?})"));
 }
 
-fn clients(world: &World) -> Vec<Who> {
-    let ingestors = (0..world.cluster.ingestors.len()).map(Who::Ingestor);
-    let scorers = (0..world.cluster.scorers.len()).map(Who::Scorer);
-    ingestors.chain(scorers).chain([Who::Suite]).collect()
+fn other_nodes(world: &World, except: u64) -> Vec<Who> {
+    let ids = world.cluster.node_ids().into_iter();
+    ids.filter(|id| *id != except).map(Who::Node).collect()
 }

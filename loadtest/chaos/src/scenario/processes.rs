@@ -1,6 +1,7 @@
 //! Faults of processes: killed, frozen, restarted, with a false time or without their data.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -9,23 +10,17 @@ use tokio::time::Instant;
 
 use super::{Dice, nodes};
 use crate::client::Client;
-use crate::fleet::ANCHOR_BLOCKS;
+use crate::fleet::{ANCHOR_BLOCKS, ENGINES};
 use crate::links::Who;
-use crate::load::Load;
-use crate::member::Member;
-use crate::settings::Backend;
 use crate::world::World;
+use crate::{Backend, load};
 
-/// How long nodes may take to be level again.
-pub(super) const LEVEL_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const CATCH_UP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Callers beside the checkers.
-const CALLERS: usize = 3;
-
-/// SIGSTOP of any process; later it goes on as if nothing had been. Leaders twice in
-/// a row: one that comes back, perhaps by a snapshot, may have to lead again.
+/// SIGSTOP and SIGCONT of any process, or of the leader twice in a row. A leader that returns,
+/// perhaps by a snapshot, may then have to lead again.
 pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let raft = world.cluster.settings.backend == Backend::Raft;
+    let raft = world.backend() == Backend::Raft;
     if !raft || dice.coin() {
         return freeze_any(world, dice).await;
     }
@@ -33,7 +28,7 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
         let leader = world.cluster.leader().await?;
         world.step(format!("freeze the leader, node {leader}"));
         let began = Instant::now();
-        world.cluster.node(leader)?.member.freeze().await?;
+        world.cluster.node(leader)?.member.signal("STOP").await?;
         if !world.writes_resume(began).await {
             break;
         }
@@ -47,7 +42,7 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
 async fn freeze_any(world: &mut World, dice: &mut Dice) -> Result<()> {
     let chosen = any_member(world, dice)?;
     world.step(format!("freeze {chosen}"));
-    world.cluster.member(chosen)?.freeze().await?;
+    world.cluster.member(chosen)?.signal("STOP").await?;
     dice.wait(500..3000).await;
     thaw(world).await?;
     dice.wait(100..500).await;
@@ -56,34 +51,38 @@ async fn freeze_any(world: &mut World, dice: &mut Dice) -> Result<()> {
 
 fn any_member(world: &mut World, dice: &mut Dice) -> Result<Who> {
     let members: Vec<_> = world.cluster.members().map(|member| member.who).collect();
-    let chosen = members.get(dice.of(members.len()));
+    let chosen = members.get(dice.below(members.len()));
     chosen.copied().context("there are no processes")
+}
+
+async fn restart_engine(world: &World, number: usize, downtime: Duration) -> Result<()> {
+    world.findings.count("engine_restarts", 1);
+    let restarted = world.fleet.restart(number, downtime).await;
+    restarted.with_context(|| format!("restart engine {number}"))
 }
 
 async fn thaw(world: &mut World) -> Result<()> {
     world.step("thaw");
     for member in world.cluster.members() {
-        member.thaw().await?;
+        member.signal("CONT").await?;
     }
     Ok(())
 }
 
-/// Every process's clock jumps, by hours, back or forth, each its own way; engines
-/// restart meanwhile. The machine's own clock, and timeouts, are as they were.
+/// Processes' wall clocks jump by hours in either direction while engines restart. The machine's
+/// clock and timeouts are not affected.
 pub(super) async fn clock_jump(world: &mut World, dice: &mut Dice) -> Result<()> {
     for _ in 0..3 {
         let chosen = any_member(world, dice)?;
-        let hours = dice.of(9) as i64 - 4;
+        let hours = dice.below(9) as i64 - 4;
         world.step(format!("set the clock of {chosen} by {hours} h"));
         let clock = world.cluster.member(chosen)?.clock();
         let clock = clock.context("no false clock")?;
         fs::write(clock, format!("{:+}", hours * 3600))?;
-        let engine = dice.of(world.fleet.restartable());
-        let down = dice.milliseconds(0..100);
-        world.restart_engine(engine, down).await?;
+        restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..100)).await?;
         dice.wait(200..600).await;
     }
-    // Some start with a false time, too.
+    // A process may also start with a wrong clock.
     let chosen = any_member(world, dice)?;
     world.step(format!("restart {chosen}"));
     let member = world.cluster.member(chosen)?;
@@ -94,39 +93,41 @@ pub(super) async fn clock_jump(world: &mut World, dice: &mut Dice) -> Result<()>
 /// SIGTERM and a new start for every process, under load.
 pub(super) async fn rolling_restart(world: &mut World, dice: &mut Dice) -> Result<()> {
     world.last_ack.begin_gap();
-    restart_all(world, dice, |_| {}).await?;
-    if world.cluster.settings.backend == Backend::Raft {
+    restart_all(world, dice, None).await?;
+    if world.backend() == Backend::Raft {
         world.measure_write_gap();
     }
     Ok(())
 }
 
-/// Ends every process, one at a time and in any order, and starts it again, changed. No call fails,
-/// and none is answered without an index.
+/// Restarts every process in random order, with `binary` if given. No call may fail or be answered
+/// without an index.
 pub(super) async fn restart_all(
     world: &mut World,
     dice: &mut Dice,
-    change: impl Fn(&mut Member),
+    binary: Option<&Path>,
 ) -> Result<()> {
-    // A Redis is restarted by its own means, and has no second one here.
-    let raft = world.cluster.settings.backend == Backend::Raft;
+    // Redis is left out: it has no replica here.
+    let raft = world.backend() == Backend::Raft;
     let members = world.cluster.members().map(|member| member.who);
     let mut order: Vec<_> = members
         .filter(|who| raft || !matches!(who, Who::Node(_)))
         .collect();
     dice.shuffle(&mut order);
-    let load = Load::start(&world.cluster.scorers, CALLERS, &world.findings)?;
+    let load = load::start(&world.cluster.scorers, &world.findings)?;
     dice.wait(200..400).await;
     for who in order {
-        world.check_ends();
+        world.check_exits();
         world.step(format!("stop {who}"));
         world.cluster.member(who)?.terminate().await?;
         world.step(format!("start {who}"));
         let member = world.cluster.member(who)?;
-        change(member);
+        if let Some(binary) = binary {
+            binary.clone_into(&mut member.program.binary);
+        }
         member.start_ready().await?;
         if matches!(who, Who::Node(_)) {
-            world.cluster.caught_up(LEVEL_LIMIT).await?;
+            world.cluster.caught_up(CATCH_UP_LIMIT).await?;
         }
         dice.wait(100..300).await;
     }
@@ -134,17 +135,13 @@ pub(super) async fn restart_all(
     Ok(())
 }
 
-/// Two ingestors on the same engines: each dies in its turn, engines restart
-/// meanwhile.
+/// One of two ingestors on the same engines dies while an engine restarts.
 pub(super) async fn active_active(world: &mut World, dice: &mut Dice) -> Result<()> {
     for _ in 0..2 {
-        let count = world.cluster.ingestors.len();
-        let chosen = dice.of(count);
+        let chosen = dice.below(world.cluster.ingestors.len());
         world.step(format!("kill ingestor {chosen}"));
         world.cluster.ingestors[chosen].kill().await?;
-        let engine = dice.of(world.fleet.restartable());
-        let down = dice.milliseconds(0..200);
-        world.restart_engine(engine, down).await?;
+        restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..200)).await?;
         dice.wait(100..400).await;
         world.step(format!("start ingestor {chosen}"));
         world.cluster.ingestors[chosen].start()?;
@@ -156,21 +153,19 @@ pub(super) async fn active_active(world: &mut World, dice: &mut Dice) -> Result<
     Ok(())
 }
 
-/// A scorer dies and starts with nothing. Its first ready answer is a full one.
+/// A scorer dies and starts empty. Its first answer after readiness must be complete.
 pub(super) async fn cold_start(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let chosen = dice.of(world.cluster.scorers.len());
+    let chosen = dice.below(world.cluster.scorers.len());
     world.step(format!("kill scorer {chosen}"));
     world.cluster.scorers[chosen].member.kill().await?;
     dice.wait(0..400).await;
-    let engine = dice.of(world.fleet.restartable());
-    let down = dice.milliseconds(0..100);
-    world.restart_engine(engine, down).await?;
+    restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..100)).await?;
     world.step(format!("start scorer {chosen}"));
     let scorer = &mut world.cluster.scorers[chosen];
     scorer.member.start_ready().await?;
     let port = scorer.grpc;
-    if world.cluster.settings.backend != Backend::Standalone {
-        let held = Client::new(port)?.anchored().await;
+    if world.backend() != Backend::Standalone {
+        let held = Client::new(port)?.anchor_blocks().await;
         if !matches!(held, Ok(ANCHOR_BLOCKS)) {
             let what =
                 format!("scorer {chosen} is ready, but says {held:?} of the anchor's prompt");
@@ -180,29 +175,26 @@ pub(super) async fn cold_start(world: &mut World, dice: &mut Dice) -> Result<()>
     Ok(())
 }
 
-/// Engines restart, some of them again before they were heard, some with their
-/// clocks set forward or back.
+/// Engines restart, some twice before any message arrives, some with their clocks set by an hour.
 pub(super) async fn engine_restarts(world: &mut World, dice: &mut Dice) -> Result<()> {
     for _ in 0..4 {
-        let engine = dice.of(world.fleet.restartable());
-        if dice.of(4) == 0 {
+        let engine = dice.below(ENGINES);
+        if dice.below(4) == 0 {
             let hours = if dice.coin() { 1.0 } else { -1.0 };
             world.step(format!("set the clock of engine {engine} by {hours} h"));
             world.fleet.engine(engine).await.clock_offset += hours * 3600.0;
         }
         world.step(format!("restart engine {engine}"));
-        let down = dice.milliseconds(0..300);
-        world.restart_engine(engine, down).await?;
+        restart_engine(world, engine, dice.milliseconds(0..300)).await?;
         dice.wait(0..400).await;
     }
     Ok(())
 }
 
-/// SIGKILL, and a start with an empty folder. The index is built anew from the
-/// engines' replays, and is complete again.
+/// Redis is killed and starts empty. The index must be rebuilt from the engines' replays.
 pub(super) async fn store_lost(world: &mut World, dice: &mut Dice) -> Result<()> {
     world.step("kill Redis and delete its data");
-    world.findings.history_is_lost();
+    world.findings.set_history_lost();
     let node = world.cluster.nodes.first_mut().context("no Redis")?;
     node.member.kill().await?;
     fs::remove_dir_all(&node.data)?;
@@ -211,18 +203,17 @@ pub(super) async fn store_lost(world: &mut World, dice: &mut Dice) -> Result<()>
     world.step("start Redis with nothing");
     let node = world.cluster.nodes.first_mut().context("no Redis")?;
     node.member.start_ready().await?;
-    // An engine that says nothing more cannot be missed: nobody asks Redis for it.
-    // With its next message it is.
-    world.fleet.speak().await?;
+    // Ingestors notice that the store lost an engine only with that engine's next message.
+    world.fleet.publish_everywhere().await?;
     dice.wait(500..1000).await;
     Ok(())
 }
 
-/// What engines send is dropped for a while, and so is what ingestors ask them. Ingestors that
-/// start meanwhile hear nothing either.
+/// Drops an engine's packets for a while, events and replays alike, also for an ingestor that
+/// restarts meanwhile.
 pub(super) async fn silent_engines(world: &mut World, dice: &mut Dice) -> Result<()> {
     for _ in 0..3 {
-        let engine = dice.of(world.fleet.restartable());
+        let engine = dice.below(ENGINES);
         world.step(format!("drop the packets of engine {engine}"));
         let standalone = world.cluster.ingestors.is_empty();
         let ingestor = if standalone {
@@ -245,11 +236,11 @@ pub(super) async fn silent_engines(world: &mut World, dice: &mut Dice) -> Result
     Ok(())
 }
 
-/// Some faults in a row; not all of them are over when the next begins.
+/// Three random faults. One may still last when the next begins.
 pub(super) async fn mixed(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let backend = world.cluster.settings.backend;
+    let backend = world.backend();
     for _ in 0..3 {
-        match dice.of(8) {
+        match dice.below(8) {
             0 if backend != Backend::Standalone => nodes::leader_kill(world, dice).await?,
             1 if backend != Backend::Standalone => nodes::power_loss(world, dice).await?,
             2 if backend == Backend::Raft => nodes::partition(world, dice).await?,
@@ -264,12 +255,12 @@ pub(super) async fn mixed(world: &mut World, dice: &mut Dice) -> Result<()> {
     Ok(())
 }
 
-/// Any process dies, and stays away until the end.
+/// Kills a random process. It stays down until the run's recovery.
 async fn kill_any(world: &mut World, dice: &mut Dice) -> Result<()> {
     let members = world.cluster.members();
     let up = members.filter(|member| member.is_up());
     let up: Vec<_> = up.map(|member| member.who).collect();
-    if let Some(chosen) = up.get(dice.of(up.len().max(1))) {
+    if let Some(chosen) = up.get(dice.below(up.len().max(1))) {
         world.step(format!("kill {chosen}, for now"));
         world.cluster.member(*chosen)?.kill().await?;
         dice.wait(200..600).await;

@@ -1,25 +1,22 @@
-//! The engine itself: prefix cache, scheduler and timing, as vLLM's V1 engine has
-//! them.
+//! Prefix cache, scheduler and timing of vLLM's V1 engine.
 //!
-//! Pure: no clock, no sockets, no randomness. Time comes in as a duration since
-//! any moment the caller likes and goes out as the duration of a step, so that a
-//! wall clock and a virtual clock drive the same code.
+//! No clock, no sockets, no randomness. The caller passes the time in and gets the duration of a
+//! step back, so a wall clock and a virtual clock drive the same code.
 
 mod cache;
 mod config;
 mod hash;
-mod outcome;
 pub(crate) mod pool;
 mod scheduler;
 mod sequence;
 mod timing;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use config::{ConfigError, EngineConfig, Generation};
 pub use hash::{Extras, Hasher, Link, Lora};
-pub use outcome::{CacheEvent, First, Generated, Load, StepOutcome, Stored, Totals};
 pub use sequence::{RequestId, Submission};
 pub use timing::Calibration;
 
@@ -32,39 +29,30 @@ pub struct Engine {
     calibration: Calibration,
     max_model_len: usize,
     max_waiting: usize,
-    /// Requests on their way to the scheduler, by the time of their arrival.
-    coming: BTreeMap<(Duration, u64), Sequence>,
+    /// Requests in their admission delay, by time of arrival at the scheduler.
+    arriving: BTreeMap<(Duration, u64), Sequence>,
     submitted: u64,
 }
 
-/// Why a request is not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// There is nothing to compute.
     #[error("the prompt is empty; give at least one token")]
     EmptyPrompt,
-    /// There is nothing to generate.
     #[error("the reply is empty; ask for at least one token")]
     EmptyReply,
-    /// Prompt and reply exceed the model's length.
     #[error(
         "prompt ({prompt}) and reply ({reply}) exceed max_model_len ({max_model_len}); shorten them"
     )]
     TooLong {
-        /// Tokens of the prompt.
         prompt: usize,
-        /// Tokens of the reply.
         reply: usize,
-        /// The limit.
         max_model_len: usize,
     },
-    /// Too many requests wait.
     #[error("{limit} requests wait already; try again later")]
     Full { limit: usize },
 }
 
 impl Engine {
-    /// An engine with an empty cache.
     pub fn new(config: &EngineConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         Ok(Self {
@@ -72,27 +60,26 @@ impl Engine {
             calibration: config.calibration,
             max_model_len: config.max_model_len,
             max_waiting: config.max_waiting,
-            coming: BTreeMap::new(),
+            arriving: BTreeMap::new(),
             submitted: 0,
         })
     }
 
-    /// Takes a request. It reaches the scheduler when its admission has passed.
+    /// The request reaches the scheduler after its [admission delay](Calibration::admission).
     pub fn submit(&mut self, now: Duration, submission: Submission) -> Result<(), SubmitError> {
         self.check(&submission)?;
         let arrival = now + self.calibration.admission(submission.prompt.len());
         self.submitted += 1;
         let sequence = Sequence::new(submission, now);
-        self.coming.insert((arrival, self.submitted), sequence);
+        self.arriving.insert((arrival, self.submitted), sequence);
         Ok(())
     }
 
-    /// Gives a request up, wherever it is; its blocks are free at once. False if it
-    /// is not there any more.
+    /// Removes a request and frees its blocks. False if the request is unknown.
     pub fn abort(&mut self, id: RequestId) -> bool {
-        let coming = self.coming.iter().find(|(_, sequence)| sequence.id == id);
-        if let Some(key) = coming.map(|(key, _)| *key) {
-            self.coming.remove(&key);
+        let arriving = self.arriving.iter().find(|(_, sequence)| sequence.id == id);
+        if let Some(key) = arriving.map(|(key, _)| *key) {
+            self.arriving.remove(&key);
             return true;
         }
         self.scheduler.abort(id)
@@ -101,41 +88,39 @@ impl Engine {
     /// Runs one step that begins now. `None` if there is nothing to do; then
     /// [`next_arrival`](Self::next_arrival) says when there will be.
     ///
-    /// The engine stands after the step at once: the caller lets `duration` pass
-    /// before it calls again.
+    /// The state advances to the end of the step at once. The caller lets `duration` pass before
+    /// the next call.
     pub fn step(&mut self, now: Duration) -> Option<StepOutcome> {
-        while let Some(entry) = self.coming.first_entry() {
+        while let Some(entry) = self.arriving.first_entry() {
             if entry.key().0 > now {
                 break;
             }
-            self.scheduler.enqueue(entry.remove());
+            self.scheduler.waiting.push_back(entry.remove());
         }
         let mut outcome = self.scheduler.step(now, &self.calibration)?;
-        outcome.load.waiting += self.coming.len();
+        outcome.load.waiting += self.arriving.len();
         Some(outcome)
     }
 
-    /// When the first of the requests on their way arrives.
+    /// When the next submitted request reaches the scheduler.
     pub fn next_arrival(&self) -> Option<Duration> {
-        self.coming.first_key_value().map(|((at, _), _)| *at)
+        self.arriving.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Forgets all prefixes, unless blocks are in use; then false. The event comes
-    /// with the next step, as in vLLM.
+    /// Clears the prefix cache, or returns false if blocks are in use. The event comes with the
+    /// next step, as in vLLM.
     pub fn reset_prefix_cache(&mut self) -> bool {
-        self.scheduler.reset_prefix_cache()
+        self.scheduler.cache.reset()
     }
 
-    /// How busy it is between steps.
     pub fn load(&self) -> Load {
         let mut load = self.scheduler.load();
-        load.waiting += self.coming.len();
+        load.waiting += self.arriving.len();
         load
     }
 
-    /// What it has done so far.
     pub fn totals(&self) -> Totals {
-        self.scheduler.totals()
+        self.scheduler.totals
     }
 
     fn check(&self, submission: &Submission) -> Result<(), SubmitError> {
@@ -160,4 +145,81 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// The results of a step. They take effect once `duration` has passed.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StepOutcome {
+    pub duration: Duration,
+    /// At most one per request.
+    pub tokens: Vec<Generated>,
+    /// What changed in the cache, in order.
+    pub events: Vec<CacheEvent>,
+    /// The load during the step.
+    pub load: Load,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Generated {
+    pub id: RequestId,
+    pub token: u32,
+    /// Set on a request's first token.
+    pub first: Option<First>,
+    pub last: bool,
+}
+
+/// What is known of a request when it has its first token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct First {
+    /// Prompt tokens found in the cache.
+    pub cached_tokens: usize,
+    /// Time to first token.
+    pub after: Duration,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Load {
+    pub running: usize,
+    /// Includes requests in their admission delay.
+    pub waiting: usize,
+    /// Share of the cache in use by running requests, 0 to 1.
+    pub kv_usage: f64,
+}
+
+/// Counts since the engine began.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// Tokens looked up in the cache.
+    pub prefix_queries: u64,
+    /// Tokens found in the cache.
+    pub prefix_hits: u64,
+    /// Running requests that had to give up their blocks.
+    pub preemptions: u64,
+    /// Prompt tokens of requests that got their first token.
+    pub prompt_tokens: u64,
+    pub generated_tokens: u64,
+}
+
+/// One event, in the order in which vLLM queues them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CacheEvent {
+    /// A run of blocks became full.
+    Stored(Stored),
+    /// A block was evicted.
+    Removed(Link),
+    /// Nothing is cached any more.
+    Cleared,
+}
+
+/// A run of blocks of one prompt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stored {
+    /// One per block, in order.
+    pub links: Vec<Link>,
+    /// The block before the run; none at a prompt's start.
+    pub parent: Option<Link>,
+    /// The tokens of the whole run.
+    pub tokens: Vec<u32>,
+    /// What was hashed beside the tokens.
+    pub extras: Arc<Extras>,
 }

@@ -1,4 +1,4 @@
-//! What an engine is.
+//! An engine's configuration.
 
 use super::timing::Calibration;
 
@@ -19,7 +19,7 @@ pub enum Generation {
 }
 
 impl Generation {
-    /// The version that `/version` tells.
+    /// The answer of `/version`.
     pub fn version(self) -> &'static str {
         match self {
             Self::V0_10 => "0.10.1.1",
@@ -28,7 +28,7 @@ impl Generation {
     }
 }
 
-/// How one engine is set up; vLLM's names and defaults.
+/// Names and defaults are vLLM's.
 #[derive(Debug, Clone)]
 pub struct EngineConfig {
     /// Tokens per block (`--block-size`).
@@ -45,11 +45,9 @@ pub struct EngineConfig {
     pub max_num_batched_tokens: usize,
     /// Requests that may wait. vLLM has no such limit; a simulation needs one.
     pub max_waiting: usize,
-    /// Which vLLM it is like.
     pub generation: Generation,
     /// `PYTHONHASHSEED`.
     pub hash_seed: String,
-    /// How fast it is.
     pub calibration: Calibration,
 }
 
@@ -70,33 +68,21 @@ impl Default for EngineConfig {
     }
 }
 
-/// Why there is no such engine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// A number that must not be 0.
     #[error("{field} is 0; give at least 1")]
     Zero { field: &'static str },
-    /// More blocks than can be numbered.
     #[error("kv_tokens / block_size is {blocks} blocks; at most 4294967295 can be simulated")]
-    TooManyBlocks {
-        /// How many.
-        blocks: usize,
-    },
-    /// A single request would not fit.
+    TooManyBlocks { blocks: usize },
     #[error(
         "max_model_len ({max_model_len}) does not fit the cache: kv_tokens less one block that is \
          never used leaves {room} tokens"
     )]
-    ModelTooLong {
-        /// The longest request.
-        max_model_len: usize,
-        /// What the cache has room for.
-        room: usize,
-    },
+    ModelTooLong { max_model_len: usize, room: usize },
 }
 
 impl EngineConfig {
-    /// Blocks of the cache, the unused one among them.
+    /// Blocks of the cache, including the one that is never used.
     pub fn blocks(&self) -> usize {
         self.kv_tokens / self.block_size.max(1)
     }

@@ -10,7 +10,6 @@ use super::config::Generation;
 /// What is hashed beside the tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Extras {
-    /// The adapter.
     pub lora: Option<Lora>,
     /// The request's `cache_salt`; part of the first block only.
     pub salt: Option<String>,
@@ -27,12 +26,12 @@ pub struct Lora {
     pub path: String,
 }
 
-/// A link of the chain. 64-bit links stand in the last eight bytes.
+/// A block hash. A 64-bit hash occupies the last eight bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Link([u8; 32]);
 
 impl Link {
-    /// The number that stands for it in events.
+    /// The hash as events carry it.
     pub fn published(&self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.0;
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
@@ -47,7 +46,6 @@ impl From<u64> for Link {
     }
 }
 
-/// The rules of one engine, with the chain's root.
 #[derive(Debug, Clone)]
 pub struct Hasher {
     generation: Generation,

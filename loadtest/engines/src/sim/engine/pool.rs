@@ -10,7 +10,7 @@ use super::hash::Link;
 /// A physical block's number.
 pub(crate) type BlockId = u32;
 
-/// Stands for both ends of the free queue; vLLM keeps its block 0 out of use, too.
+/// The sentinel of the circular free queue. vLLM does not use its block 0 either.
 const END: BlockId = 0;
 
 /// All blocks of one engine.
@@ -23,7 +23,7 @@ pub(crate) struct Pool {
     free: usize,
     /// Blocks that hold no prefix go to the front of the queue, not to its end.
     takes_empty_first: bool,
-    /// Several blocks may hold the same prefix; the one that has it longest counts.
+    /// Several blocks may hold the same prefix. Lookups return the oldest.
     cached: HashMap<Link, SmallVec<[BlockId; 2]>>,
 }
 
@@ -52,7 +52,6 @@ impl Pool {
         pool
     }
 
-    /// Blocks that can be taken.
     pub(crate) fn free(&self) -> usize {
         self.free
     }
@@ -62,22 +61,20 @@ impl Pool {
         self.blocks.len() - 1
     }
 
-    /// Prefixes that can be found.
+    /// The number of cached prefixes.
     pub(crate) fn cached(&self) -> usize {
         self.cached.len()
     }
 
-    /// The block that holds this prefix.
     pub(crate) fn find(&self, link: &Link) -> Option<BlockId> {
         self.cached.get(link).map(|copies| copies[0])
     }
 
-    /// Whether nobody uses it.
     pub(crate) fn is_free(&self, id: BlockId) -> bool {
         self.block(id).users == 0
     }
 
-    /// One more user of a block that was found.
+    /// Adds a user to a cached block.
     pub(crate) fn share(&mut self, id: BlockId) {
         if self.is_free(id) {
             self.unlink(id);
@@ -85,8 +82,7 @@ impl Pool {
         self.block_mut(id).users += 1;
     }
 
-    /// Takes the block that was free for longest. Gives the prefix that is lost
-    /// with it. `None` if no block is free.
+    /// Takes the front of the free queue. Also returns the hash that this evicts.
     pub(crate) fn take(&mut self) -> Option<(BlockId, Option<Link>)> {
         let id = self.block(END).after;
         if id == END {
@@ -95,20 +91,20 @@ impl Pool {
         self.unlink(id);
         let block = self.block_mut(id);
         block.users = 1;
-        let lost = block.link.take();
-        if let Some(link) = &lost {
-            self.forget(id, link);
+        let evicted = block.link.take();
+        if let Some(link) = &evicted {
+            self.unregister(id, link);
         }
-        Some((id, lost))
+        Some((id, evicted))
     }
 
-    /// Says what a block in use holds from now on.
-    pub(crate) fn keep(&mut self, id: BlockId, link: Link) {
+    /// Makes a block findable by this hash.
+    pub(crate) fn register(&mut self, id: BlockId, link: Link) {
         self.block_mut(id).link = Some(link);
         self.cached.entry(link).or_default().push(id);
     }
 
-    /// One user less for each. The order is that in which they are taken again.
+    /// Removes a user from each block. Freed blocks are reused in this order.
     pub(crate) fn release(&mut self, ids: impl Iterator<Item = BlockId>) {
         let front = self.block(END).after;
         for id in ids {
@@ -123,8 +119,7 @@ impl Pool {
         }
     }
 
-    /// Nothing can be found any more. False, and nothing changes, if blocks are in
-    /// use.
+    /// Drops all cached prefixes, or returns false if blocks are in use.
     pub(crate) fn clear(&mut self) -> bool {
         if self.free != self.usable() {
             return false;
@@ -136,7 +131,7 @@ impl Pool {
         true
     }
 
-    fn forget(&mut self, id: BlockId, link: &Link) {
+    fn unregister(&mut self, id: BlockId, link: &Link) {
         if let Some(copies) = self.cached.get_mut(link) {
             copies.retain(|copy| *copy != id);
             if copies.is_empty() {

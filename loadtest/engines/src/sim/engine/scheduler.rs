@@ -1,24 +1,24 @@
-//! Continuous batching: who computes how many tokens in a step.
+//! Continuous batching: how many tokens each sequence computes in a step.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::cache::Cache;
 use super::config::EngineConfig;
-use super::outcome::{First, Generated, Load, StepOutcome, Totals};
 use super::sequence::{RequestId, Sequence};
 use super::timing::{Calibration, Work};
+use super::{First, Generated, Load, StepOutcome, Totals};
 
 /// First come, first served; running requests before waiting ones.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
-    cache: Cache,
+    pub(super) cache: Cache,
     max_num_seqs: usize,
     max_loras: usize,
     max_num_batched_tokens: usize,
-    waiting: VecDeque<Sequence>,
+    pub(super) waiting: VecDeque<Sequence>,
     running: Vec<Sequence>,
-    totals: Totals,
+    pub(super) totals: Totals,
 }
 
 /// The step that is being put together.
@@ -26,7 +26,7 @@ pub(crate) struct Scheduler {
 struct Plan {
     work: Work,
     budget: usize,
-    /// Tokens that the running sequence in the same place computes.
+    /// Tokens to compute, by index into the running sequences.
     scheduled: Vec<usize>,
     preempted: bool,
 }
@@ -44,22 +44,14 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn enqueue(&mut self, sequence: Sequence) {
-        self.waiting.push_back(sequence);
-    }
-
     pub(crate) fn abort(&mut self, id: RequestId) -> bool {
-        if let Some(place) = self.running.iter().position(|sequence| sequence.id == id) {
-            let mut sequence = self.running.remove(place);
+        if let Some(index) = self.running.iter().position(|sequence| sequence.id == id) {
+            let mut sequence = self.running.remove(index);
             self.cache.free(&mut sequence);
             return true;
         }
-        let place = self.waiting.iter().position(|sequence| sequence.id == id);
-        place.is_some_and(|place| self.waiting.remove(place).is_some())
-    }
-
-    pub(crate) fn reset_prefix_cache(&mut self) -> bool {
-        self.cache.reset()
+        let index = self.waiting.iter().position(|sequence| sequence.id == id);
+        index.is_some_and(|index| self.waiting.remove(index).is_some())
     }
 
     pub(crate) fn load(&self) -> Load {
@@ -70,11 +62,7 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn totals(&self) -> Totals {
-        self.totals
-    }
-
-    /// `None` if nobody runs or waits.
+    /// `None` without running or waiting sequences.
     pub(crate) fn step(&mut self, now: Duration, calibration: &Calibration) -> Option<StepOutcome> {
         if self.running.is_empty() && self.waiting.is_empty() {
             return None;
@@ -100,27 +88,26 @@ impl Scheduler {
 
     fn schedule_running(&mut self, plan: &mut Plan) {
         while plan.scheduled.len() < self.running.len() && plan.budget > 0 {
-            let place = plan.scheduled.len();
-            let sequence = &self.running[place];
+            let index = plan.scheduled.len();
+            let sequence = &self.running[index];
             let tokens = (sequence.tokens.len() - sequence.computed).min(plan.budget);
-            if !self.make_room(place, tokens, plan) {
+            if !self.make_room(index, tokens, plan) {
                 return;
             }
-            plan.add(&self.running[place], tokens);
+            plan.add(&self.running[index], tokens);
         }
     }
 
-    /// Room for tokens of a running sequence. Without enough free blocks, the
-    /// sequence that came last gives up its own and waits again; if that is the one
-    /// itself, false.
-    fn make_room(&mut self, place: usize, tokens: usize, plan: &mut Plan) -> bool {
-        while !self.cache.allocate(&mut self.running[place], &[], tokens) {
-            let mut last = self.running.pop().expect("the one at this place");
+    /// Allocates blocks for a running sequence, and preempts the newest sequences until enough are
+    /// free. False if the sequence itself was preempted.
+    fn make_room(&mut self, index: usize, tokens: usize, plan: &mut Plan) -> bool {
+        while !self.cache.allocate(&mut self.running[index], &[], tokens) {
+            let mut last = self.running.pop().expect("the one at this index");
             self.cache.free(&mut last);
             self.waiting.push_front(last);
             self.totals.preemptions += 1;
             plan.preempted = true;
-            if self.running.len() == place {
+            if self.running.len() == index {
                 return false;
             }
         }
@@ -138,7 +125,7 @@ impl Scheduler {
                 continue;
             }
             let found = self.cache.find(&mut sequence);
-            let cached = found.len() * self.cache.block_size();
+            let cached = found.len() * self.cache.block_size;
             let tokens = (sequence.tokens.len() - cached).min(plan.budget);
             if !self.cache.allocate(&mut sequence, &found, tokens) {
                 self.waiting.push_front(sequence);
@@ -157,7 +144,7 @@ impl Scheduler {
         self.waiting = without_slot;
     }
 
-    /// Requests whose adapter would be one too many wait, and others go before them.
+    /// A request whose adapter would exceed `max_loras` waits, and later requests overtake it.
     fn has_adapter_slot(&self, sequence: &Sequence) -> bool {
         let Some(adapter) = sequence.adapter().filter(|_| self.max_loras > 0) else {
             return true;
@@ -166,8 +153,8 @@ impl Scheduler {
         running.len() < self.max_loras || running.contains(&adapter)
     }
 
-    /// The step has passed: what was scheduled is computed, sequences without
-    /// anything left to compute generate a token, and finished ones go.
+    /// Completes the step. Fully computed sequences generate a token, and finished ones are
+    /// removed.
     fn finish(&mut self, scheduled: &[usize], end: Duration) -> Vec<Generated> {
         let mut generated = Vec::new();
         for (sequence, tokens) in self.running.iter_mut().zip(scheduled) {

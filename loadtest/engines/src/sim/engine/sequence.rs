@@ -6,20 +6,15 @@ use std::time::Duration;
 use super::hash::{Extras, Hasher, Link};
 use super::pool::BlockId;
 
-/// A request's number, given by who submits it.
+/// Chosen by the caller, and unique among the requests in flight.
 pub type RequestId = u64;
 
-/// What is asked of the engine.
 #[derive(Debug, Clone)]
 pub struct Submission {
-    /// Any number that no request in flight has.
     pub id: RequestId,
-    /// The prompt's token ids.
     pub prompt: Vec<u32>,
-    /// What will be generated, token by token: a simulated engine has no model that
-    /// could decide it.
+    /// The tokens to generate: a simulated engine has no model to choose them.
     pub reply: Vec<u32>,
-    /// What is hashed beside the tokens.
     pub extras: Extras,
 }
 
@@ -30,16 +25,15 @@ pub(crate) struct Sequence {
     pub(crate) tokens: Vec<u32>,
     pub(crate) prompt_tokens: usize,
     reply: Vec<u32>,
-    extras: Arc<Extras>,
+    pub(crate) extras: Arc<Extras>,
     /// One per full block of `tokens`.
     pub(crate) links: Vec<Link>,
-    /// The blocks that it uses.
     pub(crate) blocks: Vec<BlockId>,
-    /// How many of its blocks can be found by others.
-    pub(crate) kept: usize,
+    /// How many of `blocks` are in the prefix cache.
+    pub(crate) registered: usize,
     /// Tokens whose KV is there.
     pub(crate) computed: usize,
-    /// Of the prompt, found in the cache when it was first scheduled.
+    /// Prompt tokens found in the cache when the sequence was first scheduled.
     pub(crate) cached_tokens: Option<usize>,
     pub(crate) submitted: Duration,
 }
@@ -54,18 +48,13 @@ impl Sequence {
             extras: Arc::new(submission.extras),
             links: Vec::new(),
             blocks: Vec::new(),
-            kept: 0,
+            registered: 0,
             computed: 0,
             cached_tokens: None,
             submitted,
         }
     }
 
-    pub(crate) fn extras(&self) -> Arc<Extras> {
-        Arc::clone(&self.extras)
-    }
-
-    /// The number of its adapter.
     pub(crate) fn adapter(&self) -> Option<u32> {
         self.extras.lora.as_ref().map(|lora| lora.id)
     }

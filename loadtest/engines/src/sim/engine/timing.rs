@@ -5,13 +5,13 @@ use std::time::Duration;
 /// What a step costs, in seconds. Linear in all of them together.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Calibration {
-    /// Of a request before the engine sees it, whatever its length: HTTP, queues
-    /// between processes, the way back of its first token.
+    /// Per request, before the scheduler: HTTP, queues between processes, return of the first
+    /// token.
     pub request: f64,
-    /// Of a request before the engine sees it, per prompt token: template,
-    /// tokenising, block hashes. Does not occupy the engine.
+    /// Per prompt token, before the scheduler: template, tokenising, block hashes. Does not occupy
+    /// the engine.
     pub request_per_token: f64,
-    /// Of every step: scheduling, kernel launches, reading the weights.
+    /// Per step: scheduling, kernel launches, reading the weights.
     pub step: f64,
     /// Per prompt token computed.
     pub prefill: f64,
@@ -49,18 +49,18 @@ impl Calibration {
         decode_context: 60.0e-9,
     };
 
-    /// How long a request is on its way to the engine.
+    /// The delay between a request's submission and its arrival at the scheduler.
     pub fn admission(&self, prompt_tokens: usize) -> Duration {
-        seconds(self.request + self.request_per_token * number(prompt_tokens))
+        seconds(self.request + self.request_per_token * prompt_tokens as f64)
     }
 
     pub(crate) fn step(&self, work: &Work) -> Duration {
         seconds(
             self.step
-                + self.prefill * number(work.prefill)
+                + self.prefill * work.prefill as f64
                 + self.prefill_attention * work.prefill_attention
-                + self.decode * number(work.decodes)
-                + self.decode_context * number(work.decode_context),
+                + self.decode * work.decodes as f64
+                + self.decode_context * work.decode_context as f64,
         )
     }
 }
@@ -76,13 +76,13 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// So many tokens of a prompt, after so many that are there.
+    /// Adds `tokens` of a prompt that follow `context` computed ones.
     pub(crate) fn prefill(&mut self, tokens: usize, context: usize) {
         self.prefill += tokens;
-        self.prefill_attention += number(tokens) * (number(context) + number(tokens) / 2.0);
+        self.prefill_attention += tokens as f64 * (context as f64 + tokens as f64 / 2.0);
     }
 
-    /// One generated token, after so many that are there.
+    /// Adds one generated token that follows `context` computed ones.
     pub(crate) fn decode(&mut self, context: usize) {
         self.decodes += 1;
         self.decode_context += context;
@@ -91,9 +91,4 @@ impl Work {
 
 fn seconds(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds.max(0.0))
-}
-
-#[expect(clippy::cast_precision_loss, reason = "counts of tokens")]
-fn number(count: usize) -> f64 {
-    count as f64
 }

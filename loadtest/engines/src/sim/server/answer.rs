@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -11,77 +11,63 @@ use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 
-use super::body::{self, Asked, Kind, Prompt};
+use super::body::{self, Api, Params, Prompt};
 use super::driver::Command;
-use super::ongoing::{Cut, Ongoing};
-use super::outbox::Outbox;
+use super::ongoing::{Cut, Ongoing, Outbox};
 use super::render;
-use super::reply::Reply;
 use super::shared::Shared;
+use super::tokens::Reply;
 use crate::sim::engine::{Extras, Submission};
 
-/// Long enough for what was written to be on its way.
+/// The time that written bytes get to leave before a connection is cut.
 const FLUSH: Duration = Duration::from_millis(5);
 
-/// A request that is not taken.
-struct Refused {
+pub(crate) struct Refused {
     status: StatusCode,
     kind: &'static str,
     message: String,
 }
 
-/// Answers a request for words.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
-    kind: Kind,
+    api: Api,
     headers: &HeaderMap,
     body: Bytes,
 ) -> Response {
-    let header = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
-    let body = (header("content-encoding"), body);
-    match begin(shared, kind, header("x-request-id"), body).await {
-        Ok(ongoing) if ongoing.asked.stream => streamed(ongoing),
+    match begin(shared, api, headers, body).await {
+        Ok(ongoing) if ongoing.params.stream == Some(true) => streamed(ongoing),
         Ok(ongoing) => whole(ongoing).await,
         Err(refused) => refused.into_response(),
     }
 }
 
-/// vLLM's answer to a request that it cannot read.
-pub(crate) fn bad_request(message: &str) -> Response {
-    Refused::bad_request(message.to_owned()).into_response()
-}
-
-pub(crate) fn unix_seconds() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
-}
-
 async fn begin(
     shared: Arc<Shared>,
-    kind: Kind,
-    request_id: Option<String>,
-    body: (Option<String>, Bytes),
+    api: Api,
+    headers: &HeaderMap,
+    body: Bytes,
 ) -> Result<Ongoing, Refused> {
     let began = Instant::now();
-    let (asked, prompt) = read(&shared, kind, body).await?;
-    let extras = check(&shared, &asked, &prompt)?;
-    let reply = Reply::new(&shared.config, &asked, &prompt);
+    let header = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
+    let (params, prompt) = read(&shared, api, header("content-encoding"), body).await?;
+    let extras = check(&shared, &params, &prompt)?;
+    let reply = Reply::new(&shared.config, &params, &prompt);
     let number = shared.next_request();
-    let id = match kind {
-        Kind::Chat => format!("chatcmpl-{number}"),
-        Kind::Completion => format!("cmpl-{number}"),
-        Kind::Messages => format!("msg_{number}"),
-        Kind::Responses => format!("resp_{number}"),
+    let id = match api {
+        Api::Chat => format!("chatcmpl-{number}"),
+        Api::Completion => format!("cmpl-{number}"),
+        Api::Messages => format!("msg_{number}"),
+        Api::Responses => format!("resp_{number}"),
     };
     let outbox = Arc::new(Outbox::default());
     let ongoing = Ongoing {
-        request_id: request_id.unwrap_or_else(|| id.clone()),
+        request_id: header("x-request-id").unwrap_or_else(|| id.clone()),
         id,
-        prompt_ids: asked.return_token_ids.then(|| prompt.clone()),
+        prompt_ids: (params.return_token_ids == Some(true)).then(|| prompt.clone()),
         prompt_tokens: prompt.len(),
         outbox: Arc::clone(&outbox),
-        kind,
-        asked,
+        api,
+        params,
         reply,
         began,
         shared,
@@ -102,33 +88,33 @@ async fn begin(
     Ok(ongoing)
 }
 
-/// Parsing and tokenising long bodies would hold up other connections.
+/// Runs on a blocking thread: parsing and tokenising a long body would stall other connections.
 async fn read(
     shared: &Arc<Shared>,
-    kind: Kind,
-    (coding, body): (Option<String>, Bytes),
-) -> Result<(Asked, Vec<u32>), Refused> {
+    api: Api,
+    coding: Option<String>,
+    body: Bytes,
+) -> Result<(Params, Vec<u32>), Refused> {
     let tokenizer = Arc::clone(&shared.config.tokenizer);
-    let most = shared.config.body_bytes as u64;
+    let limit = shared.config.body_bytes as u64;
     let read = tokio::task::spawn_blocking(move || {
-        let mut asked = match coding {
-            Some(coding) => body::read(kind, &body::inflated(&coding, &body, most)?)?,
-            None => body::read(kind, &body)?,
+        let (params, prompt) = match coding {
+            Some(coding) => body::read(api, &body::decompress(&coding, &body, limit)?)?,
+            None => body::read(api, &body)?,
         };
-        let empty = Prompt::TokenIds(Vec::new());
-        let ids = match std::mem::replace(&mut asked.prompt, empty) {
+        let ids = match prompt {
             Prompt::TokenIds(ids) => ids,
             Prompt::Text(text) => tokenizer.encode(&text)?,
         };
-        anyhow::Ok((asked, ids))
+        anyhow::Ok((params, ids))
     });
     let read = read.await.map_err(anyhow::Error::from).flatten();
     read.map_err(|error| Refused::bad_request(format!("{error:#}")))
 }
 
-fn check(shared: &Shared, asked: &Asked, prompt: &[u32]) -> Result<Extras, Refused> {
+fn check(shared: &Shared, params: &Params, prompt: &[u32]) -> Result<Extras, Refused> {
     let config = &shared.config;
-    let model = asked.model.as_deref().unwrap_or_default();
+    let model = params.model.as_deref().unwrap_or_default();
     let lora = config.loras.iter().find(|lora| lora.name == model);
     if lora.is_none() && !model.is_empty() && !config.models.iter().any(|known| known == model) {
         return Err(Refused {
@@ -141,7 +127,7 @@ fn check(shared: &Shared, asked: &Asked, prompt: &[u32]) -> Result<Extras, Refus
         return Err(Refused::bad_request("prompt: is empty".to_owned()));
     }
     let longest = config.engine.max_model_len;
-    let wanted = prompt.len() + asked.max_tokens.unwrap_or(1);
+    let wanted = prompt.len() + params.max_tokens().unwrap_or(1);
     if wanted > longest {
         return Err(Refused::bad_request(format!(
             "This model's maximum context length is {longest} tokens. However, you requested \
@@ -150,28 +136,28 @@ fn check(shared: &Shared, asked: &Asked, prompt: &[u32]) -> Result<Extras, Refus
             prompt.len()
         )));
     }
-    if shared.with_state(|state| state.load.waiting) >= config.engine.max_waiting {
+    if shared.state().load.waiting >= config.engine.max_waiting {
         return Err(Refused::unavailable("too many requests wait"));
     }
     Ok(Extras {
         lora: lora.cloned(),
-        salt: asked.salt.clone(),
+        salt: params.cache_salt.clone().filter(|salt| !salt.is_empty()),
     })
 }
 
 async fn whole(ongoing: Ongoing) -> Response {
     let mut ready = 0;
     while ready < ongoing.reply.length() {
-        match ongoing.beyond(ready).await {
+        match ongoing.wait_beyond(ready).await {
             Ok(more) => ready = more,
-            Err(Cut) => return half(&ongoing, ready),
+            Err(Cut) => return truncated(&ongoing, ready),
         }
     }
     Json(render::whole(&ongoing)).into_response()
 }
 
-/// The beginning of an answer, and then nothing more.
-fn half(ongoing: &Ongoing, ready: usize) -> Response {
+/// The beginning of a response, after which the connection is cut.
+fn truncated(ongoing: &Ongoing, ready: usize) -> Response {
     let text = ongoing.reply.text(0..ready);
     let begun = format!("{{\"id\":\"{}\",\"text\":\"{text}", ongoing.id);
     let begun = stream::iter([Ok(begun.into_bytes())]);
@@ -185,7 +171,7 @@ fn streamed(ongoing: Ongoing) -> Response {
         let Some((ongoing, sent)) = state else {
             return Ok::<_, io::Error>(None);
         };
-        let Ok(ready) = ongoing.beyond(sent).await else {
+        let Ok(ready) = ongoing.wait_beyond(sent).await else {
             return Err(cut().await);
         };
         let chunk = render::chunks(&ongoing, sent..ready);
@@ -196,15 +182,14 @@ fn streamed(ongoing: Ongoing) -> Response {
     (kind, Body::from_stream(events)).into_response()
 }
 
-/// What ends a connection without an end. Whatever came before it is sent first:
-/// a server that never waits would throw it away.
+/// The error that cuts a connection. Without the pause the server would discard buffered bytes.
 async fn cut() -> io::Error {
     tokio::time::sleep(FLUSH).await;
     io::Error::new(io::ErrorKind::ConnectionAborted, "the engine died")
 }
 
 impl Refused {
-    fn bad_request(message: String) -> Self {
+    pub(crate) fn bad_request(message: String) -> Self {
         Self {
             status: StatusCode::BAD_REQUEST,
             kind: "BadRequestError",

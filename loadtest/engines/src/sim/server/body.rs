@@ -1,18 +1,17 @@
-//! What a client asks for, read as vLLM reads it.
+//! Request bodies, read as vLLM reads them.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 use serde_json::Value;
 
 use super::{messages, responses};
 
-/// Which interface a request came in by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum Api {
     /// `/v1/chat/completions`
     Chat,
     /// `/v1/completions`
@@ -23,52 +22,45 @@ pub(crate) enum Kind {
     Responses,
 }
 
-/// A request that can be served.
-#[derive(Debug)]
-pub(crate) struct Asked {
-    /// The engine's own where none is named.
-    pub(crate) model: Option<String>,
-    pub(crate) prompt: Prompt,
-    pub(crate) max_tokens: Option<usize>,
-    pub(crate) ignore_end: bool,
-    pub(crate) salt: Option<String>,
-    pub(crate) stream: bool,
-    pub(crate) include_usage: bool,
-    pub(crate) return_token_ids: bool,
-}
-
-/// What the reply is to follow.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Prompt {
     Text(String),
     TokenIds(Vec<u32>),
 }
 
+/// The fields that all APIs share.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Common {
-    model: Option<String>,
+pub(crate) struct Params {
+    /// `None` or empty: the engine's own.
+    pub(crate) model: Option<String>,
     max_tokens: Option<usize>,
     #[serde(alias = "max_output_tokens")]
     max_completion_tokens: Option<usize>,
-    ignore_eos: bool,
-    cache_salt: Option<String>,
-    stream: Option<bool>,
-    stream_options: Option<StreamOptions>,
+    pub(crate) ignore_eos: bool,
+    pub(crate) cache_salt: Option<String>,
+    pub(crate) stream: Option<bool>,
+    pub(crate) stream_options: Option<StreamOptions>,
     n: Option<u32>,
-    return_token_ids: Option<bool>,
+    pub(crate) return_token_ids: Option<bool>,
 }
 
-#[derive(Deserialize)]
-struct StreamOptions {
+impl Params {
+    pub(crate) fn max_tokens(&self) -> Option<usize> {
+        self.max_completion_tokens.or(self.max_tokens)
+    }
+}
+
+#[derive(Clone, Copy, Deserialize)]
+pub(crate) struct StreamOptions {
     #[serde(default)]
-    include_usage: bool,
+    pub(crate) include_usage: bool,
 }
 
 #[derive(Deserialize)]
 struct ChatBody {
     #[serde(flatten)]
-    common: Common,
+    params: Params,
     messages: Vec<Message>,
     add_generation_prompt: Option<bool>,
 }
@@ -76,14 +68,14 @@ struct ChatBody {
 #[derive(Deserialize)]
 struct CompletionBody {
     #[serde(flatten)]
-    common: Common,
+    params: Params,
     prompt: CompletionPrompt,
 }
 
 #[derive(Deserialize)]
 struct MessagesBody {
     #[serde(flatten)]
-    common: Common,
+    params: Params,
     #[serde(default)]
     system: Value,
     messages: Vec<Value>,
@@ -92,12 +84,11 @@ struct MessagesBody {
 #[derive(Deserialize)]
 struct ResponsesBody {
     #[serde(flatten)]
-    common: Common,
+    params: Params,
     instructions: Option<String>,
     input: Value,
 }
 
-/// One message as the template gets it.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct Message {
     pub(super) role: String,
@@ -114,16 +105,15 @@ enum CompletionPrompt {
     Lists(Vec<Vec<u32>>),
 }
 
-/// A body as its client wrote it, at most so many bytes. vLLM reads compressed ones with
-/// a middleware.
-pub(crate) fn inflated(coding: &str, body: &[u8], most: u64) -> Result<Vec<u8>> {
+/// Decompresses at most `limit` bytes. vLLM does this in a middleware.
+pub(crate) fn decompress(coding: &str, body: &[u8], limit: u64) -> Result<Vec<u8>> {
     let coded: Box<dyn Read + '_> = match coding {
         "gzip" => Box::new(flate2::read::GzDecoder::new(body)),
         "zstd" => Box::new(zstd::Decoder::new(body)?),
         _ => Box::new(body),
     };
     let mut plain = Vec::new();
-    coded.take(most).read_to_end(&mut plain)?;
+    coded.take(limit).read_to_end(&mut plain)?;
     Ok(plain)
 }
 
@@ -131,39 +121,50 @@ fn parsed<'b, B: Deserialize<'b>>(body: &'b [u8]) -> Result<B> {
     serde_json::from_slice(body).context("body")
 }
 
-pub(crate) fn read(kind: Kind, body: &[u8]) -> Result<Asked> {
-    match kind {
-        Kind::Chat => {
+pub(crate) fn read(api: Api, body: &[u8]) -> Result<(Params, Prompt)> {
+    let (params, prompt) = match api {
+        Api::Chat => {
             let body: ChatBody = parsed(body)?;
             let prompt = render(body.messages, body.add_generation_prompt.unwrap_or(true))?;
-            asked(body.common, prompt)
+            (body.params, prompt)
         }
-        Kind::Completion => {
+        Api::Completion => {
             let body: CompletionBody = parsed(body)?;
-            asked(body.common, one(body.prompt)?)
+            (body.params, single_prompt(body.prompt)?)
         }
-        Kind::Messages => {
+        Api::Messages => {
             let body: MessagesBody = parsed(body)?;
             let chat = messages::chat(&body.system, &body.messages);
-            asked(body.common, render(chat, true)?)
+            (body.params, render(chat, true)?)
         }
-        Kind::Responses => {
+        Api::Responses => {
             let body: ResponsesBody = parsed(body)?;
             let chat = responses::chat(body.instructions, &body.input);
-            asked(body.common, render(chat, true)?)
+            (body.params, render(chat, true)?)
         }
-    }
+    };
+    ensure!(
+        params.n.is_none_or(|n| n == 1),
+        "n: must be 1; a simulated engine gives one reply"
+    );
+    ensure!(
+        params.max_tokens() != Some(0),
+        "max_tokens: must be at least 1"
+    );
+    Ok((params, prompt))
 }
 
-/// `ChatML`, the template of the models that the project tests with. It has no role
-/// `developer`: vLLM then makes one system message of such messages and all others.
+/// Applies ChatML, the template of the test models. It has no role `developer`: if one occurs, vLLM
+/// merges all developer and system messages into one system message.
 fn render(mut messages: Vec<Message>, generation_prompt: bool) -> Result<Prompt> {
     if messages.is_empty() {
         bail!("messages: is empty; give at least one message");
     }
     if messages.iter().any(|message| message.role == "developer") {
-        let rules = |message: &mut Message| ["developer", "system"].contains(&&*message.role);
-        let texts = messages.extract_if(.., rules).filter_map(|of| of.content);
+        let is_system = |message: &mut Message| ["developer", "system"].contains(&&*message.role);
+        let texts = messages
+            .extract_if(.., is_system)
+            .filter_map(|of| of.content);
         let system = Message {
             role: "system".to_owned(),
             content: Some(texts.collect::<Vec<_>>().join("\n\n")),
@@ -181,7 +182,7 @@ fn render(mut messages: Vec<Message>, generation_prompt: bool) -> Result<Prompt>
     Ok(Prompt::Text(text))
 }
 
-fn one(prompt: CompletionPrompt) -> Result<Prompt> {
+fn single_prompt(prompt: CompletionPrompt) -> Result<Prompt> {
     Ok(match prompt {
         CompletionPrompt::Text(text) => Prompt::Text(text),
         CompletionPrompt::TokenIds(ids) => Prompt::TokenIds(ids),
@@ -191,33 +192,13 @@ fn one(prompt: CompletionPrompt) -> Result<Prompt> {
     })
 }
 
-fn asked(common: Common, prompt: Prompt) -> Result<Asked> {
-    if common.n.is_some_and(|n| n != 1) {
-        bail!("n: must be 1; a simulated engine gives one reply");
-    }
-    let max_tokens = common.max_completion_tokens.or(common.max_tokens);
-    if max_tokens == Some(0) {
-        bail!("max_tokens: must be at least 1");
-    }
-    Ok(Asked {
-        model: common.model,
-        prompt,
-        max_tokens,
-        ignore_end: common.ignore_eos,
-        salt: common.cache_salt.filter(|salt| !salt.is_empty()),
-        stream: common.stream.unwrap_or(false),
-        include_usage: common.stream_options.is_some_and(|some| some.include_usage),
-        return_token_ids: common.return_token_ids.unwrap_or(false),
-    })
-}
-
 fn content<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let content = Value::deserialize(deserializer)?;
     text(&content).map_err(D::Error::custom)
 }
 
-/// One text; of several parts, each on a line of its own. A picture is a text too, the
-/// same for the same picture, and stands before all others.
+/// The text of a message's content, with a line per part. An image becomes a line with its hash,
+/// and images come first.
 pub(super) fn text(content: &Value) -> Result<Option<String>, String> {
     let parts = match content {
         Value::Null => return Ok(None),
@@ -233,7 +214,7 @@ pub(super) fn text(content: &Value) -> Result<Option<String>, String> {
             }
             Some("image" | "image_url" | "input_image") => {
                 let mut hasher = DefaultHasher::new();
-                // Marks for caching come and go beside it.
+                // Not the whole part: its `cache_control` varies between requests.
                 for of in [&part["source"], &part["image_url"]] {
                     of.to_string().hash(&mut hasher);
                 }

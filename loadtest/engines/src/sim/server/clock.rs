@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// How far behind real time the engine may run before it gives up catching up.
-/// Timers are coarser than the steps of a fast engine.
+/// The lag up to which the engine catches up with real time. Timers are coarser than the steps of a
+/// fast engine.
 const LAG: Duration = Duration::from_millis(50);
 
 /// The engine's time, which passes `speed` times as fast as real time; at speed 0
@@ -34,7 +34,7 @@ impl Clock {
         real.mul_f64(self.speed)
     }
 
-    /// When the next step begins: where the last one ended, if that is not long ago.
+    /// The start of the next step: the end of the last one, unless that lags by more than [`LAG`].
     pub(crate) fn next_step(&self, now: Instant) -> Duration {
         let real = self.at(now);
         let late = real.saturating_sub(self.reached);
@@ -45,7 +45,7 @@ impl Clock {
         }
     }
 
-    /// A step ends then. Gives the real moment, if it must be waited for.
+    /// Advances to the end of a step. Returns the real moment to wait for, if any.
     pub(crate) fn reach(&mut self, end: Duration) -> Option<Instant> {
         self.reached = self.reached.max(end);
         self.real(end)

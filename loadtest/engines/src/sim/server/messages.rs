@@ -5,11 +5,10 @@ use serde_json::{Value, json};
 use super::body::{Message, text};
 use super::ongoing::Ongoing;
 
-/// Claude Code's line for the bill differs from request to request; vLLM drops it.
+/// Claude Code's billing line differs between requests, so vLLM drops it.
 const BILLING: &str = "x-anthropic-billing-header";
 
-/// The chat that a body stands for. Calls of tools and thoughts are not in the text
-/// of the template that engines here have.
+/// Converts a body to a chat. The simulated template renders neither tool calls nor thinking.
 pub(super) fn chat(system: &Value, turns: &[Value]) -> Vec<Message> {
     let mut chat = Vec::new();
     let system = match system {
@@ -55,7 +54,6 @@ fn message(role: &str, content: Option<String>) -> Message {
     Message { role, content }
 }
 
-/// A response in one piece.
 pub(super) fn whole(ongoing: &Ongoing) -> Value {
     let text = ongoing.reply.text(0..ongoing.reply.length());
     json!({
@@ -77,7 +75,6 @@ pub(super) fn first(ongoing: &Ongoing) -> Vec<Value> {
     ]
 }
 
-/// The next words of a stream.
 pub(super) fn delta(text: &str) -> Value {
     let delta = json!({"type": "text_delta", "text": text});
     json!({"type": "content_block_delta", "index": 0, "delta": delta})
@@ -102,11 +99,11 @@ fn stop_reason(ongoing: &Ongoing) -> &'static str {
     }
 }
 
-/// What was found in the cache is not among the input tokens.
-fn usage(ongoing: &Ongoing, made: usize) -> Value {
+/// `input_tokens` excludes cached tokens.
+fn usage(ongoing: &Ongoing, generated: usize) -> Value {
     let cached = ongoing.cached_tokens();
     json!({
-        "input_tokens": ongoing.prompt_tokens - cached, "output_tokens": made,
+        "input_tokens": ongoing.prompt_tokens - cached, "output_tokens": generated,
         "cache_read_input_tokens": cached,
     })
 }

@@ -9,8 +9,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::outbox::End;
-use super::shared::Shared;
+use super::ongoing::End;
+use super::shared::{Shared, State};
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [
@@ -21,7 +21,7 @@ const BETWEEN_TOKENS: [f64; 19] = [
     0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.4, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0, 20.0,
     40.0, 80.0,
 ];
-const WHOLE: [f64; 21] = [
+const END_TO_END: [f64; 21] = [
     0.3, 0.5, 0.8, 1.0, 1.5, 2.0, 2.5, 5.0, 10.0, 15.0, 20.0, 30.0, 40.0, 50.0, 60.0, 120.0, 240.0,
     480.0, 960.0, 1920.0, 7680.0,
 ];
@@ -30,7 +30,7 @@ const WHOLE: [f64; 21] = [
 pub(crate) struct RequestMetrics {
     pub(crate) first_token: Histogram,
     pub(crate) between_tokens: Histogram,
-    pub(crate) whole: Histogram,
+    pub(crate) end_to_end: Histogram,
     by_reason: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -39,7 +39,7 @@ impl RequestMetrics {
         let metrics = Self {
             first_token: Histogram::new(FIRST_TOKEN),
             between_tokens: Histogram::new(BETWEEN_TOKENS),
-            whole: Histogram::new(WHOLE),
+            end_to_end: Histogram::new(END_TO_END),
             by_reason: Family::default(),
         };
         for reason in ["stop", "length", "abort"] {
@@ -52,7 +52,7 @@ impl RequestMetrics {
         match end {
             Some(End::Complete) if by_stop => self.count("stop", 1),
             Some(End::Complete) => self.count("length", 1),
-            Some(End::Refused(_)) => {}
+            Some(End::Refused) => {}
             Some(End::Cut) | None => self.count("abort", 1),
         }
     }
@@ -69,7 +69,7 @@ pub(crate) fn render(shared: &Shared) -> String {
     let model = config.models.first().cloned().unwrap_or_default();
     let labels = [label("engine", "0"), label("model_name", model)];
     let mut registry = Registry::with_labels(labels.into_iter());
-    let (load, totals) = shared.with_state(|state| (state.load, state.totals));
+    let State { load, totals, .. } = *shared.state();
     for (name, value) in [
         ("num_requests_running", load.running as f64),
         ("num_requests_waiting", load.waiting as f64),
@@ -93,7 +93,7 @@ pub(crate) fn render(shared: &Shared) -> String {
     for (name, histogram) in [
         ("time_to_first_token_seconds", &requests.first_token),
         ("inter_token_latency_seconds", &requests.between_tokens),
-        ("e2e_request_latency_seconds", &requests.whole),
+        ("e2e_request_latency_seconds", &requests.end_to_end),
     ] {
         registry.register(format!("vllm:{name}"), "", histogram.clone());
     }

@@ -1,24 +1,26 @@
-//! A request that the engine works on, seen from its connection.
+//! A request in flight, and the outbox through which its connection gets tokens from the driver.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::body::{Asked, Kind};
-use super::outbox::{End, Outbox, Progress};
-use super::reply::Reply;
-use super::shared::{Shared, Truth};
+use tokio::sync::Notify;
 
-/// Dropped when the response is complete or its client is gone; then the engine
-/// stops working on it.
+use super::body::{Api, Params};
+use super::shared::{Faults, Shared, Truth};
+use super::tokens::Reply;
+use crate::sim::engine::{First, Generated};
+
+/// Dropping it cancels the request and records its metrics.
 pub(crate) struct Ongoing {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) kind: Kind,
-    pub(crate) asked: Asked,
+    pub(crate) api: Api,
+    pub(crate) params: Params,
     pub(crate) reply: Reply,
     /// The response's id, as `chatcmpl-1`.
     pub(crate) id: String,
     pub(crate) request_id: String,
-    /// The prompt, where the client wants to see it.
+    /// Set if the request has `return_token_ids`.
     pub(crate) prompt_ids: Option<Vec<u32>>,
     pub(crate) prompt_tokens: usize,
     pub(crate) outbox: Arc<Outbox>,
@@ -30,20 +32,22 @@ pub(crate) struct Ongoing {
 pub(crate) struct Cut;
 
 impl Ongoing {
-    /// Waits for tokens beyond those sent, as far as faults let any through. Gives
-    /// how many there are then.
-    pub(crate) async fn beyond(&self, sent: usize) -> Result<usize, Cut> {
+    /// Waits for more than `sent` tokens, subject to the injected faults. Returns how many tokens
+    /// may be sent in all.
+    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, Cut> {
         let faults = self.shared.faults.borrow().clone();
         if faults.die_after_tokens.is_some_and(|limit| sent >= limit) {
             return Err(Cut);
         }
-        self.released(sent).await;
-        let progress = self.outbox.beyond(sent).await;
+        let is_released = |now: &Faults| now.hold_after_tokens.is_none_or(|limit| sent < limit);
+        // The sender lives as long as this request, so waiting cannot fail.
+        let _ = self.shared.faults.subscribe().wait_for(is_released).await;
+        let progress = self.outbox.wait_beyond(sent).await;
         if sent == 0 {
             tokio::time::sleep(Duration::from_millis(faults.first_token_delay_ms)).await;
         }
         self.shared.thawed().await;
-        if matches!(progress.end, Some(End::Cut | End::Refused(_))) {
+        if matches!(progress.end, Some(End::Cut | End::Refused)) {
             return Err(Cut);
         }
         let faults = self.shared.faults.borrow();
@@ -52,42 +56,31 @@ impl Ongoing {
         Ok(progress.generated.min(limit.max(sent)))
     }
 
-    /// Waits until the reply may go on.
-    async fn released(&self, sent: usize) {
-        let mut faults = self.shared.faults.subscribe();
-        // The sender lives as long as this request, so waiting cannot fail.
-        let _ = faults
-            .wait_for(|now| now.hold_after_tokens.is_none_or(|limit| sent < limit))
-            .await;
-    }
-
     /// The model that answers, by the name that the client used.
     pub(crate) fn model(&self) -> &str {
         let own = self.shared.config.models.first();
-        let named = self.asked.model.as_ref().filter(|name| !name.is_empty());
+        let named = self.params.model.as_ref().filter(|name| !name.is_empty());
         named.or(own).map_or("", String::as_str)
     }
 
-    pub(crate) fn progress(&self) -> Progress {
-        self.outbox.progress()
-    }
-
     pub(crate) fn cached_tokens(&self) -> usize {
-        let first = self.progress().first;
+        let first = self.outbox.progress().first;
         first.map_or(0, |first| first.cached_tokens)
     }
 }
 
 impl Drop for Ongoing {
     fn drop(&mut self) {
-        self.outbox.give_up();
-        let progress = self.progress();
+        self.outbox.cancelled.store(true, Ordering::Relaxed);
+        let progress = self.outbox.progress();
         let metrics = &self.shared.request_metrics;
         metrics.ended(progress.end, self.reply.stops);
         if let Some(first) = progress.first {
             let took = self.began.elapsed().mul_f64(self.shared.config.speed);
             metrics.first_token.observe(first.after.as_secs_f64());
-            metrics.whole.observe(took.max(first.after).as_secs_f64());
+            metrics
+                .end_to_end
+                .observe(took.max(first.after).as_secs_f64());
             let later = progress.generated.saturating_sub(1);
             let gap = took.saturating_sub(first.after).as_secs_f64() / later as f64;
             (0..later).for_each(|_| metrics.between_tokens.observe(gap));
@@ -100,5 +93,71 @@ impl Drop for Ongoing {
                 complete: progress.end == Some(End::Complete),
             });
         }
+    }
+}
+
+/// The progress of one request. Unsent tokens are counted, not queued, so a slow client does not
+/// block the engine.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    progress: Mutex<Progress>,
+    changed: Notify,
+    cancelled: AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) generated: usize,
+    /// Known from the first token on.
+    pub(crate) first: Option<First>,
+    pub(crate) end: Option<End>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    Complete,
+    Refused,
+    /// The engine stopped or restarted.
+    Cut,
+}
+
+impl Outbox {
+    pub(crate) fn add(&self, token: &Generated) {
+        self.update(|progress| {
+            progress.generated += 1;
+            progress.first = progress.first.or(token.first);
+            if token.last {
+                progress.end = Some(End::Complete);
+            }
+        });
+    }
+
+    pub(crate) fn end(&self, end: End) {
+        self.update(|progress| progress.end = progress.end.or(Some(end)));
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        *self.progress.lock().expect("nothing panics with it")
+    }
+
+    /// Waits for more than `seen` tokens, or for the end.
+    pub(crate) async fn wait_beyond(&self, seen: usize) -> Progress {
+        loop {
+            let changed = self.changed.notified();
+            let progress = self.progress();
+            if progress.generated > seen || progress.end.is_some() {
+                return progress;
+            }
+            changed.await;
+        }
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Relaxed)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock().expect("nothing panics with it"));
+        self.changed.notify_one();
     }
 }

@@ -4,47 +4,41 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::answer::unix_seconds;
-use super::body::Kind;
+use super::body::Api;
 use super::ongoing::Ongoing;
 use super::{messages, responses};
+use crate::unix_time;
 
 /// A response in one piece.
 pub(crate) fn whole(ongoing: &Ongoing) -> Value {
-    match ongoing.kind {
-        Kind::Chat | Kind::Completion => whole_choice(ongoing),
-        Kind::Messages => messages::whole(ongoing),
-        Kind::Responses => responses::whole(ongoing),
+    match ongoing.api {
+        Api::Chat | Api::Completion => whole_choice(ongoing),
+        Api::Messages => messages::whole(ongoing),
+        Api::Responses => responses::whole(ongoing),
     }
 }
 
-/// Server-sent events for these tokens: one each, and what belongs before the first
-/// and after the last one.
+/// One server-sent event per token, plus the events that open and close the stream.
 pub(crate) fn chunks(ongoing: &Ongoing, tokens: Range<usize>) -> String {
-    type Around = fn(&Ongoing) -> Vec<Value>;
-    let (first, delta, last): (Around, fn(&str) -> Value, Around) = match ongoing.kind {
-        Kind::Chat | Kind::Completion => return choices(ongoing, tokens),
-        Kind::Messages => (messages::first, messages::delta, messages::last),
-        Kind::Responses => (responses::first, responses::delta, responses::last),
+    type Events = fn(&Ongoing) -> Vec<Value>;
+    let (first, delta, last): (Events, fn(&str) -> Value, Events) = match ongoing.api {
+        Api::Chat | Api::Completion => return choices(ongoing, tokens),
+        Api::Messages => (messages::first, messages::delta, messages::last),
+        Api::Responses => (responses::first, responses::delta, responses::last),
     };
     let mut events: Vec<Value> = Vec::new();
     if tokens.start == 0 {
         events.extend(first(ongoing));
     }
-    events.extend(
-        tokens
-            .clone()
-            .map(|place| delta(&ongoing.reply.text(place..place + 1))),
-    );
+    let texts = tokens.clone().map(|at| ongoing.reply.text(at..at + 1));
+    events.extend(texts.map(|text| delta(&text)));
     if tokens.end == ongoing.reply.length() {
         events.extend(last(ongoing));
     }
     let mut out = String::new();
     for value in events {
-        out.push_str(&format!(
-            "event: {}\n",
-            value["type"].as_str().unwrap_or_default()
-        ));
+        let name = value["type"].as_str().unwrap_or_default();
+        out.extend(["event: ", name, "\n"]);
         event(&mut out, &value);
     }
     out
@@ -53,18 +47,18 @@ pub(crate) fn chunks(ongoing: &Ongoing, tokens: Range<usize>) -> String {
 fn whole_choice(ongoing: &Ongoing) -> Value {
     let all = 0..ongoing.reply.length();
     let text = ongoing.reply.text(all.clone());
-    let mut choice = match ongoing.kind {
-        Kind::Chat => json!({
+    let mut choice = match ongoing.api {
+        Api::Chat => json!({
             "index": 0, "message": {"role": "assistant", "content": text}, "logprobs": null,
         }),
         _ => json!({"index": 0, "text": text, "logprobs": null}),
     };
     choice["finish_reason"] = json!(ongoing.reply.finish_reason());
-    if ongoing.asked.return_token_ids {
+    if ongoing.prompt_ids.is_some() {
         choice["token_ids"] = json!(ongoing.reply.ids(all));
     }
-    let object = match ongoing.kind {
-        Kind::Chat => "chat.completion",
+    let object = match ongoing.api {
+        Api::Chat => "chat.completion",
         _ => "text_completion",
     };
     let mut response = envelope(ongoing, object, json!([choice]));
@@ -78,14 +72,18 @@ fn whole_choice(ongoing: &Ongoing) -> Value {
 /// Events of OpenAI's older interfaces.
 fn choices(ongoing: &Ongoing, tokens: Range<usize>) -> String {
     let mut out = String::new();
-    if tokens.start == 0 && ongoing.kind == Kind::Chat {
+    if tokens.start == 0 && ongoing.api == Api::Chat {
         event(&mut out, &first_chunk(ongoing));
     }
-    for place in tokens.clone() {
-        event(&mut out, &chunk(ongoing, place));
+    for index in tokens.clone() {
+        event(&mut out, &chunk(ongoing, index));
     }
     if tokens.end == ongoing.reply.length() {
-        if ongoing.asked.include_usage {
+        if ongoing
+            .params
+            .stream_options
+            .is_some_and(|options| options.include_usage)
+        {
             let mut last = envelope(ongoing, chunk_object(ongoing), json!([]));
             last["usage"] = usage(ongoing);
             event(&mut out, &last);
@@ -107,31 +105,31 @@ fn first_chunk(ongoing: &Ongoing) -> Value {
     first
 }
 
-fn chunk(ongoing: &Ongoing, place: usize) -> Value {
-    let text = ongoing.reply.text(place..place + 1);
-    let mut choice = match ongoing.kind {
-        Kind::Chat => json!({"index": 0, "delta": {"content": text}, "logprobs": null}),
+fn chunk(ongoing: &Ongoing, index: usize) -> Value {
+    let text = ongoing.reply.text(index..index + 1);
+    let mut choice = match ongoing.api {
+        Api::Chat => json!({"index": 0, "delta": {"content": text}, "logprobs": null}),
         _ => json!({"index": 0, "text": text, "logprobs": null}),
     };
-    let last = place + 1 == ongoing.reply.length();
+    let last = index + 1 == ongoing.reply.length();
     choice["finish_reason"] = json!(last.then(|| ongoing.reply.finish_reason()));
-    if ongoing.asked.return_token_ids {
-        choice["token_ids"] = json!(ongoing.reply.ids(place..place + 1));
+    if ongoing.prompt_ids.is_some() {
+        choice["token_ids"] = json!(ongoing.reply.ids(index..index + 1));
     }
     envelope(ongoing, chunk_object(ongoing), json!([choice]))
 }
 
 fn chunk_object(ongoing: &Ongoing) -> &'static str {
-    match ongoing.kind {
-        Kind::Chat => "chat.completion.chunk",
+    match ongoing.api {
+        Api::Chat => "chat.completion.chunk",
         _ => "text_completion",
     }
 }
 
-/// What every response and event has; the fingerprint is the engine's name.
+/// The fields of every response and event. The fingerprint is the engine's name.
 fn envelope(ongoing: &Ongoing, object: &str, choices: Value) -> Value {
     let mut value = json!({
-        "id": ongoing.id, "object": object, "created": unix_seconds(),
+        "id": ongoing.id, "object": object, "created": unix_time().as_secs(),
         "model": ongoing.model(), "system_fingerprint": ongoing.shared.config.name,
     });
     value["choices"] = choices;
@@ -147,7 +145,5 @@ fn usage(ongoing: &Ongoing) -> Value {
 }
 
 fn event(out: &mut String, value: &Value) {
-    out.push_str("data: ");
-    out.push_str(&value.to_string());
-    out.push_str("\n\n");
+    out.extend(["data: ", &value.to_string(), "\n\n"]);
 }

@@ -2,16 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::answer::unix_seconds;
 use super::body::{Message, text};
 use super::ongoing::Ongoing;
+use crate::unix_time;
 
-/// The chat that a body stands for. Calls of tools and thoughts are not in the text
-/// of the template that engines here have, but belong to an assistant's message.
+/// Converts a body to a chat. The simulated template renders neither tool calls nor reasoning, but
+/// both belong to an assistant message.
 pub(super) fn chat(instructions: Option<String>, input: &Value) -> Vec<Message> {
     let mut chat = Vec::new();
     let mut push = |role: &str, content: Option<String>| {
-        // What an assistant thinks, says and calls is one message, until it speaks twice.
+        // An assistant's reasoning, text and tool calls are one message. A second text starts
+        // another.
         if role == "assistant"
             && let Some(last) = chat
                 .last_mut()
@@ -44,12 +45,11 @@ pub(super) fn chat(instructions: Option<String>, input: &Value) -> Vec<Message> 
     chat
 }
 
-/// A response in one piece.
 pub(super) fn whole(ongoing: &Ongoing) -> Value {
     let text = ongoing.reply.text(0..ongoing.reply.length());
     let content = json!([{"type": "output_text", "text": text, "annotations": []}]);
     let (prompt, reply) = (ongoing.prompt_tokens, ongoing.reply.length());
-    let mut response = begun(ongoing, "completed");
+    let mut response = envelope(ongoing, "completed");
     response["output"] = json!([{
         "type": "message", "id": format!("msg_{}", ongoing.id), "role": "assistant",
         "status": "completed", "content": content,
@@ -62,20 +62,19 @@ pub(super) fn whole(ongoing: &Ongoing) -> Value {
     response
 }
 
-fn begun(ongoing: &Ongoing, status: &str) -> Value {
+fn envelope(ongoing: &Ongoing, status: &str) -> Value {
     json!({
-        "id": ongoing.id, "object": "response", "created_at": unix_seconds(), "status": status,
+        "id": ongoing.id, "object": "response", "created_at": unix_time().as_secs(), "status": status,
         "model": ongoing.model(), "output": [], "usage": null,
     })
 }
 
 /// What comes before a stream's first token.
 pub(super) fn first(ongoing: &Ongoing) -> Vec<Value> {
-    let response = begun(ongoing, "in_progress");
+    let response = envelope(ongoing, "in_progress");
     vec![json!({"type": "response.created", "response": response})]
 }
 
-/// The next words of a stream.
 pub(super) fn delta(text: &str) -> Value {
     json!({
         "type": "response.output_text.delta", "output_index": 0, "content_index": 0, "delta": text,

@@ -21,21 +21,23 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::answer;
-use super::body::Kind;
+use super::answer::Refused;
+use super::body::Api;
 use super::driver::Command;
-use super::metrics;
 use super::shared::{Faults, Shared};
+use super::{answer, metrics};
+use crate::unix_time;
 
 type Engine = State<Arc<Shared>>;
 
 /// Serves until it is dropped; all its connections end with it.
-pub(crate) async fn serve(listener: TcpListener, router: Router, shared: Arc<Shared>) {
+pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
+    let router = router(&shared);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
-                // Fails where descriptors run out: others may end meanwhile.
+                // Accepting fails while descriptors run out. Try again: connections may have ended.
                 if let Ok((stream, _)) = accepted {
                     let incarnation = shared.incarnation.subscribe();
                     connections.spawn(connection(stream, router.clone(), incarnation));
@@ -46,8 +48,8 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, shared: Arc<Sha
     }
 }
 
-/// Until its client ends it, or the engine's incarnation does. Connections of operators
-/// outlive the engine, or they would not learn how a restart went.
+/// Serves until the client closes or the engine restarts. Connections that used `/debug/` survive a
+/// restart, so that they get its result.
 async fn connection(stream: TcpStream, router: Router, mut incarnation: watch::Receiver<u64>) {
     let _ = stream.set_nodelay(true);
     let operator = Arc::new(AtomicBool::new(false));
@@ -63,7 +65,7 @@ async fn connection(stream: TcpStream, router: Router, mut incarnation: watch::R
     tokio::pin!(serving);
     loop {
         tokio::select! {
-            // A connection that its client ends badly is no concern of the engine.
+            // Errors of the client's connection are ignored.
             _ = &mut serving => return,
             changed = incarnation.changed() => {
                 if changed.is_err() || !operator.load(Ordering::Relaxed) {
@@ -74,40 +76,37 @@ async fn connection(stream: TcpStream, router: Router, mut incarnation: watch::R
     }
 }
 
-/// All routes of one engine.
-pub(crate) fn router(shared: &Arc<Shared>) -> Router {
-    let generate = |kind: Kind| {
+fn router(shared: &Arc<Shared>) -> Router {
+    let generate = |api: Api| {
         let handler = move |State(shared): Engine, headers: HeaderMap, body: Bytes| async move {
-            answer::answer(shared, kind, &headers, body).await
+            answer::answer(shared, api, &headers, body).await
         };
         post(handler)
     };
     let openai = Router::new()
-        .route("/v1/chat/completions", generate(Kind::Chat))
-        .route("/v1/completions", generate(Kind::Completion))
-        .route("/v1/messages", generate(Kind::Messages))
-        .route("/v1/responses", generate(Kind::Responses))
+        .route("/v1/chat/completions", generate(Api::Chat))
+        .route("/v1/completions", generate(Api::Completion))
+        .route("/v1/messages", generate(Api::Messages))
+        .route("/v1/responses", generate(Api::Responses))
         .route("/v1/models", get(models))
-        .route("/health", get(health))
-        .route("/ping", get(health))
+        .route("/health", get(StatusCode::OK))
+        .route("/ping", get(StatusCode::OK))
         .route("/version", get(version))
         .route("/reset_prefix_cache", post(reset_prefix_cache))
         .layer(middleware::from_fn_with_state(Arc::clone(shared), refuse));
     let open = openai
         .route("/metrics", get(exposition))
         .layer(middleware::from_fn_with_state(Arc::clone(shared), freeze));
-    open.merge(debug())
-        .layer(DefaultBodyLimit::max(shared.config.body_bytes))
-        .layer(middleware::from_fn_with_state(Arc::clone(shared), sign))
-        .with_state(Arc::clone(shared))
-}
-
-fn debug() -> Router<Arc<Shared>> {
-    Router::new()
-        .route("/debug/faults", get(faults).put(set_faults))
+    open.route("/debug/faults", get(faults).put(set_faults))
         .route("/debug/restart", post(restart))
         .route("/debug/state", get(state))
         .route("/debug/truth", get(truth))
+        .layer(DefaultBodyLimit::max(shared.config.body_bytes))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(shared),
+            add_engine_header,
+        ))
+        .with_state(Arc::clone(shared))
 }
 
 async fn models(State(shared): Engine) -> Response {
@@ -115,16 +114,12 @@ async fn models(State(shared): Engine) -> Response {
     let loras = config.loras.iter().map(|lora| &lora.name);
     let card = |name: &String| {
         json!({
-            "id": name, "object": "model", "created": answer::unix_seconds(), "owned_by": "vllm",
+            "id": name, "object": "model", "created": unix_time().as_secs(), "owned_by": "vllm",
             "root": name, "parent": null, "max_model_len": config.engine.max_model_len,
         })
     };
     let data: Vec<_> = config.models.iter().chain(loras).map(card).collect();
     Json(json!({"object": "list", "data": data})).into_response()
-}
-
-async fn health() -> StatusCode {
-    StatusCode::OK
 }
 
 async fn version(State(shared): Engine) -> Response {
@@ -141,11 +136,9 @@ async fn reset_prefix_cache(State(shared): Engine) -> Response {
 }
 
 async fn exposition(State(shared): Engine) -> Response {
-    let kind = [(
-        header::CONTENT_TYPE,
-        "text/plain; version=0.0.4; charset=utf-8",
-    )];
-    (kind, metrics::render(&shared)).into_response()
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    let headers = [(header::CONTENT_TYPE, content_type)];
+    (headers, metrics::render(&shared)).into_response()
 }
 
 async fn faults(State(shared): Engine) -> Response {
@@ -156,13 +149,13 @@ async fn faults(State(shared): Engine) -> Response {
 async fn set_faults(State(shared): Engine, body: Bytes) -> Response {
     match serde_json::from_slice::<Faults>(&body) {
         Ok(faults) if matches!(faults.refuse_status.map(StatusCode::from_u16), Some(Err(_))) => {
-            answer::bad_request("refuse_status: is no HTTP status")
+            Refused::bad_request("refuse_status: is no HTTP status".to_owned()).into_response()
         }
         Ok(faults) => {
             shared.faults.send_replace(faults);
             StatusCode::NO_CONTENT.into_response()
         }
-        Err(error) => answer::bad_request(&format!("body: {error}")),
+        Err(error) => Refused::bad_request(format!("body: {error}")).into_response(),
     }
 }
 
@@ -198,8 +191,7 @@ async fn refuse(State(shared): Engine, request: Request, next: Next) -> Response
     }
 }
 
-/// Every answer says who gave it.
-async fn sign(State(shared): Engine, request: Request, next: Next) -> Response {
+async fn add_engine_header(State(shared): Engine, request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     if let Ok(name) = HeaderValue::from_str(&shared.config.name) {
         response.headers_mut().insert("x-engine", name);

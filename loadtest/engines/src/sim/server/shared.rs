@@ -1,8 +1,8 @@
 //! What the driver and the connections of one engine share.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
@@ -12,21 +12,20 @@ use super::driver::Command;
 use super::metrics::RequestMetrics;
 use crate::sim::engine::{Load, Totals};
 
-/// Requests whose truth is remembered.
+/// How many requests `/debug/truth` remembers.
 const HISTORY: usize = 100_000;
 
-/// Everything that goes wrong at the moment; by default nothing. `PUT
-/// /debug/faults` replaces all of it.
+/// The injected faults, by default none. `PUT /debug/faults` replaces all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Faults {
-    /// Every response's connection is cut after so many tokens.
+    /// Cuts every response's connection after this many tokens.
     pub(crate) die_after_tokens: Option<usize>,
-    /// Every response stops after so many tokens, until this is taken back.
+    /// Stalls every response after this many tokens, until the fault is removed.
     pub(crate) hold_after_tokens: Option<usize>,
     /// Connections are accepted, but nothing is answered and nothing computed.
     pub(crate) frozen: bool,
-    /// Responses wait so long before their first token, in real milliseconds.
+    /// Delays every first token, in real milliseconds.
     pub(crate) first_token_delay_ms: u64,
     /// Requests and health checks are answered with this status.
     pub(crate) refuse_status: Option<u16>,
@@ -34,28 +33,22 @@ pub(crate) struct Faults {
     pub(crate) silent: bool,
 }
 
-/// How an engine is.
+/// The answer of `/debug/state`. Counts restart with each incarnation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Stats {
-    /// Its name.
     pub engine: String,
-    /// Starts so far.
+    /// Counts from 1.
     pub incarnation: u64,
-    /// Requests that are being computed.
     pub running: usize,
-    /// Requests that wait.
     pub waiting: usize,
     /// Share of the cache in use, 0 to 1.
     pub kv_usage: f64,
-    /// Prompt tokens looked up in the cache in this incarnation.
     pub prefix_queries: u64,
-    /// Of these, found.
     pub prefix_hits: u64,
-    /// Tokens generated in this incarnation.
     pub generated_tokens: u64,
-    /// The number of its next message.
+    /// The sequence number of the next event message.
     pub sequence: u64,
-    /// Whether the subscriber that it connects to has subscribed.
+    /// Whether the subscriber has subscribed. Always false for an engine that binds.
     pub subscribed: bool,
 }
 
@@ -64,13 +57,10 @@ pub struct Stats {
 pub struct Truth {
     /// Its `x-request-id`, or the engine's own if it had none.
     pub request_id: String,
-    /// Which engine served it.
     pub engine: String,
     pub prompt_tokens: usize,
-    /// Of these, found in the cache.
     pub cached_tokens: usize,
     pub generated_tokens: usize,
-    /// Whether it got all of its reply.
     pub complete: bool,
 }
 
@@ -78,40 +68,37 @@ pub(crate) struct Shared {
     pub(crate) config: SimConfig,
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) faults: watch::Sender<Faults>,
-    /// Which incarnation of the engine this is, from 1. A change cuts connections.
+    /// Counts from 1. A change closes the connections.
     pub(crate) incarnation: watch::Sender<u64>,
-    /// Whether the subscriber that events go to has subscribed.
     pub(crate) subscribed: watch::Sender<bool>,
-    pub(crate) state: Mutex<State>,
+    state: Mutex<State>,
     pub(crate) request_metrics: RequestMetrics,
     requests: AtomicU64,
 }
 
-/// What is told about the engine.
+#[derive(Default)]
 pub(crate) struct State {
     pub(crate) load: Load,
     pub(crate) totals: Totals,
-    /// The number of the next message.
+    /// The sequence number of the next event message.
     pub(crate) sequence: u64,
     /// The last requests that had a first token, oldest first.
     pub(crate) history: VecDeque<Truth>,
 }
 
 impl Shared {
-    pub(crate) fn new(config: SimConfig, commands: mpsc::Sender<Command>) -> Self {
-        let state = State {
-            load: Load::default(),
-            totals: Totals::default(),
-            sequence: 0,
-            history: VecDeque::new(),
-        };
+    pub(crate) fn new(
+        config: SimConfig,
+        commands: mpsc::Sender<Command>,
+        subscribed: watch::Sender<bool>,
+    ) -> Self {
         Self {
             config,
             commands,
             faults: watch::Sender::new(Faults::default()),
             incarnation: watch::Sender::new(1),
-            subscribed: watch::Sender::new(false),
-            state: Mutex::new(state),
+            subscribed,
+            state: Mutex::default(),
             request_metrics: RequestMetrics::new(),
             requests: AtomicU64::new(0),
         }
@@ -121,40 +108,43 @@ impl Shared {
         self.requests.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(crate) fn with_state<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut self.state.lock().expect("nothing panics with it"))
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("nothing panics with it")
     }
 
     pub(crate) fn stats(&self) -> Stats {
-        let (load, totals, sequence) =
-            self.with_state(|state| (state.load, state.totals, state.sequence));
+        let state = self.state();
         Stats {
             engine: self.config.name.clone(),
             incarnation: *self.incarnation.borrow(),
-            running: load.running,
-            waiting: load.waiting,
-            kv_usage: load.kv_usage,
-            prefix_queries: totals.prefix_queries,
-            prefix_hits: totals.prefix_hits,
-            generated_tokens: totals.generated_tokens,
-            sequence,
+            running: state.load.running,
+            waiting: state.load.waiting,
+            kv_usage: state.load.kv_usage,
+            prefix_queries: state.totals.prefix_queries,
+            prefix_hits: state.totals.prefix_hits,
+            generated_tokens: state.totals.generated_tokens,
+            sequence: state.sequence,
             subscribed: *self.subscribed.borrow(),
         }
     }
 
     pub(crate) fn remember(&self, truth: Truth) {
-        self.with_state(|state| {
-            if state.history.len() == HISTORY {
-                state.history.pop_front();
-            }
-            state.history.push_back(truth);
-        });
+        let history = &mut self.state().history;
+        if history.len() == HISTORY {
+            history.pop_front();
+        }
+        history.push_back(truth);
     }
 
     /// What the last requests found in the cache: all, or those with this request id.
     pub(crate) fn truth(&self, id: Option<&str>) -> Vec<Truth> {
         let wanted = |truth: &&Truth| id.is_none_or(|id| truth.request_id == id);
-        self.with_state(|state| state.history.iter().filter(wanted).cloned().collect())
+        self.state()
+            .history
+            .iter()
+            .filter(wanted)
+            .cloned()
+            .collect()
     }
 
     /// Returns when the engine is not frozen.

@@ -1,32 +1,38 @@
-//! From text to token ids and back, as the engine's model would.
+//! Tokenisation of prompts, and replies: meaningless words, the same for the same prompt.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 use tokenizers::pipeline::{EncodeOptions, PipelineToken, PipelineTokenizer};
 
-/// Words that replies are made of.
+use super::SimConfig;
+use super::body::Params;
+
+/// The size of the replies' vocabulary.
 const WORDS: usize = 64;
 
-/// An engine's tokenizer.
 pub struct Tokenizer {
     model: Option<PipelineTokenizer>,
-    /// What replies are made of; never empty.
-    pub(crate) words: Vec<Word>,
-    /// Ends a reply that is not cut off. It has no text.
-    pub(crate) end: Option<Word>,
+    /// The replies' vocabulary. Never empty.
+    words: Vec<Word>,
+    /// The stop token. It has no text.
+    end: Option<Word>,
 }
 
 /// A token that a reply can hold.
 #[derive(Debug, Clone)]
-pub(crate) struct Word {
-    pub(crate) id: u32,
-    pub(crate) text: Arc<str>,
+struct Word {
+    id: u32,
+    text: Arc<str>,
 }
 
 impl Tokenizer {
-    /// The model's own: `tokenizer.json`.
+    /// Reads a `tokenizer.json`.
     ///
     /// Replies are made of words that are one token each wherever they stand, so
     /// that a conversation's next prompt has the very tokens that were generated.
@@ -54,8 +60,8 @@ impl Tokenizer {
         })
     }
 
-    /// No model's: every four bytes of text are a token. Cheap, and equal prefixes of
-    /// texts have equal tokens, but no scorer counts them the same way.
+    /// Every four bytes of text are a token. Equal prefixes have equal tokens, but no scorer
+    /// tokenises the same way.
     pub fn plain() -> Self {
         let text = |number: usize| format!(" w{number:02}");
         let word = |number| Word {
@@ -104,6 +110,56 @@ fn words(model: &PipelineTokenizer) -> Vec<Word> {
         })
     });
     candidates.take(WORDS).collect()
+}
+
+/// A reply, chosen in full before the first token is generated.
+pub(crate) struct Reply {
+    /// One per token. The token that ends the reply has no text.
+    words: Vec<Word>,
+    /// Whether a stop token ends the reply.
+    pub(crate) stops: bool,
+}
+
+impl Reply {
+    /// The reply to a prompt that the model has room for.
+    pub(crate) fn new(config: &SimConfig, params: &Params, prompt: &[u32]) -> Self {
+        let room = config.engine.max_model_len.saturating_sub(prompt.len());
+        let limit = params.max_tokens().unwrap_or(config.reply_tokens).min(room);
+        let natural = config.natural_tokens.filter(|_| !params.ignore_eos);
+        let natural = natural.filter(|natural| *natural <= limit);
+        let length = natural.unwrap_or(limit).max(1);
+        let mut hasher = DefaultHasher::new();
+        prompt.hash(&mut hasher);
+        let mut random = SmallRng::seed_from_u64(hasher.finish());
+        let known = &config.tokenizer.words;
+        let word = |_| known[random.random_range(0..known.len())].clone();
+        let mut words: Vec<Word> = (0..length).map(word).collect();
+        let end = natural.and(config.tokenizer.end.as_ref());
+        if let Some(end) = end {
+            words[length - 1] = end.clone();
+        }
+        Self {
+            words,
+            stops: end.is_some(),
+        }
+    }
+
+    /// In tokens, including the stop token.
+    pub(crate) fn length(&self) -> usize {
+        self.words.len()
+    }
+
+    pub(crate) fn ids(&self, tokens: Range<usize>) -> Vec<u32> {
+        self.words[tokens].iter().map(|word| word.id).collect()
+    }
+
+    pub(crate) fn text(&self, tokens: Range<usize>) -> String {
+        self.words[tokens].iter().map(|word| &*word.text).collect()
+    }
+
+    pub(crate) fn finish_reason(&self) -> &'static str {
+        if self.stops { "stop" } else { "length" }
+    }
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use super::super::config::{EngineConfig, Generation};
 use super::super::hash::{Extras, Hasher, Link};
-use super::super::outcome::{CacheEvent, Stored};
 use super::super::sequence::{Sequence, Submission};
+use super::super::{CacheEvent, Stored};
 use super::Cache;
 
 const BLOCK: usize = 2;
@@ -25,7 +25,7 @@ struct Naive {
     /// Free blocks, the next one to be taken first.
     free: Vec<usize>,
     /// Blocks with content, longest kept first.
-    kept: Vec<usize>,
+    registered: Vec<usize>,
     events: Vec<NaiveEvent>,
 }
 
@@ -38,7 +38,7 @@ enum NaiveEvent {
 struct NaiveSequence {
     tokens: Vec<u32>,
     blocks: Vec<usize>,
-    kept: usize,
+    registered: usize,
 }
 
 impl Naive {
@@ -57,7 +57,7 @@ impl Naive {
         let mut end = BLOCK;
         while end < tokens.len() {
             let holds = |id: &&usize| self.content[**id].as_deref() == Some(&tokens[..end]);
-            let Some(id) = self.kept.iter().find(holds) else {
+            let Some(id) = self.registered.iter().find(holds) else {
                 break;
             };
             found.push(*id);
@@ -79,25 +79,25 @@ impl Naive {
             self.free.retain(|free| free != id);
         }
         sequence.blocks.extend(found);
-        sequence.kept += found.len();
+        sequence.registered += found.len();
         for _ in 0..missing {
             let id = self.free.remove(0);
             if let Some(lost) = self.content[id].take() {
-                self.kept.retain(|kept| *kept != id);
+                self.registered.retain(|registered| *registered != id);
                 self.events.push(NaiveEvent::Removed(lost));
             }
             self.users[id] = 1;
             sequence.blocks.push(id);
         }
-        let first = sequence.kept;
-        while (sequence.kept + 1) * BLOCK <= sequence.tokens.len() {
-            let id = sequence.blocks[sequence.kept];
-            sequence.kept += 1;
-            self.content[id] = Some(sequence.tokens[..sequence.kept * BLOCK].to_vec());
-            self.kept.push(id);
+        let first = sequence.registered;
+        while (sequence.registered + 1) * BLOCK <= sequence.tokens.len() {
+            let id = sequence.blocks[sequence.registered];
+            sequence.registered += 1;
+            self.content[id] = Some(sequence.tokens[..sequence.registered * BLOCK].to_vec());
+            self.registered.push(id);
         }
-        if sequence.kept > first {
-            let all = sequence.tokens[..sequence.kept * BLOCK].to_vec();
+        if sequence.registered > first {
+            let all = sequence.tokens[..sequence.registered * BLOCK].to_vec();
             self.events.push(NaiveEvent::Stored(all, first));
         }
         true
@@ -175,7 +175,7 @@ impl Pair {
         let mut theirs = NaiveSequence {
             tokens,
             blocks: Vec::new(),
-            kept: 0,
+            registered: 0,
         };
         let found = self.cache.find(&mut ours);
         let expected = self.naive.find(&theirs.tokens);

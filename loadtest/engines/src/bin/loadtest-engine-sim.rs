@@ -1,4 +1,4 @@
-//! The command line.
+//! Simulated vLLM engines as a process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,11 +8,40 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use loadtest_engines::EventsEndpoint;
 use loadtest_engines::sim::engine::{EngineConfig, Generation, Lora};
-use loadtest_engines::sim::{SimConfig, Tokenizer};
+use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
+use tokio::signal::unix::{SignalKind, signal};
+
+#[tokio::main]
+#[expect(clippy::print_stdout, reason = "callers read the addresses")]
+async fn main() -> Result<()> {
+    let configs = Args::parse().engines()?;
+    let mut engines = Vec::with_capacity(configs.len());
+    for config in configs {
+        let name = config.name.clone();
+        let engine = EngineSim::start(config).await?;
+        let line = serde_json::json!({
+            "engine": name,
+            "http": engine.address(),
+            "events": engine.events_address(),
+            "replay": engine.replay_address(),
+        });
+        println!("{line}");
+        engines.push(engine);
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = terminate.recv() => {}
+        ended = tokio::signal::ctrl_c() => ended?,
+    }
+    for engine in engines {
+        engine.stop().await;
+    }
+    Ok(())
+}
 
 /// Simulated vLLM engines: OpenAI HTTP, metrics, KV events.
 #[derive(Parser)]
-pub(crate) struct Args {
+struct Args {
     /// How many engines, unless `--listen` is given several times.
     #[arg(long, default_value_t = 1)]
     engines: u16,
@@ -76,7 +105,7 @@ pub(crate) struct Args {
 
 impl Args {
     /// One configuration per engine.
-    pub(crate) fn engines(self) -> Result<Vec<SimConfig>> {
+    fn engines(self) -> Result<Vec<SimConfig>> {
         ensure!(
             self.speed.is_finite() && self.speed >= 0.0,
             "--speed must be 0 or more"
@@ -161,7 +190,7 @@ impl Args {
     }
 }
 
-/// The address `step` ports further; port 0 stays.
+/// The address `step` ports above `first`. Port 0 stays 0.
 fn port(first: SocketAddr, step: u16) -> Result<SocketAddr> {
     let mut address = first;
     if first.port() > 0 {
