@@ -1,18 +1,14 @@
 //! Applies one message's changes to a publisher's blocks.
 
 use proto_model::{
-    Change, Delta, EngineHash, KeySpace, Medium, Message, SpaceAnnounced, StoredBlock, Trust,
-    marker_hash,
+    Change, Delta, EngineHash, KeySpace, Medium, Message, SpaceAnnounced, Trust, marker_hash,
 };
 use smallvec::SmallVec;
 
 use crate::parked::ParkedCopy;
 use crate::publisher::{ApplyContext, KnownSpace, PublisherState};
 use crate::routes::MEDIUM;
-
-/// Blocks whose slots are fetched into the processor's cache together: enough to wait for
-/// memory once, few enough to stay there until they are used.
-const PREFETCHED: usize = 512;
+use crate::table::PREFETCHED;
 
 /// One publisher while the messages of one command are applied to it.
 pub(crate) struct Changes<'a, 'c> {
@@ -41,15 +37,7 @@ impl<'a, 'c> Changes<'a, 'c> {
     /// Applies a message that is next in order, and moves the cursor.
     pub(crate) fn message(&mut self, message: &Message) {
         self.state.position.advance(message);
-        let mut prefetched = 0_usize;
-        for (index, change) in message.changes.iter().enumerate() {
-            if prefetched == 0 {
-                let coming = message.changes.iter().skip(index);
-                let coming = coming.flat_map(hashes).take(PREFETCHED);
-                self.state.table.prefetch(coming.map(|hash| hash.0));
-                prefetched = PREFETCHED;
-            }
-            prefetched = prefetched.saturating_sub(hashes(change).count());
+        for change in &message.changes {
             self.change(change);
         }
     }
@@ -79,12 +67,7 @@ impl<'a, 'c> Changes<'a, 'c> {
                 medium,
                 group,
                 hashes,
-            } => {
-                self.context.deltas.reserve(hashes.len());
-                for hash in hashes {
-                    self.removed(*hash, *medium, *group);
-                }
-            }
+            } => self.removed(hashes, *medium, *group),
             Change::Cleared { medium: None } => {
                 self.state.empty(self.context);
                 // Whatever was lost before, the cache is known to be empty now.
@@ -98,7 +81,28 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, hash: EngineHash, medium: Medium, group: u16) {
+    fn removed(&mut self, hashes: &[EngineHash], medium: Medium, group: u16) {
+        self.context.deltas.reserve(hashes.len());
+        let is_first_group = self.state.groups.index(group) == Some(0);
+        for hashes in hashes.chunks(PREFETCHED) {
+            let numbers = hashes.iter().map(|hash| hash.0);
+            self.state.table.prefetch_held(numbers);
+            for hash in hashes {
+                if is_first_group
+                    && let Some(id) = self.state.table.find(hash.0)
+                    && !self.state.is_marker(id)
+                    && let Some(key) = self.state.table.take_only_copy(id, medium)
+                {
+                    self.context.deltas.removed(medium, key);
+                } else {
+                    self.remove_copy(*hash, medium, group);
+                }
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn remove_copy(&mut self, hash: EngineHash, medium: Medium, group: u16) {
         // A group that takes no part in memberships has only markers.
         let hash = match self.state.groups.index(group) {
             Some(_) => hash,
@@ -180,7 +184,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         let index = u16::try_from(self.state.spaces.len()).ok()?;
         if let Some(group) = space.group()
             && self.state.groups.is_excluded(group.number)
-            && !self.state.spaces.iter().any(KnownSpace::is_group)
+            && !self.state.spaces.iter().any(|known| known.is_group)
             && self.state.table.len() > 0
         {
             // An earlier writer left out which blocks such groups have.
@@ -193,15 +197,4 @@ impl<'a, 'c> Changes<'a, 'c> {
         }));
         Some(index)
     }
-}
-
-/// The blocks that a change names.
-fn hashes(change: &Change) -> impl Iterator<Item = EngineHash> {
-    let (stored, named): (&[StoredBlock], &[EngineHash]) = match change {
-        Change::Stored { blocks, .. } => (blocks, &[]),
-        Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => (&[], hashes),
-        Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => (&[], &[]),
-    };
-    let stored = stored.iter().map(|block| block.hash);
-    stored.chain(named.iter().copied())
 }

@@ -5,9 +5,6 @@ use proto_model::{BlockKey, Delta, Holder, Medium};
 /// Most keys in one [`Delta::Stored`] or [`Delta::Removed`].
 pub const KEYS_PER_DELTA: usize = 4096;
 
-/// Most keys that room is reserved for in advance.
-const RESERVED_KEYS: usize = 64;
-
 /// The numbers by which readers know holders. Each is used once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HolderNumbers {
@@ -49,7 +46,7 @@ impl<'a> DeltaWriter<'a> {
 
     /// Announces that up to so many keys follow.
     pub(crate) fn reserve(&mut self, keys: usize) {
-        self.reserved = keys.min(RESERVED_KEYS);
+        self.reserved = keys.min(KEYS_PER_DELTA);
     }
 
     pub(crate) fn stored(&mut self, medium: Medium, key: u64) {
@@ -76,11 +73,13 @@ impl<'a> DeltaWriter<'a> {
         let Some(KeyRun {
             stored,
             medium,
-            keys,
+            mut keys,
         }) = self.run.take()
         else {
             return;
         };
+        // Histories keep deltas, and count only their keys.
+        keys.shrink_to(keys.len() * 2);
         let holder = self.holder;
         self.out.push(match stored {
             true => Delta::Stored {
@@ -96,6 +95,7 @@ impl<'a> DeltaWriter<'a> {
         });
     }
 
+    #[inline]
     fn key(&mut self, stored: bool, medium: Medium, key: u64) {
         if let Some(run) = &mut self.run
             && run.stored == stored
@@ -104,6 +104,10 @@ impl<'a> DeltaWriter<'a> {
         {
             return run.keys.push(BlockKey(key));
         }
+        self.begin_run(stored, medium, key);
+    }
+
+    fn begin_run(&mut self, stored: bool, medium: Medium, key: u64) {
         self.flush();
         let mut keys = Vec::with_capacity(self.reserved);
         keys.push(BlockKey(key));

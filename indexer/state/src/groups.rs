@@ -62,6 +62,11 @@ impl Groups {
             .map(|(column, _)| column)
     }
 
+    /// Whether the group has the first column, and its copies alone make members on `medium`.
+    pub(crate) fn decides_alone(&self, id: u16, medium: Medium) -> bool {
+        self.index(id) == Some(0) && self.on(medium).eq([0])
+    }
+
     /// Columns that a block can have. The first exists without any group, for markers.
     pub(crate) fn columns(&self) -> usize {
         self.list.len().max(1)

@@ -15,7 +15,8 @@
 //! Each module imports only modules above it:
 //!
 //! ```text
-//!  limits, order, slot_meta     what may be held; which message is next; a block in eight bytes
+//!  limits, order                what may be held; which message is next
+//!  slot_meta, slot_index        a block in eight bytes; where a block is found
 //!  table, groups, parked        one publisher's blocks, KV-cache groups, copies without a key
 //!  deltas, publisher            what readers receive; everything about one publisher
 //!  changes, stored, messages    one change, one store, the messages of one command
@@ -35,6 +36,7 @@ mod parked;
 mod publisher;
 mod restore;
 mod routes;
+mod slot_index;
 mod slot_meta;
 mod state;
 mod stored;

@@ -21,6 +21,8 @@ use crate::table::{SlotId, Table};
 pub(crate) struct KnownSpace {
     pub(crate) space: KeySpace,
     pub(crate) scope: Scope,
+    /// Whether it holds a group's markers, and no blocks.
+    pub(crate) is_group: bool,
 }
 
 impl KnownSpace {
@@ -28,12 +30,8 @@ impl KnownSpace {
         Self {
             space: space.clone(),
             scope: space.scope(),
+            is_group: space.group().is_some(),
         }
-    }
-
-    /// Whether it holds a group's markers, and no blocks.
-    pub(crate) fn is_group(&self) -> bool {
-        self.space.group().is_some()
     }
 }
 
@@ -132,7 +130,7 @@ impl PublisherState {
 
     fn begin_incarnation(&mut self, position: PublisherPosition, context: &mut ApplyContext<'_>) {
         // The engine may have been started with other groups.
-        self.spaces.retain(|known| !known.is_group());
+        self.spaces.retain(|known| !known.is_group);
         if !self.table.has_members() {
             self.renew_holder(context);
         }
@@ -189,7 +187,7 @@ impl PublisherState {
             source: Source::Confirmed,
         });
         // Readers know what a hit needs of a group per holder, not per publisher.
-        for known in self.spaces.iter().filter(|known| known.is_group()) {
+        for known in self.spaces.iter().filter(|known| known.is_group) {
             context.deltas.push(Delta::Space(SpaceAnnounced {
                 publisher: context.publisher.clone(),
                 space: known.space.clone(),
@@ -210,7 +208,7 @@ impl PublisherState {
     }
 
     pub(crate) fn is_marker(&self, id: SlotId) -> bool {
-        self.space_of(id).is_group()
+        self.space_of(id).is_group
     }
 
     /// Where the table counts the block's copies in the group; `None` if they do not count.

@@ -37,6 +37,14 @@ impl SlotMeta {
         Self(u64::from(space) << SPACE_AT)
     }
 
+    /// A member with one copy in the first group, and with a key of its own.
+    pub(crate) fn only_copy(space: u16, medium: Medium) -> Self {
+        let mut meta = Self::new(space);
+        meta.set_copies(medium, 1);
+        meta.set_member(medium, true);
+        meta
+    }
+
     pub(crate) fn space(self) -> u16 {
         u16::try_from(self.0 >> SPACE_AT).unwrap_or(0)
     }

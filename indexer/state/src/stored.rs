@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, StoredBlock,
-    Trust, marker_hash,
+    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
+    StoredBlock, Trust, marker_hash,
 };
 
 use crate::changes::Changes;
 use crate::groups::GroupEffect;
 use crate::parked::ParkedCopy;
 use crate::publisher::KnownSpace;
-use crate::table::SlotId;
+use crate::table::{PREFETCHED, SlotId};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +19,8 @@ struct CopyTarget {
     space: u16,
     medium: Medium,
     group: u16,
+    /// Whether one copy makes a new block a member. False is always correct, and slower.
+    decides_alone: bool,
 }
 
 /// A block that has been given a copy.
@@ -43,7 +45,7 @@ impl Changes<'_, '_> {
         let Some(target) = self.target(space, medium, group, blocks.len()) else {
             return;
         };
-        let KnownSpace { space, scope } = self.space_at(target);
+        let KnownSpace { space, scope, .. } = self.space_at(target);
         let (scope, profile, extras) = (*scope, space.profile, space.extras);
         if profile == Profile::Engine {
             return self.stored_engine(target, blocks.iter().map(|block| block.hash));
@@ -53,7 +55,7 @@ impl Changes<'_, '_> {
         let mut parent = parent;
         // The parent's chain value, where the block before has just given it.
         let mut value = None;
-        for block in blocks {
+        for (at, block) in blocks.iter().enumerate() {
             if copies && let Some(id) = self.state.table.find(block.hash.0) {
                 // What the block depends on is known already, and not said here.
                 self.add_copy(id, target);
@@ -67,6 +69,9 @@ impl Changes<'_, '_> {
             };
             value = match chain {
                 Some(mut chain) => {
+                    if at % PREFETCHED == 0 {
+                        self.prefetch(&blocks[at..], chain, scope);
+                    }
                     let value = chain.push(block.local);
                     let key = scope.key(value).0;
                     self.add_and_resolve(block.hash, key, target)
@@ -80,6 +85,13 @@ impl Changes<'_, '_> {
                 }
             };
             parent = Some(block.hash);
+        }
+    }
+
+    fn prefetch(&self, blocks: &[StoredBlock], mut chain: ContentChain, scope: Scope) {
+        for block in blocks.iter().take(PREFETCHED) {
+            let key = scope.key(chain.push(block.local));
+            self.state.table.prefetch_new(block.hash.0, key.0);
         }
     }
 
@@ -120,6 +132,7 @@ impl Changes<'_, '_> {
             space,
             medium,
             group,
+            decides_alone: false,
         };
         self.context.deltas.reserve(blocks.len());
         for block in blocks {
@@ -138,14 +151,25 @@ impl Changes<'_, '_> {
     /// known.
     fn marker_key(&self, block: EngineHash, group: u16) -> Option<u64> {
         let id = self.state.table.find(block.0)?;
-        let KnownSpace { space, scope } = self.state.space_of(id);
+        let KnownSpace { space, scope, .. } = self.state.space_of(id);
         let key = BlockKey(self.state.table.key(id));
         Some(space.marker_key(*scope, group, key).0)
     }
 
-    fn stored_engine(&mut self, target: CopyTarget, hashes: impl Iterator<Item = EngineHash>) {
+    fn stored_engine(
+        &mut self,
+        target: CopyTarget,
+        mut hashes: impl Iterator<Item = EngineHash> + Clone,
+    ) {
         let scope = self.space_at(target).scope;
-        for hash in hashes {
+        for at in 0.. {
+            if at % PREFETCHED == 0 {
+                for hash in hashes.clone().take(PREFETCHED) {
+                    let key = scope.engine_key(hash);
+                    self.state.table.prefetch_new(hash.0, key.0);
+                }
+            }
+            let Some(hash) = hashes.next() else { break };
             self.add_and_resolve(hash, scope.engine_key(hash).0, target);
         }
     }
@@ -176,10 +200,12 @@ impl Changes<'_, '_> {
                 return None;
             }
         }
+        let is_group = self.state.spaces[usize::from(space)].is_group;
         Some(CopyTarget {
             space,
             medium,
             group,
+            decides_alone: !is_group && self.state.groups.decides_alone(group, medium),
         })
     }
 
@@ -198,6 +224,7 @@ impl Changes<'_, '_> {
 
     /// Adds a copy, then the copies that were parked for the hash. Gives the key that the hash
     /// has, or `None` if the block was refused.
+    #[inline]
     fn add_and_resolve(&mut self, hash: EngineHash, key: u64, target: CopyTarget) -> Option<u64> {
         let added = self.add(hash, key, target)?;
         if added.new && !self.state.parked.is_empty() {
@@ -206,6 +233,7 @@ impl Changes<'_, '_> {
         Some(added.key)
     }
 
+    #[inline]
     fn add(&mut self, hash: EngineHash, key: u64, target: CopyTarget) -> Option<AddedBlock> {
         if let Some(id) = self.state.table.find(hash.0) {
             let held = self.state.table.key(id);
@@ -224,6 +252,10 @@ impl Changes<'_, '_> {
             return None;
         }
         let id = self.state.table.insert(hash.0, key, target.space);
+        if target.decides_alone && self.state.table.add_only_copy(id, target.medium) {
+            self.context.deltas.stored(target.medium, key);
+            return Some(AddedBlock { key, new: true });
+        }
         self.add_copy(id, target);
         let kept = !self.state.table.release(id);
         kept.then_some(AddedBlock { key, new: true })
@@ -257,6 +289,7 @@ impl Changes<'_, '_> {
                     space: copy.space,
                     medium: copy.medium,
                     group: copy.group,
+                    decides_alone: false,
                 };
                 let added = self.add(copy.hash, key, target);
                 if added.is_some_and(|added| added.new) {
@@ -274,7 +307,7 @@ impl Changes<'_, '_> {
                 let mut chain = self.chain_after(copy.needs, copy.space)?;
                 Some(known.scope.key(chain.push(local)).0)
             }
-            None if known.is_group() => self.marker_key(copy.needs, copy.group),
+            None if known.is_group => self.marker_key(copy.needs, copy.group),
             None => {
                 let id = self.state.table.find(copy.needs.0)?;
                 Some(self.state.table.key(id))

@@ -13,15 +13,19 @@
 //! hash of a key. When a second one comes, the key moves to `shared`, which counts, and stays
 //! there until no hash has it.
 
-use hashbrown::hash_table::Entry as TableEntry;
-use hashbrown::{HashMap, HashTable};
+use hashbrown::HashMap;
 use proto_model::Medium;
 
+use crate::slot_index::{SlotIndex, mix};
 use crate::slot_meta::SlotMeta;
 pub(crate) use crate::slot_meta::{COPIES_MAX, GROUPS_MAX};
 
 /// Ends the free list.
 const NONE: u32 = u32::MAX;
+
+/// Blocks that are prefetched together: enough to wait for memory once, and few enough to stay
+/// in the cache until they are used.
+pub(crate) const PREFETCHED: usize = 64;
 
 /// Names a slot until it is freed.
 pub(crate) type SlotId = u32;
@@ -45,8 +49,8 @@ struct SharedKey {
 pub(crate) struct Table {
     slots: Vec<Slot>,
     free: u32,
-    by_hash: HashTable<u32>,
-    by_key: HashTable<u32>,
+    by_hash: SlotIndex,
+    by_key: SlotIndex,
     shared: HashMap<u64, SharedKey, Mixing>,
     /// Copies of groups other than the first: (slot, group, medium) -> count.
     side: HashMap<u64, u32, Mixing>,
@@ -59,8 +63,8 @@ impl Default for Table {
         Self {
             slots: Vec::new(),
             free: NONE,
-            by_hash: HashTable::new(),
-            by_key: HashTable::new(),
+            by_hash: SlotIndex::default(),
+            by_key: SlotIndex::default(),
             shared: HashMap::default(),
             side: HashMap::default(),
             members: [0; Medium::ALL.len()],
@@ -97,30 +101,31 @@ impl Table {
 
     pub(crate) fn bytes(&self) -> usize {
         self.slots.capacity() * size_of::<Slot>()
-            + self.by_hash.allocation_size()
-            + self.by_key.allocation_size()
+            + self.by_hash.bytes()
+            + self.by_key.bytes()
             + self.shared.allocation_size()
             + self.side.allocation_size()
     }
 
+    #[inline]
     pub(crate) fn find(&self, hash: u64) -> Option<SlotId> {
-        self.by_hash
-            .find(mix(hash), |id| self.slots[*id as usize].hash == hash)
-            .copied()
+        let has_it = |id| self.slots[id as usize].hash == hash;
+        self.by_hash.find(hash, has_it)
     }
 
-    /// Fetches the slots of these hashes into the processor's cache: lookups side by side wait
-    /// for memory once, lookups one after the other each time.
-    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64>) {
-        let mut found = 0_u32;
-        for hash in hashes {
-            let Some(id) = self.find(hash) else { continue };
-            let key = self.slots[id as usize].key;
-            let first = self.by_key.find(mix(key), |other| *other == id);
-            found = found.wrapping_add(u32::from(first.is_some()));
+    /// Loads what storing a block will read into the processor's cache.
+    #[inline]
+    pub(crate) fn prefetch_new(&self, hash: u64, key: u64) {
+        self.by_hash.prefetch(hash);
+        self.by_key.prefetch(key);
+    }
+
+    /// The same for removing blocks.
+    pub(crate) fn prefetch_held(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        hashes.clone().for_each(|hash| self.by_hash.prefetch(hash));
+        for id in hashes.filter_map(|hash| self.find(hash)) {
+            self.by_key.prefetch(self.key(id));
         }
-        // Without this the compiler would leave the lookups out.
-        std::hint::black_box(found);
     }
 
     pub(crate) fn hash(&self, id: SlotId) -> u64 {
@@ -150,17 +155,45 @@ impl Table {
 
     /// Adds a block that is not in the table. It must be given a copy next, or
     /// be released.
+    #[inline]
     pub(crate) fn insert(&mut self, hash: u64, key: u64, space: u16) -> SlotId {
         let id = self.take_slot(Slot {
             hash,
             key,
             meta: SlotMeta::new(space),
         });
-        let slots = &self.slots;
-        self.by_hash
-            .insert_unique(mix(hash), id, |id| mix(slots[*id as usize].hash));
+        let hash_of = |id| self.slots[id as usize].hash;
+        self.by_hash.insert(hash, id, hash_of);
         self.link_key(id, key);
         id
+    }
+
+    /// Gives a new block one copy in the first group and makes it a member, which is the usual
+    /// case. False, and no change, if another hash has its key.
+    #[inline]
+    pub(crate) fn add_only_copy(&mut self, id: SlotId, medium: Medium) -> bool {
+        let meta = &mut self.slots[id as usize].meta;
+        if meta.shared() {
+            return false;
+        }
+        *meta = SlotMeta::only_copy(meta.space(), medium);
+        self.copies[medium as usize] += 1;
+        self.members[medium as usize] += 1;
+        true
+    }
+
+    /// Frees a block that is as [`add_only_copy`](Self::add_only_copy) leaves it, and gives its
+    /// key. `None`, and no change, for any other block.
+    #[inline]
+    pub(crate) fn take_only_copy(&mut self, id: SlotId, medium: Medium) -> Option<u64> {
+        let slot = self.slots[id as usize];
+        if slot.meta != SlotMeta::only_copy(slot.meta.space(), medium) {
+            return None;
+        }
+        self.copies[medium as usize] -= 1;
+        self.members[medium as usize] -= 1;
+        self.free_slot(id, slot);
+        Some(slot.key)
     }
 
     /// Frees the slot if no copy is left; says whether it did.
@@ -169,19 +202,7 @@ impl Table {
         if slot.meta == SlotMeta::FREE || !slot.meta.has_no_copies() {
             return false;
         }
-        if let Ok(found) = self
-            .by_hash
-            .find_entry(mix(slot.hash), |other| *other == id)
-        {
-            found.remove();
-        }
-        self.unlink_key(id, slot);
-        self.slots[id as usize] = Slot {
-            hash: u64::from(self.free),
-            key: 0,
-            meta: SlotMeta::FREE,
-        };
-        self.free = id;
+        self.free_slot(id, slot);
         true
     }
 
@@ -257,6 +278,7 @@ impl Table {
         changed
     }
 
+    #[inline]
     fn take_slot(&mut self, slot: Slot) -> SlotId {
         if self.free != NONE {
             let id = self.free;
@@ -276,64 +298,52 @@ impl Table {
         id
     }
 
-    fn link_key(&mut self, id: SlotId, key: u64) {
-        if let Some(shared) = self.shared.get_mut(&key) {
-            shared.slots += 1;
-            self.slots[id as usize].meta.set_shared();
-            return;
-        }
-        let slots = &mut self.slots;
-        let same = |other: &u32| slots[*other as usize].key == key;
-        let rehash = |other: &u32| mix(slots[*other as usize].key);
-        match self.by_key.entry(mix(key), same, rehash) {
-            TableEntry::Vacant(vacant) => {
-                vacant.insert(id);
-            }
-            TableEntry::Occupied(found) => {
-                let (first, _) = found.remove();
-                let mut shared = SharedKey {
-                    slots: 2,
-                    present: [0; Medium::ALL.len()],
-                };
-                for medium in Medium::ALL {
-                    let member = slots[first as usize].meta.member(medium);
-                    shared.present[medium as usize] = u32::from(member);
-                }
-                slots[first as usize].meta.set_shared();
-                slots[id as usize].meta.set_shared();
-                self.shared.insert(key, shared);
-            }
-        }
-    }
-
-    fn unlink_key(&mut self, id: SlotId, slot: Slot) {
+    #[inline]
+    fn free_slot(&mut self, id: SlotId, slot: Slot) {
+        self.by_hash.remove(slot.hash, id);
         if !slot.meta.shared() {
-            if let Ok(found) = self.by_key.find_entry(mix(slot.key), |other| *other == id) {
-                found.remove();
-            }
+            self.by_key.remove(slot.key, id);
         } else if let Some(shared) = self.shared.get_mut(&slot.key) {
             shared.slots -= 1;
             if shared.slots == 0 {
                 self.shared.remove(&slot.key);
             }
         }
+        self.slots[id as usize] = Slot {
+            hash: u64::from(self.free),
+            key: 0,
+            meta: SlotMeta::FREE,
+        };
+        self.free = id;
+    }
+
+    #[inline]
+    fn link_key(&mut self, id: SlotId, key: u64) {
+        let key_of = |id| self.slots[id as usize].key;
+        match self.by_key.find(key, |other| key_of(other) == key) {
+            None if !self.shared.contains_key(&key) => self.by_key.insert(key, id, key_of),
+            first => self.share_key(id, key, first),
+        }
+    }
+
+    /// `first` is the slot that has had the key alone.
+    #[cold]
+    fn share_key(&mut self, id: SlotId, key: u64, first: Option<SlotId>) {
+        let shared = self.shared.entry(key).or_default();
+        if let Some(first) = first {
+            self.by_key.remove(key, first);
+            let meta = &mut self.slots[first as usize].meta;
+            meta.set_shared();
+            shared.slots = 1;
+            shared.present = Medium::ALL.map(|medium| u32::from(meta.member(medium)));
+        }
+        shared.slots += 1;
+        self.slots[id as usize].meta.set_shared();
     }
 }
 
 fn side_key(id: SlotId, group: usize, medium: Medium) -> u64 {
     u64::from(id) << 8 | (group as u64) << 2 | medium as u64
-}
-
-/// Spreads hashes and keys over a table. They are hashes already, but not all
-/// engines' are good ones; the order of a table is never observable.
-pub(crate) fn mix(value: u64) -> u64 {
-    let product = u128::from(value ^ 0x9e37_79b9_7f4a_7c15) * 0xd6e8_feb8_6659_fd93;
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "both halves are folded together"
-    )]
-    let folded = (product >> 64) as u64 ^ product as u64;
-    folded
 }
 
 /// Hashes one u64 with [`mix`].

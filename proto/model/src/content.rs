@@ -130,6 +130,7 @@ impl ContentChain {
 
     /// Adds one block and returns its chain value.
     #[must_use = "the value is the block's identity"]
+    #[inline]
     pub fn push(&mut self, local: LocalHash) -> u64 {
         let value = match self.parent {
             None => local.0,

@@ -12,10 +12,9 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use crate::table::mix;
+use crate::slot_index::SlotIndex;
 
 /// Ends lists.
 const NONE: u32 = u32::MAX;
@@ -45,7 +44,7 @@ struct RouteSlot {
 #[derive(Debug, Clone)]
 pub(crate) struct RouteKeys {
     slots: Vec<RouteSlot>,
-    by_key: HashTable<u32>,
+    by_key: SlotIndex,
     /// Keys of one route have one expiry, so there are few times.
     due: BTreeMap<u64, SmallVec<[u32; 4]>>,
     /// Uses so far.
@@ -53,18 +52,22 @@ pub(crate) struct RouteKeys {
     oldest: u32,
     newest: u32,
     free: u32,
+    /// The slot that followed the last one touched. A conversation's next turn touches its keys
+    /// in the same order, and so needs no lookups.
+    expected: u32,
 }
 
 impl Default for RouteKeys {
     fn default() -> Self {
         Self {
             slots: Vec::new(),
-            by_key: HashTable::new(),
+            by_key: SlotIndex::default(),
             due: BTreeMap::new(),
             uses: 0,
             oldest: NONE,
             newest: NONE,
             free: NONE,
+            expected: NONE,
         }
     }
 }
@@ -76,7 +79,7 @@ impl RouteKeys {
 
     pub(crate) fn bytes(&self) -> usize {
         self.slots.capacity() * size_of::<RouteSlot>()
-            + self.by_key.allocation_size()
+            + self.by_key.bytes()
             + self.len() * size_of::<u32>()
     }
 
@@ -104,11 +107,14 @@ impl RouteKeys {
     /// `expires_at`. Whether it is new.
     pub(crate) fn touch(&mut self, key: u64, expires_at: Option<u64>) -> bool {
         let expires_at = expires_at.unwrap_or(NEVER);
-        let Some(at) = self.find(key) else {
+        let expected = self.slots.get(self.expected as usize);
+        let expected = expected.is_some_and(|slot| slot.key == key);
+        let Some(at) = expected.then_some(self.expected).or_else(|| self.find(key)) else {
             self.insert(key, expires_at);
             return true;
         };
         let slot = &mut self.slots[at as usize];
+        self.expected = slot.newer;
         slot.expires_at = slot.expires_at.max(expires_at);
         if self.newest != at {
             self.unlink(at);
@@ -178,8 +184,8 @@ impl RouteKeys {
     }
 
     fn find(&self, key: u64) -> Option<u32> {
-        let same = |at: &u32| self.slots[*at as usize].key == key;
-        self.by_key.find(mix(key), same).copied()
+        let has_it = |at| self.slots[at as usize].key == key;
+        self.by_key.find(key, has_it)
     }
 
     fn insert(&mut self, key: u64, expires_at: u64) {
@@ -203,9 +209,8 @@ impl RouteKeys {
             // Limits keep tables far below 2^32 keys.
             u32::try_from(self.slots.len() - 1).unwrap_or(NONE)
         };
-        let slots = &self.slots;
-        let hash = |other: &u32| mix(slots[*other as usize].key);
-        self.by_key.insert_unique(mix(key), at, hash);
+        let key_of = |at| self.slots[at as usize].key;
+        self.by_key.insert(key, at, key_of);
         self.link_newest(at);
         self.schedule(at, expires_at);
     }
@@ -244,12 +249,10 @@ impl RouteKeys {
         let key = self.slots[at as usize].key;
         self.unlink(at);
         self.unschedule(at);
-        if let Ok(found) = self.by_key.find_entry(mix(key), |other| *other == at) {
-            found.remove();
-        }
+        self.by_key.remove(key, at);
         self.slots[at as usize].newer = self.free;
-        self.free = at;
-        if self.by_key.is_empty() {
+        (self.free, self.expected) = (at, NONE);
+        if self.by_key.len() == 0 {
             // Gives back the memory that a burst took.
             *self = Self::default();
         }
