@@ -14,6 +14,9 @@ use super::{
 /// lie beyond the year 5000.
 const MILLISECONDS_FROM: f64 = 1e11;
 
+/// Bytes of a 64-bit number with its marker.
+const WIDE_BYTES: usize = 9;
+
 /// What a batch says besides its events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchSummary {
@@ -33,6 +36,8 @@ pub enum Visit<'a> {
     Begin(usize),
     Stored(&'a BlockStored),
     Removed(&'a BlockRemoved),
+    /// One such event for each of these hashes. vLLM evicts block by block.
+    RemovedEach(&'a BlockRemoved),
     /// Every block is gone, from this medium or from all.
     Cleared {
         medium: Option<Medium>,
@@ -202,12 +207,14 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
         (self.visit)(Visit::Begin(found));
         self.errors.clear();
         let mut eviction: Option<Eviction<'_>> = None;
-        for index in 0..found {
+        let mut index = 0;
+        while index < found {
             let start = reader.position();
             if let Some(eviction) = &eviction
-                && let Some(event) = eviction.read_next(reader)?
+                && let Some(event) = eviction.read_run(reader, found - index)?
             {
-                (self.visit)(Visit::Removed(&event));
+                index += event.block_hashes.len();
+                (self.visit)(Visit::RemovedEach(&event));
                 reader.spare.take_removed(event);
                 continue;
             }
@@ -234,6 +241,7 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
                     reader.skip()?;
                 }
             }
+            index += 1;
         }
         self.has_events = true;
         Ok(())
@@ -279,28 +287,36 @@ impl<'a> Eviction<'a> {
         })
     }
 
-    /// Reads the next event if it differs in nothing but the hash.
-    fn read_next(&self, reader: &mut Reader<'_>) -> Result<Option<BlockRemoved>, Fault> {
-        let rest = reader.rest().strip_prefix(self.before);
-        let Some((hash, rest)) = rest.and_then(<[u8]>::split_first_chunk) else {
+    /// Reads the events that come next and differ in nothing but the hash, at most `most`.
+    fn read_run(
+        &self,
+        reader: &mut Reader<'_>,
+        most: usize,
+    ) -> Result<Option<BlockRemoved>, Fault> {
+        let length = self.before.len() + WIDE_BYTES + self.after.len();
+        let events = reader.rest().chunks_exact(length).take(most);
+        let mut hashes = events.map_while(|event| self.hash_of(event)).peekable();
+        if hashes.peek().is_none() {
             return Ok(None);
-        };
-        let Some(hash) = wide_number(hash).filter(|_| rest.starts_with(self.after)) else {
-            return Ok(None);
-        };
-        reader.charge(size_of::<EngineHash>())?;
-        reader.take(reader.rest().len() - rest.len() + self.after.len())?;
+        }
         let mut block_hashes = reader.spare.hashes(1);
-        block_hashes.push(hash);
+        block_hashes.extend(hashes);
+        reader.charge(size_of_val(&block_hashes[..]))?;
+        reader.take(block_hashes.len() * length)?;
         Ok(Some(BlockRemoved {
             block_hashes,
             ..self.event.clone()
         }))
     }
+
+    fn hash_of(&self, event: &[u8]) -> Option<EngineHash> {
+        let (hash, after) = event.strip_prefix(self.before)?.split_first_chunk()?;
+        wide_number(hash).filter(|_| after.is_empty() || after == self.after)
+    }
 }
 
 /// A hash as engines send it, with 64 bits and of either sign; `None` if it has another form.
-fn wide_number(encoded: &[u8; 9]) -> Option<EngineHash> {
+fn wide_number(encoded: &[u8; WIDE_BYTES]) -> Option<EngineHash> {
     match encoded {
         [0xcf | 0xd3, number @ ..] => Some(EngineHash(u64::from_be_bytes(*number))),
         _ => None,

@@ -8,9 +8,13 @@ use super::error::Fault;
 use super::reader::{Reader, name};
 
 /// Markers of unsigned numbers.
-const U8: u64 = 0xcc;
-const U32: u64 = 0xce;
+const U8: u8 = 0xcc;
+const U16: u8 = 0xcd;
+const U32: u8 = 0xce;
 const U64: u8 = 0xcf;
+
+/// Room is cleared for so many token ids at a time. A list of unusual numbers stays cheap.
+const TOKENS_AT_ONCE: usize = 256;
 
 pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Marker) -> FieldError {
     FieldError::WrongType {
@@ -278,32 +282,24 @@ pub(super) fn read_tokens(
 }
 
 /// Reads the unsigned numbers of at most 32 bits that come first and do not stand at the very
-/// end; returns their bytes.
-///
-/// The width of each follows from its marker by arithmetic, because a processor cannot predict
-/// branches on ids of one to five bytes.
-#[expect(clippy::cast_possible_truncation, reason = "masked to 32 bits")]
+/// end; returns their bytes. Most of a payload is read here.
 fn plain_tokens(bytes: &[u8], most: usize, tokens: &mut Vec<TokenId>) -> usize {
-    let mut read = 0;
-    for _ in 0..most {
-        let Some(word) = bytes.get(read..read + 8) else {
+    let (mut rest, mut end) = (bytes, tokens.len());
+    tokens.resize(end + most.min(TOKENS_AT_ONCE), 0);
+    for token in &mut tokens[end..] {
+        let Some(word) = rest.first_chunk::<5>() else {
             break;
         };
-        let Ok(word) = <[u8; 8]>::try_from(word) else {
-            break;
+        // A branch for each width, so that the processor goes on before it has seen the marker.
+        (*token, rest) = match *word {
+            [U16, a, b, ..] => (u16::from_be_bytes([a, b]).into(), &rest[3..]),
+            [U32, number @ ..] => (u32::from_be_bytes(number), &rest[5..]),
+            [small @ 0..0x80, ..] => (small.into(), &rest[1..]),
+            [U8, number, ..] => (number.into(), &rest[2..]),
+            _ => break,
         };
-        // Where the next one begins depends on this byte alone.
-        let marker = u64::from(word[0]);
-        let word = u64::from_be_bytes(word);
-        if marker > 0x7f && !(U8..=U32).contains(&marker) {
-            break;
-        }
-        // 1, 2 or 4 bytes after the marker, or the marker itself.
-        let after = marker >> 7 << (marker & 3);
-        let value = word >> (56 - 8 * after);
-        let mask = ((1 << (8 * after)) - 1) | (0x7f >> (marker >> 7 << 3));
-        tokens.push((value & mask) as TokenId);
-        read += 1 + after as usize;
+        end += 1;
     }
-    read
+    tokens.truncate(end);
+    bytes.len() - rest.len()
 }

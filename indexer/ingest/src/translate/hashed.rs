@@ -177,12 +177,13 @@ impl HashedMessage {
         match visit {
             Visit::Begin(_) => self.events.clear(),
             Visit::Stored(event) => self.stored(event, keep_originals),
-            Visit::Removed(event) => self.removed(event),
+            Visit::Removed(event) => self.removed(event, 1),
+            Visit::RemovedEach(event) => self.removed(event, event.block_hashes.len() as u64),
             Visit::Cleared { medium } => self.events.push(HashedEvent::Cleared { medium }),
         }
     }
 
-    fn removed(&mut self, event: &BlockRemoved) {
+    fn removed(&mut self, event: &BlockRemoved, count: u64) {
         let group = EventGroup::new(event.group_idx, event.spec_kind.as_ref(), None);
         if let Some(HashedEvent::Removed {
             medium,
@@ -194,14 +195,14 @@ impl HashedMessage {
             && *last_group == group
         {
             hashes.extend_from_slice(&event.block_hashes);
-            *events += 1;
+            *events += count;
             return;
         }
         self.events.push(HashedEvent::Removed {
             medium: event.medium,
             group,
             hashes: event.block_hashes.clone(),
-            events: 1,
+            events: count,
         });
     }
 

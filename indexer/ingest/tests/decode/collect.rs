@@ -41,6 +41,14 @@ pub(crate) fn decode_with(
         Visit::Begin(_) => events.clear(),
         Visit::Stored(event) => events.push(EngineEvent::BlockStored(Box::new(event.clone()))),
         Visit::Removed(event) => events.push(EngineEvent::BlockRemoved(event.clone())),
+        Visit::RemovedEach(event) => events.extend(event.block_hashes.iter().map(|hash| {
+            EngineEvent::BlockRemoved(BlockRemoved {
+                block_hashes: vec![*hash],
+                medium: event.medium,
+                group_idx: event.group_idx,
+                spec_kind: event.spec_kind.clone(),
+            })
+        })),
         Visit::Cleared { medium } => events.push(EngineEvent::AllBlocksCleared { medium }),
     })?;
     let BatchSummary {
