@@ -6,12 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use router_picker::InFlight;
+use tokio::sync::mpsc;
 
 use crate::SampledLoads;
+use crate::saved_prompts::ComputedPrompt;
 use crate::sent_prompts::{PrefixHash, REMEMBERED_AGE, SentPrompts};
 
 /// Endpoints that are remembered although nothing is in flight there.
@@ -36,6 +38,8 @@ pub(crate) struct InFlightTracker {
     loads: Arc<dyn SampledLoads>,
     /// How long after its first token a prompt may be missing in an exact index.
     announced_within: Duration,
+    /// Set where computed prompts are saved.
+    unsaved: OnceLock<mpsc::Sender<ComputedPrompt>>,
 }
 
 /// The records while a request is placed, so that the next one sees where.
@@ -70,7 +74,7 @@ pub(crate) struct InFlightGuard {
     pub(crate) endpoint: SocketAddr,
     prefill: (Instant, u64),
     prefill_tokens: u64,
-    prompt: Vec<PrefixHash>,
+    prompt: Vec<u64>,
     /// Its first token has not been seen.
     is_prefilling: bool,
 }
@@ -81,7 +85,25 @@ impl InFlightTracker {
             endpoints: Mutex::default(),
             loads,
             announced_within,
+            unsaved: OnceLock::new(),
         })
+    }
+
+    /// Takes up the prompts of an earlier process. Further ones are sent to `unsaved`.
+    pub(crate) fn restore(
+        &self,
+        prompts: Vec<ComputedPrompt>,
+        unsaved: mpsc::Sender<ComputedPrompt>,
+    ) {
+        let mut endpoints = self.endpoints();
+        for prompt in prompts {
+            let hashes_max = PROMPT_HASHES / endpoints.len().max(1);
+            let known = &mut endpoints.entry(prompt.endpoint).or_default().prompts;
+            known.note_process(prompt.process_start_ms, prompt.at);
+            known.sent(&prompt.hashes);
+            known.computed(prompt.hashes, prompt.at, hashes_max);
+        }
+        self.unsaved.get_or_init(|| unsaved);
     }
 
     pub(crate) fn lock(self: &Arc<Self>) -> LockedRecords<'_> {
@@ -152,7 +174,7 @@ impl LockedRecords<'_> {
         mut self,
         endpoint: SocketAddr,
         prefill_tokens: u64,
-        prompt: Vec<PrefixHash>,
+        prompt: Vec<u64>,
     ) -> InFlightGuard {
         if !self.endpoints.contains_key(&endpoint) {
             let is_full = self.endpoints.len() >= IDLE_ENDPOINTS;
@@ -268,11 +290,19 @@ impl InFlightGuard {
             return;
         };
         record.end_prefill(&self.prefill);
-        if computed && !prompt.is_empty() {
-            record.prompts.computed(prompt, Instant::now(), hashes_max);
-        } else {
-            record.prompts.refused(&prompt);
+        if !computed || prompt.is_empty() {
+            return record.prompts.refused(&prompt);
         }
+        let now = Instant::now();
+        if let Some(Ok(permit)) = self.tracker.unsaved.get().map(mpsc::Sender::try_reserve) {
+            permit.send(ComputedPrompt {
+                at: now,
+                endpoint: self.endpoint,
+                process_start_ms: record.prompts.process_start_ms(),
+                hashes: prompt.clone(),
+            });
+        }
+        record.prompts.computed(prompt, now, hashes_max);
     }
 }
 
@@ -290,7 +320,7 @@ impl Drop for InFlightGuard {
 mod tests {
     use super::*;
     use crate::NoLoads;
-    use crate::sent_prompts::prefix_hashes;
+    use crate::sent_prompts::{hashes_of, prefix_hashes};
 
     const AGE: Duration = Duration::from_secs(5);
 
@@ -384,7 +414,7 @@ mod tests {
                 records.sent_share(address(1), &prompt(), || is_indexed)
             };
             assert_eq!(share(false), 0.0);
-            let mut guard = tracker.lock().send(address(1), 9, prompt());
+            let mut guard = tracker.lock().send(address(1), 9, hashes_of(&prompt()));
             assert_eq!(share(true), 1.0);
             guard.computed();
             drop(guard);

@@ -27,6 +27,7 @@ mod refusal;
 mod report;
 mod request;
 mod request_queue;
+mod saved_prompts;
 mod scorers;
 mod sent_prompts;
 mod settings;

@@ -10,7 +10,7 @@ use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 use crate::ask::ScoredPrompt;
 use crate::in_flight::InFlightGuard;
 use crate::model::seed_of;
-use crate::sent_prompts::rounded_up;
+use crate::sent_prompts::{hashes_of, rounded_up};
 use crate::{Decider, Refused, RefusedKind};
 
 /// Where a request goes, and why.
@@ -118,7 +118,7 @@ impl Decider {
             in_flight: records.send(
                 eligible[first].address,
                 u64::from(missing_tokens),
-                prompt.clone(),
+                hashes_of(prompt),
             ),
             prefill: None,
         })

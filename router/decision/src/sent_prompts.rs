@@ -94,6 +94,11 @@ pub(crate) fn conversation_seed(prompt: &[u8]) -> Option<u64> {
     Some(xxh3_64(&prompt[end.saturating_sub(OPENING_BYTES)..end]))
 }
 
+/// What is remembered of a prompt: its length is that of the prompt it is compared with.
+pub(crate) fn hashes_of(prompt: &[PrefixHash]) -> Vec<u64> {
+    prompt.iter().map(|prefix| prefix.hash).collect()
+}
+
 /// One beginning of prompts.
 #[derive(Debug, Default)]
 struct Prefix {
@@ -107,7 +112,7 @@ struct Prefix {
 pub(crate) struct SentPrompts {
     prefixes: HashMap<u64, Prefix>,
     /// Oldest first.
-    computed: VecDeque<(Instant, Vec<PrefixHash>)>,
+    computed: VecDeque<(Instant, Vec<u64>)>,
     /// Hashes in `computed`.
     computed_hashes: usize,
     /// When the engine's process started, in milliseconds since 1970, if it says so.
@@ -150,14 +155,18 @@ impl SentPrompts {
         self.process_start_ms = start_ms;
     }
 
-    pub(crate) fn sent(&mut self, prompt: &[PrefixHash]) {
-        for prefix in prompt {
-            self.prefixes.entry(prefix.hash).or_default().in_flight += 1;
+    pub(crate) fn process_start_ms(&self) -> Option<u64> {
+        self.process_start_ms
+    }
+
+    pub(crate) fn sent(&mut self, prompt: &[u64]) {
+        for hash in prompt {
+            self.prefixes.entry(*hash).or_default().in_flight += 1;
         }
     }
 
     /// The engine has computed a prompt that was sent. Of all of them so many hashes are kept.
-    pub(crate) fn computed(&mut self, prompt: Vec<PrefixHash>, now: Instant, hashes_max: usize) {
+    pub(crate) fn computed(&mut self, prompt: Vec<u64>, now: Instant, hashes_max: usize) {
         self.change(&prompt, |prefix| {
             prefix.in_flight -= 1;
             prefix.computed_at = Some(now);
@@ -172,7 +181,7 @@ impl SentPrompts {
     }
 
     /// The engine never will compute it.
-    pub(crate) fn refused(&mut self, prompt: &[PrefixHash]) {
+    pub(crate) fn refused(&mut self, prompt: &[u64]) {
         self.change(prompt, |prefix| prefix.in_flight -= 1);
     }
 
@@ -198,9 +207,9 @@ impl SentPrompts {
         });
     }
 
-    fn change(&mut self, prompt: &[PrefixHash], change: impl Fn(&mut Prefix)) {
-        for prefix in prompt {
-            let Entry::Occupied(mut known) = self.prefixes.entry(prefix.hash) else {
+    fn change(&mut self, prompt: &[u64], change: impl Fn(&mut Prefix)) {
+        for hash in prompt {
+            let Entry::Occupied(mut known) = self.prefixes.entry(*hash) else {
                 continue;
             };
             change(known.get_mut());
@@ -228,17 +237,18 @@ mod tests {
     }
 
     fn compute(sent: &mut SentPrompts, n: usize, now: Instant, hashes_max: usize) {
-        sent.sent(&numbered(n));
-        sent.computed(numbered(n), now, hashes_max);
+        let prompt = hashes_of(&numbered(n));
+        sent.sent(&prompt);
+        sent.computed(prompt, now, hashes_max);
     }
 
     #[test]
     fn a_computed_prompt_is_remembered_for_a_bounded_time() {
         let now = Instant::now();
         let mut sent = SentPrompts::default();
-        sent.sent(&numbered(0));
+        sent.sent(&hashes_of(&numbered(0)));
         assert!(sent.share(&numbered(0), now, SECOND) > 0.9);
-        sent.refused(&numbered(0));
+        sent.refused(&hashes_of(&numbered(0)));
         assert!(!sent.may_know(&numbered(0)) && sent.prefixes.is_empty());
         compute(&mut sent, 1, now, 1_000);
         let share = |after: Duration, age| sent.share(&numbered(1), now + after, age);

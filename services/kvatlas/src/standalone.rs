@@ -20,7 +20,7 @@ use router_decision::Scorers;
 use crate::config::{Backend, Config};
 use crate::roles::Process;
 use crate::roles::backend::OpenStore;
-use crate::roles::epp::{EppRole, Pool, follow_announced, scorers_settings};
+use crate::roles::epp::{EppRole, Pool, follow_announced, prompts_file, scorers_settings};
 use crate::roles::gateway::GatewayRole;
 use crate::roles::ingestor::IngestorRole;
 use crate::roles::scorer::ScorerRole;
@@ -95,6 +95,10 @@ pub(crate) async fn start_all(
     let ingestor_gate = process.readiness.gate("ingestor");
     let http = roles::bind_http(config, &config.scorer.http).await?;
     let source = config.store.source();
+    let is_in_memory = source.backend == Backend::Embedded && config.store.data.is_none();
+    if let Some(pool) = pool.as_mut().filter(|_| is_in_memory) {
+        pool.prompts_file = prompts_file(http.address()?.port());
+    }
     let (http, store) = match source.backend {
         Backend::Embedded => {
             let progress = LoadProgress::default();
@@ -165,7 +169,7 @@ pub(crate) async fn start_all(
     }
     let monitor = ingestor.monitor();
     ingestor.spawn(config, &mut process.roles);
-    if gateway.is_some() && config.store.data.is_none() {
+    if gateway.is_some() && is_in_memory {
         let engines = &config.ingest.connect;
         let replayed = engines.iter().filter(|engine| engine.replay.is_some());
         process

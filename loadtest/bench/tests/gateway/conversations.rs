@@ -2,7 +2,7 @@
 //! that know it. Engines are simulated; everything else is a process.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use loadtest_bench::gateway::{Client, LIMIT, Metrics, eventually, post};
@@ -47,6 +47,10 @@ impl Role {
     /// Everything that it kept in memory is lost.
     async fn restart(&mut self) {
         self.process.kill().await.unwrap();
+        self.start_again().await;
+    }
+
+    async fn start_again(&mut self) {
         self.process.start_again().unwrap();
         self.process.ready(self.http, LIMIT).await.unwrap();
     }
@@ -213,7 +217,9 @@ impl Installation {
             "gateway",
             &settings,
         );
-        let program = program.unwrap();
+        let mut program = program.unwrap();
+        let temporary = folder.path().join("tmp").display().to_string();
+        program.variables.push(("TMPDIR".to_owned(), temporary));
         let process = program.start().unwrap();
         let engines = engines(events).await;
         list(&manifests, &engines);
@@ -239,17 +245,43 @@ impl Installation {
         Conversations::begin_on_first(self.listen, http, &manifests, &self.engines).await
     }
 
-    fn manifests(&self) -> std::path::PathBuf {
+    /// The one file that the gateway writes without a disk, once it is there.
+    async fn temporary_file(&self) -> PathBuf {
+        let only = |folder: &Path| Some(std::fs::read_dir(folder).ok()?.next()?.ok()?.path());
+        let file = async || Ok(only(&self.folder.path().join("tmp")).and_then(|own| only(&own)));
+        eventually("the file of prompts", file).await.unwrap()
+    }
+
+    fn manifests(&self) -> PathBuf {
         self.folder.path().join("pool.yaml")
     }
 }
 
 #[tokio::test]
-async fn they_stay_on_idle_engines_when_an_installation_without_a_disk_is_restarted() {
+async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
+    let mut installation = Installation::start(json!([model()])).await;
+    let mut conversations = installation.conversations().await;
+    let file = installation.temporary_file().await;
+    eventually("both turns in the file", async || {
+        let lines = std::fs::read_to_string(&file)?.trim().lines().count();
+        Ok((lines == 2 * CONVERSATIONS).then_some(()))
+    })
+    .await
+    .unwrap();
+    installation.gateway.restart().await;
+    installation.has_endpoints(3).await;
+    assert_eq!(conversations.turn(installation.listen).await, CONVERSATIONS);
+}
+
+#[tokio::test]
+async fn they_stay_on_idle_engines_when_an_installation_is_restarted_without_any_file() {
     let mut installation = Installation::start(json!([model()])).await;
     let mut conversations = Conversations::begin(installation.listen).await;
     assert_eq!(conversations.turn(installation.listen).await, CONVERSATIONS);
-    installation.gateway.restart().await;
+    let file = installation.temporary_file().await;
+    installation.gateway.process.kill().await.unwrap();
+    std::fs::remove_file(file).unwrap();
+    installation.gateway.start_again().await;
     installation.has_endpoints(3).await;
     assert_eq!(conversations.turn(installation.listen).await, CONVERSATIONS);
 }

@@ -12,6 +12,7 @@ mod metrics;
 mod picker;
 mod pool;
 mod pool_routes;
+mod prompts_file;
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ pub(crate) use self::announced::follow_announced;
 pub(crate) use self::metrics::MetricsEncoder;
 pub(crate) use self::picker::{Picker, scorers_settings};
 pub(crate) use self::pool::Pool;
+pub(crate) use self::prompts_file::prompts_file;
 use super::port::{bind_http, local_url};
 use super::{Process, dialled};
 use crate::config::Config;

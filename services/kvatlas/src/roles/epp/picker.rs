@@ -116,6 +116,7 @@ impl Picker {
             departures,
             control: _,
             ingestor,
+            prompts_file,
         } = self.pool;
         if let Some(departures) = departures {
             let remover = Remover {
@@ -134,6 +135,10 @@ impl Picker {
             // Read for as long as the process runs.
             drop(discovery);
         });
+        if let Some(file) = prompts_file {
+            let saving = self.decider.save_prompts(file, stop.clone());
+            roles.spawn("saved prompts", saving);
+        }
         roles.spawn("loads", self.scraper.run(stop.clone()));
         let serve = serve(self.decider, readiness);
         let scorers = self.scorers;

@@ -1,5 +1,6 @@
 //! The pool that a picker routes to: from manifests, or as it is configured.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(crate) struct Pool {
     pub(crate) control: PoolControl,
     /// The ingestor of this process, if it has one.
     pub(crate) ingestor: Option<Monitor>,
+    /// Where the prompts of its endpoints are saved, if the index does not outlive the process.
+    pub(crate) prompts_file: Option<PathBuf>,
 }
 
 impl Pool {
@@ -74,6 +77,7 @@ impl Pool {
             departures,
             control,
             ingestor: None,
+            prompts_file: None,
         })
     }
 
