@@ -158,13 +158,14 @@ pub(super) fn rstrip(text: &str) -> &str {
     text.trim_end_matches(is_space)
 }
 
-/// `str.split()` with white space and at most `limit` splits.
+/// `str.split()` with white space and at most `limit` splits. The remainder keeps its trailing
+/// white space.
 pub(super) fn split_space(text: &str, limit: Option<usize>) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = lstrip(text);
     while !rest.is_empty() {
         if limit.is_some_and(|limit| words.len() >= limit) {
-            words.push(rstrip(rest));
+            words.push(rest);
             break;
         }
         let end = rest.find(is_space).unwrap_or(rest.len());
@@ -174,13 +175,14 @@ pub(super) fn split_space(text: &str, limit: Option<usize>) -> Vec<&str> {
     words
 }
 
-/// `str.rsplit()` with white space and at most `limit` splits.
+/// `str.rsplit()` with white space and at most `limit` splits. The remainder keeps its leading
+/// white space.
 pub(super) fn rsplit_space(text: &str, limit: Option<usize>) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = rstrip(text);
     while !rest.is_empty() {
         if limit.is_some_and(|limit| words.len() >= limit) {
-            words.push(lstrip(rest));
+            words.push(rest);
             break;
         }
         let start = rest
@@ -248,10 +250,12 @@ mod tests {
 
     #[test]
     fn splits_as_python_does() {
-        assert_eq!(split_space("  a  b c ", Some(1)), ["a", "b c"]);
+        assert_eq!(split_space("  a  b c ", Some(1)), ["a", "b c "]);
+        assert_eq!(split_space(" a ", Some(1)), ["a"]);
         assert_eq!(split_space("\u{1c}a\u{a0}b", None), ["a", "b"]);
         assert_eq!(split_space(" ", None), [""; 0]);
-        assert_eq!(rsplit_space("  a  b c ", Some(1)), ["a  b", "c"]);
+        assert_eq!(rsplit_space("  a  b c ", Some(1)), ["  a  b", "c"]);
+        assert_eq!(rsplit_space(" a ", Some(1)), ["a"]);
         assert_eq!(
             lines("a\r\nb\u{2028}c\n\nd", false),
             ["a", "b", "c", "", "d"]
