@@ -137,10 +137,10 @@ fn partition(text: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     } else {
         text.rsplit_once(separator)
     };
-    Ok(texts(match found {
-        Some((before, after)) => vec![before, separator, after],
-        None if first => vec![text, "", ""],
-        None => vec!["", "", text],
+    Ok(Value::from(match found {
+        Some((before, after)) => (before, separator, after),
+        None if first => (text, "", ""),
+        None => ("", "", text),
     }))
 }
 
@@ -202,5 +202,23 @@ fn index_of(list: &Value, args: &[Value]) -> Result<Value, Error> {
     match list.try_iter()?.position(|candidate| candidate == *item) {
         Some(at) => Ok(Value::from(at)),
         None => Err(invalid("value is not in list")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_are_tuples() {
+        for (text, method, printed) in [
+            ("a-b-c", "partition", "('a', '-', 'b-c')"),
+            ("a-b-c", "rpartition", "('a-b', '-', 'c')"),
+            ("a", "partition", "('a', '', '')"),
+            ("a", "rpartition", "('', '', 'a')"),
+        ] {
+            let parts = partition(text, method, &[Value::from("-")]).unwrap();
+            assert_eq!(python::str_of(&parts).unwrap(), printed);
+        }
     }
 }
