@@ -155,17 +155,8 @@ pub(super) async fn register(
 ) -> Result<(StatusCode, Json<Value>), HttpFailure> {
     let worker = WorkerJson::read(body)?;
     let id = worker.instance_id.to_string();
-    Ok(match http.instances.register(&id, &worker.endpoint) {
-        Ok(()) => (StatusCode::CREATED, Json(json!({"status": "ok"}))),
-        Err(other) => {
-            let text = format!(
-                "the host of {} is instance {other} already; several on one host are named by \
-                 scorer.instances",
-                worker.endpoint
-            );
-            (StatusCode::CONFLICT, Json(json!({"error": text})))
-        }
-    })
+    http.instances.register(&id, &worker.endpoint)?;
+    Ok((StatusCode::CREATED, Json(json!({"status": "ok"}))))
 }
 
 pub(super) async fn unregister(

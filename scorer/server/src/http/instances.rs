@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use proto_api::Candidate;
+use proto_api::{Candidate, Failure, FailureKind};
 use proto_model::Endpoint;
 
 use crate::scoring::SharedAddresses;
@@ -30,19 +30,32 @@ impl InstanceNames {
         }
     }
 
-    /// Gives this id to all endpoints on the host of `address`. Fails with the host's id if it has
-    /// a different one.
-    pub(super) fn register(&self, id: &str, address: &str) -> Result<(), String> {
-        let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    /// Gives this id to all endpoints on the host of `url`. Fails if the host has a different id,
+    /// or if there is no room for another host.
+    pub(super) fn register(&self, id: &str, url: &str) -> Result<(), Failure> {
+        let host = Candidate::host_of(url.split_once("://").map_or(url, |(_, rest)| rest));
         let mut registered = self.registered.lock();
-        match registered.get(Candidate::host_of(address)) {
-            Some(known) if known != id => return Err(known.clone()),
-            None if registered.len() < REGISTERED_MAX => {
-                registered.insert(Candidate::host_of(address).to_owned(), id.to_owned());
+        match registered.get(host) {
+            Some(known) if known == id => Ok(()),
+            Some(other) => {
+                let text = format!(
+                    "the host of {url} is instance {other} already; several on one host are named \
+                     by scorer.instances"
+                );
+                Err(Failure::new(FailureKind::FailedPrecondition, text))
             }
-            _ => {}
+            None if registered.len() >= REGISTERED_MAX => {
+                let text = format!(
+                    "{REGISTERED_MAX} hosts are registered, which is the limit; remove unused \
+                     instances with /unregister"
+                );
+                Err(Failure::new(FailureKind::Busy, text))
+            }
+            None => {
+                registered.insert(host.to_owned(), id.to_owned());
+                Ok(())
+            }
         }
-        Ok(())
     }
 
     /// Returns whether the id was registered.
@@ -84,5 +97,27 @@ impl InstanceNames {
                 None => id == endpoint.address(),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_beyond_the_limit_is_refused() {
+        let names = InstanceNames::default();
+        let register = |id: usize| {
+            let url = format!("tcp://10.0.{}.{}:5557", id / 256, id % 256);
+            let registered = names.register(&id.to_string(), &url);
+            registered.map_err(|failure| failure.kind)
+        };
+        for id in 0..REGISTERED_MAX {
+            assert_eq!(register(id), Ok(()));
+        }
+        assert_eq!(register(REGISTERED_MAX), Err(FailureKind::Busy));
+        assert_eq!(register(0), Ok(()), "a known host needs no room");
+        assert!(names.unregister("0"));
+        assert_eq!(register(REGISTERED_MAX), Ok(()));
     }
 }
