@@ -168,6 +168,10 @@ impl Tier {
         let blocks = self.recent.len() + self.older.len() + self.expired.len();
         if blocks >= self.reservations.len() * PER_MIB {
             let Some(reservation) = memory.try_take(1 << 20) else {
+                // Another copy of a tracked block needs no memory. `renew` has made it recent.
+                if let Some(copies) = self.recent.get_mut(&hash) {
+                    *copies += 1;
+                }
                 return;
             };
             self.reservations.push(reservation);
@@ -255,5 +259,15 @@ mod tests {
         assert_eq!(expired, PER_MIB);
         drop(blocks);
         assert!(limits.memory.try_take(1 << 20).is_some());
+    }
+
+    #[test]
+    fn copies_of_tracked_blocks_are_counted_when_the_budget_is_exhausted() {
+        let (mut blocks, limits) = (OffloadedBlocks::default(), limits(1 << 20));
+        let many: Vec<u64> = (0..PER_MIB as u64).collect();
+        blocks.follow(&stored(Medium::Cpu, &many), Timestamp(0), &limits);
+        blocks.follow(&stored(Medium::Cpu, &[7]), Timestamp(0), &limits);
+        let expired = (1..10).flat_map(|hour| removed(&mut blocks, hour, &limits));
+        assert_eq!(expired.filter(|hash| *hash == 7).count(), 2);
     }
 }
