@@ -1,6 +1,6 @@
 //! The store's nodes: the order to try them in, the presumed leader, and connections.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -36,7 +36,8 @@ struct Health {
 impl Nodes {
     /// `addresses` must not be empty.
     pub(super) fn new(mut addresses: Vec<String>) -> Self {
-        addresses.dedup();
+        let mut seen = HashSet::new();
+        addresses.retain(|address| seen.insert(address.clone()));
         let begin = rand::random_range(0..addresses.len());
         addresses.rotate_left(begin);
         Self {
@@ -160,5 +161,13 @@ mod tests {
         }
         met.sort();
         assert_eq!(met, ["a:1", "b:1", "c:1"]);
+    }
+
+    #[test]
+    fn an_address_that_is_listed_twice_is_one_node() {
+        let nodes = Nodes::new(["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec());
+        assert_eq!(nodes.len(), 3);
+        let next = ["a:1", "b:1", "c:1"].map(|address| nodes.after(address));
+        assert_eq!(next, ["b:1", "c:1", "a:1"]);
     }
 }
