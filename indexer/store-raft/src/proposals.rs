@@ -77,26 +77,30 @@ impl Proposals {
     }
 
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        let begun = Instant::now();
+        let appended = self.check_and_propose(batch).await;
+        self.metrics.appended(&appended, begun.elapsed());
+        appended
+    }
+
+    async fn check_and_propose(&self, batch: &Batch) -> Result<Appended, AppendError> {
         self.check_leading()?;
         let (bytes, limit) = (batch_weight(batch), BATCH_BYTES);
         if bytes > limit {
             return Err(AppendError::TooLarge { bytes, limit });
         }
-        let begun = Instant::now();
         let batch = stamped(batch, clock);
         // Plain data: postcard cannot fail.
         let encoded = postcard::to_allocvec(batch.as_ref()).expect("a batch encodes");
         let deadline = self.cluster.settings.append_deadline;
         let appended = tokio::time::timeout(deadline, self.propose(encoded.into())).await;
-        let appended = appended.unwrap_or_else(|_| {
+        appended.unwrap_or_else(|_| {
             Err(AppendError::Unavailable {
                 reason: format!(
                     "not committed within {deadline:?}; whether it will be is not known"
                 ),
             })
-        });
-        self.metrics.appended(&appended, begun.elapsed());
-        appended
+        })
     }
 
     fn check_leading(&self) -> Result<(), AppendError> {

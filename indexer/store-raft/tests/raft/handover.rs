@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use indexer_store::{AppendError, IndexWriter};
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
 
 use crate::batches::one;
 use crate::support::{Cluster, PATIENCE};
@@ -44,4 +46,17 @@ async fn a_single_node_has_nobody_to_hand_over_to() {
         matches!(refused, Err(AppendError::NotLeader { leader: None })),
         "{refused:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_append_that_a_draining_node_refuses_is_counted() {
+    let cluster = Cluster::of(1, |_| {}).await;
+    let node = cluster.leader().await;
+    node.store.drain(PATIENCE).await;
+    assert!(node.store.append(&one(1, 0)).await.is_err());
+    let (mut registry, mut text) = (Registry::default(), String::new());
+    node.store.register(&mut registry);
+    encode(&mut text, &registry).expect("metrics encode");
+    let refused = "kvatlas_store_raft_appends_total{outcome=\"NotLeader\"} 1";
+    assert!(text.contains(refused), "{text}");
 }
