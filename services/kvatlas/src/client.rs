@@ -178,9 +178,10 @@ pub(crate) fn index(connection: AuthorizedChannel) -> IndexClient<AuthorizedChan
     IndexClient::new(connection).max_decoding_message_size(ANSWER_LIMIT)
 }
 
-/// All endpoints, page by page.
+/// All endpoints, page by page. `client` is connected to `url`.
 pub(crate) async fn endpoints(
     client: &mut IndexClient<AuthorizedChannel>,
+    url: &str,
 ) -> Result<Vec<EndpointInfo>> {
     let mut all = Vec::new();
     let mut page_token = String::new();
@@ -192,7 +193,7 @@ pub(crate) async fn endpoints(
         let page = client
             .list_endpoints(request)
             .await
-            .map_err(status_error)?
+            .map_err(|status| status_error(&status, url))?
             .into_inner();
         all.extend(page.endpoints);
         page_token = page.next_page_token;
@@ -202,11 +203,11 @@ pub(crate) async fn endpoints(
     }
 }
 
-/// Converts a gRPC status to an error for the terminal.
-pub(crate) fn status_error(status: Status) -> anyhow::Error {
+/// Converts the status of a gRPC call to `url` to an error for the terminal.
+pub(crate) fn status_error(status: &Status, url: &str) -> anyhow::Error {
     // Only the transport's own failures have a source.
     let message = match status.source() {
-        Some(source) => TLS_SETTINGS.explain(&with_causes(source), false),
+        Some(source) => TLS_SETTINGS.explain(&with_causes(source), url.starts_with("https://")),
         None => status.message().to_owned(),
     };
     anyhow!("{:?}: {message}", status.code())
@@ -220,5 +221,22 @@ pub(crate) fn trust_name(trust: i32) -> &'static str {
         Ok(Trust::Suspect) => "suspect",
         Ok(Trust::Estimated) => "estimated",
         Ok(Trust::Unspecified) | Err(_) => "unknown",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unencrypted_connection_is_advised_to_use_https() {
+        let reset = Status::from_error(Box::new(std::io::Error::other("connection reset")));
+        let advises = |url| {
+            status_error(&reset, url)
+                .to_string()
+                .contains("use https://")
+        };
+        assert!(advises("http://scorer:50051"));
+        assert!(!advises("https://scorer:50051"));
     }
 }

@@ -101,15 +101,15 @@ fn now_s() -> u64 {
     reason = "the diagnosis is this command's output"
 )]
 pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
-    let ask = &args.client.ask;
-    let connection = ask.connect(&args.client.server).await?;
+    let (ask, server) = (&args.client.ask, &args.client.server);
+    let connection = ask.connect(server).await?;
     let mut index = client::index(connection.clone());
     let progress = Progress::of("reading the lists of endpoints and models");
-    let endpoints = client::endpoints(&mut index).await?;
+    let endpoints = client::endpoints(&mut index, server).await?;
     let stats = index
         .stats(StatsRequest {})
         .await
-        .map_err(status_error)?
+        .map_err(|status| status_error(&status, server))?
         .into_inner();
     drop(progress);
     let (from_processes, reports) = processes(&args).await;
@@ -125,7 +125,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     if let Some(url) = &args.engine {
         let engine = engine::Engine::new(url, args.engine_key_file.as_deref())?;
         let _progress = Progress::of(format!("comparing tokens with {url}"));
-        found.extend(engine::compare(engine, args.model.as_deref(), connection).await?);
+        found.extend(engine::compare(engine, args.model.as_deref(), connection, server).await?);
     }
     if ask.json {
         println!("{}", serde_json::to_string(&found)?);

@@ -14,7 +14,7 @@ use crate::table::{Table, ago};
 pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     let connection = args.ask.connect(&args.server).await?;
     let progress = Progress::of("reading the list");
-    let endpoints = client::endpoints(&mut client::index(connection)).await?;
+    let endpoints = client::endpoints(&mut client::index(connection), &args.server).await?;
     drop(progress);
     if args.ask.json {
         let list: Vec<_> = endpoints.iter().map(as_json).collect();

@@ -42,6 +42,7 @@ pub(super) struct Player<'a> {
     scenario: &'a Scenario,
     engine: RecordedEngine,
     published: usize,
+    grpc_url: String,
     scorer: ScorerClient<AuthorizedChannel>,
     index: IndexClient<AuthorizedChannel>,
 }
@@ -55,6 +56,7 @@ impl<'a> Player<'a> {
             scenario,
             engine,
             published: 0,
+            grpc_url: standalone.grpc_url.clone(),
             scorer: client::scorer(connection.clone()),
             index: client::index(connection),
         })
@@ -92,7 +94,7 @@ impl<'a> Player<'a> {
     async fn wait_until_indexed(&mut self, next: u64) -> Result<()> {
         let deadline = tokio::time::Instant::now() + VISIBLE_LIMIT;
         loop {
-            let endpoints = client::endpoints(&mut self.index).await?;
+            let endpoints = client::endpoints(&mut self.index, &self.grpc_url).await?;
             let seen = endpoints
                 .iter()
                 .find(|endpoint| endpoint.address == self.scenario.address)
@@ -124,7 +126,7 @@ impl<'a> Player<'a> {
             .scorer
             .score(question)
             .await
-            .map_err(status_error)
+            .map_err(|status| status_error(&status, &self.grpc_url))
             .with_context(|| format!("{}, {}", self.scenario.recording.tag, request.note))?
             .into_inner();
         let predicted = answer

@@ -99,6 +99,7 @@ pub(super) async fn compare(
     engine: Engine,
     model: Option<&str>,
     connection: AuthorizedChannel,
+    scorer_url: &str,
 ) -> Result<Vec<Diagnosis>> {
     let model = model.context("--engine needs --model")?;
     let mut scorer = client::scorer(connection);
@@ -126,7 +127,7 @@ pub(super) async fn compare(
         let ours = scorer
             .score(request)
             .await
-            .map_err(status_error)?
+            .map_err(|status| status_error(&status, scorer_url))?
             .into_inner()
             .token_ids;
         if ours != theirs {
