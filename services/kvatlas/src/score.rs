@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
@@ -63,14 +63,20 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     if path == Path::new("-") {
         std::io::stdin()
             .lock()
-            .take(BODY_LIMIT)
+            .take(BODY_LIMIT + 1)
             .read_to_end(&mut body)
             .context("standard input")?;
     } else {
         let file = std::fs::File::open(path)
             .with_context(|| format!("cannot open the request body {}", path.display()))?;
-        file.take(BODY_LIMIT).read_to_end(&mut body)?;
+        file.take(BODY_LIMIT + 1).read_to_end(&mut body)?;
     }
+    ensure!(
+        body.len() as u64 <= BODY_LIMIT,
+        "the request body {} exceeds {} MiB",
+        path.display(),
+        BODY_LIMIT >> 20
+    );
     Ok(body)
 }
 
@@ -158,4 +164,21 @@ fn print_json(answer: &ScoreResponse) {
         "endpoints": endpoints,
     });
     println!("{answer}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_beyond_the_limit_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let bytes_read = |bytes| {
+            file.as_file().set_len(bytes).unwrap();
+            read(file.path()).map(|body| body.len() as u64)
+        };
+        assert_eq!(bytes_read(BODY_LIMIT).unwrap(), BODY_LIMIT);
+        let refused = bytes_read(BODY_LIMIT + 1).unwrap_err().to_string();
+        assert!(refused.contains("exceeds 64 MiB"), "{refused}");
+    }
 }
