@@ -132,24 +132,24 @@ impl AllowedClients {
         Ok(Self(Some(state)))
     }
 
-    /// The token review, if one must finish before [`authorize`](Self::authorize) can identify the
-    /// client.
-    fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, ()>> {
+    /// Finds the service account of the request's token, if [`authorize`](Self::authorize) may need
+    /// it to identify the client.
+    fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Option<String>>> {
         let state = self.0.as_ref()?;
         (state.needed)(request.method(), request.uri().path())?;
         let token = bearer_token(request.headers())?;
         let clients = state.clients();
-        let needs_no_review = !clients.have_accounts() || clients.with_token(token).is_some();
-        if needs_no_review || state.reviews.is_reviewed(token) {
+        if !clients.have_accounts() || clients.with_token(token).is_some() {
             return None;
         }
         let token = str::from_utf8(token).ok()?.to_owned();
         let state = Arc::clone(state);
-        Some(Box::pin(async move { state.reviews.review(token).await }))
+        Some(Box::pin(async move { state.reviews.account(token).await }))
     }
 
-    /// Adds the [`Client`] to the request's extensions.
-    fn authorize<B>(&self, request: &mut Request<B>) -> Result<(), Denied> {
+    /// Adds the [`Client`] to the request's extensions. `account` is the result of
+    /// [`review`](Self::review).
+    fn authorize<B>(&self, request: &mut Request<B>, account: Option<&str>) -> Result<(), Denied> {
         let Some(state) = &self.0 else {
             return Ok(());
         };
@@ -158,15 +158,14 @@ impl AllowedClients {
         };
         let clients = state.clients();
         let token = bearer_token(request.headers());
-        let by_token = token.and_then(|token| {
-            let by_account = || clients.with_account(&state.reviews.account(token)?);
-            clients.with_token(token).or_else(by_account)
-        });
+        let by_token = token.and_then(|token| clients.with_token(token));
+        let by_account = || clients.with_account(account?);
         let by_certificate = || {
             let connection = request.extensions().get::<ClientInfo>()?;
             clients.with_certificate(connection.certificate_names())
         };
-        let client = by_token.or_else(by_certificate).ok_or(Denied::Unknown)?;
+        let client = by_token.or_else(by_account).or_else(by_certificate);
+        let client = client.ok_or(Denied::Unknown)?;
         if client.right < needed {
             return Err(Denied::Right {
                 name: Arc::clone(&client.name),
@@ -244,7 +243,8 @@ mod tests {
         };
         let knows = |token: &str| {
             let request = Request::builder().header("authorization", format!("Bearer {token}"));
-            clients.authorize(&mut request.body(()).unwrap()).is_ok()
+            let mut request = request.body(()).unwrap();
+            clients.authorize(&mut request, None).is_ok()
         };
         for (text, line) in [("ask token\n", 1), ("\nask token\n", 2)] {
             std::fs::write(&file, text).unwrap();

@@ -87,10 +87,11 @@ where
         let GuardedService { mut inner, layer } = std::mem::replace(self, next);
         Box::pin(async move {
             let review = layer.clients.review(&request);
-            if let Some(review) = review {
-                review.await;
-            }
-            match layer.clients.authorize(&mut request) {
+            let account = match review {
+                Some(review) => review.await,
+                None => None,
+            };
+            match layer.clients.authorize(&mut request, account.as_deref()) {
                 Ok(()) => inner.call(request).await,
                 Err(denied) => Ok((layer.refusal)(denied)),
             }

@@ -26,6 +26,7 @@ pub(super) struct Reviews {
     permits: Semaphore,
 }
 
+#[derive(Clone)]
 struct Review {
     account: Option<String>,
     valid_until: Instant,
@@ -40,45 +41,70 @@ impl Reviews {
         }
     }
 
-    /// Whether an unexpired review of the token is cached.
-    pub(super) fn is_reviewed(&self, token: &[u8]) -> bool {
-        let by_token = self.by_token.lock();
-        let review = by_token.get(&digest(token));
-        review.is_some_and(|review| review.valid_until > Instant::now())
-    }
-
-    /// The account from the token's last review, even if that review has expired.
-    pub(super) fn account(&self, token: &[u8]) -> Option<String> {
-        self.by_token.lock().get(&digest(token))?.account.clone()
-    }
-
-    pub(super) async fn review(&self, token: String) {
+    /// The token's service account, from the cache or else from a new review.
+    pub(super) async fn account(&self, token: String) -> Option<String> {
+        let key = digest(token.as_bytes());
+        if let Some(review) = self.cached(&key) {
+            return review.account;
+        }
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
-        let key = digest(token.as_bytes());
-        if self.is_reviewed(token.as_bytes()) {
-            return;
+        // Another request may have reviewed the token during the wait.
+        if let Some(review) = self.cached(&key) {
+            return review.account;
         }
         let account = (self.account_of_token)(token).await;
+        self.insert(key, account.clone());
+        account
+    }
+
+    fn cached(&self, key: &[u8; 32]) -> Option<Review> {
+        let review = self.by_token.lock().get(key).cloned();
+        review.filter(|review| review.valid_until > Instant::now())
+    }
+
+    /// A full cache evicts expired reviews and those of invalid tokens first, so that invalid
+    /// tokens cannot displace valid ones.
+    fn insert(&self, key: [u8; 32], account: Option<String>) {
+        let now = Instant::now();
         let ttl = match account {
             Some(_) => VALID_TTL,
             None => INVALID_TTL,
         };
-        let now = Instant::now();
+        let review = Review {
+            account,
+            valid_until: now + ttl,
+        };
         let mut by_token = self.by_token.lock();
-        if by_token.len() >= CACHED_REVIEWS_MAX {
-            by_token.retain(|_, review| review.valid_until > now);
+        by_token.insert(key, review);
+        if by_token.len() > CACHED_REVIEWS_MAX {
+            let evicted = by_token.iter().min_by_key(|(_, review)| {
+                let is_valid = review.account.is_some() && review.valid_until > now;
+                (is_valid, review.valid_until)
+            });
+            if let Some((&key, _)) = evicted {
+                by_token.remove(&key);
+            }
         }
-        if by_token.len() >= CACHED_REVIEWS_MAX {
-            by_token.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn invalid_tokens_do_not_displace_a_valid_one() {
+        let reviews = Reviews::new(Arc::new(|token: String| {
+            async move { (token == "valid").then(|| "monitoring/grafana".to_owned()) }.boxed()
+        }));
+        assert!(reviews.account("valid".to_owned()).await.is_some());
+        for number in 0..2 * CACHED_REVIEWS_MAX {
+            assert_eq!(reviews.account(number.to_string()).await, None);
         }
-        let valid_until = now + ttl;
-        by_token.insert(
-            key,
-            Review {
-                account,
-                valid_until,
-            },
-        );
+        assert!(reviews.cached(&digest(b"valid")).is_some());
+        assert_eq!(reviews.by_token.lock().len(), CACHED_REVIEWS_MAX);
     }
 }
