@@ -122,7 +122,8 @@ impl PickerConfig {
                 self.read_thresholds(&plugin["parameters"]);
             } else if kind == PREFILL_DECIDER {
                 let tokens = plugin["parameters"]["nonCachedTokens"].as_u64();
-                self.prefill_threshold = Some(tokens.map_or(0, |tokens| tokens as u32));
+                let tokens = u32::try_from(tokens.unwrap_or(0));
+                self.prefill_threshold = Some(tokens.unwrap_or(u32::MAX));
             } else if !HAVE_COUNTERPARTS.contains(&kind) {
                 self.ignored.insert(kind.to_owned());
             }
@@ -260,6 +261,8 @@ plugins:
 ";
         let read = PickerConfig::read(text).unwrap();
         assert_eq!((read.prefill_threshold, ignored(&read)), (Some(16), vec![]));
+        let huge = PickerConfig::read(&text.replace("16", "4294967312")).unwrap();
+        assert_eq!(huge.prefill_threshold, Some(u32::MAX));
     }
 
     #[test]
