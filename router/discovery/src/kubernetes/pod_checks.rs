@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures::FutureExt;
 use kube::Api;
 use kube::core::DynamicObject;
 use tokio::task::JoinSet;
@@ -22,7 +24,7 @@ pub(super) enum PodVerdict {
     Gone,
     /// The pod still runs and keeps its cache. It left the pool, or the pool was deleted.
     Elsewhere,
-    /// The request failed or timed out.
+    /// The request failed or timed out, or the check panicked.
     Unknown,
 }
 
@@ -36,31 +38,30 @@ pub(super) struct PodChecks {
 impl PodChecks {
     /// Starts a check, unless one is running for this endpoint or the limit is reached.
     pub(super) fn start(&mut self, pods: &Api<DynamicObject>, gone: Departure) {
+        self.spawn(gone.clone(), check(pods.clone(), gone));
+    }
+
+    fn spawn(&mut self, gone: Departure, check: impl Future<Output = PodVerdict> + Send + 'static) {
         if self.addresses.len() < CONCURRENT_CHECKS_MAX && self.addresses.insert(gone.address) {
-            let pods = pods.clone();
-            self.tasks.spawn(async move {
-                let verdict = check(&pods, &gone).await;
-                (gone, verdict)
-            });
+            // A check that panics must still give a verdict, which frees its address and slot.
+            let caught = AssertUnwindSafe(check).catch_unwind();
+            let task = caught.map(|verdict| (gone, verdict.unwrap_or(PodVerdict::Unknown)));
+            self.tasks.spawn(task);
         }
     }
 
     /// The next verdict. Never completes while no check is running.
     pub(super) async fn next(&mut self) -> (Departure, PodVerdict) {
-        loop {
-            match self.tasks.join_next().await {
-                Some(Ok((gone, verdict))) => {
-                    self.addresses.remove(&gone.address);
-                    return (gone, verdict);
-                }
-                Some(Err(error)) => tracing::error!(%error, "asking for a pod failed"),
-                None => std::future::pending().await,
-            }
-        }
+        // A task fails only if the runtime shuts down.
+        let Some(Ok((gone, verdict))) = self.tasks.join_next().await else {
+            return std::future::pending().await;
+        };
+        self.addresses.remove(&gone.address);
+        (gone, verdict)
     }
 }
 
-async fn check(pods: &Api<DynamicObject>, gone: &Departure) -> PodVerdict {
+async fn check(pods: Api<DynamicObject>, gone: Departure) -> PodVerdict {
     let (namespace, name) = gone.name.split_once('/').unwrap_or_default();
     let pod = match timeout(CHECK_TIMEOUT, pods.get_opt(name)).await {
         Ok(Ok(pod)) => pod.map(|pod| read(Kind::Pod, namespace, &pod)),
@@ -74,5 +75,23 @@ async fn check(pods: &Api<DynamicObject>, gone: &Departure) -> PodVerdict {
     match pod.map(|pod| pod.spec) {
         Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => PodVerdict::Elsewhere,
         _ => PodVerdict::Gone,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_check_that_panics_frees_its_slot() {
+        let gone = Departure {
+            name: "default/engine".to_owned(),
+            address: SocketAddr::from(([10, 0, 0, 1], 8000)),
+        };
+        let mut checks = PodChecks::default();
+        checks.spawn(gone, async { panic!("a broken check") });
+        let (_, verdict) = timeout(CHECK_TIMEOUT, checks.next()).await.unwrap();
+        assert!(matches!(verdict, PodVerdict::Unknown));
+        assert!(checks.addresses.is_empty());
     }
 }
