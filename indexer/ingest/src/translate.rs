@@ -1,4 +1,4 @@
-//! Engine events to changes of the replicated state, in two steps.
+//! Translates engine events to changes of the replicated state, in two steps.
 //!
 //! ```text
 //!  payload ─ PayloadReader ─▶ ReceivedMessage ─ Translator ─▶ PendingMessage
@@ -6,8 +6,8 @@
 //!                                                 key spaces, hash check
 //! ```
 //!
-//! The state sees groups that do not hold whole prefixes only as markers, and never media that nobody
-//! named, or hashes that are not the engine's own.
+//! A KV-cache group that does not hold whole prefixes reaches the state only as markers. Blocks on
+//! unknown media, and hashes that are not the engine's own, never reach the state.
 
 mod engine;
 mod groups;
@@ -45,6 +45,7 @@ const DIGESTS: usize = 8192;
 pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
     pub(crate) metrics: IngestMetrics,
+    /// Leave out key spaces that the first release cannot read.
     pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlocks>>,
     probe: Arc<SettingsProbe>,
@@ -79,13 +80,12 @@ pub(crate) struct Translator {
     groups: Groups,
     check: Option<HashCheck>,
     spaces: KeySpaces,
-    /// Size and extras of the GPU's blocks as last seen, because copies elsewhere may leave them
-    /// out.
+    /// The size and extras of the latest GPU blocks. Events for other media may omit them.
     block_size: Option<u32>,
     extras: Extras,
     engine: EngineTraits,
     offloaded: OffloadedBlocks,
-    /// Whether another publisher has named a first block differently.
+    /// Whether another publisher has a different hash for the same first block.
     hashes_differ: bool,
     unreadable: u64,
 }
@@ -109,7 +109,7 @@ impl Translator {
         }
     }
 
-    /// For an engine at the address of one that served another model.
+    /// Marks this translator as the successor of `other`, after the publisher's model has changed.
     pub(crate) fn replacing(mut self, other: &Self) -> Self {
         self.engine = EngineTraits::replacement();
         self.unreadable = other.unreadable;
@@ -120,7 +120,7 @@ impl Translator {
         &self.model
     }
 
-    /// Messages that could not be read, in whole or in part.
+    /// The number of messages that could not be read, in whole or in part.
     pub(crate) fn unreadable(&self) -> u64 {
         self.unreadable
     }
@@ -161,9 +161,9 @@ impl Translator {
             self.offloaded = OffloadedBlocks::default();
         }
         let now = received.timestamp;
-        let ended = self.offloaded.expire(now, &context.offloaded);
+        let expired = self.offloaded.expire(now, &context.offloaded);
         let events = message.events.len();
-        pending.message.changes = ended;
+        pending.message.changes = expired;
         pending.message.changes.reserve_exact(events);
         for event in message.events {
             self.translate_event(event, &mut pending, context);
@@ -216,8 +216,9 @@ impl Translator {
             }
             HashedEvent::Cleared { medium } => {
                 metrics.add("cleared", 1);
-                let everywhere = self.engine.is_sglang || self.model.engine == EngineKind::Sglang;
-                let medium = match everywhere {
+                let clears_all_media =
+                    self.engine.is_sglang || self.model.engine == EngineKind::Sglang;
+                let medium = match clears_all_media {
                     true => medium,
                     false => Some(medium.unwrap_or(Medium::Gpu)),
                 };
@@ -281,7 +282,7 @@ impl Translator {
             self.note_block_size(kind.block_size, context);
             self.extras = kind.extras;
         } else if kind.extras == Extras::Hidden && self.block_size == Some(kind.block_size) {
-            // What the copies depend on is known of the GPU's blocks only.
+            // The event has no extra keys, so the copies take their keys from the GPU's blocks.
             metrics.add("stored_by_hash", events);
             let hashes = StoredBlocks::Hashed(blocks).into_hashes();
             return self.store_by_hash(kind, hashes, pending);
@@ -294,7 +295,7 @@ impl Translator {
         if let Some(original) = original {
             self.check_hashes(&original, &mut blocks, context);
         }
-        self.forget_copies(&kind, blocks.iter().map(|block| block.hash), pending);
+        self.remove_previous_copies(&kind, blocks.iter().map(|block| block.hash), pending);
         let space = pending.space_index(space);
         pending.message.changes.push(Change::Stored {
             space,
@@ -305,7 +306,7 @@ impl Translator {
         });
     }
 
-    /// Copies of blocks that depend on what the GPU's blocks depend on.
+    /// Stores copies by engine hash, in the key space with the extras of the GPU's blocks.
     fn store_by_hash(
         &mut self,
         mut kind: StoreKind,
@@ -316,8 +317,8 @@ impl Translator {
         self.push_by_hash(&kind, hashes, pending);
     }
 
-    /// Says which blocks a group has that need not hold every one. If the engine's needs are
-    /// unknown, it only says that there is such a group.
+    /// Stores markers for the blocks of a group that need not hold every block. If the engine's
+    /// needs are unknown, the change has no markers and only records that the group exists.
     fn translate_markers(
         &mut self,
         store: HashedStore,
@@ -332,11 +333,11 @@ impl Translator {
             true => needs,
             false => GroupNeeds::Unknown,
         };
-        let (fate, hashes) = match needs {
+        let (outcome, hashes) = match needs {
             GroupNeeds::Unknown => ("dropped_group", Vec::new()),
             _ => ("marked", store.blocks.into_hashes()),
         };
-        context.metrics.events.add(fate, store.events);
+        context.metrics.events.add(outcome, store.events);
         kind.block_size = block_size;
         kind.extras = Extras::Group(CacheGroup {
             number: kind.group.number,
@@ -352,7 +353,7 @@ impl Translator {
         hashes: Vec<EngineHash>,
         pending: &mut PendingMessage,
     ) {
-        self.forget_copies(kind, hashes.iter().copied(), pending);
+        self.remove_previous_copies(kind, hashes.iter().copied(), pending);
         let space = pending.space_index(self.spaces.of(&self.model, kind));
         pending.message.changes.push(Change::StoredByHash {
             medium: kind.medium,
@@ -362,9 +363,9 @@ impl Translator {
         });
     }
 
-    /// Where engines announce reused blocks again, the copies that the state has are those that
-    /// the next change stores.
-    fn forget_copies(
+    /// If the engine announces reused blocks again, removes the blocks before the next change
+    /// stores them. Otherwise each announcement would count as another copy.
+    fn remove_previous_copies(
         &self,
         kind: &StoreKind,
         hashes: impl Iterator<Item = EngineHash>,
