@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
@@ -23,11 +23,13 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
         candidates: args.candidate,
         ..Default::default()
     };
-    let connection = args.client.ask.connect(&args.client.server).await?;
+    let server = &args.client.server;
+    let connection = args.client.ask.connect(server).await?;
     let progress = Progress::of("waiting for the scorer, which may be loading the model");
     let answer = client::scorer(connection).score(request).await;
     drop(progress);
-    let answer = answer.map_err(status_error)?.into_inner();
+    let answer = answer.map_err(|status| status_error(&status, server));
+    let answer = answer?.into_inner();
     if args.client.ask.json {
         print_json(&answer)
     } else {
@@ -61,14 +63,20 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     if path == Path::new("-") {
         std::io::stdin()
             .lock()
-            .take(BODY_LIMIT)
+            .take(BODY_LIMIT + 1)
             .read_to_end(&mut body)
             .context("standard input")?;
     } else {
         let file = std::fs::File::open(path)
             .with_context(|| format!("cannot open the request body {}", path.display()))?;
-        file.take(BODY_LIMIT).read_to_end(&mut body)?;
+        file.take(BODY_LIMIT + 1).read_to_end(&mut body)?;
     }
+    ensure!(
+        body.len() as u64 <= BODY_LIMIT,
+        "the request body {} exceeds {} MiB",
+        path.display(),
+        BODY_LIMIT >> 20
+    );
     Ok(body)
 }
 
@@ -156,4 +164,21 @@ fn print_json(answer: &ScoreResponse) {
         "endpoints": endpoints,
     });
     println!("{answer}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_beyond_the_limit_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let bytes_read = |bytes| {
+            file.as_file().set_len(bytes).unwrap();
+            read(file.path()).map(|body| body.len() as u64)
+        };
+        assert_eq!(bytes_read(BODY_LIMIT).unwrap(), BODY_LIMIT);
+        let refused = bytes_read(BODY_LIMIT + 1).unwrap_err().to_string();
+        assert!(refused.contains("exceeds 64 MiB"), "{refused}");
+    }
 }
