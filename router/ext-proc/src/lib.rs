@@ -1,5 +1,6 @@
 //! Envoy's external processing: its protocol, and the server that speaks it.
 
+mod envoy;
 mod server;
 mod stream;
 mod wire;

@@ -29,9 +29,10 @@ mod subset;
 
 use bytes::Bytes;
 
+use crate::envoy::{BodyChunk, Protocol};
 pub(crate) use event::{
-    Action, BodyChunk, BufferedRequest, Event, Mutation, PickerMessage, Protocol, RequestHead,
-    ResponseHead, Route, Violation,
+    Action, BufferedRequest, Event, Mutation, PickerMessage, RequestHead, ResponseHead, Route,
+    Violation,
 };
 pub(crate) use response::served_address;
 

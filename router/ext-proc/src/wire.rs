@@ -1,28 +1,19 @@
 //! Between Envoy's protobuf messages and the state machine's events and answers.
-//!
-//! The outermost messages, and those with bodies, are declared here by the numbers of their
-//! fields: so bodies are not copied, and headers and metadata are decoded only once their
-//! size is known to be allowed. A message of many empty entries takes many times its length.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::{BufMut, Bytes};
-use envoy_types::pb::envoy::config::core::v3::header_value_option::HeaderAppendAction;
-use envoy_types::pb::envoy::config::core::v3::{HeaderValue, HeaderValueOption, Metadata};
-use envoy_types::pb::envoy::service::ext_proc::v3::processing_response::Response;
-use envoy_types::pb::envoy::service::ext_proc::v3::{
-    CommonResponse, HeaderMutation, HeadersResponse, HttpHeaders, ImmediateResponse,
-    ProcessingResponse, ProtocolConfiguration, TrailersResponse,
-};
-use envoy_types::pb::envoy::r#type::v3::HttpStatus;
-use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{Struct, Value};
 use prost::{DecodeError, Message};
+use prost_types::value::Kind;
+use prost_types::{Struct, Value};
 
-use crate::stream::{
-    BodyChunk, Event, Mutation, PickerMessage, Protocol, RequestHead, ResponseHead, served_address,
+use crate::envoy::{
+    AttributesEntry, BodyChunk, BodyMutation, CommonResponse, HeaderMutation, HeaderValue,
+    HeaderValueOption, HttpHeaders, HttpStatus, ImmediateResponse, Metadata, OVERWRITE,
+    PartResponse, ProcessingRequest, ProcessingResponse,
 };
+use crate::stream::{Event, Mutation, PickerMessage, RequestHead, ResponseHead, served_address};
 use router_decision::{Headers, Immediate, Refused};
 
 /// Where gateways look for the picked endpoint: a header, and a key of dynamic
@@ -43,67 +34,7 @@ const UPSTREAM_ADDRESS: &str = "upstream.address";
 /// Tells conformance tests who served.
 const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 
-/// Envoy's `ProcessingRequest`.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct GatewayMessage {
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    request_headers: Option<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    response_headers: Option<Bytes>,
-    #[prost(message, optional, tag = "4")]
-    pub(crate) request_body: Option<BodyChunk>,
-    #[prost(message, optional, tag = "5")]
-    response_body: Option<BodyChunk>,
-    #[prost(bytes = "bytes", optional, tag = "6")]
-    request_trailers: Option<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "7")]
-    response_trailers: Option<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "8")]
-    metadata: Option<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "9")]
-    attributes: Vec<Bytes>,
-    #[prost(message, optional, tag = "11")]
-    protocol: Option<ProtocolConfiguration>,
-}
-
-/// One entry of the map `ProcessingRequest.attributes`.
-#[derive(Clone, PartialEq, Message)]
-struct AttributesEntry {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(message, optional, tag = "2")]
-    value: Option<Struct>,
-}
-
-/// Envoy's `ProcessingResponse` with a body.
-#[derive(Clone, PartialEq, Message)]
-struct BodyAnswer {
-    #[prost(message, optional, tag = "3")]
-    request_body: Option<BodyResponse>,
-    #[prost(message, optional, tag = "4")]
-    response_body: Option<BodyResponse>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct BodyResponse {
-    #[prost(message, optional, tag = "1")]
-    response: Option<CommonBodyResponse>,
-}
-
-/// Envoy's `CommonResponse` with a body.
-#[derive(Clone, PartialEq, Message)]
-struct CommonBodyResponse {
-    #[prost(message, optional, tag = "3")]
-    body_mutation: Option<BodyMutation>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct BodyMutation {
-    #[prost(message, optional, tag = "3")]
-    streamed_response: Option<BodyChunk>,
-}
-
-impl GatewayMessage {
+impl ProcessingRequest {
     /// Of headers and trailers.
     pub(crate) fn headers_bytes(&self) -> usize {
         let parts = [
@@ -119,14 +50,6 @@ impl GatewayMessage {
     pub(crate) fn metadata_bytes(&self) -> usize {
         let parts = self.metadata.iter().chain(&self.attributes);
         parts.map(Bytes::len).sum()
-    }
-
-    /// How the gateway is configured, which stands on the first message.
-    pub(crate) fn protocol(&self) -> Option<Protocol> {
-        self.protocol.map(|config| Protocol {
-            request_body: config.request_body_mode,
-            response_body: config.response_body_mode,
-        })
     }
 
     /// `None` for what this picker need not know, such as flow control.
@@ -160,7 +83,6 @@ impl GatewayMessage {
     }
 }
 
-/// Gateways put a header's text in `raw_value`; older ones in `value`.
 fn headers(head: HttpHeaders) -> Headers {
     let map = head.headers.unwrap_or_default();
     Headers::new(map.headers.into_iter().map(|header| {
@@ -222,42 +144,33 @@ fn address_in(fields: &Struct, key: &str) -> Option<SocketAddr> {
 
 /// An answer as a gRPC message, with its prefix.
 pub(crate) fn write(answer: PickerMessage) -> Bytes {
-    let response = match answer {
-        PickerMessage::RequestHeaders(mutation) => return framed(&request_headers(mutation)),
+    let mut response = ProcessingResponse::default();
+    match answer {
+        PickerMessage::RequestHeaders(mutation) => response = request_headers(mutation),
         PickerMessage::RequestBody {
             bytes,
             end_of_stream,
-        } => {
-            return framed(&BodyAnswer {
-                request_body: Some(body(bytes, end_of_stream)),
-                response_body: None,
-            });
-        }
+        } => response.request_body = Some(body(bytes, end_of_stream)),
         PickerMessage::ResponseBody {
             bytes,
             end_of_stream,
-        } => {
-            return framed(&BodyAnswer {
-                request_body: None,
-                response_body: Some(body(bytes, end_of_stream)),
-            });
-        }
-        PickerMessage::RequestTrailers => Response::RequestTrailers(TrailersResponse::default()),
-        PickerMessage::ResponseTrailers => Response::ResponseTrailers(TrailersResponse::default()),
+        } => response.response_body = Some(body(bytes, end_of_stream)),
+        PickerMessage::RequestTrailers => response.request_trailers = Some(()),
+        PickerMessage::ResponseTrailers => response.response_trailers = Some(()),
         PickerMessage::ResponseHeaders { served, is_resized } => {
             let set = served.map(|address| (TEST_SERVED, address.to_string()));
             let remove = Vec::from_iter(is_resized.then(|| "content-length".to_owned()));
             let is_changed = set.is_some() || is_resized;
-            Response::ResponseHeaders(HeadersResponse {
+            response.response_headers = Some(PartResponse {
                 response: is_changed.then(|| CommonResponse {
                     header_mutation: Some(mutation(set, remove)),
                     ..CommonResponse::default()
                 }),
-            })
+            });
         }
-        PickerMessage::Immediate(refused) => immediate(&refused),
-    };
-    framed(&plain(response))
+        PickerMessage::Immediate(refused) => response.immediate = Some(immediate(&refused)),
+    }
+    framed(&response)
 }
 
 fn framed(message: &impl Message) -> Bytes {
@@ -270,17 +183,16 @@ fn framed(message: &impl Message) -> Bytes {
     frame.into()
 }
 
-fn immediate(refused: &Refused) -> Response {
+fn immediate(refused: &Refused) -> ImmediateResponse {
     let sent = Immediate::from(refused);
-    Response::ImmediateResponse(ImmediateResponse {
+    ImmediateResponse {
         status: Some(HttpStatus {
             code: i32::from(sent.status),
         }),
         headers: Some(mutation(sent.headers, Vec::new())),
         body: sent.body,
         details: sent.details,
-        ..ImmediateResponse::default()
-    })
+    }
 }
 
 /// The picked endpoint stands in a header and in metadata: gateways read one or
@@ -294,29 +206,31 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
     let balancer = one_field(DESTINATION, Kind::StringValue(destination.clone()));
     let set = set.into_iter().chain([(DESTINATION, destination)]);
     let remove = remove.into_iter().map(str::to_owned).collect();
-    let response = Response::RequestHeaders(HeadersResponse {
+    let response = PartResponse {
         response: Some(CommonResponse {
             clear_route_cache: true,
             header_mutation: Some(mutation(set, remove)),
             ..CommonResponse::default()
         }),
-    });
+    };
     ProcessingResponse {
+        request_headers: Some(response),
         dynamic_metadata: Some(one_field(LB_NAMESPACE, Kind::StructValue(balancer))),
-        ..plain(response)
+        ..ProcessingResponse::default()
     }
 }
 
-fn body(bytes: Bytes, end_of_stream: bool) -> BodyResponse {
+fn body(bytes: Bytes, end_of_stream: bool) -> PartResponse {
     let part = BodyChunk {
         bytes,
         end_of_stream,
     };
-    BodyResponse {
-        response: Some(CommonBodyResponse {
+    PartResponse {
+        response: Some(CommonResponse {
             body_mutation: Some(BodyMutation {
                 streamed_response: Some(part),
             }),
+            ..CommonResponse::default()
         }),
     }
 }
@@ -325,7 +239,6 @@ fn mutation(
     set: impl IntoIterator<Item = (&'static str, String)>,
     remove_headers: Vec<String>,
 ) -> HeaderMutation {
-    let overwrite = HeaderAppendAction::OverwriteIfExistsOrAdd;
     let set_headers = set.into_iter().map(|(key, value)| HeaderValueOption {
         header: Some(HeaderValue {
             key: key.to_owned(),
@@ -333,8 +246,7 @@ fn mutation(
             raw_value: value.into_bytes(),
             ..HeaderValue::default()
         }),
-        append_action: overwrite.into(),
-        ..HeaderValueOption::default()
+        append_action: OVERWRITE,
     });
     HeaderMutation {
         set_headers: set_headers.collect(),
@@ -345,13 +257,6 @@ fn mutation(
 fn one_field(key: &str, kind: Kind) -> Struct {
     let value = Value { kind: Some(kind) };
     Struct {
-        fields: HashMap::from([(key.to_owned(), value)]),
-    }
-}
-
-fn plain(response: Response) -> ProcessingResponse {
-    ProcessingResponse {
-        response: Some(response),
-        ..ProcessingResponse::default()
+        fields: BTreeMap::from([(key.to_owned(), value)]),
     }
 }

@@ -15,10 +15,11 @@ use tonic::{Code, Status};
 use super::limits::{BufferedBytes, StreamContext, StreamPermit};
 use super::messages::{HEADERS_BYTES_MAX, Messages, Unread};
 use super::service::{Answers, WaitingAnswer};
+use crate::envoy::ProcessingRequest;
 use crate::stream::{
     Action, BufferedRequest, Event, PickerMessage, Route, Stream, Violation, Waits,
 };
-use crate::wire::{self, GatewayMessage};
+use crate::wire;
 use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed};
 
 /// A decision that comes this much after its deadline still counts: it knows
@@ -42,7 +43,7 @@ pub(super) struct StreamDriver {
 }
 
 enum StreamInput {
-    Message(Box<GatewayMessage>),
+    Message(Box<ProcessingRequest>),
     Decided(Result<Routed, Refused>),
     Late,
     Other(Event),
@@ -102,7 +103,7 @@ impl StreamDriver {
         }
     }
 
-    fn heard(&mut self, message: Result<Option<GatewayMessage>, Unread>) -> StreamInput {
+    fn heard(&mut self, message: Result<Option<ProcessingRequest>, Unread>) -> StreamInput {
         match message {
             Ok(Some(message)) => StreamInput::Message(Box::new(message)),
             Ok(None) => {
@@ -139,8 +140,8 @@ impl StreamDriver {
         self.apply(event).await
     }
 
-    async fn message(&mut self, message: GatewayMessage) -> ControlFlow<()> {
-        if let Some(protocol) = message.protocol() {
+    async fn message(&mut self, message: ProcessingRequest) -> ControlFlow<()> {
+        if let Some(protocol) = message.protocol {
             self.apply(Event::Protocol(protocol)).await?;
         }
         let event = match message.event() {

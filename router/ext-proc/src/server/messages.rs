@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::codegen::Body as _;
 
 use super::limits::{BufferedBytes, StreamContext};
+use crate::envoy::ProcessingRequest;
 use crate::stream::{Event, Violation};
-use crate::wire::GatewayMessage;
 use router_decision::{Refused, RefusedKind};
 
 /// Compression flag and length, before every message (gRPC over HTTP/2).
@@ -112,11 +112,11 @@ impl Messages {
 
     /// The next message; `None` where the gateway has nothing more to send. Loses
     /// nothing when it is dropped half way.
-    pub(super) async fn next(&mut self) -> Result<Option<GatewayMessage>, Unread> {
+    pub(super) async fn next(&mut self) -> Result<Option<ProcessingRequest>, Unread> {
         loop {
             if let Some(bytes) = self.message()? {
                 self.is_first = false;
-                let message = GatewayMessage::decode(bytes).map_err(|_| Unread::Left)?;
+                let message = ProcessingRequest::decode(bytes).map_err(|_| Unread::Left)?;
                 if message.headers_bytes() > HEADERS_BYTES_MAX {
                     return Err(Unread::Headers);
                 }

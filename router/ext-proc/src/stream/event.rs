@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use prost::Message;
 
+use crate::envoy::{BodyChunk, Protocol};
 use router_decision::{End, Headers, ModelNameRestorer, Refused, Subset, Usage};
 
 /// What happened on a stream.
@@ -53,15 +53,6 @@ pub(crate) enum Action {
     Fail(Violation),
 }
 
-/// What the gateway says of its configuration.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Protocol {
-    /// Envoy's `BodySendMode` of requests.
-    pub(crate) request_body: i32,
-    /// Envoy's `BodySendMode` of responses.
-    pub(crate) response_body: i32,
-}
-
 /// A request's first message.
 pub(crate) struct RequestHead {
     pub(crate) headers: Headers,
@@ -77,15 +68,6 @@ impl RequestHead {
         let hint: usize = hint.map(|text| text.len() + size_of::<String>()).sum();
         self.headers.bytes() + hint
     }
-}
-
-/// A part of a body: Envoy's `HttpBody` and `StreamedBodyResponse`.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct BodyChunk {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(crate) bytes: Bytes,
-    #[prost(bool, tag = "2")]
-    pub(crate) end_of_stream: bool,
 }
 
 /// A response's first message.

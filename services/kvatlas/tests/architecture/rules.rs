@@ -126,8 +126,8 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         // The hub's files, and the operator's commands.
         "ureq" => &["scorer-prompt", "kvatlas"],
         // The picker reads Envoy's messages in bounds of its own.
-        "prost" => &["proto-api", "router-ext-proc"],
-        "prost-types" | "protox" | "tonic-prost" | "tonic-prost-build" => &["proto-api"],
+        "prost" | "prost-types" => &["proto-api", "router-ext-proc"],
+        "protox" | "tonic-prost" | "tonic-prost-build" => &["proto-api"],
         "postcard" => &["indexer-store", "indexer-store-raft", "indexer-store-redis"],
         // Manifests are YAML too.
         "serde_yaml_ng" => &["services-edge", "router-discovery"],
