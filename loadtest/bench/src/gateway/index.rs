@@ -12,7 +12,8 @@ use crate::gateway::{LIMIT, Programs, eventually};
 use crate::usage::is_stopped;
 
 /// The tokenizer and chat template of this project's test model.
-const TOKENIZER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
+pub(super) const TOKENIZER: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
 
 /// Ingestor, store and scorer in one process; killed when dropped.
 #[derive(Debug)]

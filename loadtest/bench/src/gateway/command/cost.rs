@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use loadtest_engines::{Program, free_port, wait_for_port};
+use loadtest_engines::{Process, Program, free_port, free_ports, loopback, wait_for_port};
 use serde_json::json;
+use tempfile::TempDir;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, decides_by, echoes, text, tracking};
+use crate::gateway::index::TOKENIZER;
 use crate::gateway::{
     EchoEngine, Envoy, Gateway, GatewayProcess, GatewaySetup, Index, LIMIT, MakeRequest, Manifests,
     Metrics, Mode, Pool, Programs, Steady, post,
@@ -29,7 +31,7 @@ use crate::usage::{machine, processor_seconds};
 pub(crate) struct Args {
     /// The ways, measured one after another.
     #[arg(long, value_enum, value_delimiter = ',',
-          default_values_t = [Way::Floor, Way::Envoy, Way::Load, Way::Tracking, Way::Gateway])]
+          default_values_t = [Way::Floor, Way::Envoy, Way::Load, Way::Standalone, Way::Tracking, Way::Gateway])]
     ways: Vec<Way>,
     /// Tokens of a prompt, of the test model.
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 8_000])]
@@ -51,7 +53,9 @@ enum Way {
     Envoy,
     /// The same Envoy, with `kvatlas epp` that picks by load.
     Load,
-    /// The same, with a picker that asks a scorer.
+    /// The same, with `kvatlas standalone`: picker and scorer in one process.
+    Standalone,
+    /// The same, with a picker that asks a scorer in another process.
     Tracking,
     /// `kvatlas gateway` that asks a scorer, and no Envoy.
     Gateway,
@@ -168,6 +172,7 @@ impl Route {
         let engines: Vec<_> = engines.iter().map(EchoEngine::address).collect();
         match way {
             Way::Envoy | Way::Floor => Self::plain(way, programs, &engines).await,
+            Way::Standalone => Self::standalone(programs, &engines).await,
             Way::Load => {
                 let manifests = Manifests::new(&engines, Mode::Load);
                 let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
@@ -217,13 +222,45 @@ impl Route {
         let this = std::env::current_exe()?;
         let picker = Program::new(&this, folder.path(), "pick-in-turn", args).start()?;
         wait_for_port(port, LIMIT).await?;
+        Self::before(picker, port, way == Way::Envoy, programs, engines, folder).await
+    }
+
+    async fn standalone(programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let [ext_proc, health, events, grpc, http] = free_ports().await?.map(loopback);
+        let serve = json!({"health_checking": true});
+        let settings = json!({
+            "epp": {"grpc": ext_proc, "health": health, "endpoints": engines, "serve": serve},
+            "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
+            "scorer": {"grpc": grpc, "http": http},
+            "models": [{"name": MODEL, "source": TOKENIZER, "block_size": 64}],
+        });
+        let (kvatlas, role) = (&programs.kvatlas, "standalone");
+        let mut picker = Program::role(kvatlas, folder.path(), role, role, &settings)?.start()?;
+        picker.ready(http.port(), LIMIT).await?;
+        let route = Self::before(picker, ext_proc.port(), false, programs, engines, folder);
+        Ok(Self {
+            metrics: Some(http),
+            ..route.await?
+        })
+    }
+
+    /// Envoy before a picker that listens at `port`. Requests `bypass` the picker, or not.
+    async fn before(
+        picker: Process,
+        port: u16,
+        bypass: bool,
+        programs: &Programs,
+        engines: &[SocketAddr],
+        folder: TempDir,
+    ) -> Result<Self> {
         let setup = GatewaySetup::new(Pool::OriginalDst, Manifests::new(engines, Mode::Load));
         let envoy = Envoy::start(programs, &setup, port, folder.path()).await?;
         envoy.picker_is_healthy().await?;
         Ok(Self {
-            address: match way {
-                Way::Envoy => envoy.plain(),
-                _ => envoy.inference(),
+            address: match bypass {
+                true => envoy.plain(),
+                false => envoy.inference(),
             },
             envoy: Some(envoy.process().id()),
             others: vec![picker.id()],
