@@ -37,7 +37,13 @@ impl Candidate {
         let (host, port) = host_and_port(publisher.endpoint.address());
         own_host == host
             && own_port.is_none_or(|own| port.is_none_or(|port| own == port))
-            && (self.any_cluster || self.endpoint.cluster() == publisher.endpoint.cluster())
+            && self.matches_cluster_and_rank(publisher)
+    }
+
+    /// The same for a publisher whose address is known to match.
+    #[must_use]
+    pub fn matches_cluster_and_rank(&self, publisher: &Publisher) -> bool {
+        (self.any_cluster || self.endpoint.cluster() == publisher.endpoint.cluster())
             && self.rank.is_none_or(|rank| rank == publisher.rank)
     }
 
@@ -62,12 +68,6 @@ impl Candidate {
     #[must_use]
     pub fn host_of(address: &str) -> &str {
         host_and_port(address).0
-    }
-
-    /// The port of any address, if it has one.
-    #[must_use]
-    pub fn port_of(address: &str) -> Option<&str> {
-        host_and_port(address).1
     }
 
     /// `ip` or `ip:port`.
@@ -128,15 +128,17 @@ impl fmt::Display for Candidate {
 
 /// Splits `host[:port]`. An IPv6 address has a port only in the form
 /// `[address]:port`, and its brackets do not count.
-fn host_and_port(address: &str) -> (&str, Option<&str>) {
+#[must_use]
+pub fn host_and_port(address: &str) -> (&str, Option<&str>) {
     if let Some((host, rest)) = address
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))
     {
         return (host, rest.strip_prefix(':'));
     }
-    match address.split_once(':') {
-        Some((host, port)) if !port.contains(':') => (host, Some(port)),
+    let bytes = address.as_bytes();
+    match bytes.iter().position(|byte| *byte == b':') {
+        Some(at) if !bytes[at + 1..].contains(&b':') => (&address[..at], Some(&address[at + 1..])),
         _ => (address, None),
     }
 }

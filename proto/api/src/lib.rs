@@ -30,7 +30,7 @@ pub use answer::{
     EndpointScore, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer, StoreStanding,
 };
 pub use batch::{AppendRequest, InvalidBatch};
-pub use candidate::{Candidate, CandidateError};
+pub use candidate::{Candidate, CandidateError, host_and_port};
 pub use directory::{EndpointInfo, ModelInfo, StatsInfo, StoreStats};
 pub use encoding::json_in_utf8;
 pub use failure::{Failure, FailureKind};

@@ -5,16 +5,18 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
+use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
 /// Longest accepted cluster or address, in bytes.
 const NAME_LIMIT: usize = 253;
 
-/// One routable engine: `cluster/ip[:port]`. Never contains a rank.
+/// One routable engine: `cluster/ip[:port]`. Never contains a rank. Usual names need no
+/// allocation, because a score may compare and copy thousands.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Endpoint {
-    cluster: String,
-    address: String,
+    cluster: CompactString,
+    address: CompactString,
 }
 
 /// Why a text names no endpoint.
@@ -35,8 +37,8 @@ impl Endpoint {
         check("cluster", cluster)?;
         check("address", address)?;
         Ok(Self {
-            cluster: cluster.to_owned(),
-            address: address.to_owned(),
+            cluster: cluster.into(),
+            address: address.into(),
         })
     }
 
@@ -46,7 +48,7 @@ impl Endpoint {
     #[must_use]
     pub fn canonical(mut self) -> Self {
         if let Some(address) = canonical_ipv6(&self.address) {
-            self.address = address;
+            self.address = address.into();
         }
         self
     }
@@ -68,6 +70,8 @@ impl Endpoint {
 fn canonical_ipv6(address: &str) -> Option<String> {
     let (ip, port) = match address.strip_prefix('[') {
         Some(rest) => rest.split_once(']')?,
+        // One colon is that of a port.
+        None if address.bytes().filter(|byte| *byte == b':').count() < 2 => return None,
         None => (address, ""),
     };
     Some(match ip.parse::<Ipv6Addr>().ok()?.to_canonical() {
@@ -86,7 +90,8 @@ fn check(part: &'static str, text: &str) -> Result<(), EndpointError> {
             length: text.len(),
         });
     }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_[]%".contains(c);
+    let allowed =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']' | '%');
     match text.chars().find(|c| !allowed(*c)) {
         Some(found) => Err(EndpointError::Character { part, found }),
         None => Ok(()),

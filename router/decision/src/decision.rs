@@ -136,6 +136,11 @@ pub trait EngineStates: Send + Sync + 'static {
     /// Whether an engine serves a model, as far as is known.
     fn serves(&self, engine: &SocketAddr, model: &str) -> bool;
 
+    /// Whether every engine is known to serve a model, which spares a question for each.
+    fn all_serve(&self, _model: &str) -> bool {
+        false
+    }
+
     /// Whether an engine has failed lately. It is picked only if all others have too.
     fn is_left_out(&self, engine: &SocketAddr) -> bool;
 }

@@ -1,8 +1,8 @@
 //! The endpoints that a request may go to.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use router_discovery::{PoolEndpoint, PoolView};
 
 use crate::text::cut;
@@ -23,7 +23,7 @@ pub(crate) fn eligible<'a>(
     let Some(engines) = engines else {
         return Ok(eligible);
     };
-    if !model.is_empty() {
+    if !model.is_empty() && !engines.all_serve(model) {
         eligible.retain(|endpoint| engines.serves(&endpoint.address, model));
     }
     if eligible.is_empty() {

@@ -1,14 +1,17 @@
 //! A score answer: its rows by the addresses that requests go to, and its keys.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
+use hashbrown::HashMap;
 use proto_api::v1;
+use smallvec::SmallVec;
 
 /// Who holds what of a prompt that was cut in one way.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
-    by_address: HashMap<(IpAddr, Option<u16>), Vec<v1::EndpointScore>>,
+    rows: Vec<v1::EndpointScore>,
+    /// Indexes in `rows`, one for each rank.
+    by_address: HashMap<(IpAddr, Option<u16>), SmallVec<[usize; 2]>>,
     /// The prompt's keys, one list for each kind of block.
     pub(crate) keys: Vec<v1::RouteKeys>,
 }
@@ -28,14 +31,17 @@ impl Holdings {
     /// Rows of endpoints that are named by anything but an IP address are left
     /// out: no request can go there by name.
     pub(crate) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
-        let mut by_address: HashMap<_, Vec<_>> = HashMap::with_capacity(rows.len());
-        for row in rows {
+        let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(rows.len());
+        for (index, row) in rows.iter().enumerate() {
             if let Some(address) = parsed(&row.address) {
-                let ranks = by_address.entry(address);
-                ranks.or_insert_with(|| Vec::with_capacity(1)).push(row);
+                by_address.entry(address).or_default().push(index);
             }
         }
-        Self { by_address, keys }
+        Self {
+            rows,
+            by_address,
+            keys,
+        }
     }
 
     /// What an address holds; the most blocks, then the best score and the lowest
@@ -43,7 +49,12 @@ impl Holdings {
     pub(crate) fn of(&self, address: SocketAddr) -> Option<Holding<'_>> {
         let ip = address.ip().to_canonical();
         let rows = [None, Some(address.port())].map(|port| self.by_address.get(&(ip, port)));
-        let here = || rows.into_iter().flatten().flatten();
+        let here = || {
+            rows.into_iter()
+                .flatten()
+                .flatten()
+                .map(|at| &self.rows[*at])
+        };
         let best = here().max_by(|a, b| {
             let order = a.matched_blocks.cmp(&b.matched_blocks);
             let order = order.then(a.score.total_cmp(&b.score));
@@ -60,7 +71,7 @@ impl Holdings {
 
     /// The block sizes that engines announce.
     pub(crate) fn block_sizes(&self) -> impl Iterator<Item = u32> {
-        let rows = self.by_address.values().flatten();
+        let rows = self.rows.iter();
         rows.map(|row| row.block_size).filter(|size| *size > 0)
     }
 }

@@ -4,11 +4,12 @@
 //! go where its first request went, and a conversation's next turn anywhere. Records follow
 //! addresses, not views of the pool: an endpoint that leaves and comes back keeps its own.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use hashbrown::HashMap;
 use router_picker::InFlight;
 use tokio::sync::mpsc;
 

@@ -3,11 +3,12 @@
 //! An engine announces a prefix some time after it has computed it, and the index may be
 //! young, partial or away. The prompts sent to an engine then say what it holds.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use memchr::{memmem, memrchr};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 

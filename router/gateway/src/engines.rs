@@ -1,13 +1,13 @@
 //! All engines: those that the pool has, with the models that each of them lists.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::StreamExt;
+use hashbrown::HashMap;
 use http::{HeaderValue, StatusCode, Uri};
 use router_decision::EngineStates;
 use router_discovery::{PoolEndpoint, PoolView};
@@ -44,7 +44,8 @@ pub struct Engines {
     by_address: ArcSwap<HashMap<SocketAddr, Arc<Engine>>>,
     keys: Arc<Keys>,
     settings: GatewaySettings,
-    are_alike: AtomicBool,
+    /// The models of every engine, if all have the same.
+    same_models: ArcSwapOption<ModelList>,
     /// An engine's models stay unknown until a client brings the key.
     lack_key: AtomicBool,
     /// When a client's request had the models listed last.
@@ -68,7 +69,7 @@ impl Engines {
                 silence_timeout: 2 * LIST_TIMEOUT,
                 ..settings
             },
-            are_alike: AtomicBool::new(false),
+            same_models: ArcSwapOption::empty(),
             lack_key: AtomicBool::new(false),
             refreshed: Mutex::default(),
             ready: watch::Sender::new(false),
@@ -137,7 +138,7 @@ impl Engines {
         let asked = futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
         asked.collect::<()>().await;
         let engines = self.by_address.load_full();
-        self.are_alike.store(are_alike(&engines), Ordering::Relaxed);
+        self.same_models.store(same_models(&engines));
         let lack_key = engines.values().any(|engine| {
             engine.wants_key.load(Ordering::Relaxed) && engine.models.load().is_none()
         });
@@ -217,7 +218,7 @@ impl Engines {
 
     /// Whether every engine has the same models.
     pub(crate) fn are_alike(&self) -> bool {
-        self.are_alike.load(Ordering::Relaxed)
+        self.same_models.load().is_some()
     }
 
     /// Engines that have a model, or have not said what they have.
@@ -240,6 +241,13 @@ impl EngineStates for Engines {
         models
             .as_ref()
             .is_none_or(|models| models.contains_key(model))
+    }
+
+    fn all_serve(&self, model: &str) -> bool {
+        let models = self.same_models.load();
+        models
+            .as_ref()
+            .is_some_and(|models| models.contains_key(model))
     }
 
     fn is_left_out(&self, engine: &SocketAddr) -> bool {
@@ -282,17 +290,11 @@ async fn list(
     Some(named.collect())
 }
 
-fn are_alike(engines: &HashMap<SocketAddr, Arc<Engine>>) -> bool {
-    let lists: Vec<_> = engines
-        .values()
-        .map(|engine| engine.models.load())
-        .collect();
-    let names = |list: &Option<Arc<ModelList>>| {
-        let list = list.as_ref()?;
-        let mut names: Vec<_> = list.keys().cloned().collect();
-        names.sort_unstable();
-        Some(names)
+fn same_models(engines: &HashMap<SocketAddr, Arc<Engine>>) -> Option<Arc<ModelList>> {
+    let mut lists = engines.values().map(|engine| engine.models.load_full());
+    let first = lists.next()??;
+    let is_same = |list: Arc<ModelList>| {
+        list.len() == first.len() && list.keys().all(|name| first.contains_key(name))
     };
-    let first = lists.first().and_then(|list| names(list));
-    first.is_some() && lists.iter().all(|list| names(list) == first)
+    lists.all(|list| list.is_some_and(is_same)).then_some(first)
 }

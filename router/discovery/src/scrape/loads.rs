@@ -1,18 +1,19 @@
-//! The last sample of every endpoint, read without waiting.
+//! The last sample of every endpoint.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
+use hashbrown::HashMap;
+use parking_lot::Mutex;
 use router_picker::Load;
 
 use super::LoadMistake;
 use super::mistake::KINDS;
 
-/// How busy every endpoint of the pool is. Readers never wait.
+/// How busy every endpoint of the pool is. Readers never wait for a scrape.
 #[derive(Debug)]
 pub struct Loads {
     slots: ArcSwap<HashMap<SocketAddr, Arc<LoadSlot>>>,
@@ -73,7 +74,7 @@ pub struct LoadCounters {
 /// What is kept of one endpoint.
 #[derive(Debug, Default)]
 pub(super) struct LoadSlot {
-    sample: ArcSwapOption<EngineLoad>,
+    sample: Mutex<Option<EngineLoad>>,
     failures: AtomicU32,
     is_unreachable: AtomicBool,
 }
@@ -85,7 +86,7 @@ impl LoadSlot {
 
     /// When the last sample was taken.
     pub(super) fn sampled_at(&self) -> Option<Instant> {
-        self.sample.load().as_ref().map(|sample| sample.sampled_at)
+        self.sample.lock().map(|sample| sample.sampled_at)
     }
 }
 
@@ -108,7 +109,7 @@ impl Loads {
     pub(super) fn get_at(&self, address: &SocketAddr, now: Instant) -> Option<EngineLoad> {
         let slots = self.slots.load();
         let slot = slots.get(address)?;
-        let sample = **slot.sample.load().as_ref()?;
+        let sample = (*slot.sample.lock())?;
         self.is_fresh(sample.sampled_at, now).then_some(sample)
     }
 
@@ -175,9 +176,8 @@ impl Loads {
         match outcome {
             Ok(sample) => {
                 self.answered.fetch_add(1, Ordering::Relaxed);
-                let before = slot.sample.load();
-                let sample = sample.after(before.as_deref());
-                slot.sample.store(Some(Arc::new(sample)));
+                let mut last = slot.sample.lock();
+                *last = Some(sample.after(last.as_ref()));
                 slot.failures.store(0, Ordering::Relaxed);
             }
             Err(mistake) => {

@@ -1,11 +1,13 @@
 //! Publishers, their holders, and the key spaces of every model.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use proto_model::{
     Delta, Endpoint, Holder, KeySpace, Publisher, PublisherStatus, Source, SpaceAnnounced,
 };
+use slab::Slab;
 
 use super::hosts::Hosts;
 
@@ -40,7 +42,7 @@ impl KnownPublisher {
         self.status.is_none() && self.holder.is_none() && self.spaces.is_empty()
     }
 
-    fn place(&mut self, source: Source) -> &mut Option<Holder> {
+    fn holder_of(&mut self, source: Source) -> &mut Option<Holder> {
         match source {
             Source::Confirmed => &mut self.holder,
             Source::Speculative => &mut self.speculative,
@@ -64,14 +66,16 @@ pub(super) type Key = (Publisher, Option<String>);
 #[derive(Debug, Default)]
 pub struct Directory {
     label: Option<String>,
-    publishers: BTreeMap<Key, KnownPublisher>,
+    publishers: Slab<KnownPublisher>,
+    /// Slots in `publishers`, as are the numbers in `holders`.
+    by_name: BTreeMap<Key, usize>,
     hosts: Hosts,
     /// Base models that somebody serves, or has stored blocks of.
     models: BTreeMap<String, KnownModel>,
     /// The clusters of publishers' own names, where a label stands in their place, with the number
     /// of publishers in each.
     own_clusters: BTreeMap<String, usize>,
-    holders: HashMap<Holder, (Key, Source)>,
+    holders: HashMap<Holder, (usize, Source)>,
 }
 
 /// What publishers have in common of one base model, with the number of publishers.
@@ -95,12 +99,12 @@ impl Directory {
     /// Whose holder it is, and where its memberships are known from; `None` once
     /// it has ended.
     pub fn holder(&self, holder: Holder) -> Option<(&KnownPublisher, Source)> {
-        let (key, source) = self.holders.get(&holder)?;
-        Some((self.publishers.get(key)?, *source))
+        let (slot, source) = *self.holders.get(&holder)?;
+        Some((self.publishers.get(slot)?, source))
     }
 
     pub fn publishers(&self) -> impl Iterator<Item = &KnownPublisher> {
-        self.publishers.values()
+        self.publishers_from(None)
     }
 
     pub fn publishers_from<'a>(
@@ -111,16 +115,15 @@ impl Directory {
         // No cluster of its own comes before any.
         let from = from.map(|name| (name.clone(), None));
         let from = from.map_or(Unbounded, Included);
-        self.publishers
-            .range((from, Unbounded))
-            .map(|(_, known)| known)
+        let slots = self.by_name.range((from, Unbounded));
+        slots.map(|(_, slot)| &self.publishers[*slot])
     }
 
     /// The publishers that a candidate of this address can name: those at its host,
     /// and if it has a port, only those with the same one or none.
     pub fn at_address(&self, address: &str) -> impl Iterator<Item = &KnownPublisher> {
         let keys = self.hosts.at(address);
-        keys.filter_map(|key| self.publishers.get(key))
+        keys.filter_map(|key| self.publishers.get(*self.by_name.get(key)?))
     }
 
     /// The cluster of all publishers' own names, if a label stands in its place
@@ -134,8 +137,8 @@ impl Directory {
     /// The cluster that all publishers are listed under, if it is one.
     pub fn only_cluster(&self) -> Option<&str> {
         // Names are in the order of their clusters.
-        let (first, _) = self.publishers.first_key_value()?;
-        let (last, _) = self.publishers.last_key_value()?;
+        let (first, _) = self.by_name.first_key_value()?;
+        let (last, _) = self.by_name.last_key_value()?;
         let (first, last) = (first.0.endpoint.cluster(), last.0.endpoint.cluster());
         (first == last).then_some(first)
     }
@@ -196,13 +199,16 @@ impl Directory {
             } => {
                 let key = self.key(publisher);
                 let known = self.entry(&key);
-                *known.place(*source) = Some(*holder);
+                let replaced = known.holder_of(*source).replace(*holder);
                 if *source == Source::Confirmed {
                     // The engine may have been started anew with others.
                     let groups = std::mem::take(&mut known.groups);
                     self.forget_groups(&groups);
                 }
-                self.holders.insert(*holder, (key, *source));
+                if let Some(replaced) = replaced {
+                    self.holders.remove(&replaced);
+                }
+                self.holders.insert(*holder, (self.by_name[&key], *source));
             }
             Delta::HolderEnded { holder } => self.end(*holder),
             Delta::Status(status) => {
@@ -236,13 +242,12 @@ impl Directory {
     }
 
     fn entry(&mut self, key: &Key) -> &mut KnownPublisher {
-        let (hosts, own_clusters) = (&mut self.hosts, &mut self.own_clusters);
-        self.publishers.entry(key.clone()).or_insert_with(|| {
-            hosts.add(key);
+        let slot = *self.by_name.entry(key.clone()).or_insert_with(|| {
+            self.hosts.add(key);
             if let Some(cluster) = &key.1 {
-                *own_clusters.entry(cluster.clone()).or_default() += 1;
+                *self.own_clusters.entry(cluster.clone()).or_default() += 1;
             }
-            KnownPublisher {
+            self.publishers.insert(KnownPublisher {
                 name: Arc::new(key.0.clone()),
                 own_cluster: key.1.clone(),
                 status: None,
@@ -251,16 +256,17 @@ impl Directory {
                 estimated: None,
                 spaces: BTreeSet::new(),
                 groups: Vec::new(),
-            }
-        })
+            })
+        });
+        &mut self.publishers[slot]
     }
 
     fn end(&mut self, holder: Holder) {
-        let Some((publisher, source)) = self.holders.remove(&holder) else {
+        let Some((slot, source)) = self.holders.remove(&holder) else {
             return;
         };
-        if let Some(known) = self.publishers.get_mut(&publisher) {
-            known.place(source).take_if(|place| *place == holder);
+        if let Some(known) = self.publishers.get_mut(slot) {
+            known.holder_of(source).take_if(|own| *own == holder);
         }
     }
 
@@ -312,13 +318,15 @@ impl Directory {
 
     fn remove(&mut self, publisher: &Publisher) {
         let key = self.key(publisher);
-        let Some(known) = self.publishers.remove(&key) else {
+        let Some(slot) = self.by_name.remove(&key) else {
             return;
         };
+        let known = self.publishers.remove(slot);
         self.hosts.remove(&key);
         if let Some(cluster) = &known.own_cluster {
             count_out(&mut self.own_clusters, cluster);
         }
+        // The slot is used again, so no holder may still name it.
         for holder in known.holders() {
             self.holders.remove(&holder);
         }

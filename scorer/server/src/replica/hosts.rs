@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use proto_api::Candidate;
+use proto_api::host_and_port;
 
 use super::directory::Key;
 
@@ -14,14 +14,14 @@ pub(super) struct Hosts(HashMap<Box<str>, Ports>);
 
 impl Hosts {
     pub(super) fn add(&mut self, key: &Key) {
-        let (host, port) = place(key);
+        let (host, port) = host_and_port(key.0.endpoint.address());
         let ports = self.0.entry(host.into()).or_default();
         let keys = ports.entry(port.map(Box::from)).or_default();
         keys.insert(key.clone());
     }
 
     pub(super) fn remove(&mut self, key: &Key) {
-        let (host, port) = place(key);
+        let (host, port) = host_and_port(key.0.endpoint.address());
         let port = port.map(Box::from);
         let Some(ports) = self.0.get_mut(host) else {
             return;
@@ -39,7 +39,7 @@ impl Hosts {
 
     /// Those at the address: a port is compared only if both sides have one.
     pub(super) fn at(&self, address: &str) -> impl Iterator<Item = &Key> {
-        let (host, port) = (Candidate::host_of(address), Candidate::port_of(address));
+        let (host, port) = host_and_port(address);
         let ports = self.0.get(host);
         let (every, same) = match port {
             None => (ports, None),
@@ -55,11 +55,6 @@ impl Hosts {
             .chain(same)
             .flatten()
     }
-}
-
-fn place(key: &Key) -> (&str, Option<&str>) {
-    let address = key.0.endpoint.address();
-    (Candidate::host_of(address), Candidate::port_of(address))
 }
 
 #[cfg(test)]

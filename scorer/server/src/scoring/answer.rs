@@ -1,9 +1,9 @@
 //! The answer: endpoints with their names and scores, best first.
 
 use std::cmp::Ordering;
-use std::collections::HashSet;
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use proto_api::{
     EndpointScore, KeyProfile, MediumWeights, PromptExtent, ScoreAnswer, ScoreQuery, limits,
 };
@@ -235,6 +235,7 @@ impl<'a> Listing<'a> {
             for row in rows.iter().filter(|row| row.cursor.is_none()) {
                 self.mark(&row.publisher);
             }
+            rows.reserve(self.candidates.len());
             for known in self.candidates.known(directory) {
                 if let Some(row) = unmatched(known) {
                     self.mark(&known.name);

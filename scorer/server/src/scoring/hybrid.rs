@@ -1,8 +1,9 @@
 //! Hybrid models: an engine reuses a prefix only where every KV-cache group holds
 //! what it needs to go on after it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use hashbrown::HashMap;
 use proto_model::{BlockKey, Holder, KeySpace, Source};
 use scorer_index::Scratch;
 

@@ -1,9 +1,9 @@
 //! From a prepared prompt to the best match of every holder.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, Holder, KeySpace, Medium};
 use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
 

@@ -1,9 +1,10 @@
 //! What the names in a request stand for: its model, and its candidates.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use proto_api::Candidate;
+use hashbrown::{HashMap, HashSet};
+use proto_api::{Candidate, host_and_port};
 use proto_model::{Extras, KeySpace, Lora, Publisher};
 
 use super::view::Directories;
@@ -167,8 +168,8 @@ pub(super) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a s
 /// Publishers per candidate from which on looking each up beats a walk.
 const WALKED: usize = 4;
 
-/// A query's candidates, found by host: a fleet times a long list would take
-/// longer than the lookup itself.
+/// A query's candidates, found by host: comparing each with each publisher would take longer
+/// than the lookup itself.
 #[derive(Debug)]
 pub(crate) struct CandidateSet<'a> {
     candidates: &'a [Candidate],
@@ -178,13 +179,11 @@ pub(crate) struct CandidateSet<'a> {
 
 impl<'a> CandidateSet<'a> {
     pub(crate) fn new(candidates: &'a [Candidate]) -> Self {
-        let mut by_host: HashMap<_, Vec<_>> = HashMap::with_capacity(candidates.len());
+        let mut by_host = HashMap::with_capacity(candidates.len());
         for (index, candidate) in candidates.iter().enumerate() {
-            let port = Candidate::port_of(candidate.address());
-            by_host
-                .entry(candidate.host())
-                .or_default()
-                .push((port, index));
+            let (host, port) = host_and_port(candidate.address());
+            let ports = by_host.entry(host).or_insert_with(|| Vec::with_capacity(1));
+            ports.push((port, index));
         }
         by_host.values_mut().for_each(|ports| ports.sort_unstable());
         Self {
@@ -199,21 +198,15 @@ impl<'a> CandidateSet<'a> {
 
     /// The candidates that name the publisher, by index.
     pub(crate) fn naming(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
-        let host = Candidate::host_of(publisher.endpoint.address());
+        let (host, port) = host_and_port(publisher.endpoint.address());
         let at_host = self.by_host.get(host).map_or(&[][..], Vec::as_slice);
-        let end_of = |port| at_host.partition_point(|(own, _)| *own <= port);
-        let (any_port, same_port) = match Candidate::port_of(publisher.endpoint.address()) {
-            None => (at_host, &[][..]),
-            port => {
-                let first = at_host.partition_point(|(own, _)| *own < port);
-                (&at_host[..end_of(None)], &at_host[first..end_of(port)])
-            }
-        };
-        any_port
-            .iter()
-            .chain(same_port)
-            .map(|(_, index)| *index)
-            .filter(|index| self.candidates[*index].matches(publisher))
+        let first = at_host.partition_point(|(own, _)| *own < port);
+        let (lower, others) = at_host.split_at(first);
+        let any_port = lower.iter().take_while(|(own, _)| own.is_none());
+        let is_same = move |(own, _): &&(Option<&str>, usize)| port.is_none() || *own == port;
+        let indexes = any_port.chain(others.iter().take_while(is_same));
+        let indexes = indexes.map(|(_, index)| *index);
+        indexes.filter(|index| self.candidates[*index].matches_cluster_and_rank(publisher))
     }
 
     /// The publishers that are asked about, each once. Takes time in proportion to
