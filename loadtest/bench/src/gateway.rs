@@ -5,40 +5,59 @@
 //!              ⇅ ext_proc            │ events
 //!           kvatlas epp ──Score──▶ kvatlas standalone
 //! ```
-//! Everything under test is a process of its own; `docs/testing.md` says
-//! what is proved with it. The short suite is in `tests/`, the long one is the
-//! program's commands.
+//! Everything under test is a process of its own. The short suite is in `tests/`, the long one in
+//! `command`. `docs/testing.md` says what each proves.
 
-mod body;
 mod client;
 pub(crate) mod command;
 mod deployment;
 mod echo;
 mod envoy;
-mod fleet;
-mod gateway_process;
 mod index;
-mod log;
 mod manifests;
-mod metrics;
 mod pick_in_turn;
 mod picker;
 mod programs;
 mod steady;
+mod telemetry;
 
-pub use body::{Body, Failure, Feeder};
-pub use client::{Answer, Client, LIMIT, get, post, post_bytes, with_header};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tokio::time::Instant;
+
+pub use client::{Answer, Body, Client, Failure, Feeder, get, post, post_bytes, with_header};
+use deployment::GatewayProcess;
 pub use deployment::{Gateway, GatewaySetup};
 pub use echo::{EchoEngine, Seen};
-pub(crate) use envoy::PLAIN_PICKER;
 pub use envoy::{Envoy, Pool};
-pub use fleet::Fleet;
-pub(crate) use gateway_process::GatewayProcess;
-pub use index::Index;
-pub use log::{Log, eventually};
+pub use index::{Fleet, Index};
 pub use manifests::{Manifests, Mode, Model};
-pub use metrics::Metrics;
 pub(crate) use pick_in_turn::{PickInTurnArgs, pick_in_turn};
-pub use picker::{Decided, Picker, decided};
+pub use picker::Picker;
 pub use programs::Programs;
 pub use steady::{MakeRequest, Observed, Steady};
+pub use telemetry::{Log, Metrics};
+
+/// How long anything may take before it counts as a hang.
+pub const LIMIT: Duration = Duration::from_secs(90);
+
+/// Polls `check` until it returns a value, at most for [`LIMIT`].
+pub async fn eventually<T>(
+    what: &str,
+    mut check: impl AsyncFnMut() -> Result<Option<T>>,
+) -> Result<T> {
+    let deadline = Instant::now() + LIMIT;
+    loop {
+        if let Some(found) = check().await? {
+            return Ok(found);
+        }
+        ensure!(Instant::now() <= deadline, "{what}: not within {LIMIT:?}");
+        tokio::time::sleep(Duration::from_millis(25)).await;
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

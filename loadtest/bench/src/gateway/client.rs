@@ -1,58 +1,62 @@
-//! One HTTP connection, over which requests go one after the other.
+//! An HTTP/1.1 client with one connection, and the bodies of requests and responses.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Empty, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
 
-use crate::gateway::Body;
-use crate::gateway::body::{empty, full};
+use crate::gateway::LIMIT;
 
-/// How long anything may take before it counts as a hang.
-pub const LIMIT: Duration = Duration::from_secs(90);
+/// Why a body broke off.
+pub type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+pub type Body = BoxBody<Bytes, Failure>;
+
+/// Frames that a [`Feeder`] may be ahead of the body's reader.
+const BUFFERED_FRAMES: usize = 16;
 
 /// A connection; closed when dropped.
 #[derive(Debug)]
 pub struct Client {
     sender: SendRequest<Body>,
-    _driving: JoinSet<()>,
+    _driver: JoinSet<()>,
 }
 
-/// A response that has come to its end.
+/// A complete response.
 #[derive(Debug)]
 pub struct Answer {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// Its trailers, if there were any.
     pub trailers: Option<HeaderMap>,
-    /// When the body's first part came, if any did.
+    /// When the body's first bytes arrived.
     pub first: Option<Instant>,
-    pub last: Instant,
 }
 
 impl Client {
-    /// Connects with HTTP/1.1.
     pub async fn connect(address: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect(address).await;
         let stream = stream.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true)?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // What fails here fails for the request's sender too.
-        let driving = async { drop(connection.await) };
+        // The sender of the request sees the same error.
+        let driver = async { drop(connection.await) };
         Ok(Self {
             sender,
-            _driving: JoinSet::from_iter([driving]),
+            _driver: JoinSet::from_iter([driver]),
         })
     }
 
@@ -73,7 +77,7 @@ impl Client {
         Answer::read(self.send(request).await?).await
     }
 
-    /// Asks over a connection of its own.
+    /// Sends one request over a new connection.
     pub async fn once(address: SocketAddr, request: Request<Body>) -> Result<Answer> {
         let mut client = Self::connect(address).await?;
         client.ask(request).await
@@ -81,19 +85,16 @@ impl Client {
 }
 
 impl Answer {
-    /// Reads a response to its end.
     pub async fn read(response: Response<Incoming>) -> Result<Self> {
         let (head, mut body) = response.into_parts();
-        let (mut bytes, mut trailers) = (BytesMut::new(), None);
-        let (mut first, mut last) = (None, Instant::now());
+        let (mut bytes, mut trailers, mut first) = (BytesMut::new(), None, None);
         loop {
             let frame = timeout(LIMIT, body.frame()).await;
             let frame = frame.with_context(|| format!("no more of the response in {LIMIT:?}"))?;
             let Some(frame) = frame else { break };
             match frame.context("the response broke off")?.into_data() {
                 Ok(data) => {
-                    last = Instant::now();
-                    first = first.or(Some(last));
+                    first.get_or_insert_with(Instant::now);
                     bytes.extend_from_slice(&data);
                 }
                 Err(frame) => trailers = frame.into_trailers().ok(),
@@ -105,7 +106,6 @@ impl Answer {
             body: bytes.freeze(),
             trailers,
             first,
-            last,
         })
     }
 
@@ -115,12 +115,10 @@ impl Answer {
         value.and_then(|value| value.to_str().ok()).unwrap_or("")
     }
 
-    /// The body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
     pub fn json(&self) -> Result<Value> {
         let parsed = serde_json::from_slice(&self.body);
         parsed.with_context(|| format!("{}: {}", self.status, self.text()))
@@ -137,27 +135,23 @@ impl Answer {
 
     /// The last `usage` of a response, streamed or not.
     pub fn usage(&self) -> Option<Value> {
-        let mut objects = self.objects().into_iter().rev();
-        objects.find_map(|object| {
-            object
-                .get("usage")
-                .filter(|usage| !usage.is_null())
-                .cloned()
-        })
+        let objects = self.objects();
+        let mut usages = objects.iter().map(|object| &object["usage"]);
+        usages.rfind(|usage| !usage.is_null()).cloned()
     }
 
-    /// What the model says, streamed or not, of any interface.
+    /// The generated text, streamed or not, of any API.
     pub fn words(&self) -> String {
         let words = self.objects().into_iter().filter_map(|object| {
             let choice = &object["choices"][0];
-            let places = [
+            let fields = [
                 &choice["delta"]["content"],
                 &choice["message"]["content"],
                 &choice["text"],
                 &object["delta"]["text"],
                 &object["delta"],
             ];
-            let words = places.into_iter().find_map(Value::as_str);
+            let words = fields.into_iter().find_map(Value::as_str);
             words.map(str::to_owned)
         });
         words.collect()
@@ -169,7 +163,7 @@ pub fn post(host: &str, path: &str, json: &Value) -> Request<Body> {
     post_bytes(host, path, json.to_string())
 }
 
-/// A POST of what may be JSON.
+/// A POST with the content type of JSON and any bytes.
 pub fn post_bytes(host: &str, path: &str, bytes: impl Into<Bytes>) -> Request<Body> {
     let mut request = Request::new(full(bytes));
     *request.method_mut() = http::Method::POST;
@@ -186,18 +180,18 @@ pub fn with_header(mut request: Request<Body>, name: &'static str, value: &str) 
 }
 
 pub fn get(host: &str, path: &str) -> Request<Body> {
-    let mut request = Request::new(empty());
+    let mut request = Request::new(Empty::new().map_err(Failure::from).boxed());
     set_target(&mut request, host, path);
     request
 }
 
-/// As HTTP/2 has it: with the authority in the URI.
+/// Puts the authority into the URI, as in HTTP/2.
 fn set_target(request: &mut Request<Body>, host: &str, path: &str) {
     let uri = format!("http://{host}{path}").parse();
     *request.uri_mut() = uri.expect("hosts and paths of this suite are valid");
 }
 
-/// As HTTP/1.1 has it: with the authority in `host`, and a bare path.
+/// Moves the authority from the URI into `host`, as in HTTP/1.1.
 fn origin_form(mut request: Request<Body>) -> Request<Body> {
     let uri = request.uri().clone();
     let host = uri.authority().map(|host| host.as_str().parse());
@@ -209,4 +203,45 @@ fn origin_form(mut request: Request<Body>) -> Request<Body> {
         *request.uri_mut() = path;
     }
     request
+}
+
+pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
+    Full::new(bytes.into()).map_err(Failure::from).boxed()
+}
+
+/// The sending end of a streamed body. Dropping it ends the body.
+#[derive(Debug)]
+pub struct Feeder(mpsc::Sender<Result<Frame<Bytes>, Failure>>);
+
+impl Feeder {
+    pub fn body() -> (Self, Body) {
+        let (sender, receiver) = mpsc::channel(BUFFERED_FRAMES);
+        let body = StreamBody::new(ReceiverStream::new(receiver));
+        (Self(sender), BodyExt::boxed(body))
+    }
+
+    /// Waits while the buffer is full.
+    pub async fn send(&self, bytes: impl Into<Bytes>) -> Result<()> {
+        self.frame(Ok(Frame::data(bytes.into()))).await
+    }
+
+    /// Sends the trailers, and so ends the body.
+    pub async fn trailers(self, trailers: HeaderMap) -> Result<()> {
+        self.frame(Ok(Frame::trailers(trailers))).await
+    }
+
+    /// Breaks the body off: its connection is cut.
+    pub async fn abort(self) {
+        let _ = self.frame(Err("broken off on purpose".into())).await;
+    }
+
+    /// Returns when the reader has dropped the body.
+    pub async fn closed(&self) {
+        self.0.closed().await;
+    }
+
+    async fn frame(&self, frame: Result<Frame<Bytes>, Failure>) -> Result<()> {
+        let sent = self.0.send(frame).await;
+        sent.map_err(|_| anyhow!("the reader of this body is gone"))
+    }
 }

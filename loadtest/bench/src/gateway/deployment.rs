@@ -1,27 +1,25 @@
-//! A picker and the Envoy that asks it.
+//! The two kinds of gateway: Envoy with a picker, and `kvatlas gateway`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use http::Request;
-use serde_json::Value;
+use loadtest_engines::{Process, Program, free_ports, loopback};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::gateway::{Answer, Body, Client, Envoy, Manifests, Picker, Pool, Programs};
+use crate::gateway::programs::wait_for_ok;
+use crate::gateway::{Answer, Body, Client, Envoy, Manifests, Picker, Pool, Programs, post};
 
 /// What a gateway is started with.
 #[derive(Debug, Clone)]
 pub struct GatewaySetup {
-    /// How Envoy finds endpoints.
     pub pool: Pool,
-    /// What the picker is told.
     pub manifests: Manifests,
-    /// Scorers that the picker asks.
     pub scorers: Vec<SocketAddr>,
-    /// What the virtual host `subset.test` hints at.
+    /// The subset hint of the virtual host `subset.test`.
     pub subset: Vec<SocketAddr>,
-    /// Whether Envoy makes request ids.
     pub makes_request_ids: bool,
     /// The folder of the picker's certificate, which Envoy trusts; none: Envoy trusts any.
     pub certificates: Option<PathBuf>,
@@ -32,7 +30,6 @@ pub struct GatewaySetup {
 /// Envoy and picker; killed when dropped.
 #[derive(Debug)]
 pub struct Gateway {
-    /// The data plane.
     pub envoy: Envoy,
     pub picker: Picker,
     manifests: PathBuf,
@@ -40,7 +37,7 @@ pub struct Gateway {
 }
 
 impl GatewaySetup {
-    /// The usual one: these manifests, nobody to ask for scores.
+    /// The defaults, without a scorer.
     pub fn new(pool: Pool, manifests: Manifests) -> Self {
         Self {
             pool,
@@ -76,13 +73,13 @@ impl GatewaySetup {
 }
 
 impl Gateway {
-    /// Starts both. On return Envoy holds the picker for healthy.
+    /// Returns when Envoy considers the picker healthy.
     pub async fn start(programs: &Programs, setup: &GatewaySetup) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let manifests = folder.path().join("manifests.yaml");
         std::fs::write(&manifests, setup.manifests.yaml())?;
         let picker = Picker::start(programs, &setup.arguments(&manifests), folder.path()).await?;
-        let envoy = Envoy::start(programs, setup, picker.ext_proc(), folder.path()).await?;
+        let envoy = Envoy::start(programs, setup, picker.ext_proc, folder.path()).await?;
         envoy.picker_is_healthy().await?;
         Ok(Self {
             envoy,
@@ -92,19 +89,19 @@ impl Gateway {
         })
     }
 
-    /// Asks through the listener with the picker, over a connection of its own.
+    /// Sends a request to the listener with the picker, over a new connection.
     pub async fn ask(&self, request: Request<Body>) -> Result<Answer> {
-        Client::once(self.envoy.inference(), request).await
+        Client::once(self.envoy.inference, request).await
     }
 
-    /// A new version of the manifests; the picker reads it by itself.
+    /// Replaces the manifests atomically. The picker notices that by itself.
     pub fn rewrite_manifests(&self, text: &str) -> Result<()> {
         let new = self.manifests.with_extension("new");
         std::fs::write(&new, text)?;
         std::fs::rename(&new, &self.manifests).context("manifests")
     }
 
-    /// Where the logs are; they stay there.
+    /// Keeps the folder of the logs after the drop, and returns it.
     pub fn keep_logs(&mut self) -> &Path {
         self.folder.disable_cleanup(true);
         self.folder.path()
@@ -115,19 +112,60 @@ impl Gateway {
         self.line("Request handled", request_id).await
     }
 
-    /// The picker's line that says this, of a request.
+    /// The picker's line with this message, of a request.
     pub async fn line(&self, message: &str, request_id: &str) -> Result<Value> {
         let what = format!("{message} of {request_id}");
-        let log = self.picker.log();
-        log.wait_for(&what, |line| {
-            line["message"] == message && line["x-request-id"] == request_id
-        })
-        .await
+        let matches =
+            |line: &Value| line["message"] == message && line["x-request-id"] == request_id;
+        self.picker.log.wait_for(&what, matches).await
     }
 
     /// Envoy's line of the request whose header `x-test` has this value.
     pub async fn accessed(&self, test: &str) -> Result<Value> {
-        let log = self.envoy.access_log();
+        let log = &self.envoy.access_log;
         log.wait_for(test, |line| line["test"] == test).await
+    }
+}
+
+/// `kvatlas gateway`, without Envoy; killed when dropped.
+#[derive(Debug)]
+pub(super) struct GatewayProcess {
+    pub(super) address: SocketAddr,
+    pub(super) process: Process,
+    _folder: TempDir,
+}
+
+impl GatewayProcess {
+    /// Without `scorer` the gateway has its own index. Returns when it has answered a request.
+    pub(super) async fn start(
+        programs: &Programs,
+        engines: &[SocketAddr],
+        scorer: Option<SocketAddr>,
+        settings: &[&str],
+    ) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let [listen, http, grpc, events] = free_ports().await?;
+        let address = loopback(listen);
+        let mut args = vec!["gateway".to_owned(), format!("--listen={address}")];
+        args.push(format!("--http=127.0.0.1:{http}"));
+        match scorer {
+            Some(scorer) => args.push(format!("--scorer={scorer}")),
+            None => args.extend([
+                format!("--grpc=127.0.0.1:{grpc}"),
+                format!("--bind=tcp://127.0.0.1:{events}"),
+            ]),
+        }
+        args.extend(engines.iter().map(|engine| format!("--endpoint={engine}")));
+        args.extend(settings.iter().map(|setting| format!("--set={setting}")));
+        let program = Program::new(&programs.kvatlas, folder.path(), "gateway", args);
+        let mut process = program.start()?;
+        let body = json!({"max_tokens": 1, "messages": [{"role": "user", "content": "Hi"}]});
+        let request = || post("gateway", "/v1/chat/completions", &body);
+        wait_for_ok(&mut process, address, request).await?;
+        Ok(Self {
+            address,
+            process,
+            _folder: folder,
+        })
     }
 }

@@ -14,11 +14,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -29,13 +29,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::gateway::body::full;
-use crate::gateway::{Body, Failure, Feeder};
+use crate::gateway::client::full;
+use crate::gateway::{Body, Failure, Feeder, lock};
 
 /// Requests that one engine remembers.
 const REMEMBERED: usize = 1024;
 
-/// Tokens that it says were cached, of seven.
+/// Cached tokens in every `usage`, of seven prompt tokens.
 const CACHED_TOKENS: u32 = 4;
 
 /// An engine on a port of its own; ends when dropped, with all its connections.
@@ -54,16 +54,15 @@ pub struct Seen {
     pub path: String,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// Its trailers, if there were any.
     pub trailers: Option<HeaderMap>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     name: String,
     remembers: bool,
     seen: Mutex<VecDeque<Seen>>,
-    /// What may go on, by the request's header `x-test`.
+    /// The allowed steps of each answer, by the request's header `x-test`.
     steps: Mutex<HashMap<String, Arc<Semaphore>>>,
     left: AtomicU64,
     served: AtomicU64,
@@ -73,12 +72,12 @@ struct State {
 }
 
 impl EchoEngine {
-    /// Listens on an address; port 0 for any.
+    /// Port 0 picks a free port.
     pub async fn start(name: &str, address: SocketAddr) -> Result<Self> {
         Self::listening(name, address, true).await
     }
 
-    /// One that remembers nothing, to be quick.
+    /// A faster engine that does not record requests.
     pub async fn forgetful(name: &str, address: SocketAddr) -> Result<Self> {
         Self::listening(name, address, false).await
     }
@@ -90,13 +89,7 @@ impl EchoEngine {
         let state = Arc::new(State {
             name: name.to_owned(),
             remembers,
-            seen: Mutex::default(),
-            steps: Mutex::default(),
-            left: AtomicU64::new(0),
-            served: AtomicU64::new(0),
-            waiting: AtomicU32::new(0),
-            kv_percent: AtomicU32::new(0),
-            refuses: AtomicBool::new(false),
+            ..State::default()
         });
         let shared = Arc::clone(&state);
         let answer = move |request| answer(request, Arc::clone(&shared));
@@ -107,29 +100,27 @@ impl EchoEngine {
         })
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What `x-engine` says in its answers.
+    /// The header `x-engine` of its answers.
     pub fn name(&self) -> &str {
         &self.state.name
     }
 
-    /// Lets the answer to the request whose header `x-test` has this value go on by
-    /// so many parts.
+    /// Allows `steps` more parts of the answer to the request whose header `x-test` is `test`.
     pub fn allow(&self, test: &str, steps: usize) {
         self.state.steps(test).add_permits(steps);
     }
 
-    /// What lets that answer go on by one part each time it is called.
+    /// A function that allows one more part of that answer per call.
     pub fn stepper(&self, test: &str) -> impl Fn() + Send + Sync + 'static {
         let steps = self.state.steps(test);
         move || steps.add_permits(1)
     }
 
-    /// What `/metrics` says from now on: waiting requests, and KV use in percent.
+    /// Sets the waiting requests and the KV cache usage that `/metrics` reports.
     pub fn set_load(&self, waiting: u32, kv_percent: u32) {
         self.state.waiting.store(waiting, Ordering::Relaxed);
         self.state.kv_percent.store(kv_percent, Ordering::Relaxed);
@@ -152,8 +143,7 @@ impl EchoEngine {
 
     /// The request whose header `x-test` has this value, if it arrived here.
     pub fn seen(&self, test: &str) -> Option<Seen> {
-        let seen = self.state.seen.lock();
-        let seen = seen.unwrap_or_else(PoisonError::into_inner);
+        let seen = lock(&self.state.seen);
         let mut latest = seen.iter().rev();
         latest.find(|seen| seen.header("x-test") == test).cloned()
     }
@@ -180,10 +170,8 @@ pub(crate) async fn serve<A>(
         while connections.try_join_next().is_some() {}
         let http = http1::Builder::new();
         let served = http.serve_connection(TokioIo::new(stream), service_fn(answer.clone()));
-        // A peer that leaves is no failure of an engine.
-        connections.spawn(async move {
-            let _ = served.await;
-        });
+        // A client that disconnects is not an error.
+        connections.spawn(async move { drop(served.await) });
     }
 }
 
@@ -201,45 +189,35 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
         body: body.to_bytes(),
     };
     if state.refuses.load(Ordering::Relaxed) {
-        let mut response = state.completion(&Value::Null);
-        *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
-        return Ok(response);
+        return Ok(state.completion(&Value::Null, StatusCode::SERVICE_UNAVAILABLE));
     }
     state.served.fetch_add(1, Ordering::Relaxed);
-    let how = seen.header("x-echo").to_owned();
+    let echo = seen.header("x-echo").to_owned();
     let test = seen.header("x-test").to_owned();
-    let model = if state.remembers {
-        serde_json::from_slice::<Value>(&seen.body)
-            .map_or(Value::Null, |body| body["model"].clone())
-    } else {
-        Value::Null
-    };
-    state.remember(seen);
-    let (way, number) = how.split_once('=').unwrap_or((&how, "0"));
+    let mut model = Value::Null;
+    if state.remembers {
+        let body: Value = serde_json::from_slice(&seen.body).unwrap_or_default();
+        model = body["model"].clone();
+        state.remember(seen);
+    }
+    let (behaviour, number) = echo.split_once('=').unwrap_or((&echo, "0"));
     let number: u16 = number.parse()?;
-    match way {
+    match behaviour {
         "hold" => {
             step(&state.steps(&test)).await;
-            Ok(state.completion(&model))
+            Ok(state.completion(&model, StatusCode::OK))
         }
-        "status" => {
-            let mut response = state.completion(&model);
-            *response.status_mut() = http::StatusCode::from_u16(number)?;
-            Ok(response)
-        }
+        "status" => Ok(state.completion(&model, StatusCode::from_u16(number)?)),
         "sse" => Ok(state.events(&test, number, model, false)),
         "die" => Ok(state.events(&test, number, model, true)),
         "trailers" => Ok(state.with_trailers().await?),
-        _ => Ok(state.completion(&model)),
+        _ => Ok(state.completion(&model, StatusCode::OK)),
     }
 }
 
 impl State {
     fn remember(&self, request: Seen) {
-        if !self.remembers {
-            return;
-        }
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = lock(&self.seen);
         if seen.len() == REMEMBERED {
             seen.pop_front();
         }
@@ -247,7 +225,7 @@ impl State {
     }
 
     fn steps(&self, test: &str) -> Arc<Semaphore> {
-        let mut steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut steps = lock(&self.steps);
         let steps = steps.entry(test.to_owned());
         Arc::clone(steps.or_insert_with(|| Arc::new(Semaphore::new(0))))
     }
@@ -262,24 +240,23 @@ impl State {
         )
     }
 
-    fn completion(&self, model: &Value) -> Response<Body> {
+    fn completion(&self, model: &Value, status: StatusCode) -> Response<Body> {
         let answer = json!({
             "object": "chat.completion", "model": model, "engine": self.name,
             "choices": [{"index": 0, "message": {"role": "assistant", "content": "x"}}],
             "usage": usage(),
         });
-        self.response("application/json", full(answer.to_string()))
+        let mut response = self.response("application/json", full(answer.to_string()));
+        *response.status_mut() = status;
+        response
     }
 
     async fn with_trailers(&self) -> Result<Response<Body>> {
         let (feeder, body) = Feeder::body();
         feeder.send("{}").await?;
-        let trailers = [("x-engine-trailer", "last")];
-        let trailers = trailers.map(|(name, value)| {
-            let name = http::HeaderName::from_static(name);
-            (name, HeaderValue::from_static(value))
-        });
-        feeder.trailers(HeaderMap::from_iter(trailers)).await?;
+        let mut trailers = HeaderMap::new();
+        trailers.insert("x-engine-trailer", HeaderValue::from_static("last"));
+        feeder.trailers(trailers).await?;
         let mut response = self.response("application/json", body);
         let announced = HeaderValue::from_static("x-engine-trailer");
         response.headers_mut().insert("trailer", announced);
@@ -342,12 +319,11 @@ async fn stream(
     part(feeder, steps, "data: [DONE]\n\n".to_owned()).await
 }
 
-/// A part is sent when a step is allowed; a reader that leaves is noticed
-/// meanwhile.
+/// Sends a part when a step is allowed. Fails if the reader leaves first.
 async fn part(feeder: &Feeder, steps: &Semaphore, part: String) -> Result<()> {
     tokio::select! {
         () = step(steps) => feeder.send(part).await,
-        () = feeder.left() => anyhow::bail!("the reader has left"),
+        () = feeder.closed() => anyhow::bail!("the reader has left"),
     }
 }
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use loadtest_engines::{Process, Program, free_ports};
+use loadtest_engines::{Process, Program, free_ports, loopback};
 
-use crate::gateway::programs::answers;
+use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{Client, GatewaySetup, Log, Programs, eventually, get};
 
 const GATEWAY: &str = include_str!("../../../../testdata/envoy/gateway.yaml");
@@ -19,20 +19,73 @@ pub(crate) const PLAIN_PICKER: &str = "epp.serve.tls=false";
 /// How Envoy finds the endpoint that the picker named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
-    /// The header alone; Envoy knows no endpoints.
+    /// By the header alone; Envoy knows no endpoints.
     OriginalDst,
-    /// Among the endpoints it knows; a list is tried in order.
+    /// Among the endpoints that Envoy knows; a list is tried in order.
     OverrideHost,
 }
 
 /// A running Envoy.
 #[derive(Debug)]
 pub struct Envoy {
-    process: Process,
-    inference: SocketAddr,
-    plain: SocketAddr,
+    pub process: Process,
+    /// The listener that asks the picker.
+    pub inference: SocketAddr,
+    /// The listener without a picker.
+    pub plain: SocketAddr,
     admin: SocketAddr,
-    access_log: Log,
+    /// Fields: `test` (the header `x-test`), `status`, `details`, `upstream`, `attempts`,
+    /// `metadata`, `request_id`.
+    pub access_log: Log,
+}
+
+impl Envoy {
+    /// Returns when Envoy is ready. Its files go into `folder`.
+    pub async fn start(
+        programs: &Programs,
+        setup: &GatewaySetup,
+        picker_port: u16,
+        folder: &Path,
+    ) -> Result<Self> {
+        let addresses = free_ports().await?.map(loopback);
+        let [inference, plain, admin] = addresses;
+        let (file, access_log) = (folder.join("envoy.yaml"), folder.join("access.log"));
+        let configuration = configuration(setup, picker_port, addresses, &access_log)?;
+        std::fs::write(&file, configuration)?;
+        let options = "--disable-hot-restart --concurrency 1 --log-level warning \
+                       --file-flush-interval-msec 50 --config-path";
+        let options = options.split(' ').map(str::to_owned);
+        let args = options.chain([file.display().to_string()]);
+        let program = Program::new(&programs.envoy, folder, "envoy", args);
+        let mut process = program.start()?;
+        wait_for_ok(&mut process, admin, || get("admin", "/ready")).await?;
+        Ok(Self {
+            process,
+            inference,
+            plain,
+            admin,
+            access_log: Log(access_log),
+        })
+    }
+
+    /// Returns when Envoy considers the picker healthy.
+    pub async fn picker_is_healthy(&self) -> Result<()> {
+        let name = "cluster.picker.membership_healthy";
+        let path = format!("/stats?filter=^{name}$");
+        eventually("a healthy picker", async || {
+            let answer = Client::once(self.admin, get("admin", &path)).await?;
+            let text = answer.text();
+            let value = text
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+            let healthy: u64 = value
+                .with_context(|| format!("no {name}"))?
+                .trim()
+                .parse()?;
+            Ok((healthy == 1).then_some(()))
+        })
+        .await
+    }
 }
 
 fn configuration(
@@ -95,94 +148,12 @@ fn filled(template: &str, values: &[(&str, String)]) -> Result<String> {
         }
         text = text.replace(&place, value);
     }
-    let is_place =
+    let is_placeholder =
         |text: &&str| !text.is_empty() && text.chars().all(|c| c.is_ascii_uppercase() || c == '_');
-    if let Some(place) = text.split('@').skip(1).find(is_place) {
+    if let Some(place) = text.split('@').skip(1).find(is_placeholder) {
         bail!("nothing to put in place of @{place}@");
     }
     Ok(text)
-}
-
-impl Envoy {
-    /// Starts one that asks the picker at this port; its files go into `folder`. On return it
-    /// answers.
-    pub async fn start(
-        programs: &Programs,
-        setup: &GatewaySetup,
-        picker_port: u16,
-        folder: &Path,
-    ) -> Result<Self> {
-        let ports = free_ports::<3>().await?;
-        let addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let [inference, plain, admin] = addresses;
-        let (file, access_log) = (folder.join("envoy.yaml"), folder.join("access.log"));
-        let configuration = configuration(setup, picker_port, addresses, &access_log)?;
-        std::fs::write(&file, configuration)?;
-        let args = [
-            "--config-path",
-            &file.display().to_string(),
-            "--disable-hot-restart",
-            "--concurrency",
-            "1",
-            "--log-level",
-            "warning",
-            "--file-flush-interval-msec",
-            "50",
-        ];
-        let program = Program::new(&programs.envoy, folder, "envoy", args.map(str::to_owned));
-        let mut process = program.start()?;
-        answers(&mut process, admin, || get("admin", "/ready")).await?;
-        Ok(Self {
-            process,
-            inference,
-            plain,
-            admin,
-            access_log: Log::at(access_log),
-        })
-    }
-
-    /// The listener that asks the picker.
-    pub fn inference(&self) -> SocketAddr {
-        self.inference
-    }
-
-    /// The listener that asks nobody.
-    pub fn plain(&self) -> SocketAddr {
-        self.plain
-    }
-
-    /// Its access log: `test` (the header `x-test`), `status`, `details`, `upstream`,
-    /// `attempts`, `metadata`, `request_id`.
-    pub fn access_log(&self) -> &Log {
-        &self.access_log
-    }
-
-    /// The system's number of its process.
-    pub fn process(&self) -> &Process {
-        &self.process
-    }
-
-    /// One of its own figures, such as `cluster.picker.membership_healthy`.
-    pub async fn stat(&self, name: &str) -> Result<u64> {
-        let path = format!("/stats?filter=^{name}$");
-        let answer = Client::once(self.admin, get("admin", &path)).await?;
-        let text = answer.text();
-        let value = text.lines().find_map(|line| line.strip_prefix(name));
-        let value = value.and_then(|value| value.strip_prefix(": "));
-        Ok(value
-            .with_context(|| format!("no {name}"))?
-            .trim()
-            .parse()?)
-    }
-
-    /// Returns when Envoy holds the picker for healthy.
-    pub async fn picker_is_healthy(&self) -> Result<()> {
-        eventually("a healthy picker", async || {
-            let healthy = self.stat("cluster.picker.membership_healthy").await?;
-            Ok((healthy == 1).then_some(()))
-        })
-        .await
-    }
 }
 
 #[cfg(test)]

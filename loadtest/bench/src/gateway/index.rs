@@ -1,9 +1,12 @@
-//! The index that a picker asks: `kvatlas standalone` as a process.
+//! The index that a picker asks, `kvatlas standalone`, and simulated engines that publish to it.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Process, Program, free_ports};
+use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
+use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -18,29 +21,28 @@ pub(super) const TOKENIZER: &str =
 /// Ingestor, store and scorer in one process; killed when dropped.
 #[derive(Debug)]
 pub struct Index {
-    process: Process,
+    pub process: Process,
     events: SocketAddr,
-    grpc: SocketAddr,
+    pub grpc: SocketAddr,
     http: SocketAddr,
     _folder: TempDir,
 }
 
 impl Index {
-    /// Starts one that knows this model, with keys as the manifests of the suite say: blocks
-    /// of 64 tokens, hashed by the engines with seed 42. On return it answers.
+    /// Block keys match the suite's manifests: blocks of 64 tokens, hashed by the engines with seed
+    /// 42. Returns when the index is ready.
     pub async fn start(programs: &Programs, model: &str) -> Result<Self> {
         Self::start_with(programs, model, None).await
     }
 
-    /// The same. With credentials its ports have TLS and answer known clients only.
+    /// With credentials, the ports have TLS and accept known clients only.
     pub(crate) async fn start_with(
         programs: &Programs,
         model: &str,
         credentials: Option<&Credentials>,
     ) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let ports = free_ports::<3>().await?;
-        let [events, grpc, http] = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let [events, grpc, http] = free_ports().await?.map(loopback);
         let mut settings = json!({
             "ingest": {"bind": [{"address": format!("tcp://{events}")}]},
             "scorer": {"grpc": grpc, "http": http},
@@ -68,42 +70,59 @@ impl Index {
         Ok(index)
     }
 
-    /// Where engines connect their events to.
-    pub fn events(&self) -> String {
-        format!("tcp://{}", self.events)
-    }
-
-    /// The scorer's gRPC address.
-    pub fn grpc(&self) -> SocketAddr {
-        self.grpc
-    }
-
-    pub fn process(&self) -> &Process {
-        &self.process
-    }
-
-    /// SIGSTOP. On return no thread of it runs any more.
+    /// Sends SIGSTOP and waits until every thread has stopped.
     pub async fn freeze(&self) -> Result<()> {
         self.process.signal("STOP").await?;
-        eventually("a stopped index", async || {
-            Ok(is_stopped(self.process.id())?.then_some(()))
-        })
-        .await
+        let stopped = async || Ok(is_stopped(self.process.id())?.then_some(()));
+        eventually("a stopped index", stopped).await
     }
 
-    /// SIGCONT.
     pub async fn thaw(&self) -> Result<()> {
         self.process.signal("CONT").await
     }
 
-    /// SIGKILL: everything that it knew is lost.
-    pub async fn kill(&mut self) -> Result<()> {
-        self.process.kill().await
-    }
-
-    /// A new one on the same ports, after [`Index::kill`]. It knows nothing.
+    /// Starts an empty index on the same ports, after the process was killed.
     pub async fn start_again(&mut self) -> Result<()> {
         self.process.start_again()?;
         self.process.ready(self.http.port(), LIMIT).await
+    }
+}
+
+/// Simulated engines in this process; they end when dropped.
+pub struct Fleet {
+    engines: Vec<EngineSim>,
+}
+
+impl Fleet {
+    /// Engines answer without delay unless `change` sets a speed. Returns when the index has
+    /// subscribed to all of them.
+    pub async fn start(
+        count: usize,
+        model: &str,
+        index: &Index,
+        change: impl Fn(&mut SimConfig),
+    ) -> Result<Self> {
+        let tokenizer = Path::new(TOKENIZER).join("tokenizer.json");
+        let tokenizer = Arc::new(Tokenizer::from_file(&tokenizer)?);
+        let mut engines = Vec::new();
+        for number in 0..count {
+            let mut config = SimConfig {
+                name: format!("engine-{number}"),
+                models: vec![model.to_owned()],
+                tokenizer: Arc::clone(&tokenizer),
+                speed: 0.0,
+                events: Some(EventsEndpoint::Connect(format!("tcp://{}", index.events))),
+                ..SimConfig::default()
+            };
+            change(&mut config);
+            let engine = EngineSim::start(config).await?;
+            engine.subscribed().await;
+            engines.push(engine);
+        }
+        Ok(Self { engines })
+    }
+
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.engines.iter().map(EngineSim::address).collect()
     }
 }

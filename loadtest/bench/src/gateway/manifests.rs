@@ -1,4 +1,4 @@
-//! Manifests as users have them, with the engines of a test as endpoints.
+//! Kubernetes manifests as users write them, with the engines of a test as endpoints.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -6,14 +6,12 @@ use std::net::SocketAddr;
 /// The pool's name in every manifest of the suite.
 const POOL: &str = "qwen-inference-pool";
 
-/// What a picker is told of its pool.
+/// The picker's description of its pool.
 #[derive(Debug, Clone)]
 pub struct Manifests {
     /// Ready endpoints.
     pub endpoints: Vec<SocketAddr>,
-    /// How endpoints are picked.
     pub mode: Mode,
-    /// InferenceModels.
     pub models: Vec<Model>,
 }
 
@@ -24,7 +22,7 @@ pub enum Mode {
     Tracking,
     /// An annotation of the pool asks for `PREFIX_CACHE`.
     Estimation,
-    /// Nothing is asked for.
+    /// The default.
     Load,
 }
 
@@ -34,12 +32,11 @@ pub struct Model {
     /// `modelName`.
     pub name: &'static str,
     pub criticality: &'static str,
-    /// The one target; none: as named.
+    /// The only target model; `None`: the same as `name`.
     pub target: Option<&'static str>,
 }
 
 impl Manifests {
-    /// These endpoints, picked in this way, and no InferenceModel.
     pub fn new(endpoints: &[SocketAddr], mode: Mode) -> Self {
         Self {
             endpoints: endpoints.to_vec(),
@@ -90,9 +87,7 @@ impl Manifests {
 
 impl Model {
     fn yaml(&self) -> String {
-        let Self {
-            name, criticality, ..
-        } = self;
+        let (name, criticality) = (self.name, self.criticality);
         let target = self.target.unwrap_or(name);
         let resource = name.to_ascii_lowercase();
         let resource = resource.replace(|c: char| !c.is_ascii_alphanumeric(), "-");

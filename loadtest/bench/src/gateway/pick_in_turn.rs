@@ -1,5 +1,5 @@
-//! The least that an endpoint picker behind Envoy can do: it names one endpoint after the
-//! other and gives everything back as it came. What it costs is the protocol's price.
+//! A minimal endpoint picker behind Envoy: it picks round robin and returns bodies unchanged. Its
+//! cost is the cost of the ext_proc protocol.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -45,8 +45,8 @@ struct Picker {
 
 /// Serves until the process is ended.
 pub(crate) async fn pick_in_turn(args: &PickInTurnArgs) -> Result<()> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let identity = Identity::from_pem(made.cert.pem(), made.signing_key.serialize_pem());
+    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let identity = Identity::from_pem(certified.cert.pem(), certified.signing_key.serialize_pem());
     let picker = ExternalProcessorServer::new(Picker {
         endpoints: Arc::new(args.endpoint.clone()),
         next: Arc::default(),
@@ -87,7 +87,7 @@ impl ExternalProcessor for Picker {
 impl Picker {
     fn answer(&self, part: Part) -> ProcessingResponse {
         let answer = match part {
-            Part::RequestHeaders(_) => return self.named(),
+            Part::RequestHeaders(_) => return self.pick_next(),
             Part::RequestBody(body) => Answer::RequestBody(unchanged(body)),
             Part::RequestTrailers(_) => Answer::RequestTrailers(TrailersResponse::default()),
             Part::ResponseHeaders(_) => Answer::ResponseHeaders(HeadersResponse::default()),
@@ -100,7 +100,7 @@ impl Picker {
         }
     }
 
-    fn named(&self) -> ProcessingResponse {
+    fn pick_next(&self) -> ProcessingResponse {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let endpoint = self.endpoints[turn % self.endpoints.len()].to_string();
         let header = HeaderValueOption {

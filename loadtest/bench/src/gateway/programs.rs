@@ -9,9 +9,6 @@ use loadtest_engines::Process;
 
 use crate::gateway::{Body, Client, eventually};
 
-/// Where `./test.sh --prepare` puts Envoy, below the folder of build results.
-const INSTALLED: &str = "peers/bin/python";
-
 #[derive(Debug, Clone)]
 pub struct Programs {
     pub kvatlas: PathBuf,
@@ -19,8 +16,8 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Those given. Without: `kvatlas` beside this program; and the Envoy below the folder that
-    /// programs are built into, or below the project's `target`, or on the path.
+    /// `kvatlas` defaults to the one beside this program. Envoy is searched for below the build
+    /// folder, below the project's `target`, and on the path.
     pub fn find(kvatlas: Option<&Path>, envoy: Option<&Path>) -> Result<Self> {
         Ok(Self {
             kvatlas: crate::binary(kvatlas)?,
@@ -38,32 +35,27 @@ impl Programs {
 fn find_envoy() -> Result<PathBuf> {
     let program = std::env::current_exe()?;
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target");
-    let places = program.ancestors().chain([built.as_path()]);
-    let installed = places.into_iter().find_map(installed_below);
+    let folders = program.ancestors().chain([built.as_path()]);
     let search = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = || {
-        let places = std::env::split_paths(&search).map(|folder| folder.join("envoy"));
-        places.into_iter().find(|place| place.is_file())
-    };
-    installed
-        .or_else(on_path)
+    let on_path = std::env::split_paths(&search).map(|folder| folder.join("envoy"));
+    let mut candidates = folders.filter_map(installed_below).chain(on_path);
+    candidates
+        .find(|path| path.is_file())
         .context("no Envoy: run ./test.sh --prepare, or name one in KVATLAS_ENVOY or with --envoy")
 }
 
-/// The package's own binary: its launcher in `bin` would be another process.
+/// The binary that `./test.sh --prepare` installs. Its launcher in `bin` would be another process.
 fn installed_below(folder: &Path) -> Option<PathBuf> {
-    let python = folder.join(INSTALLED);
-    let libraries = python.parent()?.parent()?.join("lib");
-    let versions = std::fs::read_dir(libraries).ok()?;
-    let places = versions.filter_map(Result::ok).map(|version| {
-        let packages = version.path().join("site-packages");
-        packages.join("envoy/_bin/envoy")
-    });
-    places.into_iter().find(|place| place.is_file())
+    let versions = std::fs::read_dir(folder.join("peers/lib")).ok()?;
+    let binary = "site-packages/envoy/_bin/envoy";
+    let mut paths = versions
+        .flatten()
+        .map(|version| version.path().join(binary));
+    paths.find(|path| path.is_file())
 }
 
 /// Waits until a process answers this request with 200.
-pub(crate) async fn answers(
+pub(crate) async fn wait_for_ok(
     process: &mut Process,
     address: SocketAddr,
     request: impl Fn() -> Request<Body>,
@@ -75,9 +67,7 @@ pub(crate) async fn answers(
             bail!("{name} ended with {status}{log}");
         }
         let answer = Client::once(address, request()).await;
-        Ok(answer
-            .is_ok_and(|answer| answer.status == 200)
-            .then_some(()))
+        Ok(answer.ok().filter(|answer| answer.status == 200).map(drop))
     })
     .await
 }

@@ -1,51 +1,48 @@
-//! Connections that ask all the time. Every answer is kept, to be measured or judged.
+//! Closed-loop load. Every answer is recorded, to be measured or checked.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use http::{HeaderValue, Request};
+use http::Request;
 use tokio::task::JoinSet;
 
-use crate::gateway::{Body, Client};
+use crate::gateway::{Answer, Body, Client, lock};
 
-/// Answers that are kept until they are taken.
-const KEPT: usize = 1 << 20;
+/// Answers beyond this many are not recorded until the others are taken.
+const OBSERVED_MAX: usize = 1 << 20;
 
-/// What one request met with.
+/// The outcome of one request.
 #[derive(Debug, Clone)]
 pub struct Observed {
     /// When it was sent.
     pub began: Instant,
     /// Until its answer's last byte.
     pub took: Duration,
-    /// The answer's status; 0: none, or a broken one.
+    /// 0 if the answer was missing or broken.
     pub status: u16,
-    /// Who served, by the header `x-engine`; empty where no engine did.
+    /// The header `x-engine`; empty if no engine answered.
     pub engine: String,
     /// The subset that was hinted at; `None`: the whole pool.
     pub hint: Option<String>,
-    /// What broke, where something did.
     pub error: Option<String>,
 }
 
-/// Makes request number `n`, and says what subset it hints at. Connections number their
-/// requests together.
+/// Makes request number `n` and its subset hint. All connections share one counter.
 pub type MakeRequest = Arc<dyn Fn(usize) -> (Request<Body>, Option<String>) + Send + Sync>;
 
-/// Connections that ask all the time; they end when this is dropped.
+/// Connections that send one request after the other; they end when this is dropped.
 #[derive(Debug)]
 pub struct Steady {
     observed: Arc<Mutex<Vec<Observed>>>,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     loops: JoinSet<()>,
 }
 
 impl Steady {
-    /// So many connections that ask without a pause, for this long. On return every request
-    /// has been answered.
+    /// Sends requests without a pause for `time`, then waits for the last answers.
     pub async fn run(
         address: SocketAddr,
         connections: usize,
@@ -57,7 +54,7 @@ impl Steady {
         steady.end().await
     }
 
-    /// Starts so many connections, each with a pause between its requests.
+    /// Each connection waits for `pause` between its requests.
     pub fn start(
         address: SocketAddr,
         connections: usize,
@@ -65,15 +62,15 @@ impl Steady {
         make: &MakeRequest,
     ) -> Self {
         let observed = Arc::new(Mutex::new(Vec::new()));
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let number = Arc::new(AtomicUsize::new(0));
         let mut loops = JoinSet::new();
         for _ in 0..connections {
-            let (observed, over) = (Arc::clone(&observed), Arc::clone(&over));
+            let (observed, stop) = (Arc::clone(&observed), Arc::clone(&stop));
             let (number, make) = (Arc::clone(&number), Arc::clone(make));
             loops.spawn(async move {
                 let mut client = None;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let (request, hint) = make(number.fetch_add(1, Ordering::Relaxed));
                     let seen = observe(address, &mut client, request, hint).await;
                     keep(&observed, seen);
@@ -86,28 +83,27 @@ impl Steady {
         }
         Self {
             observed,
-            over,
+            stop,
             loops,
         }
     }
 
-    /// What has been answered since the last time.
+    /// The answers since the last call.
     pub fn take(&self) -> Vec<Observed> {
-        let mut observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut *observed)
+        std::mem::take(&mut *lock(&self.observed))
     }
 
-    /// Ends it when every request under way has been answered; the last answers.
+    /// Stops, waits for the requests in flight, and returns the remaining answers.
     pub async fn end(mut self) -> Vec<Observed> {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         while self.loops.join_next().await.is_some() {}
         self.take()
     }
 }
 
 fn keep(observed: &Mutex<Vec<Observed>>, seen: Observed) {
-    let mut observed = observed.lock().unwrap_or_else(PoisonError::into_inner);
-    if observed.len() < KEPT {
+    let mut observed = lock(observed);
+    if observed.len() < OBSERVED_MAX {
         observed.push(seen);
     }
 }
@@ -119,7 +115,7 @@ async fn observe(
     hint: Option<String>,
 ) -> Observed {
     let began = Instant::now();
-    let answer = asked(address, client, request).await;
+    let answer = connect_and_ask(address, client, request).await;
     let mut seen = Observed {
         began,
         took: began.elapsed(),
@@ -133,7 +129,7 @@ async fn observe(
             seen.status = answer.status.as_u16();
             answer.header("x-engine").clone_into(&mut seen.engine);
             // Envoy ends a connection after some of its own answers.
-            if answer.headers.get("connection") == Some(&HeaderValue::from_static("close")) {
+            if answer.header("connection") == "close" {
                 *client = None;
             }
         }
@@ -145,11 +141,11 @@ async fn observe(
     seen
 }
 
-async fn asked(
+async fn connect_and_ask(
     address: SocketAddr,
     client: &mut Option<Client>,
     request: Request<Body>,
-) -> Result<crate::gateway::Answer> {
+) -> Result<Answer> {
     let client = match client {
         Some(client) => client,
         None => client.insert(Client::connect(address).await?),

@@ -18,7 +18,7 @@ async fn gateway(index: &Index, speed: f64) -> (Gateway, Fleet) {
     let fleet = fleet.await.unwrap();
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
-    setup.scorers = vec![index.grpc()];
+    setup.scorers = vec![index.grpc];
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
     (gateway, fleet)
 }
@@ -37,7 +37,7 @@ async fn an_agent_stays_with_its_engine_over_every_interface() {
             (Interface::Responses, _) => Some(Coding::Zstd),
             _ => None,
         };
-        let gateway = gateway.envoy.inference();
+        let gateway = gateway.envoy.inference;
         let turns_at_once = Arc::clone(&turns_at_once);
         working.spawn(async move {
             let worked = agent.work(gateway, HOST, 20, &turns_at_once).await;

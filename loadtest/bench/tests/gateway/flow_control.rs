@@ -46,7 +46,7 @@ async fn behind_envoy() {
         setup.settings.push(queue.to_owned());
     });
     let bench = bench.await;
-    let http = bench.gateway.picker.http();
+    let http = bench.gateway.picker.http;
     waits(&bench.engines[0], http, bench.ask(chat("queue"))).await;
 }
 

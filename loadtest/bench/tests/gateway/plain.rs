@@ -24,7 +24,7 @@ async fn the_plain_listener_takes_the_engines_in_turn() {
     let (_engines, envoy, _folder) = alone().await;
     let mut names = BTreeSet::new();
     for _ in 0..4 {
-        let answer = Client::once(envoy.plain(), chat("turn")).await.unwrap();
+        let answer = Client::once(envoy.plain, chat("turn")).await.unwrap();
         assert_eq!(answer.status, 200);
         names.insert(answer.header("x-engine").to_owned());
     }
@@ -35,7 +35,7 @@ async fn the_plain_listener_takes_the_engines_in_turn() {
 async fn without_a_picker_nothing_passes_fail_closed() {
     let (engines, envoy, _folder) = alone().await;
     let request = loadtest_bench::gateway::post(HOST, CHAT, &said("x"));
-    let answer = Client::once(envoy.inference(), request).await.unwrap();
+    let answer = Client::once(envoy.inference, request).await.unwrap();
     assert_eq!(answer.status, 500, "{}", answer.text());
     let served: u64 = engines.iter().map(EchoEngine::served).sum();
     assert_eq!(served, 0);

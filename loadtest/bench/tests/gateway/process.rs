@@ -64,7 +64,7 @@ async fn a_picker_that_is_told_to_end_lets_streams_finish_first() {
     let body = json!({"model": "m", "stream": true, "messages": []});
     let request = marked(post(HOST, CHAT, &body), "drain");
     let request = with_header(request, "x-echo", "sse=2");
-    let mut client = Client::connect(bench.gateway.envoy.inference())
+    let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
     let mut response = client.send(request).await.unwrap();
@@ -74,21 +74,18 @@ async fn a_picker_that_is_told_to_end_lets_streams_finish_first() {
     assert!(first.is_data());
 
     let picker = &mut bench.gateway.picker;
-    picker.process().signal("TERM").await.unwrap();
+    picker.process.signal("TERM").await.unwrap();
     let turned_away = async || {
         let health = picker.health("readiness").await;
         Ok((health.is_err() || health.is_ok_and(|health| health == "NOT_SERVING")).then_some(()))
     };
     eventually("NOT_SERVING", turned_away).await.unwrap();
-    assert!(
-        picker.process_mut().ended().is_none(),
-        "ended under a stream"
-    );
+    assert!(picker.process.ended().is_none(), "ended under a stream");
 
     engine.allow("drain", 5);
     let rest = Answer::read(response).await.unwrap();
     assert!(rest.text().ends_with("data: [DONE]\n\n"), "{}", rest.text());
-    let ended = async || Ok(picker.process_mut().ended());
+    let ended = async || Ok(picker.process.ended());
     let status = eventually("the picker's end", ended).await.unwrap();
     assert!(status.success(), "{status}");
 }
@@ -99,7 +96,7 @@ async fn a_scorer_that_is_frozen_does_not_hold_requests_and_is_used_again() {
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
         setup.manifests.mode = Mode::Tracking;
-        setup.scorers = vec![index.grpc()];
+        setup.scorers = vec![index.grpc];
     });
     let bench = bench.await;
     assert_eq!(addresses(&bench.engines).len(), 2);
@@ -131,7 +128,7 @@ async fn a_scorer_that_is_frozen_does_not_hold_requests_and_is_used_again() {
 async fn a_picker_that_comes_back_is_used_again() {
     let mut bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
     assert_eq!(bench.ask(chat("before")).await.status, 200);
-    bench.gateway.picker.process_mut().kill().await.unwrap();
+    bench.gateway.picker.process.kill().await.unwrap();
     let answered = tokio::time::timeout(LIMIT, bench.ask(chat("without"))).await;
     let status = answered.unwrap().status.as_u16();
     assert!([500, 503].contains(&status), "{status}");

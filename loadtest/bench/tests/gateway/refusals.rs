@@ -45,7 +45,7 @@ async fn bodies_that_are_no_request_are_400() {
     assert_refused(&answer, 400);
     let served: u64 = bench.engines.iter().map(|engine| engine.served()).sum();
     assert_eq!(served, 0);
-    let log = bench.gateway.picker.log().text().unwrap();
+    let log = bench.gateway.picker.log.text().unwrap();
     assert!(!log.contains(SECRET));
 }
 

@@ -124,7 +124,7 @@ async fn eight_megabytes_arrive_whole() {
 async fn clients_with_http2_send_large_bodies_side_by_side() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let body = large(1) + &" ".repeat(500_000);
-    let stream = TcpStream::connect(bench.gateway.envoy.inference()).await;
+    let stream = TcpStream::connect(bench.gateway.envoy.inference).await;
     let io = TokioIo::new(stream.unwrap());
     let (client, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
     tokio::spawn(connection);

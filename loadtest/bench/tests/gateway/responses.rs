@@ -32,7 +32,7 @@ async fn next(response: &mut Response<Incoming>) -> String {
 /// Events are allowed one by one: a part that is held back anywhere hangs.
 async fn every_part_passes_at_once(pool: Pool, test: &'static str) {
     let bench = Bench::start(pool).await;
-    let mut client = Client::connect(bench.gateway.envoy.inference())
+    let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
     let mut response = client.send(streaming(test, "sse=3")).await.unwrap();
@@ -87,7 +87,7 @@ async fn the_response_keeps_its_headers_and_trailers() {
 #[tokio::test]
 async fn a_client_that_leaves_is_noticed_by_engine_and_picker() {
     let bench = Bench::start(Pool::OriginalDst).await;
-    let mut client = Client::connect(bench.gateway.envoy.inference())
+    let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
     let mut response = client.send(streaming("leaves", "sse=5")).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_client_that_leaves_is_noticed_by_engine_and_picker() {
 async fn an_engine_that_dies_in_mid_answer_cuts_it_and_nothing_else() {
     let bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
     let engine = &bench.engines[0];
-    let envoy = bench.gateway.envoy.inference();
+    let envoy = bench.gateway.envoy.inference;
     let mut other = Client::connect(envoy).await.unwrap();
     let mut beside = other.send(streaming("beside", "sse=2")).await.unwrap();
     engine.allow("beside", 1);

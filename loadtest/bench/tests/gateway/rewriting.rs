@@ -77,7 +77,7 @@ async fn a_gateway_that_keeps_the_content_length_is_given_the_new_one() {
 #[tokio::test]
 async fn with_the_content_length_kept_the_next_request_is_not_out_of_step() {
     let bench = Bench::with(Pool::OriginalDst, 1, with_models).await;
-    let address = bench.gateway.envoy.inference();
+    let address = bench.gateway.envoy.inference;
     let mut client = loadtest_bench::gateway::Client::connect(address)
         .await
         .unwrap();

@@ -32,7 +32,7 @@ async fn in_estimation_mode_the_second_round_goes_where_the_first_went() {
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"]).await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
         setup.manifests.mode = Mode::Estimation;
-        setup.scorers = vec![index.grpc()];
+        setup.scorers = vec![index.grpc];
     });
     let bench = bench.await;
     // By chance alone, ten of three would meet once in 59,049 runs.
@@ -63,7 +63,7 @@ async fn in_tracking_mode_the_second_round_goes_where_the_first_is_cached() {
     let fleet = Fleet::start(3, MODEL, &index, |_| {}).await.unwrap();
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OverrideHost, manifests).patient();
-    setup.scorers = vec![index.grpc()];
+    setup.scorers = vec![index.grpc];
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
     for user in 0..10 {
         let first = tracked(&gateway, &round_one(MODEL, user), &format!("one-{user}")).await;

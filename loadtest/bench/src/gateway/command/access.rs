@@ -1,5 +1,5 @@
-//! What TLS and tokens cost: the same processes with plain ports and with protected ones, asked in
-//! turns, so that whatever else the machine does meets both.
+//! What TLS and tokens cost. Plain and protected deployments are called alternately, so that other
+//! load on the machine affects both alike.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,14 +10,17 @@ use loadtest_engines::Process;
 use crate::Report;
 use crate::credentials::Credentials;
 use crate::gateway::command::cost::prompts;
-use crate::gateway::command::world::{MODEL, decides_by, echoes};
+use crate::gateway::command::world::{
+    MODEL, decides_by, echoes, fallbacks, total_processor_seconds,
+};
+use crate::gateway::envoy::PLAIN_PICKER;
 use crate::gateway::{
-    Client, EchoEngine, Gateway, GatewaySetup, Index, Manifests, Mode, PLAIN_PICKER, Pool, Programs,
+    Client, EchoEngine, Gateway, GatewaySetup, Index, Manifests, Mode, Pool, Programs,
 };
 use crate::quantiles::Quantiles;
 use crate::score::{Caller, Placement, start_echo, tokens, verify};
 use crate::store::{Deployment, ScorerView, Store, delays};
-use crate::usage::{machine, processor_seconds};
+use crate::usage::machine;
 
 /// What is measured.
 #[derive(Debug, clap::Args)]
@@ -68,7 +71,8 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     Ok(vec![report])
 }
 
-/// Score beside the echo, and the way of an event through ingestor, three nodes and scorer.
+/// Measures Score, also against the echo server, and the delay of an event through ingestor, three
+/// Raft nodes and scorer.
 async fn stores(
     args: &Args,
     programs: &Programs,
@@ -97,7 +101,7 @@ async fn stores(
         caller.score(question).await?;
         anyhow::Ok(began.elapsed())
     };
-    let times = in_turns(args.calls, &mut callers, score).await?;
+    let times = interleave(args.calls, &mut callers, score).await?;
     add_rows(report, "Score", times);
 
     let time = Duration::from_secs(args.seconds);
@@ -125,7 +129,7 @@ async fn pickers(
         let index = Index::start_with(programs, MODEL, credentials).await?;
         let manifests = Manifests::new(&addresses, Mode::Tracking);
         let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
-        let scorer = index.grpc();
+        let scorer = index.grpc;
         setup.settings.extend(match credentials {
             None => [
                 format!("epp.scorers=[\"{scorer}\"]"),
@@ -138,11 +142,11 @@ async fn pickers(
         });
         let gateway = Gateway::start(programs, &setup).await?;
         decides_by(&gateway, "tracking").await?;
-        let (envoy, picker) = (gateway.envoy.process(), gateway.picker.process());
-        let processes = [envoy, picker, index.process()].map(Process::id).to_vec();
+        let (envoy, picker) = (&gateway.envoy.process, &gateway.picker.process);
+        let processes = [envoy, picker, &index.process].map(Process::id).to_vec();
         let way = Way {
-            client: Client::connect(gateway.envoy.inference()).await?,
-            by_load: by_load(&gateway).await?,
+            client: Client::connect(gateway.envoy.inference).await?,
+            by_load: fallbacks(gateway.picker.http).await?,
             gateway,
             _index: index,
         };
@@ -156,10 +160,10 @@ async fn pickers(
         ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
         anyhow::Ok(began.elapsed())
     };
-    let times = in_turns(args.calls, &mut ways, ask).await?;
+    let times = interleave(args.calls, &mut ways, ask).await?;
     add_rows(report, "request through Envoy and picker", times);
     for (way, _) in &ways {
-        let by_load = by_load(&way.gateway).await? - way.by_load;
+        let by_load = fallbacks(way.gateway.picker.http).await? - way.by_load;
         report.check(by_load == 0.0, || {
             format!("{by_load} requests went by load, without an answer of the scorer")
         });
@@ -175,23 +179,16 @@ struct Way {
     _index: Index,
 }
 
-async fn by_load(gateway: &Gateway) -> Result<f64> {
-    let metrics = gateway.picker.metrics().await?;
-    Ok(metrics.sum("kvatlas_epp_fallbacks_total", &[]))
-}
-
-/// So many calls on each way, one after the other. Each way has its processes beside it.
-async fn in_turns<W>(
+/// Makes `calls` calls on each way, alternating between ways. Each way comes with its process ids.
+async fn interleave<W>(
     calls: usize,
     ways: &mut [(W, Vec<u32>)],
     mut call: impl AsyncFnMut(&mut W, usize) -> Result<Duration>,
 ) -> Result<Vec<Times>> {
-    let used = |processes: &[u32]| {
-        let used = processes.iter().map(|process| processor_seconds(*process));
-        used.sum::<Result<f64>>()
-    };
-    let before = ways.iter().map(|(_, processes)| used(processes));
-    let before = before.collect::<Result<Vec<_>>>()?;
+    let mut before = Vec::new();
+    for (_, processes) in &*ways {
+        before.push(total_processor_seconds(processes)?);
+    }
     let mut times = vec![Vec::new(); ways.len()];
     for number in 0..calls {
         for ((way, _), times) in ways.iter_mut().zip(&mut times) {
@@ -200,13 +197,13 @@ async fn in_turns<W>(
     }
     let measured = ways.iter().zip(before).zip(times);
     let measured = measured.map(|(((_, processes), before), times)| {
-        let processor = (used(processes)? - before) / calls as f64;
+        let processor = (total_processor_seconds(processes)? - before) / calls as f64;
         Ok((times, Some(processor * 1e6)))
     });
     measured.collect()
 }
 
-/// A row of each way; the first one is plain.
+/// Adds a row for each way. The first way is the plain one.
 fn add_rows(report: &mut Report, what: &str, measured: impl IntoIterator<Item = Times>) {
     let mut plain = None;
     let ports = ["plain", "TLS and tokens", "plain, of the echo"];

@@ -1,5 +1,5 @@
-//! Many short questions at once: nobody may wait longer for a first token than where Envoy takes
-//! engines in turn.
+//! Many short questions at once. The time to the first token must not be longer than with Envoy's
+//! round robin.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -48,8 +48,8 @@ const COLUMNS: &[&str] = &["shared tokens", "engines", "TTFT p50 s", "TTFT p99 s
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = Index::start(programs, MODEL).await?;
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| config.speed = 1.0).await?;
-    let gateway = tracking(programs, &fleet.addresses(), index.grpc()).await?;
-    let ways = [gateway.envoy.inference(), gateway.envoy.plain()];
+    let gateway = tracking(programs, &fleet.addresses(), index.grpc).await?;
+    let ways = [gateway.envoy.inference, gateway.envoy.plain];
     let title = format!(
         "{} questions at once, {} engines, {} bursts on each way ({})",
         args.questions,

@@ -1,21 +1,19 @@
 //! Predicted against real cached tokens, over conversations of several turns.
 //!
-//! The picker predicts when it decides; the engine says in `usage` what it really
-//! reused. One after the other they must be equal for every single request; with
-//! many at once the share is reported.
+//! The picker logs its prediction, and the engine reports in `usage` what it reused. Without
+//! concurrency the two must be equal for every request. With concurrency the share is reported.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::Report;
-use crate::gateway::{
-    Client, Decided, Fleet, Gateway, Index, Programs, decided, post, with_header,
-};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
+use crate::gateway::{Client, Fleet, Gateway, Index, Log, Programs, eventually, post, with_header};
 
 /// How it is run.
 #[derive(Debug, Clone, clap::Args)]
@@ -46,17 +44,14 @@ pub(crate) struct Args {
     examples: usize,
 }
 
-/// Tokens of the contexts that conversations share, about; and how many there are.
-const SHARED: (usize, usize) = (600, 10);
+/// Contexts that conversations share.
+const CONTEXTS: usize = 10;
+const CONTEXT_TOKENS: usize = 600;
+const QUESTION_TOKENS: usize = 90;
+const ANSWER_TOKENS: usize = 40;
 
-/// Tokens of one question, about.
-const QUESTION: usize = 90;
-
-/// Tokens of one answer.
-const ANSWER: usize = 40;
-
-/// What an engine said of one request.
-struct Told {
+/// The tokens of one request, as its engine reported them.
+struct Usage {
     id: String,
     prompt: u64,
     cached: u64,
@@ -64,52 +59,48 @@ struct Told {
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = Index::start(programs, MODEL).await?;
-    let (kv_tokens, speed) = (args.kv_tokens, args.speed);
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| {
-        config.engine.kv_tokens = kv_tokens;
-        config.speed = speed;
+        config.engine.kv_tokens = args.kv_tokens;
+        config.speed = args.speed;
     });
     let fleet = fleet.await?;
-    let gateway = tracking(programs, &fleet.addresses(), index.grpc()).await?;
-    let told = converse(args, &gateway).await?;
-    compare(args, &gateway, &told)
-        .await
-        .map(|report| vec![report])
+    let gateway = tracking(programs, &fleet.addresses(), index.grpc).await?;
+    let usages = converse(args, &gateway).await?;
+    Ok(vec![compare(args, &gateway, &usages).await?])
 }
 
-/// Every conversation to its end.
-async fn converse(args: &Args, gateway: &Gateway) -> Result<Vec<Told>> {
-    let address = gateway.envoy.inference();
+/// Runs all conversations.
+async fn converse(args: &Args, gateway: &Gateway) -> Result<Vec<Usage>> {
+    let address = gateway.envoy.inference;
     let next = Arc::new(AtomicUsize::new(0));
     let mut talking = JoinSet::new();
     for _ in 0..args.concurrency {
         let (args, next) = (args.clone(), Arc::clone(&next));
         talking.spawn(async move {
             let mut client = Client::connect(address).await?;
-            let mut told = Vec::new();
+            let mut usages = Vec::new();
             loop {
                 let first = next.fetch_add(args.open, Ordering::Relaxed);
                 let last = (first + args.open).min(args.count);
                 if first >= last {
-                    return anyhow::Ok(told);
+                    return anyhow::Ok(usages);
                 }
                 let mut open: Vec<_> = (first..last).map(Conversation::new).collect();
                 for turn in 0..args.turns {
                     for conversation in &mut open {
-                        told.push(conversation.turn(turn, &mut client).await?);
+                        usages.push(conversation.turn(turn, &mut client).await?);
                     }
                 }
             }
         });
     }
-    let mut told = Vec::new();
+    let mut usages = Vec::new();
     while let Some(some) = talking.join_next().await {
-        told.extend(some??);
+        usages.extend(some??);
     }
-    Ok(told)
+    Ok(usages)
 }
 
-/// One conversation as its client holds it.
 struct Conversation {
     number: usize,
     messages: Vec<Value>,
@@ -117,18 +108,17 @@ struct Conversation {
 
 impl Conversation {
     fn new(number: usize) -> Self {
-        let context = text(SHARED.0, (number % SHARED.1) as u64);
+        let context = text(CONTEXT_TOKENS, (number % CONTEXTS) as u64);
         let messages = vec![json!({"role": "system", "content": context})];
         Self { number, messages }
     }
 
-    async fn turn(&mut self, turn: usize, client: &mut Client) -> Result<Told> {
+    async fn turn(&mut self, turn: usize, client: &mut Client) -> Result<Usage> {
         let seed = 1_000 + (self.number * 100 + turn) as u64;
-        let question = format!("{seed} {}", text(QUESTION, seed));
-        self.messages
-            .push(json!({"role": "user", "content": question}));
+        let content = format!("{seed} {}", text(QUESTION_TOKENS, seed));
+        self.push("user", &content);
         let mut body = json!({
-            "model": MODEL, "max_tokens": ANSWER, "temperature": 0, "messages": self.messages,
+            "model": MODEL, "max_tokens": ANSWER_TOKENS, "temperature": 0, "messages": self.messages,
         });
         if turn.is_multiple_of(2) {
             body["stream"] = json!(true);
@@ -137,26 +127,31 @@ impl Conversation {
         let id = format!("conversation-{}-{turn}", self.number);
         let request = with_header(post(HOST, CHAT, &body), "x-request-id", &id);
         let answer = client.ask(request).await?;
-        if answer.status != 200 {
-            bail!("{id}: {}: {}", answer.status, answer.text());
-        }
+        ensure!(
+            answer.status == 200,
+            "{id}: {}: {}",
+            answer.status,
+            answer.text()
+        );
         let usage = answer.usage().with_context(|| format!("{id}: no usage"))?;
-        let content = answer.words();
-        self.messages
-            .push(json!({"role": "assistant", "content": content}));
-        Ok(Told {
+        self.push("assistant", &answer.words());
+        let tokens = |count: &Value| count.as_u64().unwrap_or(0);
+        Ok(Usage {
             id,
-            prompt: usage["prompt_tokens"].as_u64().unwrap_or(0),
-            cached: usage["prompt_tokens_details"]["cached_tokens"]
-                .as_u64()
-                .unwrap_or(0),
+            prompt: tokens(&usage["prompt_tokens"]),
+            cached: tokens(&usage["prompt_tokens_details"]["cached_tokens"]),
         })
+    }
+
+    fn push(&mut self, role: &str, content: &str) {
+        self.messages
+            .push(json!({"role": role, "content": content}));
     }
 }
 
-async fn compare(args: &Args, gateway: &Gateway, told: &[Told]) -> Result<Report> {
-    let ids: Vec<_> = told.iter().map(|told| told.id.clone()).collect();
-    let predicted = decided(gateway.picker.log(), &ids).await?;
+#[expect(clippy::print_stderr, reason = "shows what differs")]
+async fn compare(args: &Args, gateway: &Gateway, usages: &[Usage]) -> Result<Report> {
+    let decisions = decisions(&gateway.picker.log, usages).await?;
     let title = format!(
         "{} conversations of {} turns, {} at once, {} engines of {} tokens",
         args.count, args.turns, args.concurrency, args.engines, args.kv_tokens
@@ -172,26 +167,27 @@ async fn compare(args: &Args, gateway: &Gateway, told: &[Told]) -> Result<Report
         "not by tracking",
     ];
     let mut report = Report::new(title, &columns);
-    let (mut equal, mut elsewhere, mut difference, mut shown) = (0, 0, 0, 0);
-    let (mut prompt, mut cached, mut promised) = (0, 0, 0);
-    for (told, of) in told.iter().zip(&predicted) {
-        prompt += told.prompt;
-        cached += told.cached;
-        promised += of.predicted;
-        difference += of.predicted.abs_diff(told.cached);
-        equal += usize::from(of.predicted == told.cached);
-        elsewhere += usize::from(of.mode != "tracking");
-        if of.predicted != told.cached && shown < args.examples {
+    let (mut equal, mut not_tracking, mut difference, mut shown) = (0, 0, 0, 0);
+    let (mut prompt, mut cached, mut all_predicted) = (0, 0, 0);
+    for (usage, (predicted, mode)) in usages.iter().zip(decisions) {
+        prompt += usage.prompt;
+        cached += usage.cached;
+        all_predicted += predicted;
+        difference += predicted.abs_diff(usage.cached);
+        equal += usize::from(predicted == usage.cached);
+        not_tracking += usize::from(mode != "tracking");
+        if predicted != usage.cached && shown < args.examples {
             shown += 1;
-            said_so(told, of);
+            eprintln!(
+                "{}: predicted {predicted} tokens by {mode}, reused {} of {}",
+                usage.id, usage.cached, usage.prompt
+            );
         }
     }
-    let all = told.len();
+    let all = usages.len();
     report.check(args.concurrency > 1 || equal == all, || {
-        format!(
-            "{} of {all} requests reused other than predicted",
-            all - equal
-        )
+        let unequal = all - equal;
+        format!("{unequal} of {all} requests reused other than predicted")
     });
     report.check(cached > 0, || "nothing was ever reused".to_owned());
     report.row([
@@ -199,18 +195,31 @@ async fn compare(args: &Args, gateway: &Gateway, told: &[Told]) -> Result<Report
         equal.to_string(),
         format!("{:.4}", equal as f64 / all as f64),
         prompt.to_string(),
-        promised.to_string(),
+        all_predicted.to_string(),
         cached.to_string(),
         difference.to_string(),
-        elsewhere.to_string(),
+        not_tracking.to_string(),
     ]);
     Ok(report)
 }
 
-#[expect(clippy::print_stderr, reason = "shows what differs")]
-fn said_so(told: &Told, of: &Decided) {
-    eprintln!(
-        "{}: predicted {} tokens by {}, reused {} of {}",
-        told.id, of.predicted, of.mode, told.cached, told.prompt
-    );
+/// The predicted cached tokens and the mode of each request. Waits until the log has them all.
+async fn decisions(log: &Log, requests: &[Usage]) -> Result<Vec<(u64, String)>> {
+    let what = format!("{} decisions in {}", requests.len(), log.0.display());
+    eventually(&what, async || {
+        let lines = log.lines()?;
+        let handled = lines
+            .iter()
+            .filter(|line| line["message"] == "Request handled");
+        let by_id: HashMap<_, _> = handled
+            .map(|line| (line["x-request-id"].as_str(), line))
+            .collect();
+        let decision = |request: &Usage| {
+            let line = by_id.get(&Some(request.id.as_str()))?;
+            let predicted = line["predicted_cached_tokens"].as_u64()?;
+            Some((predicted, line["mode"].as_str()?.to_owned()))
+        };
+        Ok(requests.iter().map(decision).collect())
+    })
+    .await
 }

@@ -1,9 +1,8 @@
 //! What a request costs on each way to an engine: processor time of everything between the
 //! client and the engine, and delay.
 //!
-//! Engines answer at once, so that everything measured is the way to them. Prompts share
-//! nine tenths, a system message, with one seventh of the others; the last tenth is new each
-//! time, as a conversation's next turn is.
+//! Engines answer at once, so that only the way to them is measured. Nine tenths of a prompt are
+//! one of seven system messages. The last tenth is new each time, like a conversation's next turn.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -17,14 +16,16 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::Report;
-use crate::gateway::command::world::{CHAT, HOST, MODEL, decides_by, echoes, text, tracking};
+use crate::gateway::command::world::{
+    CHAT, HOST, MODEL, decides_by, echoes, fallbacks, text, total_processor_seconds, tracking,
+};
 use crate::gateway::index::TOKENIZER;
 use crate::gateway::{
     EchoEngine, Envoy, Gateway, GatewayProcess, GatewaySetup, Index, LIMIT, MakeRequest, Manifests,
-    Metrics, Mode, Pool, Programs, Steady, post,
+    Mode, Pool, Programs, Steady, post,
 };
 use crate::quantiles::Quantiles;
-use crate::usage::{machine, processor_seconds};
+use crate::usage::machine;
 
 /// What is measured.
 #[derive(Debug, clap::Args)]
@@ -61,7 +62,7 @@ enum Way {
     Gateway,
 }
 
-/// Prompts that share most of their text with others.
+/// Different system messages.
 const GROUPS: usize = 7;
 
 const COLUMNS: &[&str] = &[
@@ -127,15 +128,17 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
                 ]);
             }
         }
-        let by_load = route.scorer_missed().await?;
-        report.check(by_load == 0.0, || {
-            format!("{way:?}: {by_load} requests went by load, because the scorer was late")
-        });
+        if let Some(picker) = route.metrics {
+            let by_load = fallbacks(picker).await?;
+            report.check(by_load == 0.0, || {
+                format!("{way:?}: {by_load} requests went by load, because the scorer was late")
+            });
+        }
     }
     Ok(vec![report])
 }
 
-/// Requests of about so many tokens.
+/// Makes requests of about `tokens` tokens.
 pub(super) fn prompts(tokens: usize) -> MakeRequest {
     let shared: Vec<String> = (0..GROUPS)
         .map(|group| text(tokens * 9 / 10, group as u64))
@@ -154,12 +157,12 @@ pub(super) fn prompts(tokens: usize) -> MakeRequest {
     })
 }
 
-/// What is between the client and the engines.
+/// The running processes of a [`Way`].
 struct Route {
     address: SocketAddr,
-    /// Envoy's process number.
+    /// Envoy's process id.
     envoy: Option<u32>,
-    /// Those of all other processes.
+    /// The ids of all other processes.
     others: Vec<u32>,
     /// Where a picker that asks a scorer has its metrics.
     metrics: Option<SocketAddr>,
@@ -180,32 +183,32 @@ impl Route {
                 let gateway = Gateway::start(programs, &setup).await?;
                 decides_by(&gateway, "load").await?;
                 Ok(Self {
-                    address: gateway.envoy.inference(),
-                    envoy: Some(gateway.envoy.process().id()),
-                    others: vec![gateway.picker.process().id()],
+                    address: gateway.envoy.inference,
+                    envoy: Some(gateway.envoy.process.id()),
+                    others: vec![gateway.picker.process.id()],
                     metrics: None,
                     _running: Box::new(gateway),
                 })
             }
             Way::Tracking => {
                 let index = Index::start(programs, MODEL).await?;
-                let gateway = tracking(programs, &engines, index.grpc()).await?;
+                let gateway = tracking(programs, &engines, index.grpc).await?;
                 Ok(Self {
-                    address: gateway.envoy.inference(),
-                    envoy: Some(gateway.envoy.process().id()),
-                    others: vec![gateway.picker.process().id(), index.process().id()],
-                    metrics: Some(gateway.picker.http()),
+                    address: gateway.envoy.inference,
+                    envoy: Some(gateway.envoy.process.id()),
+                    others: vec![gateway.picker.process.id(), index.process.id()],
+                    metrics: Some(gateway.picker.http),
                     _running: Box::new((gateway, index)),
                 })
             }
             Way::Gateway => {
                 let index = Index::start(programs, MODEL).await?;
-                let scorer = Some(index.grpc());
+                let scorer = Some(index.grpc);
                 let gateway = GatewayProcess::start(programs, &engines, scorer, &[]).await?;
                 Ok(Self {
                     address: gateway.address,
                     envoy: None,
-                    others: vec![gateway.process.id(), index.process().id()],
+                    others: vec![gateway.process.id(), index.process.id()],
                     metrics: None,
                     _running: Box::new((gateway, index)),
                 })
@@ -222,7 +225,7 @@ impl Route {
         let this = std::env::current_exe()?;
         let picker = Program::new(&this, folder.path(), "pick-in-turn", args).start()?;
         wait_for_port(port, LIMIT).await?;
-        Self::before(picker, port, way == Way::Envoy, programs, engines, folder).await
+        Self::behind_envoy(picker, port, way == Way::Envoy, programs, engines, folder).await
     }
 
     async fn standalone(programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
@@ -238,15 +241,15 @@ impl Route {
         let (kvatlas, role) = (&programs.kvatlas, "standalone");
         let mut picker = Program::role(kvatlas, folder.path(), role, role, &settings)?.start()?;
         picker.ready(http.port(), LIMIT).await?;
-        let route = Self::before(picker, ext_proc.port(), false, programs, engines, folder);
+        let route = Self::behind_envoy(picker, ext_proc.port(), false, programs, engines, folder);
         Ok(Self {
             metrics: Some(http),
             ..route.await?
         })
     }
 
-    /// Envoy before a picker that listens at `port`. Requests `bypass` the picker, or not.
-    async fn before(
+    /// Starts Envoy in front of the picker at `port`. With `bypass`, requests skip the picker.
+    async fn behind_envoy(
         picker: Process,
         port: u16,
         bypass: bool,
@@ -258,11 +261,8 @@ impl Route {
         let envoy = Envoy::start(programs, &setup, port, folder.path()).await?;
         envoy.picker_is_healthy().await?;
         Ok(Self {
-            address: match bypass {
-                true => envoy.plain(),
-                false => envoy.inference(),
-            },
-            envoy: Some(envoy.process().id()),
+            address: if bypass { envoy.plain } else { envoy.inference },
+            envoy: Some(envoy.process.id()),
             others: vec![picker.id()],
             metrics: None,
             _running: Box::new((envoy, picker, folder)),
@@ -271,22 +271,7 @@ impl Route {
 
     /// Processor time so far of Envoy, and of everything else, in seconds.
     fn processor_seconds(&self) -> Result<[f64; 2]> {
-        let others = self
-            .others
-            .iter()
-            .map(|process| processor_seconds(*process));
-        Ok([
-            self.envoy.map_or(Ok(0.0), processor_seconds)?,
-            others.sum::<Result<f64>>()?,
-        ])
-    }
-
-    /// Requests that were picked by load because the scorer did not answer in time.
-    async fn scorer_missed(&self) -> Result<f64> {
-        let Some(address) = self.metrics else {
-            return Ok(0.0);
-        };
-        let metrics = Metrics::read(address).await?;
-        Ok(metrics.sum("kvatlas_epp_fallbacks_total", &[]))
+        let envoy = total_processor_seconds(self.envoy.as_slice())?;
+        Ok([envoy, total_processor_seconds(&self.others)?])
     }
 }

@@ -1,5 +1,5 @@
-//! One tenant sends three times what fits. Nobody may be refused, and a limit on that tenant must
-//! keep the answers of another within a tenth of their usual time.
+//! One tenant sends three times the engines' capacity. No request may be refused. With a limit on
+//! that tenant, another tenant's answers must take less than a tenth longer than usual.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ const ENGINES: usize = 2;
 const SEQUENCES: usize = 32;
 const FLOOD: usize = 3 * ENGINES * SEQUENCES;
 
+const TENANT_HEADER: &str = "x-llm-d-inference-fairness-id";
 const QUEUE: &str = "epp.flow_control.enabled=true";
 const LIMIT: &str = "epp.flow_control.tenant_requests=16";
 
@@ -36,7 +37,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
             config.engine.max_num_seqs = SEQUENCES;
         });
         let engines = fleet.await?;
-        let (addresses, scorer) = (engines.addresses(), Some(index.grpc()));
+        let (addresses, scorer) = (engines.addresses(), Some(index.grpc));
         let gateway = GatewayProcess::start(programs, &addresses, scorer, settings).await?;
         let steady = || mean_seconds(gateway.address, "steady", 6, Duration::from_secs(1));
         let alone = steady().await?;
@@ -51,7 +52,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     Ok(vec![report])
 }
 
-/// Of so many short questions of a tenant, with replies of 75 to 225 tokens.
+/// The mean latency of a tenant's short questions, with replies of 75 to 225 tokens.
 async fn mean_seconds(
     gateway: SocketAddr,
     tenant: &str,
@@ -65,11 +66,7 @@ async fn mean_seconds(
         let reply = 75 + number * 61 % 151;
         let body =
             json!({"model": MODEL, "max_tokens": reply, "stream": true, "messages": messages});
-        let request = with_header(
-            post(HOST, CHAT, &body),
-            "x-llm-d-inference-fairness-id",
-            tenant,
-        );
+        let request = with_header(post(HOST, CHAT, &body), TENANT_HEADER, tenant);
         asking.spawn(async move {
             let began = Instant::now();
             let answer = Client::once(gateway, request).await?;

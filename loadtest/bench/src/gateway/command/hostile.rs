@@ -1,7 +1,7 @@
 //! Hostile clients and dying engines, beside streams that must go on.
 //!
-//! Every case has the statuses that it may end with. Afterwards the picker must
-//! stand where it stood: no stream open, no file more, no memory kept.
+//! Every case lists its allowed statuses. Afterwards the picker must have released its streams,
+//! files and memory.
 
 mod bodies;
 mod clients;
@@ -10,12 +10,12 @@ mod streams;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::Report;
-use crate::gateway::{Index, Programs, eventually};
 use anyhow::Result;
 
 use self::streams::Streams;
+use crate::Report;
 use crate::gateway::command::world::{MODEL, World, raw, said};
+use crate::gateway::{Index, Programs, eventually};
 use crate::usage::open_files;
 
 /// How it is run.
@@ -47,12 +47,12 @@ const FILES_KEPT: usize = 16;
 /// No request of any case may take longer.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// What came of one case: how often each status, 0 for a broken connection.
+/// The number of answers by status; 0 stands for a broken connection.
 pub(crate) type Statuses = BTreeMap<u16, usize>;
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = Index::start(programs, MODEL).await?;
-    let scorer = index.grpc();
+    let scorer = index.grpc;
     let mut world = World::start(programs, 3, index, scorer).await?;
     for _ in 0..200 {
         world.gateway.ask(raw(said("warm").to_string())).await?;
@@ -68,10 +68,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
             .await?;
     }
     cases.clients(args, &world).await?;
-    let Cases {
-        mut report,
-        streams,
-    } = cases;
+    let (mut report, streams) = (cases.report, cases.streams);
     match streams.end(Duration::from_secs(args.stream_seconds)).await {
         Ok(events) => report.row([
             "streams beside it".to_owned(),
@@ -84,7 +81,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     report.check(answer.status == 200, || {
         format!("afterwards: {}", answer.status)
     });
-    after(&world, before, &mut report).await?;
+    check_released(&world, before, &mut report).await?;
     if !report.is_clean() {
         let logs = world.gateway.keep_logs().display().to_string();
         report.finding(format!("logs are in {logs}"));
@@ -92,7 +89,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     Ok(vec![report])
 }
 
-/// One case after the other, each beside the streams.
+/// Runs the cases one after the other, while the streams go on.
 struct Cases {
     report: Report,
     streams: Streams,
@@ -115,19 +112,19 @@ impl Cases {
         Ok(())
     }
 
-    /// Everything that is not about what a body says.
+    /// The cases in which a connection misbehaves, not a body.
     async fn clients(&mut self, args: &Args, world: &World) -> Result<()> {
-        let clients = clients::Clients::new(world);
-        let slow = clients.slow(args.slow);
+        let address = world.gateway.envoy.inference;
+        let slow = clients::slow(address, args.slow);
         self.run("bytes now and then, then gone", &[0], slow)
             .await?;
-        let aborted = clients.aborted(args.aborted);
+        let aborted = clients::aborted(address, args.aborted);
         self.run("given up anywhere", &[0], aborted).await?;
-        let half_closed = clients.half_closed(100);
+        let half_closed = clients::half_closed(address, 100);
         self.run("half closed", &[0, 200], half_closed).await?;
-        let dying = clients.dying(args.dying);
+        let dying = clients::dying(world, args.dying);
         self.run("engine dies in mid-answer", &[0], dying).await?;
-        let tiny = clients.tiny_chunks(8);
+        let tiny = clients::tiny_chunks(address, 8);
         self.run("a body byte by byte", &[200], tiny).await
     }
 }
@@ -149,7 +146,7 @@ fn judge(report: &mut Report, name: &str, statuses: &Statuses, allowed: &[u16], 
     report.row([name.to_owned(), answers.join(", "), took]);
 }
 
-/// What a picker has taken of the machine.
+/// The picker's resource usage.
 #[derive(Debug, Clone, Copy)]
 struct Standing {
     memory: u64,
@@ -163,16 +160,16 @@ impl Standing {
         let picker = &world.gateway.picker;
         let metrics = picker.metrics().await?;
         Ok(Self {
-            memory: picker.process().resident_bytes()?,
-            files: open_files(picker.process().id())?,
+            memory: picker.process.resident_bytes()?,
+            files: open_files(picker.process.id())?,
             streams: metrics.sum("kvatlas_epp_streams_open", &[]),
             buffered: metrics.sum("kvatlas_epp_buffered_bytes", &[]),
         })
     }
 }
 
-/// Waits until the picker stands where it stood; a finding if it never does.
-async fn after(world: &World, before: Standing, report: &mut Report) -> Result<()> {
+/// Waits until the picker's resource usage is back at `before`; a finding if it never is.
+async fn check_released(world: &World, before: Standing, report: &mut Report) -> Result<()> {
     let mut last = before;
     let back = eventually("the picker's own again", async || {
         last = Standing::of(world).await?;
@@ -185,13 +182,12 @@ async fn after(world: &World, before: Standing, report: &mut Report) -> Result<(
     report.check(back.is_ok(), || {
         format!("the picker keeps what it took: before {before:?}, after {last:?}")
     });
-    let mebibytes = |bytes: u64| (bytes >> 20).to_string();
     report.row([
         "picker before, after".to_owned(),
         format!(
             "{} -> {} MiB, {} -> {} files, {} streams",
-            mebibytes(before.memory),
-            mebibytes(last.memory),
+            before.memory >> 20,
+            last.memory >> 20,
             before.files,
             last.files,
             last.streams

@@ -1,5 +1,4 @@
-//! What `kvatlas gateway` takes of the machine's memory: for each answer that is under way,
-//! and after very many requests.
+//! The memory of `kvatlas gateway`: per open stream, and after very many requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,19 +34,18 @@ const STREAM_BYTES: u64 = 64 << 10;
 /// Tokens of a stream's prompt.
 const PROMPT_TOKENS: usize = 1_000;
 
-/// What all streams' requests are called, so that their engines let them go on together.
+/// The header `x-test` of all streams, so that an engine can advance them together.
 const NAME: &str = "streams";
 
-/// Rows of the requests. In the first half of them caches may still fill.
+/// The requests are reported in this many rows. Caches may still fill during the first half.
 const PARTS: usize = 10;
 
-/// How much memory may grow in the second half: allocators' own changes.
+/// The factor by which memory may grow in the second half, for allocator noise.
 const GROWTH_MAX: f64 = 1.05;
 
-/// Connections of the requests.
 const CONNECTIONS: usize = 16;
 
-/// How long they ask at a time.
+/// The duration of one round of requests.
 const LOAD_TIME: Duration = Duration::from_secs(1);
 
 const COLUMNS: &[&str] = &["after", "MiB", "files", "KiB per stream"];
@@ -80,7 +78,7 @@ fn measure(
     Ok(bytes)
 }
 
-/// Opens all streams, has an event pass in each, and then their ends.
+/// Opens all streams, passes one event through each, and then ends them.
 async fn streams(
     count: usize,
     engines: &[EchoEngine],
@@ -90,7 +88,7 @@ async fn streams(
     if count == 0 {
         return Ok(());
     }
-    // What a prompt leaves in the index is not the stream's.
+    // Index the prompts first, so that their memory is not counted for the streams.
     let mut client = Client::connect(gateway.address).await?;
     for number in 0..count {
         let answer = client.ask(prompt(number)).await?;
@@ -112,12 +110,8 @@ async fn streams(
     }
     let now = gateway.process.resident_bytes()?;
     let each = now.saturating_sub(before) / count as u64;
-    measure(
-        report,
-        gateway,
-        &format!("{count} streams open"),
-        Some(each),
-    )?;
+    let after = format!("{count} streams open");
+    measure(report, gateway, &after, Some(each))?;
     report.check(each < STREAM_BYTES, || {
         format!("a stream takes {each} bytes: at most {STREAM_BYTES}")
     });

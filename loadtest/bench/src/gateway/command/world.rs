@@ -2,22 +2,24 @@
 
 use std::net::SocketAddr;
 
-use crate::gateway::{
-    Body, EchoEngine, Gateway, GatewaySetup, Index, Manifests, Mode, Pool, Programs, eventually,
-    post, post_bytes, with_header,
-};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::Request;
+use loadtest_engines::loopback;
+use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-/// The model of every request.
+use crate::gateway::{
+    Body, EchoEngine, Gateway, GatewaySetup, Index, Manifests, Metrics, Mode, Pool, Programs,
+    eventually, post, post_bytes, with_header,
+};
+use crate::usage::processor_seconds;
+
 pub(crate) const MODEL: &str = "Qwen3-32B";
 
-/// The path of every request.
 pub(crate) const CHAT: &str = "/v1/chat/completions";
 
-/// The host of every request that asks for nothing special.
+/// A host without a virtual host of its own in Envoy.
 pub(crate) const HOST: &str = "gateway.test";
 
 /// Engines, an index and a gateway in tracking mode.
@@ -28,7 +30,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Starts so many engines, and a gateway that reaches the index at `scorer`.
+    /// The gateway reaches the index at `scorer`, which may be a proxy.
     pub(crate) async fn start(
         programs: &Programs,
         engines: usize,
@@ -44,14 +46,9 @@ impl World {
             gateway,
         })
     }
-
-    /// Returns when the picker decides in this way.
-    pub(crate) async fn decides_by(&self, mode: &str) -> Result<()> {
-        decides_by(&self.gateway, mode).await
-    }
 }
 
-/// A gateway that asks a scorer. On return it decides by its answers.
+/// Starts a gateway that asks a scorer, and waits until it routes by scores.
 pub(crate) async fn tracking(
     programs: &Programs,
     engines: &[SocketAddr],
@@ -65,12 +62,11 @@ pub(crate) async fn tracking(
     Ok(gateway)
 }
 
-/// Engines that echo, called `engine-0` and on.
+/// Echo engines named `engine-0`, `engine-1` and so on.
 pub(crate) async fn echoes(count: usize) -> Result<Vec<EchoEngine>> {
     let mut engines = Vec::new();
     for index in 0..count {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        engines.push(EchoEngine::forgetful(&format!("engine-{index}"), any).await?);
+        engines.push(EchoEngine::forgetful(&format!("engine-{index}"), loopback(0)).await?);
     }
     Ok(engines)
 }
@@ -92,7 +88,17 @@ pub(crate) async fn decides_by(gateway: &Gateway, mode: &str) -> Result<()> {
     .await
 }
 
-/// What lets the answer to the request with this `x-test` go on, at its engine.
+/// Requests that a picker routed by load because the scorer did not answer in time.
+pub(crate) async fn fallbacks(picker: SocketAddr) -> Result<f64> {
+    let metrics = Metrics::read(picker).await?;
+    Ok(metrics.sum("kvatlas_epp_fallbacks_total", &[]))
+}
+
+pub(crate) fn total_processor_seconds(processes: &[u32]) -> Result<f64> {
+    processes.iter().copied().map(processor_seconds).sum()
+}
+
+/// [`EchoEngine::stepper`] of the engine that sends `response`.
 pub(crate) fn stepper<B>(
     world: &World,
     response: &http::Response<B>,
@@ -108,14 +114,12 @@ pub(crate) fn said(content: &str) -> Value {
     json!({"model": MODEL, "messages": [{"role": "user", "content": content}]})
 }
 
-/// A POST of these bytes.
 pub(crate) fn raw(bytes: impl Into<Bytes>) -> Request<Body> {
     post_bytes(HOST, CHAT, bytes)
 }
 
-/// About so many tokens of the test model, different for every seed.
+/// Text of about `tokens` tokens of the test model, different for every seed.
 pub(crate) fn text(tokens: usize, seed: u64) -> String {
-    use rand::{Rng, SeedableRng};
     const WORDS: [&str; 16] = [
         "the", "of", "and", "in", "to", "was", "is", "for", "as", "on", "with", "by", "he", "at",
         "from", "his",

@@ -8,7 +8,6 @@ use super::Statuses;
 use crate::gateway::Client;
 use crate::gateway::command::world::{MODEL, World, raw, said, text};
 
-/// One body.
 pub(crate) struct Case {
     pub(crate) name: &'static str,
     body: Bytes,
@@ -16,7 +15,6 @@ pub(crate) struct Case {
     pub(crate) allowed: &'static [u16],
 }
 
-/// Each of them.
 pub(crate) fn all() -> Vec<Case> {
     let lists = "[".repeat(100_000) + &"]".repeat(100_000);
     let objects = r#"{"a":"#.repeat(100_000) + "1" + &"}".repeat(100_000);
@@ -36,7 +34,7 @@ pub(crate) fn all() -> Vec<Case> {
         ("two documents", chat(r#""x":1"#).repeat(2)),
         ("text, no JSON", "GET / HTTP/1.1\r\n\r\n".to_owned()),
     ];
-    // Engines judge what the picker need not understand.
+    // The picker need not understand these bodies, and may leave them to the engine.
     let either = vec![
         (
             "messages that are a number",
@@ -86,9 +84,9 @@ pub(crate) fn all() -> Vec<Case> {
 }
 
 impl Case {
-    /// Sends it some times at once.
+    /// Sends the body several times concurrently.
     pub(crate) async fn send(&self, world: &World) -> Result<Statuses> {
-        let address = world.gateway.envoy.inference();
+        let address = world.gateway.envoy.inference;
         let mut asking = JoinSet::new();
         let times = if self.body.len() > 1 << 20 { 4 } else { 8 };
         for _ in 0..times {

@@ -4,52 +4,51 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::gateway::{Client, with_header};
 use anyhow::{Context, Result, anyhow};
 use http_body_util::BodyExt;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::gateway::command::world::{World, raw, said, stepper};
+use crate::gateway::{Client, with_header};
 
-/// Between two events.
-const BEAT: Duration = Duration::from_millis(100);
+const EVENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event that comes later than this was held up.
 const HELD_UP: Duration = Duration::from_secs(30);
 
-/// More than are ever allowed: a stream is ended by its client.
+/// More events than a run allows, so that the client ends each stream.
 const EVENTS: u16 = u16::MAX;
 
 /// Clients that read events; dropping it ends them.
 pub(crate) struct Streams {
     began: Instant,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     reading: JoinSet<Result<usize>>,
 }
 
 impl Streams {
     pub(crate) async fn start(world: &World, count: usize) -> Result<Self> {
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let mut reading = JoinSet::new();
         for number in 0..count {
             let test = format!("beside-{number}");
             let request = raw(said("tell me a long story").to_string());
             let request = with_header(request, "x-test", &test);
             let request = with_header(request, "x-echo", &format!("sse={EVENTS}"));
-            let mut client = Client::connect(world.gateway.envoy.inference()).await?;
+            let mut client = Client::connect(world.gateway.envoy.inference).await?;
             let response = client.send(request).await?;
             let stepper = stepper(world, &response, &test)?;
-            reading.spawn(read(client, response, stepper, Arc::clone(&over)));
+            reading.spawn(read(client, response, stepper, Arc::clone(&stop)));
         }
         Ok(Self {
             began: Instant::now(),
-            over,
+            stop,
             reading,
         })
     }
 
-    /// Why one has ended by itself, if one has.
+    /// The error of a stream that has ended by itself, if there is one.
     pub(crate) fn broken(&mut self) -> Option<anyhow::Error> {
         match self.reading.try_join_next()? {
             Ok(Ok(events)) => Some(anyhow!("after {events} events")),
@@ -58,15 +57,15 @@ impl Streams {
         }
     }
 
-    /// Ends them when they have lasted so long; how many events came, all in time.
+    /// Ends the streams once they have run for `lasting`. Returns the number of events.
     pub(crate) async fn end(mut self, lasting: Duration) -> Result<usize> {
         while self.began.elapsed() < lasting && !self.reading.is_empty() {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(EVENT_INTERVAL).await;
             if let Some(error) = self.broken() {
                 return Err(error);
             }
         }
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         let mut events = 0;
         while let Some(read) = self.reading.join_next().await {
             events += read??;
@@ -75,22 +74,21 @@ impl Streams {
     }
 }
 
-/// Allows an event, waits for it, and so on: nothing may be held back.
+/// Allows one event at a time and waits for it, so that buffering on the way is noticed.
 async fn read(
-    client: Client,
+    _client: Client,
     mut response: http::Response<hyper::body::Incoming>,
     stepper: impl Fn(),
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
 ) -> Result<usize> {
     let mut events = 0;
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         stepper();
         let frame = timeout(HELD_UP, response.frame()).await;
         let frame = frame.with_context(|| format!("event {events} was held up"))?;
         frame.context("the stream was cut")??;
         events += 1;
-        tokio::time::sleep(BEAT).await;
+        tokio::time::sleep(EVENT_INTERVAL).await;
     }
-    drop(client);
     Ok(events)
 }
