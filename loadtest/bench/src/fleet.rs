@@ -1,5 +1,4 @@
-//! The documented fleet benchmark in virtual time: an hour of it in seconds, the same every
-//! time.
+//! The published fleet benchmark in virtual time: an hour of it takes seconds.
 //!
 //! ```text
 //!  Workload ─▶ way ─▶ Router ──────────▶ engines (simulated vLLM)
@@ -7,8 +6,8 @@
 //!                      │ └── loads ◀───────┘ scrape │ KV events, some milliseconds later
 //!                      └──▶ Caches: indexer-state ─▶ scorer-index
 //! ```
-//! State, index, picker and block keys are the ones that run in production. Engines, the way
-//! of a request and the clock are simulated: equal options give equal reports.
+//! State, index, picker and block keys are the production code. Engines, the client's latency and
+//! the clock are simulated, so equal options give equal reports.
 
 mod caches;
 mod figures;
@@ -23,7 +22,7 @@ use anyhow::Result;
 use rayon::prelude::*;
 
 pub use figures::{StageFigures, Summary, Totals};
-pub use options::{Absence, FleetCalibration, FleetOptions};
+pub use options::{Absence, FleetOptions, STEP_SECONDS};
 pub use router::Strategy;
 pub use simulation::{Fleet, FleetOutcome};
 pub use workload::{Stage, Workload};
@@ -92,7 +91,8 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     let mut report = Report::new(title, COLUMNS);
     let published = args.engines == 8 && args.stage.is_empty() && args.kv_tokens == 307_328;
     for strategy in &args.strategy {
-        let outcomes = outcomes(&args.seed, *strategy, |seed| args.options(seed))?;
+        let run = |seed: &u64| Fleet::new(&args.options(*seed), *strategy)?.run();
+        let outcomes: Vec<_> = args.seed.par_iter().map(run).collect::<Result<_>>()?;
         for (seed, outcome) in args.seed.iter().zip(outcomes) {
             if args.stages {
                 for stage in &outcome.stages {
@@ -102,14 +102,16 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
             let summary = Summary::of(&outcome.stages);
             report.row(row(*strategy, seed, &"all", &summary));
         }
-        if let Some(row) = strategy.published().filter(|_| published) {
-            report.row(row.map(str::to_owned));
+        if let Some(figures) = strategy.published().filter(|_| published) {
+            let labels = [strategy.to_string(), "published".into(), "all".into()];
+            let figures = figures.into_iter().chain(["", ""]).map(str::to_owned);
+            report.row(labels.into_iter().chain(figures));
         }
     }
     Ok(report)
 }
 
-/// Runs are timed, so they come one after the other.
+/// Runs are sequential, because decisions are timed by the wall clock.
 fn costs(args: &Args, title: String) -> Result<Report> {
     let columns = ["strategy", "requests/s", "decision p50 us", "p99 us"];
     let mut report = Report::new(title, &columns);
@@ -128,16 +130,6 @@ fn costs(args: &Args, title: String) -> Result<Report> {
     Ok(report)
 }
 
-/// One run per seed, as many at a time as there are processors.
-fn outcomes(
-    seeds: &[u64],
-    strategy: Strategy,
-    options: impl Fn(u64) -> FleetOptions + Sync,
-) -> Result<Vec<FleetOutcome>> {
-    let run = |seed: &u64| Fleet::new(&options(*seed), strategy)?.run();
-    seeds.par_iter().map(run).collect()
-}
-
 fn row(
     strategy: Strategy,
     seed: &u64,
@@ -145,7 +137,7 @@ fn row(
     figures: &Summary,
 ) -> [String; 10] {
     [
-        strategy.name().to_owned(),
+        strategy.to_string(),
         seed.to_string(),
         rate.to_string(),
         format!("{:.0}", figures.output_tokens_per_second),

@@ -3,12 +3,8 @@
 use std::time::Duration;
 
 use loadtest_bench::fleet::{
-    Fleet, FleetOptions, FleetOutcome, Stage, Strategy, Summary, Workload,
+    Fleet, FleetOptions, FleetOutcome, STEP_SECONDS, Stage, Strategy, Summary, Workload,
 };
-
-fn stage(rate: u32, seconds: u32) -> Stage {
-    Stage { rate, seconds }
-}
 
 /// Four engines whose caches hold the fleet's prompts once, but not twice.
 fn small() -> FleetOptions {
@@ -22,8 +18,8 @@ fn small() -> FleetOptions {
             context_tokens: 1_000,
             question_tokens: 200,
             reply_tokens: 40,
-            warm_up: stage(16, 6),
-            stages: vec![stage(8, 12), stage(40, 8)],
+            warm_up: Stage::new(16, 6),
+            stages: vec![Stage::new(8, 12), Stage::new(40, 8)],
             ..Workload::published()
         },
         ..FleetOptions::default()
@@ -72,7 +68,7 @@ fn every_request_ends_and_tokens_add_up() {
                 "{of:?}"
             );
             // No token is faster than an empty step.
-            assert!(of.itl_mean >= options.calibration.step && of.hit_rate <= 1.0);
+            assert!(of.itl_mean >= STEP_SECONDS && of.hit_rate <= 1.0);
         }
         refused += totals.refused;
     }
@@ -105,8 +101,8 @@ fn one_by_one_every_prediction_is_what_the_engine_finds() {
 fn speculative_routes_close_the_gap_that_late_events_leave() {
     let mut options = small();
     options.event_delay = Duration::from_secs(4);
-    options.workload.warm_up = stage(60, 2);
-    options.workload.stages = vec![stage(60, 3)];
+    options.workload.warm_up = Stage::new(60, 2);
+    options.workload.stages = vec![Stage::new(60, 3)];
     let with = hit_rate(&options, Strategy::Precise);
     options.speculation = Duration::ZERO;
     let without = hit_rate(&options, Strategy::Precise);
@@ -122,8 +118,8 @@ fn prefill_engines_keep_long_prompts_out_of_replies() {
             question_tokens: 5_000,
             new_questions: true,
             reply_tokens: 500,
-            warm_up: stage(8, 5),
-            stages: vec![stage(8, 30)],
+            warm_up: Stage::new(8, 5),
+            stages: vec![Stage::new(8, 30)],
             ..Workload::published()
         },
         ..FleetOptions::default()

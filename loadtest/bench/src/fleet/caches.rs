@@ -1,4 +1,4 @@
-//! What is known of engines' caches: the real state and the real index, fed as in production.
+//! The router's view of the engines' caches: the real state and index, fed as in production.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,13 +16,13 @@ const MODEL: &str = "Qwen3-32B";
 
 /// Blocks that one engine holds of a prompt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct CachedBlocks {
     pub(crate) confirmed: u32,
     pub(crate) speculative: u32,
     pub(crate) estimated: u32,
 }
 
-/// State and index, and who their holders are.
+/// State and index, and the engine of each holder.
 pub(crate) struct Caches {
     state: State,
     index: PrefixIndex,
@@ -66,12 +66,10 @@ impl Caches {
         blocks.map(key).collect()
     }
 
-    /// The same of its text, where a token stands for four bytes.
+    /// The keys of a prompt's text, in which a token stands for four bytes.
     pub(crate) fn text_keys(prompt: &[u32], block_bytes: u32, max_blocks: usize) -> Vec<BlockKey> {
-        let text: Vec<u8> = prompt
-            .iter()
-            .flat_map(|token| token.to_le_bytes())
-            .collect();
+        let bytes = prompt.iter().flat_map(|token| token.to_le_bytes());
+        let text: Vec<u8> = bytes.collect();
         let space = TextSpace {
             model: MODEL,
             lora: None,
@@ -83,7 +81,7 @@ impl Caches {
         keys
     }
 
-    /// An engine publishes one message.
+    /// Applies one message of an engine.
     pub(crate) fn published(&mut self, engine: usize, now: Duration, events: &[CacheEvent]) {
         let sequence = self.sequences[engine];
         self.sequences[engine] += 1;
@@ -102,7 +100,7 @@ impl Caches {
         self.apply(&Command::Events(command));
     }
 
-    /// A request with these keys goes to an engine.
+    /// Records the route of a request with these keys to an engine.
     pub(crate) fn routed(
         &mut self,
         engine: usize,
@@ -122,15 +120,15 @@ impl Caches {
         }));
     }
 
-    /// Routes that are over count no more.
+    /// Removes expired routes.
     pub(crate) fn expire(&mut self, now: Duration) {
         let until = timestamp(now);
         self.apply(&Command::Expire { until });
     }
 
     /// What each engine holds of a prompt, from its first block on.
-    pub(crate) fn held(&mut self, keys: &[BlockKey]) -> Vec<Held> {
-        let mut held = vec![Held::default(); self.publishers.len()];
+    pub(crate) fn held(&mut self, keys: &[BlockKey]) -> Vec<CachedBlocks> {
+        let mut held = vec![CachedBlocks::default(); self.publishers.len()];
         for found in self.index.lookup(keys, &mut self.scratch, None).iter() {
             if let Some((engine, source)) = self.holders.get(&found.holder) {
                 let held = &mut held[*engine];
@@ -199,12 +197,8 @@ impl Caches {
 }
 
 fn publisher(engine: usize) -> Publisher {
-    let address = format!(
-        "10.{}.{}.{}:8000",
-        engine >> 16,
-        engine >> 8 & 255,
-        engine & 255
-    );
+    let [_, high, middle, low] = (engine as u32).to_be_bytes();
+    let address = format!("10.{high}.{middle}.{low}:8000");
     Publisher {
         endpoint: Endpoint::new("fleet", &address).expect("digits, dots and a colon"),
         rank: Rank(0),

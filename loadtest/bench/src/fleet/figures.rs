@@ -8,11 +8,10 @@ use crate::quantiles::Quantiles;
 /// One stage, or several as the published report puts them together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Summary {
-    /// Of several stages the plain mean; all other figures are weighted by the requests that
-    /// were answered.
+    /// Over several stages, the plain mean. All other figures are weighted by answered requests.
     pub output_tokens_per_second: f64,
     pub ttft_mean: f64,
-    /// Of several stages the mean of their quantiles.
+    /// Over several stages, the mean of their quantiles.
     pub ttft_p90: f64,
     /// Between two tokens of a request.
     pub itl_mean: f64,
@@ -20,16 +19,16 @@ pub struct Summary {
     pub wait_queue: f64,
     /// Share of prompt tokens that engines found in their caches.
     pub hit_rate: f64,
-    /// Tokens by which the router's expectation was wrong, mean of the amounts.
+    /// The mean absolute error of the predicted cached tokens.
     pub prediction_error: f64,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct StageFigures {
-    /// Requests per second that were meant to be sent.
+    /// The target rate in requests per second.
     pub rate: u32,
     pub requests: usize,
-    /// Of these, turned away by the gateway.
+    /// Requests that the gateway refused.
     pub refused: usize,
     /// From the first request to the end of the last.
     pub seconds: f64,
@@ -38,13 +37,11 @@ pub struct StageFigures {
     pub decision_us: [f64; 2],
 }
 
-/// Counts over a whole run, the warm-up among it.
+/// Counts over a whole run, including the warm-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     pub requests: u64,
-    /// Of these, turned away.
     pub refused: u64,
-    /// Of these, answered to the end.
     pub finished: u64,
     /// Tokens that clients received.
     pub output_tokens: u64,
@@ -54,19 +51,18 @@ pub struct Totals {
     pub mispredicted: u64,
 }
 
-/// What is gathered while a stage runs.
 #[derive(Debug, Default)]
-pub(crate) struct Gathered {
+pub(crate) struct StageSamples {
     /// Gaps between tokens.
     gaps: u64,
     gap_seconds: f64,
-    /// Requests that waited at an engine, over engines and scrapes.
+    /// Waiting requests, summed over engines and scrapes.
     waiting: f64,
     scrapes: u64,
     decisions_us: Vec<f64>,
 }
 
-impl Gathered {
+impl StageSamples {
     pub(crate) fn decision(&mut self, took: Duration) {
         self.decisions_us.push(took.as_secs_f64() * 1e6);
     }
@@ -86,17 +82,18 @@ impl Gathered {
         let count = answered.len().max(1) as f64;
         let begin = requests.iter().map(|request| request.sent).min();
         let end = answered.iter().map(|request| request.last).max();
+        let (begin, end) = (begin.unwrap_or_default(), end.unwrap_or_default());
         let seconds = end
-            .unwrap_or_default()
-            .saturating_sub(begin.unwrap_or_default());
-        let seconds = seconds.as_secs_f64().max(f64::MIN_POSITIVE);
+            .saturating_sub(begin)
+            .as_secs_f64()
+            .max(f64::MIN_POSITIVE);
         let sum = |of: fn(&Request) -> u32| -> f64 {
             answered.iter().map(|request| f64::from(of(request))).sum()
         };
         let first = |request: &&Request| request.first.unwrap_or(request.last) - request.sent;
         let mut ttft: Vec<f64> = answered.iter().map(|r| first(r).as_secs_f64()).collect();
         ttft.sort_by(f64::total_cmp);
-        let ninth = (ttft.len().saturating_sub(1) as f64 * 0.9).round() as usize;
+        let p90 = (ttft.len().saturating_sub(1) as f64 * 0.9).round() as usize;
         let decisions = Quantiles::of(self.decisions_us.clone());
         StageFigures {
             rate,
@@ -107,7 +104,7 @@ impl Gathered {
             summary: Summary {
                 output_tokens_per_second: sum(|request| request.generated) / seconds,
                 ttft_mean: ttft.iter().sum::<f64>() / count,
-                ttft_p90: ttft.get(ninth).copied().unwrap_or_default(),
+                ttft_p90: ttft.get(p90).copied().unwrap_or_default(),
                 itl_mean: self.gap_seconds / self.gaps.max(1) as f64,
                 wait_queue: self.waiting / self.scrapes.max(1) as f64,
                 hit_rate: sum(|request| request.cached) / sum(|r| r.prompt_tokens).max(1.0),
@@ -121,15 +118,12 @@ impl Summary {
     pub fn of(stages: &[StageFigures]) -> Self {
         let answered = |stage: &StageFigures| (stage.requests - stage.refused) as f64;
         let all = stages.iter().map(answered).sum::<f64>().max(1.0);
+        let summaries = || stages.iter().map(|stage| (answered(stage), &stage.summary));
         let weighted = |of: fn(&Self) -> f64| {
-            let each = stages
-                .iter()
-                .map(|stage| answered(stage) * of(&stage.summary));
+            let each = summaries().map(|(requests, summary)| requests * of(summary));
             each.sum::<f64>() / all
         };
-        let output = stages
-            .iter()
-            .map(|stage| stage.summary.output_tokens_per_second);
+        let output = summaries().map(|(_, summary)| summary.output_tokens_per_second);
         Self {
             output_tokens_per_second: output.sum::<f64>() / stages.len().max(1) as f64,
             ttft_mean: weighted(|of| of.ttft_mean),

@@ -8,73 +8,67 @@ use loadtest_engines::sim::engine::{Calibration, Engine, EngineConfig};
 
 use crate::fleet::Workload;
 
-/// About an A100 beside an H100.
+// Times in seconds, for Qwen3-32B on two H100 per engine.
+/// The fixed part of every step of an engine.
+pub const STEP_SECONDS: f64 = 0.0198;
+/// Per prompt token computed.
+const PREFILL: f64 = 63.1e-6;
+/// Per prompt token computed and token before it.
+const PREFILL_ATTENTION: f64 = 2.12e-9;
+/// Per token in the context of a sequence that generates.
+const DECODE_CONTEXT: f64 = 43.5e-9;
+/// Per prompt token whose KV cache is fetched from another engine.
+pub(super) const TRANSFER: f64 = 6.6e-6;
+/// Per prompt token, between the router and the engine's queue.
+pub(super) const ADMISSION: f64 = 2.5e-6;
+/// Mean and P90 of the time that a first token spends outside of router and engines.
+pub(super) const CLIENT_LATENCY: (f64, f64) = (0.180, 0.385);
+
+/// The time of a slow engine relative to the others: about an A100 beside an H100.
 const SLOWNESS: f64 = 2.5;
 
 /// One simulation; every strategy is given the same.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetOptions {
-    /// Decides arrivals, ways and ties.
+    /// Seeds arrivals, client latencies and tie-breaks.
     pub seed: u64,
     pub engines: usize,
-    /// The first so many take 2.5 times as long for everything.
+    /// The number of engines, from the first on, that take 2.5 times as long for everything.
     pub slow_engines: usize,
-    /// The first so many compute the prompts of all requests. The others answer, and fetch the
-    /// KV cache from them. 0: every engine does both.
+    /// The number of engines, from the first on, that compute all prompts. The others fetch the KV
+    /// cache from them and answer. 0: every engine does both.
     pub prefill_engines: usize,
-    /// The first so many have no metrics.
+    /// The number of engines, from the first on, without metrics.
     pub silent_engines: usize,
     pub absences: Vec<Absence>,
     /// Adapters that a batch may have; 0: any number.
     pub adapter_slots: usize,
-    /// Requests go round them. Each knows what all have recorded, and of the requests in
-    /// flight only its own.
+    /// Pickers get requests round robin. They share recorded routes, but not requests in flight.
     pub pickers: usize,
     /// Tokens of each engine's KV cache.
     pub kv_tokens: usize,
     /// Tokens per block.
     pub block_size: u32,
-    /// How old an engine's load may become.
+    /// The interval between scrapes of the engines' loads.
     pub scrape: Duration,
     /// From an engine's step to the index.
     pub event_delay: Duration,
-    /// How long a speculative route counts.
+    /// The TTL of a speculative route.
     pub speculation: Duration,
     /// Requests between the gateway and engines, above which the gateway answers 503;
     /// `None`: no limit.
     pub in_flight_limit: Option<usize>,
-    pub calibration: FleetCalibration,
     pub workload: Workload,
 }
 
-/// An engine is out of the pool. It answers what it has, and comes back with an empty cache.
+/// A time out of the pool. The engine finishes its requests and returns with an empty cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absence {
     pub engine: usize,
-    /// Since the begin of the run; 0: it joins the fleet later.
+    /// Since the start of the run; 0: the engine joins the fleet later.
     pub from: Duration,
-    /// `None`: for good.
+    /// `None`: the engine never returns.
     pub until: Option<Duration>,
-}
-
-/// Times in seconds.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct FleetCalibration {
-    /// Of every step of an engine.
-    pub step: f64,
-    /// Per prompt token computed.
-    pub prefill: f64,
-    /// Per prompt token computed and token before it.
-    pub prefill_attention: f64,
-    /// Per token in the context of a sequence that generates.
-    pub decode_context: f64,
-    /// Per prompt token whose KV cache is fetched from another engine.
-    pub transfer: f64,
-    /// Per prompt token, between the router and the engine's queue.
-    pub admission_per_token: f64,
-    /// Mean and ninth decile of what a first token spends outside of router and engines.
-    /// Log-normal.
-    pub way: (f64, f64),
 }
 
 impl Default for FleetOptions {
@@ -94,29 +88,12 @@ impl Default for FleetOptions {
             event_delay: Duration::from_millis(20),
             speculation: Duration::from_secs(5),
             in_flight_limit: Some(1_024),
-            calibration: FleetCalibration::default(),
             workload: Workload::published(),
         }
     }
 }
 
-impl Default for FleetCalibration {
-    /// Qwen3-32B on two H100 per engine.
-    fn default() -> Self {
-        Self {
-            step: 0.0198,
-            prefill: 63.1e-6,
-            prefill_attention: 2.12e-9,
-            decode_context: 43.5e-9,
-            transfer: 6.6e-6,
-            admission_per_token: 2.5e-6,
-            way: (0.180, 0.385),
-        }
-    }
-}
-
 impl FleetOptions {
-    /// Checks the ranges.
     pub fn validate(&self) -> Result<()> {
         let load = &self.workload;
         let stages = load.stages.iter().chain([&load.warm_up]);
@@ -146,29 +123,24 @@ impl FleetOptions {
 
     /// vLLM's defaults where nothing is published.
     pub(crate) fn engine(&self, number: usize) -> EngineConfig {
-        let longest = self.workload.longest();
-        let times = &self.calibration;
-        let slowness = if number < self.slow_engines {
-            SLOWNESS
-        } else {
-            1.0
-        };
+        let is_slow = number < self.slow_engines;
+        let slowness = if is_slow { SLOWNESS } else { 1.0 };
         let computes = self.prefill_engines == 0 || number < self.prefill_engines;
         let prefill = if computes { slowness } else { 0.0 };
         EngineConfig {
             block_size: self.block_size as usize,
             kv_tokens: self.kv_tokens,
-            max_model_len: longest as usize,
+            max_model_len: self.workload.longest() as usize,
             max_loras: self.adapter_slots,
             calibration: Calibration {
                 // vLLM's queue does not count requests that are still being tokenised.
                 request: 0.0,
                 request_per_token: 0.0,
-                step: times.step * slowness,
-                prefill: times.prefill * prefill,
-                prefill_attention: times.prefill_attention * prefill,
+                step: STEP_SECONDS * slowness,
+                prefill: PREFILL * prefill,
+                prefill_attention: PREFILL_ATTENTION * prefill,
                 decode: 0.0,
-                decode_context: times.decode_context * slowness,
+                decode_context: DECODE_CONTEXT * slowness,
             },
             ..EngineConfig::default()
         }

@@ -1,7 +1,6 @@
-//! What happens next, and what is known of the requests that it happens to.
+//! The simulation's event queue, the state of its requests, and the clients' latency.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::f64::consts::TAU;
 use std::time::Duration;
 
@@ -9,9 +8,8 @@ use loadtest_engines::sim::engine::CacheEvent;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 
-/// Something that happens at a moment.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum Event {
     /// A request reaches the router.
     Arrives { request: usize },
     /// A request reaches the engine that was chosen for it.
@@ -27,39 +25,30 @@ pub(crate) enum Happening {
     Scrape,
     /// An engine leaves the pool.
     Leaves { engine: usize },
-    /// It comes back, when everything that it had is answered.
+    /// An engine returns to the pool once it has answered all its requests.
     Returns { engine: usize },
 }
 
-/// Moments in order; of equal moments, what was put in first comes first.
+/// Events by time; simultaneous events in the order in which they were scheduled.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    heap: BinaryHeap<Reverse<(Duration, u64, usize)>>,
-    /// By the index that the heap names.
-    waiting: Vec<Option<Happening>>,
-    free: Vec<usize>,
-    count: u64,
+    events: BTreeMap<(Duration, u64), Event>,
+    scheduled: u64,
 }
 
 impl Queue {
-    pub(crate) fn at(&mut self, time: Duration, happening: Happening) {
-        let index = self.free.pop().unwrap_or(self.waiting.len());
-        if index == self.waiting.len() {
-            self.waiting.push(None);
-        }
-        self.waiting[index] = Some(happening);
-        self.count += 1;
-        self.heap.push(Reverse((time, self.count, index)));
+    pub(crate) fn at(&mut self, time: Duration, event: Event) {
+        self.scheduled += 1;
+        self.events.insert((time, self.scheduled), event);
     }
 
-    pub(crate) fn next(&mut self) -> Option<(Duration, Happening)> {
-        let Reverse((time, _, index)) = self.heap.pop()?;
-        self.free.push(index);
-        Some((time, self.waiting[index].take()?))
+    pub(crate) fn next(&mut self) -> Option<(Duration, Event)> {
+        let ((time, _), event) = self.events.pop_first()?;
+        Some((time, event))
     }
 }
 
-/// One request of the running stage, as far as it has come.
+/// The progress of one request of the running stage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Request {
     pub(crate) user: u32,
@@ -80,17 +69,17 @@ pub(crate) struct Request {
     pub(crate) refused: bool,
 }
 
-/// Nine of ten values of a standard normal distribution are below this.
+/// The P90 of the standard normal distribution.
 const Z90: f64 = 1.281_551_565_5;
 
 /// Time between a client and the router: log-normal, drawn per request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Way {
+pub(crate) struct ClientLatency {
     mu: f64,
     sigma: f64,
 }
 
-impl Way {
+impl ClientLatency {
     /// With `mean = exp(mu + sigma²/2)` and `p90 = exp(mu + z sigma)`, the smaller solution
     /// for sigma: up to `p90 = 2.27 mean` there is one.
     pub(crate) fn new((mean, p90): (f64, f64)) -> Self {
@@ -117,8 +106,8 @@ mod tests {
 
     #[test]
     fn what_is_drawn_has_the_mean_and_the_ninth_decile() {
-        let (way, mut random) = (Way::new((0.25, 0.45)), SmallRng::seed_from_u64(7));
-        let draw = |_| way.draw(&mut random).as_secs_f64();
+        let (latency, mut random) = (ClientLatency::new((0.25, 0.45)), SmallRng::seed_from_u64(7));
+        let draw = |_| latency.draw(&mut random).as_secs_f64();
         let mut drawn: Vec<f64> = (0..100_000).map(draw).collect();
         drawn.sort_by(f64::total_cmp);
         let mean = drawn.iter().sum::<f64>() / 1e5;

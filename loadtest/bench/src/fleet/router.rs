@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use router_picker::{Ask, Candidate, InFlight, Load, Policy, pick, share_of_others};
 
 use crate::fleet::FleetOptions;
-use crate::fleet::caches::{Caches, Held};
+use crate::fleet::caches::{CachedBlocks, Caches};
 
 /// Estimated routing's defaults, as `router/discovery` has them.
 const BLOCK_BYTES: u32 = 64;
@@ -18,7 +18,7 @@ const THRESHOLD: f64 = 0.5;
 /// Blocks remembered per endpoint.
 const ESTIMATED_CAPACITY: u32 = 31_250;
 
-/// Speculative keys of an endpoint are limited by their time, hardly by this.
+/// Large enough that the TTL, not the capacity, limits an endpoint's speculative keys.
 const SPECULATIVE_CAPACITY: u32 = 1 << 20;
 
 /// A way of routing.
@@ -45,72 +45,48 @@ impl Strategy {
     /// Those of the published report.
     pub const PUBLISHED: [Self; 4] = [Self::Precise, Self::Estimated, Self::LoadOnly, Self::Random];
 
-    /// As the command line names it.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Precise => "precise",
-            Self::Estimated => "estimated",
-            Self::LoadOnly => "load-only",
-            Self::Random => "random",
-            Self::RoundRobin => "round-robin",
-            Self::Weighted => "weighted",
-            Self::Bound => "bound",
-        }
-    }
-
-    /// Whether it uses engines' events.
-    fn is_precise(self) -> bool {
+    /// Whether the strategy uses engines' events.
+    pub(crate) fn is_precise(self) -> bool {
         matches!(self, Self::Precise | Self::Weighted)
     }
 
-    /// The row of the published report (workload "X-70R-6kSys", 8 pods of Qwen3-32B). Its
-    /// client counted the blank line after each token as a token, so its ITL is doubled here.
-    pub(crate) fn published(self) -> Option<[&'static str; 10]> {
-        let [tokens, mean, p90, itl, queue] = match self {
-            Self::Precise => ["8730", "0.298", "0.542", "51", "0.1"],
-            Self::Estimated => ["6944", "13.316", "31.083", "49", "8.1"],
-            Self::LoadOnly => ["4266", "46.987", "94.865", "49", "28.9"],
-            Self::Random => ["4429", "45.281", "92.551", "49", "27.3"],
-            Self::RoundRobin | Self::Weighted | Self::Bound => return None,
-        };
-        let name = self.name();
-        Some([
-            name,
-            "published",
-            "all",
-            tokens,
-            mean,
-            p90,
-            itl,
-            queue,
-            "",
-            "",
-        ])
+    /// Output tokens per second, mean and P90 of TTFT, ITL and queue length in the published report
+    /// (workload "X-70R-6kSys", 8 pods of Qwen3-32B). Its client counted the blank line after each
+    /// token as a token, so its ITL is doubled here.
+    pub(crate) fn published(self) -> Option<[&'static str; 5]> {
+        match self {
+            Self::Precise => Some(["8730", "0.298", "0.542", "51", "0.1"]),
+            Self::Estimated => Some(["6944", "13.316", "31.083", "49", "8.1"]),
+            Self::LoadOnly => Some(["4266", "46.987", "94.865", "49", "28.9"]),
+            Self::Random => Some(["4429", "45.281", "92.551", "49", "27.3"]),
+            Self::RoundRobin | Self::Weighted | Self::Bound => None,
+        }
     }
 }
 
 impl std::fmt::Display for Strategy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name())
+        let value = self.to_possible_value().expect("no variant is skipped");
+        f.write_str(value.get_name())
     }
 }
 
-/// What one picker knows alone.
+/// The state that pickers do not share.
 #[derive(Debug)]
 struct Picker {
     /// By engine.
-    sent: Vec<Sent>,
-    /// Requests, where they go round.
+    sent: Vec<Outstanding>,
+    /// The position of round robin.
     routed: usize,
 }
 
 /// What a picker has sent to one engine and not seen finished.
 #[derive(Debug, Clone, Default)]
-struct Sent {
+struct Outstanding {
     requests: u32,
     /// Prompt tokens of requests without a first token.
     to_compute: u64,
-    /// Requests when engines last said how busy they are.
+    /// `requests` at the last scrape.
     at_scrape: u32,
     /// Since when the engine computes the first of those prompts.
     computes_since: Duration,
@@ -122,17 +98,17 @@ pub(crate) struct Chosen {
     pub(crate) engine: usize,
     /// Tokens of the prompt that are thought to be in the engine's cache.
     pub(crate) predicted: u32,
-    /// The others.
+    /// The remaining tokens of the prompt.
     pub(crate) to_compute: u64,
 }
 
 pub(crate) struct Router {
-    strategy: Strategy,
+    pub(crate) strategy: Strategy,
     policy: Policy,
     block_size: u32,
     speculation: Duration,
     pickers: Vec<Picker>,
-    /// The first engines' are never known.
+    /// The number of engines, from the first on, whose load is never known.
     silent: usize,
     loads: Vec<Option<Load>>,
     /// Engines of the pool that answer, in order.
@@ -145,9 +121,9 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(strategy: Strategy, options: &FleetOptions) -> Self {
-        // Those that go round do not begin at the same engine.
+        // Each picker begins its round robin at another engine.
         let picker = |number| Picker {
-            sent: vec![Sent::default(); options.engines],
+            sent: vec![Outstanding::default(); options.engines],
             routed: number,
         };
         let prefill = match strategy {
@@ -169,15 +145,6 @@ impl Router {
         }
     }
 
-    pub(crate) fn strategy(&self) -> Strategy {
-        self.strategy
-    }
-
-    /// Whether engines' events are of any use to it.
-    pub(crate) fn reads_events(&self) -> bool {
-        self.strategy.is_precise()
-    }
-
     pub(crate) fn set_present(&mut self, engine: usize, is_present: bool) {
         self.present.retain(|at| *at != engine);
         if is_present {
@@ -186,7 +153,7 @@ impl Router {
         }
     }
 
-    /// Engines said how busy they are. Routes that are over go at the same time.
+    /// Takes the loads of a scrape, and removes expired routes.
     pub(crate) fn scraped(&mut self, now: Duration, loads: &[Load]) {
         for (known, load) in self.loads.iter_mut().zip(loads).skip(self.silent) {
             *known = Some(*load);
@@ -251,7 +218,7 @@ impl Router {
         let engine = self.choose(now, request, &reusable, prompt.len());
         let (predicted, _) = reusable[engine];
         let to_compute = (prompt.len() as u64).saturating_sub(u64::from(predicted));
-        self.count(now, request, engine, to_compute);
+        self.count_in_flight(now, request, engine, to_compute);
         self.record(now, engine, held[engine], keys);
         Chosen {
             engine,
@@ -262,10 +229,10 @@ impl Router {
 
     /// Reusable tokens, and the share of the prompt that they are, by engine. An engine
     /// computes at least the last token.
-    fn confirmed(&self, held: &[Held], prompt_tokens: usize) -> Vec<(u32, f64)> {
+    fn confirmed(&self, held: &[CachedBlocks], prompt_tokens: usize) -> Vec<(u32, f64)> {
         let prompt = u32::try_from(prompt_tokens).unwrap_or(u32::MAX);
         let usable = prompt.saturating_sub(1) / self.block_size;
-        let of = |held: &Held| {
+        let of = |held: &CachedBlocks| {
             let blocks = held.confirmed.max(held.speculative).min(usable);
             let tokens = blocks * self.block_size;
             (tokens, f64::from(tokens) / f64::from(prompt.max(1)))
@@ -320,8 +287,8 @@ impl Router {
     fn weighted(&mut self, reusable: &[(u32, f64)]) -> usize {
         let load = |engine: &usize| self.loads[*engine].unwrap_or_default();
         let engines = || self.present.iter();
-        let prefix = relative(engines().map(|engine| f64::from(reusable[*engine].0)));
-        let queue = relative(engines().map(|engine| -f64::from(load(engine).waiting)));
+        let prefix = normalize(engines().map(|engine| f64::from(reusable[*engine].0)));
+        let queue = normalize(engines().map(|engine| -f64::from(load(engine).waiting)));
         let free = engines().map(|engine| 1.0 - load(engine).kv_usage);
         let parts = prefix.iter().zip(&queue).zip(free);
         let scores: Vec<_> = parts.map(|((p, q), free)| 2.0 * p + q + free).collect();
@@ -330,7 +297,7 @@ impl Router {
         best[self.random.random_range(0..best.len())]
     }
 
-    fn count(&mut self, now: Duration, request: usize, engine: usize, to_compute: u64) {
+    fn count_in_flight(&mut self, now: Duration, request: usize, engine: usize, to_compute: u64) {
         let sent = &mut self.picker_of(request).sent[engine];
         if sent.to_compute == 0 {
             sent.computes_since = now;
@@ -339,7 +306,7 @@ impl Router {
         sent.to_compute += to_compute;
     }
 
-    fn record(&mut self, now: Duration, engine: usize, held: Held, keys: Vec<BlockKey>) {
+    fn record(&mut self, now: Duration, engine: usize, held: CachedBlocks, keys: Vec<BlockKey>) {
         let (kind, expires, capacity) = match self.strategy {
             Strategy::Estimated => (RouteKind::Estimated, None, ESTIMATED_CAPACITY),
             Strategy::Precise | Strategy::Weighted => {
@@ -357,7 +324,7 @@ impl Router {
     }
 }
 
-impl Sent {
+impl Outstanding {
     fn in_flight(&self, now: Duration) -> InFlight {
         InFlight {
             requests: self.requests,
@@ -368,8 +335,8 @@ impl Sent {
     }
 }
 
-/// 0 for the least and 1 for the most; 1 for all if they are equal.
-fn relative(values: impl Iterator<Item = f64>) -> Vec<f64> {
+/// Scales values to the range from 0 to 1; 1 for all if they are equal.
+fn normalize(values: impl Iterator<Item = f64>) -> Vec<f64> {
     let values: Vec<_> = values.collect();
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -383,10 +350,10 @@ fn relative(values: impl Iterator<Item = f64>) -> Vec<f64> {
 
 /// As [`Router::confirmed`]. Nothing counts unless an engine has more than half of the
 /// prompt's blocks.
-fn estimated(held: &[Held], blocks: usize, prompt_tokens: usize) -> Vec<(u32, f64)> {
-    let share = |held: &Held| f64::from(held.estimated) / blocks.max(1) as f64;
+fn estimated(held: &[CachedBlocks], blocks: usize, prompt_tokens: usize) -> Vec<(u32, f64)> {
+    let share = |held: &CachedBlocks| f64::from(held.estimated) / blocks.max(1) as f64;
     let best = held.iter().map(share).fold(0.0, f64::max);
-    let of = |held: &Held| {
+    let of = |held: &CachedBlocks| {
         let share = if best > THRESHOLD { share(held) } else { 0.0 };
         // Within the prompt's tokens, so within 32 bits.
         ((share * prompt_tokens as f64) as u32, share)

@@ -10,16 +10,15 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use router_picker::{DecodeSpeed, Load};
 
-use crate::fleet::figures::{Gathered, StageFigures, Totals};
-use crate::fleet::options::FleetOptions;
-use crate::fleet::queue::{Happening, Queue, Request, Way};
+use crate::fleet::figures::{StageFigures, StageSamples, Totals};
+use crate::fleet::options::{ADMISSION, CLIENT_LATENCY, FleetOptions, TRANSFER};
+use crate::fleet::queue::{ClientLatency, Event, Queue, Request};
 use crate::fleet::router::{Router, Strategy};
 use crate::fleet::workload::{Stage, arrivals};
 
-/// Until it is asked again whether an engine has answered everything.
+/// The interval at which a returning engine is checked for having drained.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
 
-/// What a run gives.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetOutcome {
     /// Each measured stage.
@@ -35,20 +34,20 @@ pub struct Fleet<'a> {
     engines: Vec<Engine>,
     /// The step that each engine is in.
     steps: Vec<Option<StepOutcome>>,
-    /// What each engine's metrics say: as of its last finished step.
+    /// Each engine's metrics, as of its last finished step.
     loads: Vec<Load>,
     router: Router,
-    way: Way,
+    latency: ClientLatency,
     arrivals: SmallRng,
-    ways: SmallRng,
-    order: Vec<u32>,
-    /// Of the running stage.
+    latency_random: SmallRng,
+    user_order: Vec<u32>,
+    /// The requests of the running stage.
     requests: Vec<Request>,
     /// The number of the stage's first request.
     base: u64,
     open: usize,
     in_flight: usize,
-    gathered: Gathered,
+    samples: StageSamples,
     totals: Totals,
 }
 
@@ -64,13 +63,13 @@ impl<'a> Fleet<'a> {
         let count = engines.len();
         let router = Router::new(strategy, options);
         let mut queue = Queue::default();
-        queue.at(Duration::ZERO, Happening::Scrape);
+        queue.at(Duration::ZERO, Event::Scrape);
         let absences = options.absences.iter();
         for absence in absences.filter(|_| strategy != Strategy::Bound) {
             let engine = absence.engine;
-            queue.at(absence.from, Happening::Leaves { engine });
+            queue.at(absence.from, Event::Leaves { engine });
             if let Some(until) = absence.until {
-                queue.at(until, Happening::Returns { engine });
+                queue.at(until, Event::Returns { engine });
             }
         }
         Ok(Self {
@@ -80,15 +79,15 @@ impl<'a> Fleet<'a> {
             steps: vec![None; count],
             loads: vec![Load::default(); count],
             router,
-            way: Way::new(options.calibration.way),
+            latency: ClientLatency::new(CLIENT_LATENCY),
             arrivals: SmallRng::seed_from_u64(options.seed ^ 2),
-            ways: SmallRng::seed_from_u64(options.seed ^ 3),
-            order: options.workload.order(options.seed ^ 4),
+            latency_random: SmallRng::seed_from_u64(options.seed ^ 3),
+            user_order: options.workload.order(options.seed ^ 4),
             requests: Vec::new(),
             base: 0,
             open: 0,
             in_flight: 0,
-            gathered: Gathered::default(),
+            samples: StageSamples::default(),
             totals: Totals::default(),
             options,
         })
@@ -116,16 +115,14 @@ impl<'a> Fleet<'a> {
     fn stage(&mut self, stage: Stage) -> Result<StageFigures> {
         self.begin(stage);
         while self.open > 0 {
-            let (now, happening) = self
-                .queue
-                .next()
-                .expect("open requests have something ahead");
+            let next = self.queue.next();
+            let (now, event) = next.expect("open requests have something ahead");
             self.now = now;
-            self.happens(happening)?;
+            self.handle(event)?;
         }
-        let gathered = std::mem::take(&mut self.gathered);
-        let figures = gathered.figures(stage.rate, &self.requests);
-        self.count();
+        let samples = std::mem::take(&mut self.samples);
+        let figures = samples.figures(stage.rate, &self.requests);
+        self.add_to_totals();
         Ok(figures)
     }
 
@@ -134,7 +131,7 @@ impl<'a> Fleet<'a> {
         let begin = self.now + workload.pause;
         let moments = arrivals(stage, &mut self.arrivals);
         let turns = workload.turns as usize;
-        let users = self.order.iter().copied().cycle();
+        let users = self.user_order.iter().copied().cycle();
         self.base += self.requests.len() as u64;
         self.requests = users
             .zip(&moments)
@@ -153,31 +150,31 @@ impl<'a> Fleet<'a> {
     }
 
     fn send(&mut self, request: usize) {
-        let at = self.requests[request].sent + self.way.draw(&mut self.ways);
-        self.queue.at(at, Happening::Arrives { request });
+        let at = self.requests[request].sent + self.latency.draw(&mut self.latency_random);
+        self.queue.at(at, Event::Arrives { request });
     }
 
-    fn happens(&mut self, happening: Happening) -> Result<()> {
-        match happening {
-            Happening::Arrives { request } => self.arrives(request),
-            Happening::Admitted { request } => self.admitted(request)?,
-            Happening::StepEnds { engine } => self.step_ends(engine),
-            Happening::Published { engine, events } => {
+    fn handle(&mut self, event: Event) -> Result<()> {
+        match event {
+            Event::Arrives { request } => self.arrives(request),
+            Event::Admitted { request } => self.admitted(request)?,
+            Event::StepEnds { engine } => self.step_ends(engine),
+            Event::Published { engine, events } => {
                 self.router.caches.published(engine, self.now, &events);
             }
-            Happening::Scrape => self.scraped(),
-            Happening::Leaves { engine } => self.router.set_present(engine, false),
-            Happening::Returns { engine } => self.returns(engine),
+            Event::Scrape => self.scraped(),
+            Event::Leaves { engine } => self.router.set_present(engine, false),
+            Event::Returns { engine } => self.returns(engine),
         }
         Ok(())
     }
 
-    /// The gateway's limit is behind the router: it decides, then is turned away.
+    /// The gateway applies its limit after the router has decided.
     fn arrives(&mut self, number: usize) {
         let prompt = self.prompt(number);
         let began = Instant::now();
         let chosen = self.router.route_prompt(self.now, number, &prompt);
-        self.gathered.decision(began.elapsed());
+        self.samples.decision(began.elapsed());
         let limit = self.options.in_flight_limit;
         if limit.is_some_and(|limit| self.in_flight >= limit) {
             self.router
@@ -189,12 +186,11 @@ impl<'a> Fleet<'a> {
         self.in_flight += 1;
         let request = &mut self.requests[number];
         request.engine = chosen.engine;
-        request.prompt_tokens = u32::try_from(prompt.len()).unwrap_or(u32::MAX);
+        request.prompt_tokens = saturating_u32(prompt.len());
         request.predicted = chosen.predicted;
         request.to_compute = chosen.to_compute;
-        let admission = self.options.calibration.admission_per_token * prompt.len() as f64;
-        let admission = Duration::from_secs_f64(admission);
-        let admitted = Happening::Admitted { request: number };
+        let admission = Duration::from_secs_f64(ADMISSION * prompt.len() as f64);
+        let admitted = Event::Admitted { request: number };
         self.queue.at(self.now + admission, admitted);
     }
 
@@ -221,7 +217,7 @@ impl<'a> Fleet<'a> {
             },
         };
         self.engines[engine].submit(self.now, submission)?;
-        if self.router.strategy() == Strategy::Bound {
+        if self.router.strategy == Strategy::Bound {
             self.answer_alone(engine);
         } else {
             self.step(engine);
@@ -263,12 +259,12 @@ impl<'a> Fleet<'a> {
         };
         // vLLM 0.10 publishes a step's events when the step is scheduled.
         let events = std::mem::take(&mut outcome.events);
-        if self.router.reads_events() && !events.is_empty() {
+        if self.router.strategy.is_precise() && !events.is_empty() {
             let at = self.now + self.options.event_delay;
-            self.queue.at(at, Happening::Published { engine, events });
+            self.queue.at(at, Event::Published { engine, events });
         }
         let end = self.now + outcome.duration;
-        self.queue.at(end, Happening::StepEnds { engine });
+        self.queue.at(end, Event::StepEnds { engine });
         self.steps[engine] = Some(outcome);
     }
 
@@ -277,7 +273,7 @@ impl<'a> Fleet<'a> {
         let later = outcome.tokens.iter().filter(|token| token.first.is_none());
         let tokens = later.count() as f64;
         let seconds = tokens * outcome.duration.as_secs_f64();
-        let running = count(outcome.load.running);
+        let running = saturating_u32(outcome.load.running);
         let decoding = self.loads[engine].decoding;
         let decoding = decoding.after(tokens, seconds, running);
         self.loads[engine] = self.load(&outcome.load, decoding);
@@ -295,12 +291,12 @@ impl<'a> Fleet<'a> {
         let request = &mut self.requests[number];
         if let Some(first) = token.first {
             request.first = Some(self.now);
-            request.cached = u32::try_from(first.cached_tokens).unwrap_or(u32::MAX);
+            request.cached = saturating_u32(first.cached_tokens);
             let to_compute = request.to_compute;
             self.router
                 .first_token(self.now, number, engine, to_compute);
         } else {
-            self.gathered.gap(self.now - request.last);
+            self.samples.gap(self.now - request.last);
         }
         request.last = self.now;
         request.generated += 1;
@@ -320,10 +316,9 @@ impl<'a> Fleet<'a> {
         self.router.finished(number, engine);
         let chosen = self.router.route(self.now, number, &prompt);
         (request.engine, request.to_compute) = (chosen.engine, chosen.to_compute);
-        let transfer = self.options.calibration.transfer * prompt.len() as f64;
+        let transfer = TRANSFER * prompt.len() as f64;
         let admitted = self.now + Duration::from_secs_f64(transfer);
-        self.queue
-            .at(admitted, Happening::Admitted { request: number });
+        self.queue.at(admitted, Event::Admitted { request: number });
     }
 
     fn ended(&mut self, number: usize, engine: usize) {
@@ -338,12 +333,12 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// An engine that still works on something is asked again.
+    /// Puts an engine back into the pool, or tries again later if it has not drained.
     fn returns(&mut self, engine: usize) {
         if self.steps[engine].is_none() && self.engines[engine].reset_prefix_cache() {
             self.router.set_present(engine, true);
         } else {
-            let again = Happening::Returns { engine };
+            let again = Event::Returns { engine };
             self.queue.at(self.now + DRAIN_POLL, again);
         }
     }
@@ -351,24 +346,24 @@ impl<'a> Fleet<'a> {
     fn scraped(&mut self) {
         self.router.scraped(self.now, &self.loads);
         for load in &self.loads {
-            self.gathered.load(load.waiting);
+            self.samples.load(load.waiting);
         }
         let next = self.now + self.options.scrape;
-        self.queue.at(next, Happening::Scrape);
+        self.queue.at(next, Event::Scrape);
     }
 
-    /// As an engine's metrics say it.
+    /// An engine's load as its metrics report it.
     fn load(&self, of: &loadtest_engines::sim::engine::Load, decoding: DecodeSpeed) -> Load {
         Load {
-            waiting: count(of.waiting),
-            running: count(of.running),
+            waiting: saturating_u32(of.waiting),
+            running: saturating_u32(of.running),
             kv_usage: of.kv_usage,
             decoding,
             reply_tokens: f64::from(self.options.workload.reply_tokens),
         }
     }
 
-    fn count(&mut self) {
+    fn add_to_totals(&mut self) {
         let totals = &mut self.totals;
         for request in &self.requests {
             totals.requests += 1;
@@ -391,6 +386,6 @@ fn whole_fleet(options: &FleetOptions) -> EngineConfig {
     }
 }
 
-fn count(number: usize) -> u32 {
+fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }

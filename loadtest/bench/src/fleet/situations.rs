@@ -1,6 +1,6 @@
-//! Situations that fleets know, each with ours and simpler strategies.
+//! Typical situations of a fleet, each run with `precise` and with simpler strategies.
 //!
-//! Ours must not be worse than the best simpler one by more than the seeds differ.
+//! `precise` must not be worse than the best simpler strategy by more than the seeds differ.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ const COLUMNS: &[&str] = &[
     "hits %",
 ];
 
-/// Ours, the simpler ones, and what they are seen beside.
+/// `precise`, the simpler strategies, and two for reference.
 const STRATEGIES: [Strategy; 6] = [
     Strategy::Precise,
     Strategy::LoadOnly,
@@ -63,7 +63,7 @@ const SITUATIONS: [Situation; 30] = [
     ("short prompts", |fleet| {
         fleet.workload.context_tokens = 192;
         fleet.workload.question_tokens = 128;
-        fleet.workload.stages = vec![stage(100, 20)];
+        fleet.workload.stages = vec![Stage::new(100, 20)];
     }),
     ("short replies", |fleet| fleet.workload.reply_tokens = 20),
     ("long replies", |fleet| fleet.workload.reply_tokens = 1_000),
@@ -71,29 +71,31 @@ const SITUATIONS: [Situation; 30] = [
     ("conversations", |fleet| {
         fleet.workload.turns = 6;
         fleet.workload.question_tokens = 400;
-        fleet.workload.stages = vec![stage(5, 40)];
+        fleet.workload.stages = vec![Stage::new(5, 40)];
     }),
     ("agents up to 100,000 tokens", |fleet| {
         let workload = &mut fleet.workload;
         (workload.customers, workload.users) = (6, 3);
         (workload.context_tokens, workload.question_tokens) = (20_000, 4_000);
         workload.turns = 19;
-        workload.warm_up = stage(1, 1);
-        workload.stages = vec![stage(1, 16)];
+        workload.warm_up = Stage::new(1, 1);
+        workload.stages = vec![Stage::new(1, 16)];
     }),
     ("burst", |fleet| {
         fleet.workload.shared = 1.0;
         fleet.workload.question_tokens = 128;
-        fleet.workload.stages = vec![stage(300, 1)];
+        fleet.workload.stages = vec![Stage::new(300, 1)];
     }),
-    ("cold start", |fleet| fleet.workload.warm_up = stage(1, 1)),
+    ("cold start", |fleet| {
+        fleet.workload.warm_up = Stage::new(1, 1)
+    }),
     ("one slow engine", |fleet| {
         fleet.slow_engines = 1;
-        fleet.workload.stages = vec![stage(15, 40)];
+        fleet.workload.stages = vec![Stage::new(15, 40)];
     }),
     ("two kinds of engines", |fleet| {
         fleet.slow_engines = 4;
-        fleet.workload.stages = vec![stage(15, 40)];
+        fleet.workload.stages = vec![Stage::new(15, 40)];
     }),
     ("two engines added", |fleet| {
         away(fleet, &[0, 1], 0, Some(40))
@@ -132,42 +134,10 @@ const SITUATIONS: [Situation; 30] = [
     (LARGEST, |fleet| many(fleet, 1_000)),
 ];
 
-/// A figure of a run; `higher` is better, or lower.
-struct Figure {
-    name: &'static str,
-    of: fn(&Summary) -> f64,
-    higher: bool,
-}
-
-const THROUGHPUT: Figure = Figure {
-    name: "output tok/s",
-    of: |summary| summary.output_tokens_per_second,
-    higher: true,
-};
-const TTFT: [Figure; 2] = [
-    Figure {
-        name: "mean TTFT",
-        of: |summary| summary.ttft_mean,
-        higher: false,
-    },
-    Figure {
-        name: "P90 TTFT",
-        of: |summary| summary.ttft_p90,
-        higher: false,
-    },
-];
-const ITL: Figure = Figure {
-    name: "ITL",
-    of: |summary| summary.itl_mean,
-    higher: false,
-};
+type Figure = fn(&Summary) -> f64;
 
 /// Times between tokens are compared with those of strategies that generate about as many.
 const SAME_THROUGHPUT: f64 = 0.05;
-
-fn stage(rate: u32, seconds: u32) -> Stage {
-    Stage { rate, seconds }
-}
 
 /// Chats of customers with contexts of their own, each question new.
 fn usual(seed: u64) -> FleetOptions {
@@ -176,8 +146,8 @@ fn usual(seed: u64) -> FleetOptions {
         workload: Workload {
             new_questions: true,
             reply_tokens: 225,
-            warm_up: stage(10, 15),
-            stages: vec![stage(5, 20), stage(15, 20), stage(25, 20)],
+            warm_up: Stage::new(10, 15),
+            stages: vec![Stage::new(5, 20), Stage::new(15, 20), Stage::new(25, 20)],
             ..Workload::published()
         },
         ..FleetOptions::default()
@@ -189,13 +159,13 @@ fn long_new_prompts(fleet: &mut FleetOptions) {
     fleet.workload.context_tokens = 0;
     fleet.workload.question_tokens = 5_000;
     fleet.workload.reply_tokens = 500;
-    fleet.workload.stages = vec![stage(8, 30)];
+    fleet.workload.stages = vec![Stage::new(8, 30)];
 }
 
-/// Engines are out of the pool for these seconds since the begin; the measured stages begin
-/// after some 30 s.
+/// Takes engines out of the pool. Times are seconds since the start of the run; the measured stages
+/// begin after about 30 s.
 fn away(fleet: &mut FleetOptions, engines: &[usize], from: u64, until: Option<u64>) {
-    fleet.workload.stages = vec![stage(15, 40)];
+    fleet.workload.stages = vec![Stage::new(15, 40)];
     let absence = |engine: &usize| Absence {
         engine: *engine,
         from: Duration::from_secs(from),
@@ -204,14 +174,14 @@ fn away(fleet: &mut FleetOptions, engines: &[usize], from: u64, until: Option<u6
     fleet.absences = engines.iter().map(absence).collect();
 }
 
-/// As many customers and requests for each engine as usual.
+/// Scales the fleet, with the usual number of customers and requests per engine.
 fn many(fleet: &mut FleetOptions, engines: u32) {
     fleet.engines = engines as usize;
     fleet.kv_tokens = 100_000;
     fleet.in_flight_limit = None;
     fleet.workload.customers = engines * 150 / 8;
-    fleet.workload.warm_up = stage(engines * 5 / 4, 15);
-    fleet.workload.stages = vec![stage(engines * 5 / 2, 10)];
+    fleet.workload.warm_up = Stage::new(engines * 5 / 4, 15);
+    fleet.workload.stages = vec![Stage::new(engines * 5 / 2, 10)];
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
@@ -225,11 +195,8 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
             true => &args.seed[..1],
             false => &args.seed[..],
         };
-        let jobs = STRATEGIES.iter().flat_map(|strategy| {
-            let seeds = seeds.iter();
-            seeds.map(move |seed| (*strategy, *seed))
-        });
-        let jobs: Vec<_> = jobs.collect();
+        let jobs = STRATEGIES.map(|strategy| seeds.iter().map(move |seed| (strategy, *seed)));
+        let jobs: Vec<_> = jobs.into_iter().flatten().collect();
         let run = |(strategy, seed): &(Strategy, u64)| {
             let mut options = usual(*seed);
             change(&mut options);
@@ -247,10 +214,10 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 }
 
 fn row(situation: &str, strategy: Strategy, seeds: &[Summary]) -> [String; 7] {
-    let mean = |of: fn(&Summary) -> f64| mean_and_spread(seeds, of).0;
+    let mean = |of: Figure| mean_and_spread(seeds, of).0;
     [
         situation.to_owned(),
-        strategy.name().to_owned(),
+        strategy.to_string(),
         format!("{:.0}", mean(|of| of.output_tokens_per_second)),
         format!("{:.3}", mean(|of| of.ttft_mean)),
         format!("{:.3}", mean(|of| of.ttft_p90)),
@@ -259,51 +226,33 @@ fn row(situation: &str, strategy: Strategy, seeds: &[Summary]) -> [String; 7] {
     ]
 }
 
-/// Compares ours with the best of the simpler ones, figure by figure.
+/// Compares `precise` with the best of the simpler strategies, figure by figure.
 fn judge(report: &mut Report, situation: &str, ours: &[Summary], simpler: &[&[Summary]]) {
-    let throughput = |seeds: &[Summary]| mean_and_spread(seeds, THROUGHPUT.of).0;
-    let is_alike =
-        |seeds: &&[Summary]| (throughput(seeds) / throughput(ours) - 1.0).abs() <= SAME_THROUGHPUT;
-    let alike: Vec<_> = simpler
-        .iter()
-        .copied()
-        .filter(|seeds| is_alike(seeds))
-        .collect();
-    for figure in TTFT.iter().chain([&THROUGHPUT]) {
-        compare(report, situation, figure, ours, simpler);
+    let throughput = |seeds: &[Summary]| mean_and_spread(seeds, |of| of.output_tokens_per_second).0;
+    let mut alike = simpler.to_vec();
+    alike.retain(|seeds| (throughput(seeds) / throughput(ours) - 1.0).abs() <= SAME_THROUGHPUT);
+    // Throughput is negated, so that lower is better for every figure.
+    let figures: [(&str, Figure, &[&[Summary]]); 4] = [
+        ("mean TTFT", |of| of.ttft_mean, simpler),
+        ("P90 TTFT", |of| of.ttft_p90, simpler),
+        ("output tok/s", |of| -of.output_tokens_per_second, simpler),
+        ("ITL", |of| of.itl_mean, alike.as_slice()),
+    ];
+    for (name, figure, others) in figures {
+        let (mean, spread) = mean_and_spread(ours, figure);
+        let others = others.iter().map(|seeds| mean_and_spread(seeds, figure));
+        let Some((best, best_spread)) = others.min_by(|a, b| a.0.total_cmp(&b.0)) else {
+            continue;
+        };
+        report.check(mean <= best + spread.max(best_spread), || {
+            let (mean, best) = (mean.abs(), best.abs());
+            format!("{situation}: {name} is {mean:.3}, with a simpler strategy {best:.3}")
+        });
     }
-    compare(report, situation, &ITL, ours, &alike);
 }
 
-fn compare(
-    report: &mut Report,
-    situation: &str,
-    figure: &Figure,
-    ours: &[Summary],
-    others: &[&[Summary]],
-) {
-    let sign = if figure.higher { -1.0 } else { 1.0 };
-    let signed = |seeds: &[Summary]| {
-        let (mean, spread) = mean_and_spread(seeds, figure.of);
-        (sign * mean, spread)
-    };
-    let ours = signed(ours);
-    let others = others.iter().map(|seeds| signed(seeds));
-    let Some(best) = others.min_by(|a, b| a.0.total_cmp(&b.0)) else {
-        return;
-    };
-    report.check(ours.0 <= best.0 + ours.1.max(best.1), || {
-        format!(
-            "{situation}: {} is {:.3}, with a simpler strategy {:.3}",
-            figure.name,
-            sign * ours.0,
-            sign * best.0
-        )
-    });
-}
-
-/// Over seeds; the spread is half the way from the lowest to the highest.
-fn mean_and_spread(seeds: &[Summary], of: fn(&Summary) -> f64) -> (f64, f64) {
+/// The spread is half the range of the seeds' values.
+fn mean_and_spread(seeds: &[Summary], of: Figure) -> (f64, f64) {
     let values = || seeds.iter().map(of);
     let mean = values().sum::<f64>() / seeds.len().max(1) as f64;
     let lowest = values().fold(f64::INFINITY, f64::min);

@@ -1,4 +1,4 @@
-//! Who asks what, and when.
+//! The simulated users, their prompts and their arrival times.
 //!
 //! As the published load generator does it: every stage sends `rate x seconds`
 //! requests and ends when the last of them has ended; each stage goes through the
@@ -15,12 +15,11 @@ use rand::{Rng as _, SeedableRng as _};
 /// Token ids are below this: Qwen3's text tokens.
 const VOCABULARY: u64 = 151_643;
 
-/// One step of the ladder.
+/// A period with a constant request rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stage {
     /// Requests per second.
     pub rate: u32,
-    /// For so long.
     pub seconds: u32,
 }
 
@@ -33,32 +32,31 @@ impl FromStr for Stage {
             number.filter(|number| (1..=1_000_000).contains(number))
         };
         let parts = text.split_once('x');
-        let stage = parts.and_then(|(rate, seconds)| {
-            Some(Self {
-                rate: number(rate)?,
-                seconds: number(seconds)?,
-            })
-        });
+        let stage =
+            parts.and_then(|(rate, seconds)| Some(Self::new(number(rate)?, number(seconds)?)));
         stage.ok_or_else(|| "give RATExSECONDS, both from 1 to 1000000: 20x38, say".to_owned())
     }
 }
 
 impl Stage {
-    /// Requests that it sends.
+    pub fn new(rate: u32, seconds: u32) -> Self {
+        Self { rate, seconds }
+    }
+
     pub fn requests(self) -> usize {
         self.rate as usize * self.seconds as usize
     }
 }
 
-/// A reply is at most so many times as long as the mean.
+/// The longest reply, as a multiple of the mean.
 const LONGEST_REPLY: u32 = 6;
 
 /// The load: conversations, each of one or more requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
-    /// Each with a context of its own.
+    /// Each customer has a context of its own.
     pub customers: u32,
-    /// Of each customer, with a question of their own.
+    /// Users per customer, each with a question of their own.
     pub users: u32,
     /// Tokens of a customer's context.
     pub context_tokens: u32,
@@ -72,9 +70,9 @@ pub struct Workload {
     pub turns: u32,
     /// From the end of a reply to the next request of its conversation.
     pub think: Duration,
-    /// Each customer's requests name one of so many adapters; 0: none.
+    /// Each customer's requests name one of this many adapters; 0: none.
     pub adapters: u32,
-    /// On average.
+    /// The mean length of a reply.
     pub reply_tokens: u32,
     /// Replies are of all lengths, most of them short; else all are equally long.
     pub mixed_replies: bool,
@@ -82,10 +80,9 @@ pub struct Workload {
     pub warm_up: Stage,
     /// Measured.
     pub stages: Vec<Stage>,
-    /// Pause between stages.
     pub pause: Duration,
-    /// Each request waits for the end of the one before it, and thinks: for comparing
-    /// predictions with caches. Rates do not count then.
+    /// Each request waits for the end of the previous one and for `think`, and rates are ignored.
+    /// This makes predictions comparable with caches.
     pub one_by_one: bool,
 }
 
@@ -122,10 +119,7 @@ impl Workload {
             adapters: 0,
             reply_tokens: 1_000,
             mixed_replies: false,
-            warm_up: Stage {
-                rate: 15,
-                seconds: 50,
-            },
+            warm_up: Stage::new(15, 50),
             stages: STAGES
                 .map(|(rate, seconds)| Stage { rate, seconds })
                 .to_vec(),
@@ -157,7 +151,7 @@ impl Workload {
         const SHARED: u64 = 1 << 27;
         const NEW: u64 = 1 << 28;
         let first = request - request % u64::from(self.turns);
-        let context = if share(first | 1 << 63) < self.shared {
+        let context = if uniform(first | 1 << 63) < self.shared {
             SHARED
         } else {
             u64::from(user / self.users)
@@ -178,7 +172,7 @@ impl Workload {
     /// What is generated for the request of this number: like no other reply.
     pub(crate) fn reply(&self, request: u64) -> Vec<u32> {
         let tokens = match self.mixed_replies {
-            true => self.reply_length(share(request | 1 << 61)),
+            true => self.reply_length(uniform(request | 1 << 61)),
             false => self.reply_tokens,
         };
         let number = (1 << 62) | request << 20;
@@ -198,28 +192,28 @@ fn text(number: u64, tokens: u32) -> impl Iterator<Item = u32> {
     (0..u64::from(tokens)).map(move |at| token(number << 32 | at))
 }
 
-/// Below 1, the same for the same number.
-fn share(number: u64) -> f64 {
+/// A pseudo-random value from 0 to below 1 that depends only on `number`.
+fn uniform(number: u64) -> f64 {
     f64::from(token(number)) / VOCABULARY as f64
 }
 
-/// Moments of a stage's requests, from its begin on.
+/// The arrival times of a stage's requests, since its start.
 pub(crate) fn arrivals(stage: Stage, random: &mut SmallRng) -> Vec<Duration> {
     let wanted = stage.requests();
-    let mut moments = Vec::with_capacity(wanted);
+    let mut times = Vec::with_capacity(wanted);
     let mut second = 0.0;
-    while moments.len() < wanted {
+    while times.len() < wanted {
         let count = poisson(f64::from(stage.rate), random);
         let gaps: Vec<f64> = (0..count).map(|_| exponential(random)).collect();
         let all: f64 = gaps.iter().sum();
         let mut at = 0.0;
-        for gap in gaps.into_iter().take(wanted - moments.len()) {
+        for gap in gaps.into_iter().take(wanted - times.len()) {
             at += gap / all;
-            moments.push(Duration::from_secs_f64(second + at));
+            times.push(Duration::from_secs_f64(second + at));
         }
         second += 1.0;
     }
-    moments
+    times
 }
 
 /// Counts events of rate 1 within `mean`.
@@ -256,10 +250,10 @@ mod tests {
             rate: 40,
             seconds: 100,
         };
-        let moments = arrivals(stage, &mut SmallRng::seed_from_u64(1));
-        assert_eq!(moments.len(), 4_000);
-        assert!(moments.is_sorted());
-        let last = moments[3_999].as_secs_f64();
+        let times = arrivals(stage, &mut SmallRng::seed_from_u64(1));
+        assert_eq!(times.len(), 4_000);
+        assert!(times.is_sorted());
+        let last = times[3_999].as_secs_f64();
         assert!((95.0..105.0).contains(&last), "{last}");
     }
 
