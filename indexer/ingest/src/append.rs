@@ -9,7 +9,8 @@ use proto_model::Batch;
 use crate::metrics::IngestMetrics;
 use crate::settings::BatchingSettings;
 
-/// Estimated bytes of one batch, which one message may exceed. Stores take several times as many.
+/// Estimated bytes of one batch, which a single message may exceed. Stores accept several times as
+/// much.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// What one batch may hold.
@@ -27,7 +28,7 @@ impl BatchLimits {
         }
     }
 
-    /// After the store found a batch too large.
+    /// Called when the store has refused a batch as too large.
     pub(crate) fn halve(&mut self) {
         self.messages = (self.messages / 2).max(1);
         self.bytes = (self.bytes / 2).max(1);
@@ -39,7 +40,7 @@ impl BatchLimits {
 pub(crate) struct StoreHealth {
     /// The store refuses everything: nothing more is appended.
     pub(crate) closed: AtomicBool,
-    /// The store does not take the present batch yet.
+    /// A batch is being retried.
     pub(crate) retrying: AtomicBool,
 }
 

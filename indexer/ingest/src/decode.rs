@@ -9,10 +9,10 @@
 //! Nothing that a socket delivers can panic here, and [`Limits`] bounds memory whatever lengths
 //! a message declares. Errors name the field, what was found and what to do.
 //!
-//! The MessagePack reader is our own because ingest is bound by it. Per block event, `rmp-serde`
-//! takes 206 to 457 ns and up to 1.5 allocations to fill plain structs without any check. This one
-//! takes 123 to 403 ns and 0.05 allocations with all checks, the blocks hashed included (one thread,
-//! vLLM's prefill and decode messages, as arrays and as maps).
+//! The MessagePack reader is our own because decoding limits the ingest rate. Per block event,
+//! `rmp-serde` takes 206 to 457 ns and up to 1.5 allocations to fill plain structs without any
+//! check. This reader takes 123 to 403 ns and 0.05 allocations, including all checks and the
+//! hashing of blocks (one thread, vLLM's prefill and decode messages, as arrays and as maps).
 
 mod batch;
 mod error;

@@ -1,8 +1,9 @@
 //! The one task that owns all publishers: queue in, batches out.
 //!
-//! A few appends are under way at a time, so that a message need not wait until the one before it
-//! is durable. A publisher is part of only one of them, and its further messages gather in its
-//! sequencer. When too much waits, nothing more is taken from the queue, and sockets are not read.
+//! Several appends are in flight at a time, so that a message need not wait until an earlier one is
+//! durable. A publisher is in at most one of them, and its further messages collect in its
+//! sequencer. When too many bytes are pending, the driver stops reading the queue, and connections
+//! stop reading their sockets.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,11 +27,10 @@ use crate::queue::{Inbound, yield_if_slice_used};
 use crate::replay::Replayed;
 use crate::settings::IngestSettings;
 
-/// Estimated bytes of messages that wait to be appended, from which on nothing is taken from the
-/// queue.
+/// The driver stops reading the queue at this many estimated bytes of pending messages.
 const PENDING_BYTES: usize = 32 << 20;
 
-/// Appends under way at a time, each with other publishers than the others.
+/// Most appends in flight. No publisher is in two of them.
 const APPENDS: usize = 4;
 
 /// What a [`Monitor`](crate::Monitor) asks.
@@ -39,7 +39,7 @@ pub(crate) enum MonitorRequest {
     Forget(Publisher),
 }
 
-/// The receiving ends.
+/// The channels that the driver reads.
 pub(crate) struct DriverInputs {
     pub(crate) inbound: mpsc::Receiver<Inbound>,
     pub(crate) replayed: mpsc::Receiver<Replayed>,
@@ -54,10 +54,10 @@ pub(crate) struct Driver {
     stop: CancellationToken,
     publishers: Publishers,
     limits: BatchLimits,
-    appends: FuturesUnordered<BoxFuture<'static, AppendEnd>>,
+    appends: FuturesUnordered<BoxFuture<'static, FinishedAppend>>,
 }
 
-struct AppendEnd {
+struct FinishedAppend {
     works: Vec<PublisherWork>,
     answer: Result<Appended, AppendError>,
     since: Instant,
@@ -128,7 +128,7 @@ impl Driver {
         self.appends.len() < APPENDS
     }
 
-    /// Starts an append if one more may be under way, and the batch is large or old enough.
+    /// Starts an append if [`APPENDS`] allows one more and the batch is large or old enough.
     fn append_if_due(&mut self) {
         if !self.may_append() || !self.publishers.has_ready() || self.closed() {
             return;
@@ -151,7 +151,7 @@ impl Driver {
             self.metrics.clone(),
         );
         let since = Instant::now();
-        // A task of its own, so that it goes on while messages are translated.
+        // A separate task makes progress while the driver translates messages.
         let answer = tokio::spawn(appending);
         self.appends.push(Box::pin(async move {
             let answer = answer.await.unwrap_or_else(|error| {
@@ -159,7 +159,7 @@ impl Driver {
                     reason: format!("append task ended: {error}"),
                 })
             });
-            AppendEnd {
+            FinishedAppend {
                 works,
                 answer,
                 since,
@@ -167,8 +167,8 @@ impl Driver {
         }));
     }
 
-    /// Hands outcomes back.
-    fn finish_append(&mut self, end: AppendEnd) {
+    /// Passes the outcome of each command to its publisher.
+    fn finish_append(&mut self, end: FinishedAppend) {
         let seconds = end.since.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
         match end.answer {

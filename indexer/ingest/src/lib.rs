@@ -1,7 +1,7 @@
 //! From engine sockets to appended batches.
 //!
-//! An ingestor keeps nothing that must survive it. `docs/events.md` is the user's page. A message
-//! passes these modules in this order:
+//! An ingestor has no persistent state. `docs/events.md` is the user's page. A message passes these
+//! modules in this order:
 //!
 //! ```text
 //!  receive     one task per connection: ZMTP (zmtp), who publishes (source)

@@ -15,10 +15,10 @@ pub(crate) struct PendingMessage {
     pub(crate) message: Message,
     pub(crate) spaces: Vec<Arc<KeySpace>>,
     pub(crate) model: Arc<str>,
-    /// Whether a replay brought it, so that the engine has just said it.
+    /// Whether the message came from a replay, and so from the running engine.
     pub(crate) replayed: bool,
-    /// Whether it is the first of a new connection, not number 0, and no replay can tell whether
-    /// it follows on what came before.
+    /// Whether the message is the first of a new connection, its sequence is not 0, and no replay
+    /// can confirm that it continues the earlier messages.
     pub(crate) unverified: bool,
     /// Whether it shows that another engine has the publisher's address now.
     pub(crate) other_engine: bool,
@@ -70,7 +70,7 @@ impl PendingMessage {
         spaces.any(|space| !matches!(space.extras, Extras::Published | Extras::Hidden))
     }
 
-    /// Gives up the content and keeps the sequence.
+    /// Discards the changes and keeps the sequence.
     pub(crate) fn make_unreadable(&mut self) {
         self.message.changes = vec![Change::Unreadable];
         self.spaces.clear();
@@ -119,7 +119,7 @@ pub(crate) fn events_command(
     (command, taken)
 }
 
-/// The state refuses a command with an index that no command can have.
+/// An overflow gives an invalid index, so that the state refuses the command.
 fn index(position: usize) -> u16 {
     u16::try_from(position).unwrap_or(u16::MAX)
 }

@@ -31,13 +31,14 @@ pub struct PublisherView {
     pub model: String,
     /// Open connections that deliver its messages.
     pub connections: usize,
-    /// Who names the endpoint on each of them: the other end, or (`None`) the configuration.
+    /// For each connection, the peer whose topic named the endpoint; `None` if the configuration
+    /// named it.
     pub named_by: Vec<Option<IpAddr>>,
     /// Time since its last live message; `None` before the first.
     pub silent_for: Option<Duration>,
     /// The newest live sequence.
     pub heard: Option<u64>,
-    /// Its position in the store, as the store last said it.
+    /// Its position, as the store last reported it.
     pub cursor: Option<Cursor>,
     /// Whether a replay is wanted or runs.
     pub replaying: bool,
@@ -51,7 +52,7 @@ pub struct PublisherView {
 }
 
 impl PublisherView {
-    /// Messages heard but not yet in the store.
+    /// Messages received but not yet in the store.
     #[must_use]
     pub fn lag(&self) -> u64 {
         let next = self.cursor.map_or(0, |cursor| cursor.next);
@@ -63,14 +64,14 @@ impl PublisherView {
 pub(crate) struct TrackedPublisher {
     pub(crate) sequencer: Sequencer,
     pub(crate) translator: Translator,
-    /// With who names the endpoint there.
+    /// Each with its [`Stream::named_by`].
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     /// The engine's replay socket.
     pub(crate) replay: Option<TcpAddress>,
     pub(crate) replay_task: Option<AbortHandle>,
-    /// Asks a replay socket that did not answer again.
+    /// The task that probes an unresponsive replay socket.
     pub(crate) replay_watch: Option<AbortHandle>,
     /// The newest live sequence, and when it came.
     pub(crate) heard: Option<(u64, Instant)>,
@@ -215,7 +216,7 @@ impl TrackedPublisher {
     }
 }
 
-/// Reports an IPv6 address in which nobody can tell the port.
+/// Reports an IPv6 address whose last group may be meant as a port.
 pub(crate) fn check_port(publisher: &Publisher, stream: &Stream, findings: &Findings) {
     let address = publisher.endpoint.address();
     let port = stream.named_by.and_then(|peer| unclear_port(address, peer));
@@ -228,7 +229,7 @@ pub(crate) fn check_port(publisher: &Publisher, stream: &Stream, findings: &Find
     findings.add(FindingKind::UnknownSource, &publisher.to_string(), describe);
 }
 
-/// The new engine may have other settings. What still holds is found again with its next event.
+/// The new engine may have other settings. Findings that still apply return with its next event.
 fn clear_findings_of_past_engine(subject: &str, context: &TranslateContext) {
     for kind in [
         FindingKind::Unreadable,

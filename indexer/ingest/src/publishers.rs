@@ -37,7 +37,7 @@ pub(crate) struct Publishers {
     connections: HashMap<ConnectionId, Vec<Arc<Publisher>>>,
     /// Publishers without a connection.
     disconnected: BTreeSet<Arc<Publisher>>,
-    /// Publishers with something to append, in the order of asking.
+    /// Publishers with something to append, first in, first out.
     ready: VecDeque<Arc<Publisher>>,
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
@@ -46,8 +46,8 @@ pub(crate) struct Publishers {
 }
 
 /// There is no room for one more publisher.
-struct Full {
-    /// Of the finding.
+struct PublisherLimit {
+    /// The subject of the finding.
     subject: String,
     limit: usize,
     whose: &'static str,
@@ -165,8 +165,8 @@ impl Publishers {
         });
     }
 
-    /// Takes work from those who asked first, up to the limits. At most one command per publisher,
-    /// so that every outcome is about the newest position.
+    /// Takes work from the `ready` publishers in order, up to the limits. A batch has at most one
+    /// command per publisher, so that every outcome is about the newest position.
     pub(crate) fn take_batch(&mut self, limits: BatchLimits) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
         let mut left = limits;
@@ -215,8 +215,12 @@ impl Publishers {
         self.update(&publisher, |known, _| known.sequencer.put_back(work));
     }
 
-    /// The stream's publisher, known from now on to come by this connection.
-    fn admit(&mut self, connection: ConnectionId, stream: &Stream) -> Result<Arc<Publisher>, Full> {
+    /// Returns the stream's publisher, adding it and attaching it to the connection if necessary.
+    fn admit(
+        &mut self,
+        connection: ConnectionId,
+        stream: &Stream,
+    ) -> Result<Arc<Publisher>, PublisherLimit> {
         let known = self.known.get_key_value(&stream.publisher);
         let same_model = known.is_some_and(|(_, known)| {
             let name = &*known.translator.model().name;
@@ -229,7 +233,7 @@ impl Publishers {
             let limit = self.settings.bounds.publishers_per_connection();
             let delivered = self.connections.get(&connection);
             if delivered.is_some_and(|delivered| delivered.len() >= limit) {
-                return Err(Full {
+                return Err(PublisherLimit {
                     subject: connection.peer.to_string(),
                     limit,
                     whose: " of one connection",
@@ -242,7 +246,7 @@ impl Publishers {
                 self.change_model(&known, &stream.model);
                 known
             }
-            None => self.add(stream).ok_or_else(|| Full {
+            None => self.add(stream).ok_or_else(|| PublisherLimit {
                 subject: INGESTOR.to_owned(),
                 limit: self.settings.bounds.publishers.get(),
                 whose: "",
@@ -313,8 +317,8 @@ impl Publishers {
     }
 
     /// Reports a full table once for all publishers, because peers choose their names.
-    fn refuse(&self, stream: &Stream, full: &Full) {
-        let Full { limit, whose, .. } = full;
+    fn refuse(&self, stream: &Stream, full: &PublisherLimit) {
+        let PublisherLimit { limit, whose, .. } = full;
         self.context.metrics.messages.add("refused", 1);
         let describe = || Description {
             seen: format!(
@@ -328,7 +332,8 @@ impl Publishers {
         findings.add(FindingKind::Refused, &full.subject, describe);
     }
 
-    /// Changes a publisher, then does what follows: sums, notes, a replay, the request for a batch.
+    /// Changes a publisher. Then updates the byte totals, reports the sequencer's notes, starts a
+    /// replay if one is needed, and queues the publisher for a batch.
     fn update<R>(
         &mut self,
         publisher: &Arc<Publisher>,

@@ -43,7 +43,7 @@ pub(crate) struct LiveMessage {
     pub(crate) permit: QueuePermit,
 }
 
-/// Room in the queue; given back when dropped.
+/// Capacity in the queue, released on drop.
 #[derive(Debug)]
 pub(crate) struct QueuePermit {
     _room: Room,
@@ -59,8 +59,8 @@ impl Drop for QueuePermit {
     }
 }
 
-/// The sending side. Waiting here is the back-pressure: a connection that waits is not read, and
-/// its peer's own limits apply.
+/// The sending side. It applies back-pressure: a connection that waits here does not read its
+/// socket, and then the peer's own limits apply.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
@@ -117,10 +117,10 @@ const TIME_SLICE: Duration = Duration::from_micros(200);
 
 /// Offers this thread's core to others if it has worked for a whole [`TIME_SLICE`].
 ///
-/// A thread that never waits keeps its core until the system's next tick, which is milliseconds. In
-/// a process that also answers, questions wait for that although they have a runtime of their own.
-/// With events as fast as they are taken, on two cores that were busy with other work too, the p99
-/// of `Score` is 5 to 10 ms, and 16 to 19 ms without this (`loadtest-bench score`).
+/// A thread that never blocks keeps its core until the next scheduler tick, which takes
+/// milliseconds. If the process also serves `Score`, calls wait that long although they have their
+/// own runtime. At the highest event rate, on two cores shared with other work, the p99 of `Score`
+/// is 5 to 10 ms, and 16 to 19 ms without yielding (`loadtest-bench score`).
 pub(crate) fn yield_if_slice_used() {
     thread_local! {
         static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };

@@ -46,14 +46,13 @@ pub(crate) struct ReceiveContext {
     pub(crate) findings: Findings,
     pub(crate) payloads: PayloadSettings,
     pub(crate) limits: MessageLimits,
-    /// For large messages that are being received.
+    /// The memory budget for large messages that are being received.
     pub(crate) receiving: Budget,
     pub(crate) stop: CancellationToken,
     pub(crate) connections: AtomicU64,
 }
 
-/// Accepts engines until the ingestor stops. Whatever a peer does ends its own connection and
-/// nothing else.
+/// Accepts engines until the ingestor stops. A misbehaving peer ends only its own connection.
 pub(crate) async fn accept_engines(
     context: Arc<ReceiveContext>,
     listener: TcpListener,
@@ -76,7 +75,7 @@ pub(crate) async fn accept_engines(
             context.metrics.connection_errors.add("too_many", 1);
             continue;
         };
-        // An IPv4 peer of an IPv6 socket has an IPv4 address too.
+        // An IPv6 socket reports IPv4 peers as mapped addresses.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let (context, source) = (Arc::clone(&context), Arc::clone(&source));
         tasks.spawn(async move {
@@ -95,7 +94,7 @@ pub(crate) async fn accept_engines(
     }
 }
 
-/// An address to connect to. A name may lead to many engines.
+/// An address to connect to. A name may resolve to many engines.
 #[derive(Debug)]
 pub(crate) struct DialTarget {
     pub(crate) address: TcpAddress,
@@ -106,15 +105,15 @@ pub(crate) struct DialTarget {
 /// The addresses of one engine, which may have one of each family.
 type EngineAddresses = Vec<SocketAddr>;
 
-/// Keeps connections to all engines at an address until the ingestor stops, and follows what its
-/// name leads to.
+/// Keeps connections to all engines at an address until the ingestor stops, and resolves the name
+/// again periodically.
 pub(crate) async fn dial_engines(
     context: Arc<ReceiveContext>,
     target: DialTarget,
     tasks: TaskTracker,
 ) {
     let (subject, target) = (target.address.to_string(), Arc::new(target));
-    let mut is_known = true;
+    let mut is_resolved = true;
     let (listing, _) = watch::channel(Vec::new());
     let mut dialled: HashMap<EngineAddresses, JoinHandle<()>> = HashMap::new();
     loop {
@@ -124,7 +123,7 @@ pub(crate) async fn dial_engines(
         };
         match found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(found) => {
-                if !std::mem::replace(&mut is_known, true) {
+                if !std::mem::replace(&mut is_resolved, true) {
                     context.findings.clear(FindingKind::NotConnected, &subject);
                 }
                 let is_one_engine = target.source.names_one_engine();
@@ -141,9 +140,9 @@ pub(crate) async fn dial_engines(
                     });
                 }
             }
-            // Engines that were found before are still connected to.
+            // Connections to the engines found earlier stay open.
             Err(error) => {
-                is_known = false;
+                is_resolved = false;
                 context.report_not_connected(&subject, &error);
             }
         }
@@ -154,7 +153,8 @@ pub(crate) async fn dial_engines(
     }
 }
 
-/// One engine for each address. Engines with addresses of both families have one of each.
+/// Groups addresses by engine. One IPv4 and one IPv6 address count as one dual-stack engine. With
+/// more, each address is an engine, and IPv4 is preferred.
 fn engines_at(mut found: Vec<SocketAddr>, is_one_engine: bool) -> Vec<EngineAddresses> {
     found.sort_unstable();
     found.dedup();
@@ -167,7 +167,7 @@ fn engines_at(mut found: Vec<SocketAddr>, is_one_engine: bool) -> Vec<EngineAddr
 }
 
 /// Keeps a connection to an engine until the ingestor stops. An engine that is no longer `listed`
-/// is given up when its connection ends: a name may leave out engines that run.
+/// is dropped only when its connection ends, because DNS may omit running engines.
 async fn dial_engine(
     context: Arc<ReceiveContext>,
     target: Arc<DialTarget>,
@@ -236,7 +236,7 @@ impl ReceiveContext {
         self.findings.add(kind, subject, describe);
     }
 
-    /// Shakes hands and subscribes.
+    /// Performs the ZMTP handshake and subscribes.
     async fn open(&self, stream: TcpStream, source: &Source) -> Result<ZmtpConnection, ZmtpError> {
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE)
@@ -279,7 +279,7 @@ impl ReceiveContext {
             tracing::info!(%peer, error, "connection ended");
         }
         self.metrics.connections.dec();
-        // What still holds is found again with the next message of another connection.
+        // Findings that still apply return with the next message on another connection.
         self.findings.forget(&peer.ip().to_string());
         let closed = Inbound::Closed { connection: id };
         self.queue.send(closed).await;

@@ -1,9 +1,9 @@
 //! The part of ZMTP 3.0 that an ingestor needs, with a limit on everything.
 //!
-//! An ingestor listens to whoever connects, so nothing that a peer sends may make it allocate
-//! without bound, block it, or end the process. The protocol is ZMTP 3.0 with the NULL mechanism
-//! over TCP (<https://rfc.zeromq.org/spec/23/>): a SUB that binds or connects, and a DEALER that
-//! asks for replays. `docs/ARCHITECTURE.md` says why it is ours.
+//! An ingestor accepts any peer, so no input may make it allocate without bound, block it, or end
+//! the process. The protocol is ZMTP 3.0 with the NULL mechanism over TCP
+//! (<https://rfc.zeromq.org/spec/23/>): a SUB that binds or connects, and a DEALER that asks for
+//! replays. `docs/ARCHITECTURE.md` says why no library is used.
 
 mod connection;
 mod frame;
@@ -20,7 +20,7 @@ pub(crate) use handshake::SocketType;
 #[cfg(test)]
 pub(crate) use handshake::opening;
 
-/// Why a connection was given up.
+/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ZmtpError {
     #[error("connection failed")]
@@ -73,14 +73,14 @@ impl ZmtpError {
     }
 }
 
-/// Bytes that several tasks share, handed out in KiB in the order of asking.
+/// A memory budget that several tasks share, granted in KiB, first come, first served.
 #[derive(Debug, Clone)]
 pub(crate) struct Budget {
     kib: Arc<Semaphore>,
     total: u32,
 }
 
-/// A part of a budget; given back when dropped.
+/// A reservation in a budget, released on drop.
 #[derive(Debug)]
 pub(crate) struct Room(OwnedSemaphorePermit);
 
@@ -93,15 +93,15 @@ impl Budget {
         }
     }
 
-    /// Room for `bytes` without waiting. Asking for more than the whole budget gets all of it, so
-    /// that everybody can be served.
+    /// Reserves `bytes` without waiting. A request larger than the budget takes the whole budget,
+    /// so that every request can succeed.
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Room> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).try_acquire_many_owned(kib);
         permit.ok().map(Room)
     }
 
-    /// Waits for room for `bytes`. Never `None`, because nobody closes a budget.
+    /// Waits until `bytes` can be reserved. Never `None`, because the semaphore is never closed.
     pub(crate) async fn take(&self, bytes: usize) -> Option<Room> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).acquire_many_owned(kib).await;
@@ -130,7 +130,7 @@ impl Budget {
     }
 }
 
-/// Bytes in whole KiB, at least one. A semaphore counts no further than this.
+/// Bytes in whole KiB, at least one and at most what a semaphore can count.
 fn kib(bytes: usize) -> u32 {
     let most = u32::try_from(Semaphore::MAX_PERMITS).unwrap_or(u32::MAX);
     u32::try_from(bytes.div_ceil(1024).max(1)).map_or(most, |kib| kib.min(most))

@@ -70,7 +70,7 @@ impl<'a, 'c> Changes<'a, 'c> {
             } => self.removed(hashes, *medium, *group),
             Change::Cleared { medium: None } => {
                 self.state.empty(self.context);
-                // Whatever was lost before, the cache is known to be empty now.
+                // The cache is known to be empty, so earlier losses do not matter.
                 self.state.trust = Trust::Exact;
             }
             Change::Cleared {
@@ -187,7 +187,7 @@ impl<'a, 'c> Changes<'a, 'c> {
             && !self.state.spaces.iter().any(|known| known.is_group)
             && self.state.table.len() > 0
         {
-            // An earlier writer left out which blocks such groups have.
+            // An earlier writer did not record the blocks of excluded groups.
             self.state.lower_trust(Trust::Partial);
         }
         self.state.spaces.push(KnownSpace::new(space));

@@ -44,7 +44,7 @@ impl<'a> DeltaWriter<'a> {
         }
     }
 
-    /// Announces that up to so many keys follow.
+    /// A capacity hint: up to `keys` keys follow.
     pub(crate) fn reserve(&mut self, keys: usize) {
         self.reserved = keys.min(KEYS_PER_DELTA);
     }
@@ -57,7 +57,7 @@ impl<'a> DeltaWriter<'a> {
         self.key(false, medium, key);
     }
 
-    /// Any other delta, after the keys so far.
+    /// Writes any other delta, after the pending keys.
     pub(crate) fn push(&mut self, delta: Delta) {
         self.flush();
         self.out.push(delta);
@@ -78,7 +78,7 @@ impl<'a> DeltaWriter<'a> {
         else {
             return;
         };
-        // Histories keep deltas, and count only their keys.
+        // Histories keep deltas and account only for their keys, not for spare capacity.
         keys.shrink_to(keys.len() * 2);
         let holder = self.holder;
         self.out.push(match stored {

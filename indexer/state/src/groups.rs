@@ -15,19 +15,19 @@ pub(crate) const MARKERS: usize = 0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Group {
     pub(crate) id: u16,
-    /// Where the group was seen to store.
+    /// The media on which the group has stored blocks.
     pub(crate) media: MediumSet,
 }
 
-/// Which groups are known, and on which media. A group's index in the list is the column that
-/// counts its copies in the table; the first column is the cheap one.
+/// The known groups and their media. A group's index in the list is the table's column for its
+/// copies. The first column is the cheapest, because it lies in the slot itself.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Groups {
     list: SmallVec<[Group; 1]>,
     excluded: SmallVec<[u16; 4]>,
 }
 
-/// What a store in a group means.
+/// The effect of a store in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupEffect {
     Known,
@@ -48,7 +48,7 @@ impl Groups {
         &self.excluded
     }
 
-    /// Rebuilds from what an image says.
+    /// Restores the groups of an image.
     pub(crate) fn restore(&mut self, list: &[Group], excluded: &[u16]) {
         self.list = SmallVec::from_slice(list);
         self.excluded = SmallVec::from_slice(excluded);
@@ -100,7 +100,7 @@ impl Groups {
         GroupEffect::NewOnMedium
     }
 
-    /// Excludes the group and gives its column, if it was known. The last group takes over that
+    /// Excludes the group and returns its column, if it was known. The last group takes over that
     /// column, so the caller must move the last group's counts there.
     pub(crate) fn exclude(&mut self, id: u16) -> Option<usize> {
         if let Err(at) = self.excluded.binary_search(&id)

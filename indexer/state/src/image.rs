@@ -25,7 +25,7 @@ const ITEMS_PER_PIECE: usize = 4096;
 /// `Blocks`, its `Parked`; if there are tables of routes one `RecordedRoutes`, and per table one
 /// `RouteTable` and its `RouteKeys`; one `End`.
 ///
-/// Images are kept: a variant keeps its place and its fields for ever.
+/// Images are persisted, so a variant's position and fields must never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImagePiece {
     Begin {
@@ -122,8 +122,8 @@ impl State {
     }
 }
 
-/// Items in as many pieces as they need.
-fn divided<T>(
+/// Splits items into pieces of at most [`ITEMS_PER_PIECE`].
+fn into_pieces<T>(
     mut items: impl Iterator<Item = T>,
     piece: fn(Vec<T>) -> ImagePiece,
 ) -> impl Iterator<Item = ImagePiece> {
@@ -143,8 +143,8 @@ fn publisher_pieces(
     let blocks = order.into_iter().map(move |id| block_image(state, id));
     let parked = state.parked.iter().copied();
     once(ImagePiece::Publisher(Box::new(image)))
-        .chain(divided(blocks, ImagePiece::Blocks))
-        .chain(divided(parked, ImagePiece::Parked))
+        .chain(into_pieces(blocks, ImagePiece::Blocks))
+        .chain(into_pieces(parked, ImagePiece::Parked))
 }
 
 fn publisher_image(publisher: &Publisher, state: &PublisherState) -> PublisherImage {
@@ -213,7 +213,8 @@ fn route_pieces(routes: &RecordedRoutes) -> impl Iterator<Item = ImagePiece> {
                 key: BlockKey(key),
                 expires_at: expires_at.map(Timestamp),
             });
-        once(ImagePiece::RouteTable(Box::new(image))).chain(divided(keys, ImagePiece::RouteKeys))
+        once(ImagePiece::RouteTable(Box::new(image)))
+            .chain(into_pieces(keys, ImagePiece::RouteKeys))
     });
     begin.into_iter().chain(pieces)
 }

@@ -1,4 +1,4 @@
-//! What one state may hold, and what is counted of it.
+//! The limits, counters and statistics of a state.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +11,9 @@ pub(crate) const SPACES_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StateLimits {
-    /// Publishers known by their events. Events of one more are refused.
+    /// Publishers known by their events. Events of further publishers are refused.
     pub publishers: usize,
-    /// Publishers known by routes only. One more displaces the longest unused.
+    /// Publishers known by routes only. A further one evicts the least recently used.
     pub routed_publishers: usize,
     /// Blocks (engine hashes) per publisher. A store beyond is not applied, is counted, and
     /// makes the publisher `suspect`.
@@ -32,9 +32,9 @@ pub struct StateLimits {
     /// Keys of one publisher's routes of one kind. Beyond it, as beyond the capacity that a
     /// route names, the least recently used keys are dropped.
     pub route_keys_per_publisher: usize,
-    /// Keys of all routes together. A table beyond drops keys of its own. For a table without
-    /// any room, the longest unused publisher known by routes only is forgotten. A key takes
-    /// about 60 bytes.
+    /// Keys of all routes together. At the limit a table evicts its own keys. If that leaves a
+    /// table no room at all, the least recently used publisher known by routes only is evicted. A
+    /// key takes about 60 bytes.
     pub route_keys: usize,
 }
 
@@ -73,7 +73,7 @@ pub struct Counters {
     pub parked_dropped: u64,
     /// Stores beyond the limit on blocks.
     pub blocks_refused: u64,
-    /// Stores that gave a held hash another content; the first stands.
+    /// Stores that gave a held hash other content. The first content is kept.
     pub conflicts: u64,
     /// Copies not counted because a count or the table of groups was full.
     pub copies_uncounted: u64,
@@ -86,13 +86,13 @@ pub struct Counters {
 pub struct StateStats {
     /// Publishers known by their events.
     pub publishers: u64,
-    /// (publisher, medium, block key) as events say it.
+    /// Triples of publisher, medium and block key, from events.
     pub memberships: u64,
     /// Engine hashes held.
     pub blocks: u64,
     /// Copies whose parent is not known.
     pub parked: u64,
-    /// (publisher, kind, block key) as routes say it.
+    /// Triples of publisher, kind and block key, from routes.
     pub route_keys: u64,
     /// Bytes of the tables of blocks and routes, without parked copies and names.
     pub table_bytes: u64,

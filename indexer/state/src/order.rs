@@ -14,8 +14,7 @@ const END_MARK: u64 = u64::MAX;
 /// The floor of an incarnation that began with a reset. No known time is as old.
 const NO_FLOOR: Timestamp = Timestamp(0);
 
-/// Whether the message says when it was made. Without a time, as in some payloads that cannot be
-/// read, the sequence alone decides.
+/// 0 stands for an unknown time, as in some unreadable payloads. Then the sequence alone decides.
 fn is_known(timestamp: Timestamp) -> bool {
     timestamp.0 != 0
 }
@@ -27,11 +26,11 @@ pub(crate) struct PublisherPosition {
     pub(crate) stream: Option<StreamId>,
     /// The sequence expected next.
     pub(crate) next: u64,
-    /// Nothing up to this time belongs to this incarnation.
+    /// Messages up to this time belong to earlier incarnations.
     pub(crate) floor: Option<Timestamp>,
     /// The newest timestamp applied in this incarnation; 0 if none was known.
     pub(crate) last: Option<Timestamp>,
-    /// The timestamp of the message that showed this incarnation to have begun.
+    /// The timestamp of the message that revealed this incarnation.
     pub(crate) shown: Option<Timestamp>,
 }
 
@@ -41,7 +40,7 @@ pub(crate) enum OrderVerdict {
     Apply,
     /// Seen before.
     Duplicate,
-    /// Of an incarnation that is over.
+    /// From an incarnation that has ended.
     Stale,
     /// The first sign of a new incarnation: begin it, then judge again.
     Restart,
@@ -114,7 +113,7 @@ impl PublisherPosition {
         }
     }
 
-    /// Moves on after `message`, which is the next one.
+    /// Advances past `message`, which must be next in order.
     pub(crate) fn advance(&mut self, message: &Message) {
         let first = !self.last.is_some_and(is_known) && is_known(message.timestamp);
         if first && self.floor != Some(NO_FLOOR) {
@@ -130,9 +129,8 @@ impl PublisherPosition {
         self.stream = self.stream.or(message.stream);
     }
 
-    /// The position after a reset: the clocks were wrong, so no time is too old,
-    /// and the first message, which may date from before the clock was set right,
-    /// lifts no floor.
+    /// The position after a reset. The clock was wrong, so no timestamp is too old. The first
+    /// message does not raise the floor, because it may predate the clock's correction.
     pub(crate) fn after_reset() -> Self {
         Self {
             floor: Some(NO_FLOOR),
@@ -140,7 +138,7 @@ impl PublisherPosition {
         }
     }
 
-    /// The position of the incarnation that `message` shows to have begun.
+    /// The position of the new incarnation that `message` reveals.
     pub(crate) fn after_restart(&self, message: &Message) -> Self {
         Self {
             stream: message.stream,

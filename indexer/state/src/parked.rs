@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto_model::{EngineHash, LocalHash, Medium};
 use serde::{Deserialize, Serialize};
 
-/// A physical copy whose key is not known yet. Images store it as it is: the fields keep
-/// their order for ever.
+/// A physical copy whose key is not known yet. Images serialize this struct, so the order of its
+/// fields must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParkedCopy {
     pub hash: EngineHash,
@@ -73,14 +73,14 @@ impl Parked {
             .collect()
     }
 
-    /// Takes away the oldest copy of `hash` there; false if there is none.
+    /// Removes the oldest copy of `hash` in this group and medium; false if there is none.
     pub(crate) fn take_copy(&mut self, hash: EngineHash, group: u16, medium: Medium) -> bool {
         let range = (hash, group, medium, 0)..=(hash, group, medium, u64::MAX);
         let found = self.by_location.range(range).next().map(|(.., id)| *id);
         found.is_some_and(|id| self.remove(id).is_some())
     }
 
-    /// Drops the copies that `dropped` names, and says how many that were.
+    /// Drops the copies that match, and returns their number.
     pub(crate) fn drop_where(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) -> usize {
         let copies = self.copies.iter().filter(|(_, copy)| dropped(copy));
         let ids: Vec<u64> = copies.map(|(id, _)| *id).collect();

@@ -51,7 +51,7 @@ pub(crate) struct PublisherState {
     markers: [u64; Medium::ALL.len()],
 }
 
-/// What a change of one publisher may use and change of the whole state.
+/// The parts of the whole state that a change of one publisher reads and writes.
 pub(crate) struct ApplyContext<'a> {
     pub(crate) publisher: &'a Publisher,
     pub(crate) deltas: DeltaWriter<'a>,
@@ -61,7 +61,7 @@ pub(crate) struct ApplyContext<'a> {
     /// Blocks of all other publishers.
     pub(crate) blocks_elsewhere: usize,
     pub(crate) holders: &'a mut HolderNumbers,
-    /// Set when the publisher's whole cache is gone, whatever was known of it.
+    /// Set when the publisher's whole cache was dropped, including blocks unknown to the state.
     pub(crate) cache_ended: bool,
 }
 
@@ -121,9 +121,9 @@ impl PublisherState {
         self.begin_incarnation(self.position.after_restart(message), context);
     }
 
-    /// Ends the incarnation because a writer knows better than the clocks. Older timestamps are
-    /// accepted afterwards, since the new engine's clock may be behind. `docs/state.md` says
-    /// what that gives up.
+    /// Ends the incarnation because a writer found the engine's clock wrong. Older timestamps are
+    /// accepted afterwards, since the new engine's clock may be behind. `docs/state.md` describes
+    /// the risk.
     pub(crate) fn reset(&mut self, context: &mut ApplyContext<'_>) {
         self.begin_incarnation(PublisherPosition::after_reset(), context);
     }
@@ -170,7 +170,7 @@ impl PublisherState {
 
     fn renew_holder(&mut self, context: &mut ApplyContext<'_>) {
         let Some(holder) = context.holders.take() else {
-            // Numbers have run out: the old holder stays and loses its keys.
+            // Holder numbers are exhausted, so the old holder stays and its keys are removed.
             for medium in Medium::ALL {
                 for key in self.member_keys(medium) {
                     context.deltas.removed(medium, key);
@@ -186,7 +186,7 @@ impl PublisherState {
             publisher: context.publisher.clone(),
             source: Source::Confirmed,
         });
-        // Readers know what a hit needs of a group per holder, not per publisher.
+        // Readers track a group's requirements per holder, so the new holder needs them again.
         for known in self.spaces.iter().filter(|known| known.is_group) {
             context.deltas.push(Delta::Space(SpaceAnnounced {
                 publisher: context.publisher.clone(),
@@ -219,14 +219,14 @@ impl PublisherState {
         }
     }
 
-    /// Announces the block on `medium`, or takes it back, as its copies say.
+    /// Updates the block's membership on `medium` from its copies, and writes the delta.
     pub(crate) fn update_member(
         &mut self,
         id: SlotId,
         medium: Medium,
         deltas: &mut DeltaWriter<'_>,
     ) {
-        if let Some(member) = self.follow_copies(id, medium) {
+        if let Some(member) = self.sync_membership(id, medium) {
             let key = self.table.key(id);
             match member {
                 true => deltas.stored(medium, key),
@@ -242,13 +242,13 @@ impl PublisherState {
         for medium in Medium::ALL {
             let (mut lost, mut gained) = (Vec::new(), Vec::new());
             for id in &slots {
-                match self.follow_copies(*id, medium) {
+                match self.sync_membership(*id, medium) {
                     Some(true) => gained.push(self.table.key(*id)),
                     Some(false) => lost.push(self.table.key(*id)),
                     None => {}
                 }
             }
-            cancel(&mut lost, &mut gained);
+            remove_common(&mut lost, &mut gained);
             lost.iter().for_each(|key| deltas.removed(medium, *key));
             gained.iter().for_each(|key| deltas.stored(medium, *key));
         }
@@ -257,16 +257,16 @@ impl PublisherState {
         }
     }
 
-    /// Makes a restored block a member where its copies say so.
+    /// Derives a restored block's memberships from its copies.
     pub(crate) fn restore_members(&mut self, id: SlotId) {
         for medium in Medium::ALL {
-            self.follow_copies(id, medium);
+            self.sync_membership(id, medium);
         }
     }
 
-    /// Makes the block a member on `medium` or not, as its copies say. `Some` if that changed
-    /// whether its *key* is a member.
-    fn follow_copies(&mut self, id: SlotId, medium: Medium) -> Option<bool> {
+    /// Updates the block's membership on `medium` from its copies. `Some` if that changed whether
+    /// its *key* is a member.
+    fn sync_membership(&mut self, id: SlotId, medium: Medium) -> Option<bool> {
         let marker = self.is_marker(id);
         let member = if marker {
             self.table.copies(id, MARKERS, medium) > 0
@@ -296,9 +296,9 @@ impl PublisherState {
     }
 }
 
-/// Sorts both and drops what is in both: a key that one hash lost and another gained in the
-/// same step has not changed.
-fn cancel(lost: &mut Vec<u64>, gained: &mut Vec<u64>) {
+/// Sorts both lists and removes their common keys. A key that one hash lost and another gained in
+/// the same step has not changed.
+fn remove_common(lost: &mut Vec<u64>, gained: &mut Vec<u64>) {
     lost.sort_unstable();
     gained.sort_unstable();
     let both: Vec<u64> = lost

@@ -1,4 +1,4 @@
-//! From an image back to the state it was taken of.
+//! Restores a state from its image.
 
 use std::sync::Arc;
 
@@ -14,8 +14,7 @@ use crate::routes::RouteTable;
 use crate::state::State;
 use crate::table::{COPIES_MAX, GROUPS_MAX};
 
-/// Why an image is not one. The image is damaged or was made by another version: restoring it
-/// again cannot succeed.
+/// The image is damaged or was made by another version. A retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     #[error(
@@ -73,8 +72,7 @@ impl Restorer {
 
     /// Takes the next piece.
     ///
-    /// # Errors
-    /// If an image cannot have the piece here.
+    /// If the piece is invalid or out of order.
     pub fn push(&mut self, piece: ImagePiece) -> Result<(), RestoreError> {
         let seen = name(&piece);
         let expect = |expected| RestoreError::Order { seen, expected };
@@ -162,7 +160,7 @@ impl Restorer {
         u64::from(self.state.holders.next.saturating_sub(1))
     }
 
-    /// Checks and keeps the publisher whose pieces were coming.
+    /// Validates the open publisher and adds it to the state.
     fn close_publisher(&mut self) -> Result<(), RestoreError> {
         let Some((image, state)) = self.open.take() else {
             return Ok(());

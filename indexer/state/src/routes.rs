@@ -1,4 +1,4 @@
-//! What routing decisions say of caches.
+//! Cache contents inferred from routing decisions.
 //!
 //! Routes are kept apart from events: one table per publisher and kind, each with a holder of
 //! its own. The rules are in `docs/state.md`.
@@ -24,7 +24,7 @@ use crate::limits::StateLimits;
 pub(crate) use table::RouteTable;
 use table::{RouteTables, RoutedOnly};
 
-/// Routed keys count as lying here, because engines compute into their GPU's cache.
+/// The medium of routed keys: engines compute into their GPU's cache.
 pub(crate) const MEDIUM: Medium = Medium::Gpu;
 
 /// All tables of all publishers that have any.
@@ -66,8 +66,8 @@ impl RecordedRoutes {
         range.map(|(publisher, _)| publisher.as_ref())
     }
 
-    /// Records a route. One without keys, or that was over when it was recorded, has no effect.
-    /// `by_events`: whether events tell of the publisher, too.
+    /// Records a route. A route without keys, or one that had already expired, has no effect.
+    /// `by_events`: whether the publisher is also known by its events.
     ///
     /// # Errors
     /// If a limit leaves no room for it; then nothing changes.
@@ -79,8 +79,8 @@ impl RecordedRoutes {
         holders: &mut HolderNumbers,
         deltas: &mut Vec<Delta>,
     ) -> Result<(), Refusal> {
-        let over = |at| at <= route.recorded_at;
-        if route.keys.is_empty() || route.expires_at.is_some_and(over) {
+        let has_expired = |at| at <= route.recorded_at;
+        if route.keys.is_empty() || route.expires_at.is_some_and(has_expired) {
             return Ok(());
         }
         let displaced = self.displaced(route, by_events, limits)?;
@@ -124,8 +124,8 @@ impl RecordedRoutes {
         Ok(())
     }
 
-    /// The publisher that must be forgotten to make room for the route: the longest unused of
-    /// those known by routes only.
+    /// The publisher to evict to make room for the route: the least recently used of those known by
+    /// routes only.
     fn displaced(
         &self,
         route: &RouteRecorded,
@@ -177,7 +177,7 @@ impl RecordedRoutes {
         }
     }
 
-    /// From now on events tell of the publisher, too.
+    /// Marks the publisher as known by its events too.
     pub(crate) fn known_by_events(&mut self, publisher: &Publisher) {
         if let Some((name, tables)) = self.known.get_key_value(publisher) {
             self.routed_only.remove(name, tables.last_used());
@@ -205,8 +205,8 @@ impl RecordedRoutes {
         }
     }
 
-    /// Follows what events did to the publisher. `deltas[from..]` are their deltas, and
-    /// `cache_ended` says whether the whole cache is gone.
+    /// Applies the effects of events to the publisher's routes. `deltas[from..]` are the events'
+    /// deltas, and `cache_ended` says whether the whole cache was dropped.
     ///
     /// A key that the engine dropped is dropped from the speculative table. Estimates stay,
     /// because their engines announce no single blocks.
@@ -243,7 +243,7 @@ impl RecordedRoutes {
         let before = table.keys.len();
         let mut writer = DeltaWriter::new(deltas, table.holder);
         for key in dropped {
-            // A key that was named twice is there only the first time.
+            // A key that appears twice is found only the first time.
             if table.keys.remove(key) {
                 writer.removed(MEDIUM, key);
             }
@@ -264,8 +264,8 @@ impl RecordedRoutes {
         }));
     }
 
-    /// Drops what expires at or before `until`, and tables that have long been empty. Gives the
-    /// publishers that have none left.
+    /// Drops the keys that expire at or before `until`, and tables that have long been empty.
+    /// Returns the publishers that have no table left.
     pub(crate) fn expire(&mut self, until: Timestamp, deltas: &mut Vec<Delta>) -> Vec<Publisher> {
         let mut without = Vec::new();
         let (total, routed_only) = (&mut self.keys, &mut self.routed_only);

@@ -29,7 +29,7 @@ struct Bucket {
     slots: [u32; WIDTH],
 }
 
-/// Values are mixed here, and compared by the caller.
+/// The index hashes values but does not store them, so the caller compares them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SlotIndex {
     buckets: Vec<Bucket>,
@@ -56,8 +56,8 @@ impl SlotIndex {
     }
 
     #[inline]
-    pub(crate) fn find(&self, value: u64, is_it: impl Fn(u32) -> bool) -> Option<u32> {
-        let (bucket, position) = self.locate(value, is_it)?;
+    pub(crate) fn find(&self, value: u64, matches: impl Fn(u32) -> bool) -> Option<u32> {
+        let (bucket, position) = self.locate(value, matches)?;
         Some(self.buckets[bucket].slots[position])
     }
 
@@ -86,11 +86,11 @@ impl SlotIndex {
 
     /// The bucket, and the position in it.
     #[inline]
-    fn locate(&self, value: u64, is_it: impl Fn(u32) -> bool) -> Option<(usize, usize)> {
+    fn locate(&self, value: u64, matches: impl Fn(u32) -> bool) -> Option<(usize, usize)> {
         let (mut at, tag) = self.home_and_tag(value);
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[at];
-            if let Some(position) = bucket.with_tag(tag).find(|at| is_it(bucket.slots[*at])) {
+            if let Some(position) = bucket.with_tag(tag).find(|at| matches(bucket.slots[*at])) {
                 return Some((at, position));
             }
             if bucket.overflows == 0 {

@@ -30,7 +30,7 @@ const _: () = assert!(
 pub(crate) struct SlotMeta(u64);
 
 impl SlotMeta {
-    /// What a slot in the free list has; no block can have it.
+    /// Marks a slot in the free list. No block can have this value.
     pub(crate) const FREE: Self = Self(u64::MAX);
 
     pub(crate) fn new(space: u16) -> Self {

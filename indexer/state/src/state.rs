@@ -18,8 +18,8 @@ use crate::routes::RecordedRoutes;
 
 /// Everything that the index knows of all publishers.
 ///
-/// A clone costs one pointer per publisher. It stays as it is: a publisher's blocks are copied
-/// when the publisher changes while a clone still holds them.
+/// A clone costs one pointer per publisher and is a snapshot. A publisher's blocks are copied when
+/// the publisher changes while a clone still holds them.
 #[derive(Debug, Clone)]
 pub struct State {
     pub(crate) limits: StateLimits,
@@ -103,13 +103,13 @@ impl State {
         range.map(|(publisher, _)| publisher.as_ref())
     }
 
-    /// What counts against [`StateLimits::blocks`], and that limit.
+    /// The usage that counts against [`StateLimits::blocks`], and that limit.
     #[must_use]
     pub fn blocks_and_limit(&self) -> (usize, usize) {
         (self.blocks_total, self.limits.blocks)
     }
 
-    /// Takes time in proportion to publishers.
+    /// Linear in the number of publishers.
     #[must_use]
     pub fn stats(&self) -> StateStats {
         let mut stats = StateStats {
@@ -166,8 +166,8 @@ impl State {
         let Some(state) = self.publishers.get(publisher) else {
             return self.join_at(publisher, incarnation, next, deltas);
         };
-        // A gap of nothing says that what comes next may not follow on what there is. Without
-        // an incarnation it repeats an earlier command.
+        // An empty gap means that the following messages may belong to another incarnation. Without
+        // an incarnation, an empty gap is the duplicate of an earlier command.
         let has_effect = match incarnation {
             Some(incarnation) => incarnation == state.incarnation && next >= state.position.next,
             None => state.is_untouched() && next > state.position.next,
@@ -181,7 +181,7 @@ impl State {
         })
     }
 
-    /// The publisher is first heard in the middle of its history.
+    /// Adds a publisher that is first seen in the middle of its history.
     fn join_at(
         &mut self,
         publisher: &Publisher,
@@ -262,10 +262,10 @@ impl State {
             rank: low,
         };
         let from = Bound::Included(&first);
-        let meant =
+        let is_selected =
             |publisher: &&Publisher| publisher.endpoint == *endpoint && publisher.rank <= high;
-        let by_events = self.publishers_from(from).take_while(meant);
-        let by_routes = self.routes.publishers_from(from).take_while(meant);
+        let by_events = self.publishers_from(from).take_while(is_selected);
+        let by_routes = self.routes.publishers_from(from).take_while(is_selected);
         let mut ranks: Vec<Publisher> = by_events.chain(by_routes).cloned().collect();
         ranks.sort_unstable();
         ranks.dedup();

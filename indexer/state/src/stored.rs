@@ -33,7 +33,7 @@ struct AddedBlock {
 }
 
 impl Changes<'_, '_> {
-    /// A run of blocks is as many single stores, each the child of the last.
+    /// A run of blocks equals one store per block, each the child of the previous one.
     pub(crate) fn stored(
         &mut self,
         space: u16,
@@ -51,13 +51,13 @@ impl Changes<'_, '_> {
             return self.stored_engine(target, blocks.iter().map(|block| block.hash));
         }
         self.context.deltas.reserve(blocks.len());
-        let copies = medium != Medium::Gpu && extras == Extras::Hidden;
+        let may_be_copy = medium != Medium::Gpu && extras == Extras::Hidden;
         let mut parent = parent;
-        // The parent's chain value, where the block before has just given it.
+        // The parent's chain value, if the previous iteration computed it.
         let mut value = None;
         for (at, block) in blocks.iter().enumerate() {
-            if copies && let Some(id) = self.state.table.find(block.hash.0) {
-                // What the block depends on is known already, and not said here.
+            if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
+                // The event hides the block's extras, but its key is already known.
                 self.add_copy(id, target);
                 (value, parent) = (None, Some(block.hash));
                 continue;
@@ -120,7 +120,7 @@ impl Changes<'_, '_> {
         }
     }
 
-    /// The group has these blocks. Without blocks, the group is only announced.
+    /// Records that the group has these blocks. Without blocks, the group is only announced.
     fn stored_markers(&mut self, space: u16, medium: Medium, group: u16, blocks: &[EngineHash]) {
         if self.state.groups.index(group).is_some() {
             self.group_excluded(group);
@@ -147,8 +147,7 @@ impl Changes<'_, '_> {
         }
     }
 
-    /// The key of the marker that says that the group has a block, if the block's own key is
-    /// known.
+    /// The key of a group's marker for a block, if the block's own key is known.
     fn marker_key(&self, block: EngineHash, group: u16) -> Option<u64> {
         let id = self.state.table.find(block.0)?;
         let KnownSpace { space, scope, .. } = self.state.space_of(id);
@@ -188,7 +187,7 @@ impl Changes<'_, '_> {
         let space = self.space(space)?;
         match self.state.groups.stored(group, medium) {
             GroupEffect::Known => {}
-            // Blocks without a copy in the group are no members on the medium any more.
+            // Blocks without a copy in the group stop being members on the medium.
             GroupEffect::NewOnMedium if self.state.table.members(medium) > 0 => {
                 self.state.update_all_members(&mut self.context.deltas);
             }
@@ -222,7 +221,7 @@ impl Changes<'_, '_> {
         (scope == self.state.space_of(id).scope).then(|| ContentChain::after(scope.chain(key)))
     }
 
-    /// Adds a copy, then the copies that were parked for the hash. Gives the key that the hash
+    /// Adds a copy, then the copies that were parked for the hash. Returns the key that the hash
     /// has, or `None` if the block was refused.
     #[inline]
     fn add_and_resolve(&mut self, hash: EngineHash, key: u64, target: CopyTarget) -> Option<u64> {
@@ -299,7 +298,7 @@ impl Changes<'_, '_> {
         }
     }
 
-    /// The key of a parked copy, if what it waited for is there.
+    /// The key of a parked copy, if the hash that it needs is known.
     fn key_of(&self, copy: &ParkedCopy) -> Option<u64> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {

@@ -109,8 +109,8 @@ impl Table {
 
     #[inline]
     pub(crate) fn find(&self, hash: u64) -> Option<SlotId> {
-        let has_it = |id| self.slots[id as usize].hash == hash;
-        self.by_hash.find(hash, has_it)
+        let matches = |id| self.slots[id as usize].hash == hash;
+        self.by_hash.find(hash, matches)
     }
 
     /// Loads what storing a block will read into the processor's cache.
@@ -145,7 +145,7 @@ impl Table {
         self.slots[id as usize].meta.member(medium)
     }
 
-    /// Every slot in use, in no order that means anything.
+    /// Every slot in use, in arbitrary order.
     pub(crate) fn ids(&self) -> impl Iterator<Item = SlotId> + '_ {
         (0..)
             .zip(&self.slots)
@@ -182,8 +182,8 @@ impl Table {
         true
     }
 
-    /// Frees a block that is as [`add_only_copy`](Self::add_only_copy) leaves it, and gives its
-    /// key. `None`, and no change, for any other block.
+    /// Undoes [`add_only_copy`](Self::add_only_copy): frees the block and returns its key. `None`,
+    /// and no change, for a block in any other state.
     #[inline]
     pub(crate) fn take_only_copy(&mut self, id: SlotId, medium: Medium) -> Option<u64> {
         let slot = self.slots[id as usize];
@@ -196,7 +196,7 @@ impl Table {
         Some(slot.key)
     }
 
-    /// Frees the slot if no copy is left; says whether it did.
+    /// Frees the slot if no copy is left, and returns whether it did.
     pub(crate) fn release(&mut self, id: SlotId) -> bool {
         let slot = self.slots[id as usize];
         if slot.meta == SlotMeta::FREE || !slot.meta.has_no_copies() {
@@ -217,7 +217,7 @@ impl Table {
             .unwrap_or(0)
     }
 
-    /// Counts one more copy; false if the count is at its end.
+    /// Counts one more copy; false if the count is at its maximum.
     pub(crate) fn add_copy(&mut self, id: SlotId, group: usize, medium: Medium) -> bool {
         let held = self.copies(id, group, medium);
         if held < COPIES_MAX {

@@ -32,23 +32,23 @@ pub struct BatchSummary {
 /// One piece of a batch, in the order of the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Visit<'a> {
-    /// The list of so many events begins. If a batch has two lists, only the later one counts.
+    /// A list of this many events begins. If a batch has two lists, only the later one counts.
     Begin(usize),
     Stored(&'a BlockStored),
     Removed(&'a BlockRemoved),
     /// One such event for each of these hashes. vLLM evicts block by block.
     RemovedEach(&'a BlockRemoved),
-    /// Every block is gone, from this medium or from all.
+    /// All blocks were removed, from this medium or from all media.
     Cleared {
         medium: Option<Medium>,
     },
 }
 
-/// Reads a payload and shows each event to `visit`: `[ts, events]`, `[ts, events, rank]`, or a
-/// map with the fields `ts`, `events` and `data_parallel_rank`.
+/// Reads a payload and passes each event to `visit`. A payload is `[ts, events]`, `[ts, events,
+/// rank]`, or a map with the fields `ts`, `events` and `data_parallel_rank`.
 ///
-/// The vectors in `spare` serve for all events, so nothing is allocated where no texts are sent.
-/// After an error, whatever was visited must be discarded.
+/// All events reuse the vectors in `spare`, so only strings allocate. After an error, the caller
+/// must discard the events visited so far.
 pub fn decode_batch(
     payload: &[u8],
     limits: &Limits,
@@ -83,8 +83,8 @@ pub fn decode_batch(
     fields.finish()
 }
 
-/// The time of a payload that is no batch, as far as its bytes make sense. All ingestors must
-/// find the same time, or the message looks like a restart.
+/// The timestamp of an invalid payload, if it can be read. All ingestors must find the same time,
+/// or the message looks like a restart.
 #[must_use]
 pub fn payload_time(payload: &[u8]) -> Option<Timestamp> {
     let mut spare = Spare::default();
@@ -142,7 +142,7 @@ fn into_batch_error(fault: Fault) -> BatchError {
     }
 }
 
-/// The fields of the batch as they turn up.
+/// The fields of the batch that have been read so far.
 struct BatchFields<V> {
     visit: V,
     timestamp: Option<Timestamp>,
@@ -202,7 +202,7 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
         if found > limit {
             return Err(BatchError::TooManyEvents { found, limit }.into());
         }
-        // What any event takes besides its lists.
+        // The memory of each event without its lists.
         reader.charge(found.saturating_mul(size_of::<BlockRemoved>()))?;
         (self.visit)(Visit::Begin(found));
         self.errors.clear();
@@ -261,8 +261,8 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
     }
 }
 
-/// The last removal of a single block. An engine that evicts block by block sends the same bytes
-/// each time, but for the hash: of the next one nothing else is read.
+/// The latest removal of a single block, as a template. An engine that evicts block by block sends
+/// the same bytes each time except for the hash, so only the hash of a matching event is decoded.
 struct Eviction<'a> {
     before: &'a [u8],
     after: &'a [u8],

@@ -104,7 +104,7 @@ pub enum FieldError {
 pub(super) enum Fault {
     /// The payload cannot be read any further.
     Payload(Box<BatchError>),
-    /// Only the event at hand is wrong; the next one can be found.
+    /// Only the current event is invalid; decoding can continue with the next one.
     Event(Box<EventProblem>),
 }
 

@@ -18,7 +18,7 @@ pub struct BlockStored {
     pub lora_id: Option<i64>,
     /// The LoRA adapter's name (vLLM 0.14.1 and later).
     pub lora_name: Option<String>,
-    /// Where the copies lie; GPU where the engine names no medium.
+    /// GPU if the engine names no medium.
     pub medium: Medium,
     /// What the blocks depend on besides their tokens.
     pub extra_keys: ExtraKeys,
@@ -33,8 +33,8 @@ pub struct BlockStored {
     pub lookahead_tokens: u8,
     /// Those tokens, `lookahead_tokens` for each block, first block first.
     pub lookahead_token_ids: Vec<TokenId>,
-    /// Whether the event has a name or form that only SGLang uses. It has none
-    /// where SGLang stores plain blocks on the GPU.
+    /// Whether the event has a name or form that only SGLang uses. False for SGLang's plain stores
+    /// on the GPU.
     pub by_sglang: bool,
 }
 
@@ -86,11 +86,11 @@ impl BlockStored {
     }
 }
 
-/// `BlockRemoved`: one physical copy of each block is gone.
+/// `BlockRemoved`: one physical copy of each block was removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockRemoved {
     pub block_hashes: Vec<EngineHash>,
-    /// Where the copies lay; GPU where the engine names no medium.
+    /// GPU if the engine names no medium.
     pub medium: Medium,
     /// The KV-cache group (vLLM 0.20 and later).
     pub group_idx: Option<u16>,
@@ -101,9 +101,8 @@ pub struct BlockRemoved {
 /// What the blocks of a run depend on besides their tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExtraKeys {
-    /// The event does not say: a salt or an item may be hashed into the block
-    /// without any trace. So it is with vLLM before 0.17.1, and wherever one of
-    /// vLLM's connectors announces copies off the GPU.
+    /// Unknown: the block's hash may include a salt or an item that the event omits. This applies
+    /// to vLLM before 0.17.1, and to copies off the GPU that vLLM's connectors announce.
     NotPublished,
     /// One list per block, in the engine's order; empty if no block has any.
     ///

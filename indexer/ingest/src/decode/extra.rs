@@ -114,7 +114,7 @@ fn read_list(reader: &mut Reader<'_>, length: usize) -> Result<ExtraKey, Fault> 
         }
         (3, "lora", "text") => {
             let name = read_key(reader)?;
-            // The path, which the same name always has.
+            // Skips the path, which the name determines.
             reader.skip()?;
             Ok(name)
         }

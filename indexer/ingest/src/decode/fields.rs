@@ -15,7 +15,7 @@ use super::{BlockRemoved, BlockStored, ExtraKeys, FieldError, SpecKind, value};
 #[derive(Default)]
 pub(super) struct EventFields {
     block_hashes: Option<Vec<EngineHash>>,
-    /// The position in the payload behind the last of them.
+    /// The position in the payload after the last hash.
     pub(super) hashes_end: usize,
     parent_block_hash: Option<EngineHash>,
     token_ids: Option<Vec<TokenId>>,
@@ -25,7 +25,7 @@ pub(super) struct EventFields {
     pub(super) medium: Option<Medium>,
     by_sglang: bool,
     extra_keys: Option<Vec<Vec<ExtraKey>>>,
-    /// Whether the event has a list of them, be it of nothing but nils.
+    /// Whether the event has a list of extra keys, even one of only nils.
     lists_extra_keys: bool,
     group_idx: Option<u16>,
     spec_kind: Option<SpecKind>,
@@ -88,8 +88,8 @@ impl EventFields {
         match name {
             b"lookahead_token_ids" => self.lookahead = Lookahead::read(reader)?,
             b"cache_salt" => self.cache_salt = read_salt(reader)?,
-            // Known and without effect, so of any type and length. The rest of
-            // Mooncake's envelope is what the publisher's configuration says.
+            // Known fields without effect, so any type and length is accepted. The rest of
+            // Mooncake's envelope repeats the publisher's configuration.
             b"locality" | b"ownership" | b"session_id" | b"object_key" | b"event_id"
             | b"timestamp" | b"model_name" | b"additional_salt" | b"tenant_id" | b"backend_id"
             | b"dp_rank" | b"group_id" | b"base_block_idx" => reader.skip()?,
@@ -152,7 +152,7 @@ impl EventFields {
         let by_sglang = self.by_sglang || self.next_token.is_some() || self.cache_salt.is_some();
         let published = self.extra_keys.take();
         let extra_keys = match published.or_else(|| self.next_token.map(|_| Vec::new())) {
-            // vLLM's connectors leave them out, whether there are any or not.
+            // vLLM's connectors omit extra keys even if the blocks have some.
             Some(keys) if medium == Medium::Gpu || by_sglang || self.lists_extra_keys => {
                 ExtraKeys::Published(self.with_salt(reader, keys, block_hashes.len())?)
             }
@@ -176,8 +176,8 @@ impl EventFields {
         })
     }
 
-    /// A salt sent apart goes where vLLM puts it: into the extra keys of the
-    /// block that starts the prompt. The blocks after it inherit it.
+    /// Moves a separately sent salt to where vLLM puts it: the extra keys of the prompt's first
+    /// block. Later blocks inherit it.
     fn with_salt(
         &mut self,
         reader: &mut Reader<'_>,

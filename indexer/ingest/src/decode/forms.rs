@@ -13,7 +13,7 @@ pub(super) enum Event {
     Stored(BlockStored),
     Removed {
         event: BlockRemoved,
-        /// The position in the payload behind the last hash.
+        /// The position in the payload after the last hash.
         hashes_end: usize,
     },
     Cleared {
@@ -123,7 +123,7 @@ const STORED: &[&[u8]] = &[
 const REMOVED: &[&[u8]] = &[b"block_hashes", b"medium"];
 const CLEARED: &[&[u8]] = &[b"medium"];
 
-/// What follows, in stores and removals alike.
+/// The trailing fields of both stores and removals.
 const GROUP: &[&[u8]] = &[
     b"group_idx",
     b"kv_cache_spec_kind",
@@ -179,8 +179,8 @@ fn read_metadata(
 
 /// Which of [`GROUP`] comes next.
 ///
-/// Some publishers put the media items of each block before these fields, and some leave out the
-/// group's number. The types tell.
+/// Some publishers put the media items of each block before these fields, and some omit the group's
+/// number. The types of the values distinguish these cases.
 #[derive(Default)]
 struct GroupCursor(usize);
 

@@ -6,8 +6,8 @@ use rmp::Marker;
 use super::error::Fault;
 use super::{BatchError, BlockRemoved, BlockStored, Limits};
 
-/// Elements that a vector may keep between events. A larger one is freed, so that a peer's one
-/// large message leaves nothing behind.
+/// Elements that a vector may keep between events. A larger vector is freed, so that one large
+/// message does not pin its memory.
 const SPARE_ELEMENTS: usize = 8 * 1024;
 
 /// Vectors that are used again, so that reading an event allocates nothing.
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         &self.bytes[self.at..]
     }
 
-    /// Skips these bytes if they come next; whether they did.
+    /// Skips `expected` if it comes next, and returns whether it did.
     #[inline]
     pub(super) fn skip_exactly(&mut self, expected: &[u8]) -> bool {
         let comes = self.rest().starts_with(expected);
@@ -336,7 +336,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What a marker stands for, in an error's words.
+/// The name of a marker's type, for error messages.
 pub(super) fn name(marker: Marker) -> &'static str {
     match marker {
         Marker::Null => "nil",

@@ -14,10 +14,10 @@ const MODEL_LIMIT: usize = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic<'a> {
-    /// The empty topic: who publishes must be known from the configuration.
+    /// The empty topic: the configuration must name the publisher.
     Unnamed,
     Endpoint {
-        /// `ip` or `ip:port`, as the engine was told; a valid part of a
+        /// `ip` or `ip:port`, as configured in the engine; a valid part of a
         /// [`proto_model::Endpoint`].
         address: &'a str,
         /// The model's name; may contain `/` and `@`.
@@ -83,7 +83,7 @@ fn check_model(model: &str) -> Result<(), TopicError> {
 }
 
 fn check_address(address: &str) -> Result<(), TopicError> {
-    // The vocabulary decides which characters an address may have at all.
+    // `Endpoint` defines which characters an address may contain.
     Endpoint::new("default", address)?;
     if let Some(rest) = address.strip_prefix('[') {
         let (ip, port) = rest.split_once(']').ok_or(TopicError::Brackets)?;

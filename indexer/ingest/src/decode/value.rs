@@ -13,7 +13,8 @@ const U16: u8 = 0xcd;
 const U32: u8 = 0xce;
 const U64: u8 = 0xcf;
 
-/// Room is cleared for so many token ids at a time. A list of unusual numbers stays cheap.
+/// The output is zeroed for this many token ids at a time, so that little work is wasted when the
+/// fast path stops early.
 const TOKENS_AT_ONCE: usize = 256;
 
 pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Marker) -> FieldError {
@@ -24,7 +25,7 @@ pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Mar
     }
 }
 
-/// The bytes of a map's key; `None` if it is no text, so no known field's name.
+/// The bytes of a map's key; `None` if the key is not a string.
 pub(super) fn key<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Fault> {
     if let Some(name) = reader.short_text() {
         return Ok(Some(name));
@@ -182,7 +183,7 @@ pub(super) fn hashes(
     Ok(hashes)
 }
 
-/// Reads the 64-bit numbers that come first, nearly always all of them; returns their bytes.
+/// The fast path: reads the leading 64-bit numbers, usually all. Returns the bytes consumed.
 fn plain_hashes(bytes: &[u8], most: usize, hashes: &mut Vec<EngineHash>) -> usize {
     let mut read = 0;
     for value in bytes.chunks_exact(9).take(most) {
@@ -230,9 +231,8 @@ fn hash_of(
     }
 }
 
-/// A list of token ids; nil counts as an empty one. Where SGLang decodes speculatively in the
-/// EAGLE way, it sends pairs of a token and the next one: then the token after the last one comes
-/// too.
+/// A list of token ids; nil counts as empty. With EAGLE speculative decoding, SGLang sends pairs of
+/// a token and its successor. Then the successor of the last token is returned too.
 pub(super) fn tokens(
     reader: &mut Reader<'_>,
     field: &'static str,
@@ -260,7 +260,7 @@ pub(super) fn tokens(
     Ok((tokens, next))
 }
 
-/// Reads so many token ids and appends them.
+/// Reads a given number of token ids and appends them.
 pub(super) fn read_tokens(
     reader: &mut Reader<'_>,
     field: &'static str,
@@ -281,8 +281,8 @@ pub(super) fn read_tokens(
     Ok(())
 }
 
-/// Reads the unsigned numbers of at most 32 bits that come first and do not stand at the very
-/// end; returns their bytes. Most of a payload is read here.
+/// The fast path for most of a payload: reads the leading unsigned numbers of at most 32 bits,
+/// except those at the very end of `bytes`. Returns the bytes consumed.
 fn plain_tokens(bytes: &[u8], most: usize, tokens: &mut Vec<TokenId>) -> usize {
     let (mut rest, mut end) = (bytes, tokens.len());
     tokens.resize(end + most.min(TOKENS_AT_ONCE), 0);
@@ -290,7 +290,7 @@ fn plain_tokens(bytes: &[u8], most: usize, tokens: &mut Vec<TokenId>) -> usize {
         let Some(word) = rest.first_chunk::<5>() else {
             break;
         };
-        // A branch for each width, so that the processor goes on before it has seen the marker.
+        // One branch per width lets the processor speculate past the marker.
         (*token, rest) = match *word {
             [U16, a, b, ..] => (u16::from_be_bytes([a, b]).into(), &rest[3..]),
             [U32, number @ ..] => (u32::from_be_bytes(number), &rest[5..]),

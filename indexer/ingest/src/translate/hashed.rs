@@ -1,8 +1,8 @@
 //! The first half of the translation: a payload's events with their blocks hashed.
 //!
-//! It runs in the connection's own task, because hashing is most of the work and so spreads over
-//! the cores. Tokens, salts and item names end here. Consecutive events that say the same of
-//! more blocks are joined: vLLM evicts block by block, with an event for each.
+//! This step runs in the connection's task, so that hashing, which is most of the work, spreads
+//! over the cores. Tokens, salts and item names go no further. Consecutive events that differ only
+//! in their blocks are joined, because vLLM sends an event for each evicted block.
 
 use proto_model::engine::hash_of_tokens;
 use proto_model::{
@@ -18,7 +18,7 @@ use crate::decode::{
 #[derive(Debug)]
 pub(crate) struct ReceivedMessage {
     pub(crate) sequence: u64,
-    /// 0 if the payload does not say it.
+    /// 0 if the payload has no readable timestamp.
     pub(crate) timestamp: Timestamp,
     pub(crate) stream: Option<StreamId>,
     pub(crate) content: Result<HashedMessage, BatchError>,
@@ -215,7 +215,7 @@ impl HashedMessage {
             None => StoredBlocks::Incomplete(event.block_hashes.clone()),
             Some(chunks) => {
                 let hashed = hash_blocks(chunks, event.lora_name.as_deref());
-                // A run of blocks means as many stores, each the child of the last.
+                // A run of blocks equals one store per block, each the child of the previous one.
                 if let Some(HashedEvent::Stored(last)) = self.events.last_mut()
                     && let StoredBlocks::Hashed(blocks) = &mut last.blocks
                     && !keep_originals
@@ -241,8 +241,8 @@ impl HashedMessage {
         }));
     }
 
-    /// Notes what a prompt's first block shows of the engine. Gives its tokens if the block
-    /// depends on nothing else.
+    /// Records what a prompt's first block reveals about the engine. Returns the block's tokens if
+    /// it depends on nothing else.
     fn first_block(&mut self, event: &BlockStored) -> Vec<TokenId> {
         let first = event.chunks().and_then(|mut chunks| chunks.next());
         let Some(first) = first.filter(|_| event.parent_block_hash.is_none()) else {

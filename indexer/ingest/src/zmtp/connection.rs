@@ -16,9 +16,9 @@ use super::{Budget, Decoder, Item, MessageLimits, Room, ZmtpError};
 /// Bytes of one read; large enough that a burst costs few calls.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A larger message needs room in the budget before more of it is read. So a connection without
-/// room holds at most this and one read. An engine's step over 8,192 new tokens that evicts as many
-/// takes half of it; the buffer then serves for every message.
+/// A larger message needs a reservation in the budget before more of it is read. A connection
+/// without one therefore holds at most this plus one read. An engine's step that stores and evicts
+/// 8,192 tokens takes half of this, so usual messages reuse the buffer.
 const SMALL_BYTES: usize = 128 * 1024;
 
 /// Time for a message from its first byte to its last, not counting the time that it waits for
@@ -32,9 +32,9 @@ pub(crate) struct ZmtpConnection<S = TcpStream> {
     decoder: Decoder,
     buffer: BytesMut,
     budget: Budget,
-    /// Of the unfinished message, if it is a large one.
+    /// The reservation of the unfinished message, if it is large.
     room: Option<Room>,
-    /// When the unfinished message has to be there.
+    /// The deadline of the unfinished message.
     deadline: Option<Instant>,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Received {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
-    /// Shakes hands within `timeout`. Large messages take room from `budget`.
+    /// Performs the handshake within `timeout`. Large messages reserve memory in `budget`.
     pub(crate) async fn open(
         stream: S,
         kind: SocketType,
@@ -62,7 +62,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             room: None,
             deadline: None,
         };
-        match tokio::time::timeout(timeout, connection.shake_hands(kind)).await {
+        match tokio::time::timeout(timeout, connection.handshake(kind)).await {
             Ok(result) => result.map(|()| connection),
             Err(_) => Err(ZmtpError::HandshakeTimeout {
                 seconds: timeout.as_secs(),
@@ -70,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         }
     }
 
-    async fn shake_hands(&mut self, kind: SocketType) -> Result<(), ZmtpError> {
+    async fn handshake(&mut self, kind: SocketType) -> Result<(), ZmtpError> {
         self.stream.write_all(&opening(kind.name())).await?;
         loop {
             check_greeting_start(&self.buffer)?;
@@ -137,7 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         self.write(&out).await
     }
 
-    /// Within a time limit, because a peer that reads nothing would hold a message's room for ever.
+    /// Has a timeout, because a peer that reads nothing would hold a reservation for ever.
     async fn write(&mut self, out: &[u8]) -> Result<(), ZmtpError> {
         let writing = self.stream.write_all(out);
         match tokio::time::timeout(MESSAGE_TIME, writing).await {
@@ -155,7 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                     self.deadline = None;
                 }
                 if self.room.is_some() {
-                    // Otherwise the rest would keep the message's memory.
+                    // Copies the remaining bytes, which would otherwise pin the large allocation.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
                 return Ok(item);
@@ -176,17 +176,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         if let Some(deadline) = &mut self.deadline {
             *deadline += since.elapsed();
         }
-        // At once, because doubling would take up to twice what was counted.
+        // One allocation, because doubling could take twice the reserved memory.
         let missing = (announced + 2 * READ_BYTES).saturating_sub(self.buffer.len());
         self.buffer.reserve(missing);
     }
 
     async fn read_some(&mut self) -> Result<(), ZmtpError> {
-        let between = self.decoder.at_boundary() && self.buffer.is_empty();
+        let between_messages = self.decoder.at_boundary() && self.buffer.is_empty();
         self.buffer.reserve(READ_BYTES);
         let mut piece = (&mut self.buffer).limit(READ_BYTES);
         let reading = self.stream.read_buf(&mut piece);
-        let length = if between {
+        let length = if between_messages {
             reading.await?
         } else {
             let deadline = self
@@ -200,7 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                 })??
         };
         match length {
-            0 if between => Err(ZmtpError::Closed),
+            0 if between_messages => Err(ZmtpError::Closed),
             0 => Err(ZmtpError::Truncated),
             _ => Ok(()),
         }

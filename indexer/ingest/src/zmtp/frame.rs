@@ -44,7 +44,7 @@ struct Header {
 }
 
 impl MessageLimits {
-    /// As many frames as engines could ever send; today they send three.
+    /// Allows more frames than the three that engines send.
     pub(crate) fn new(message_bytes: usize) -> Self {
         Self {
             message_bytes,
@@ -64,7 +64,7 @@ impl Decoder {
         }
     }
 
-    /// Accepts messages too. Before the handshake has ended, only commands are accepted.
+    /// Ends the handshake, during which only commands are accepted.
     pub(crate) fn greeted(&mut self) {
         self.greeted = true;
     }
@@ -74,7 +74,7 @@ impl Decoder {
         self.announced
     }
 
-    /// Whether the stream stands between two messages.
+    /// Whether the stream is between two messages.
     pub(crate) fn at_boundary(&self) -> bool {
         self.frames.is_empty()
     }

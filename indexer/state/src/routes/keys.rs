@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use crate::slot_index::SlotIndex;
 
-/// Ends lists.
+/// The null slot number.
 const NONE: u32 = u32::MAX;
 
 /// The expiry of a key that stays as long as there is room.
@@ -25,7 +25,7 @@ const NEVER: u64 = u64::MAX;
 #[derive(Debug, Clone, Copy)]
 struct RouteSlot {
     key: u64,
-    /// The number of its last use.
+    /// The value of `uses` at the key's last use.
     used: u64,
     /// [`NEVER`], or microseconds.
     expires_at: u64,
@@ -103,8 +103,8 @@ impl RouteKeys {
         })
     }
 
-    /// Makes the key the most recently used, and lets it expire no earlier than
-    /// `expires_at`. Whether it is new.
+    /// Makes the key the most recently used, and lets it expire no earlier than `expires_at`.
+    /// Returns whether the key is new.
     pub(crate) fn touch(&mut self, key: u64, expires_at: Option<u64>) -> bool {
         let expires_at = expires_at.unwrap_or(NEVER);
         let expected = self.slots.get(self.expected as usize);
@@ -123,8 +123,8 @@ impl RouteKeys {
         false
     }
 
-    /// Drops the `count` least recently used keys, and gives those that readers know, the most
-    /// recently used first: in the order of their prompts.
+    /// Drops the `count` least recently used keys. Returns those that readers know, the most
+    /// recently used first, which is their order in the prompts.
     pub(crate) fn evict(&mut self, count: usize) -> Vec<u64> {
         let mut dropped = Vec::new();
         for _ in 0..count.min(self.len()) {
@@ -138,7 +138,7 @@ impl RouteKeys {
         dropped
     }
 
-    /// Marks the key as known to readers; whether it is there and was not.
+    /// Marks the key as known to readers. False if it is missing or was already marked.
     pub(crate) fn announce(&mut self, key: u64) -> bool {
         let Some(at) = self.find(key) else {
             return false;
@@ -146,7 +146,7 @@ impl RouteKeys {
         !std::mem::replace(&mut self.slots[at as usize].announced, true)
     }
 
-    /// Drops the key; whether it was there.
+    /// Returns whether the key was present.
     pub(crate) fn remove(&mut self, key: u64) -> bool {
         let found = self.find(key);
         found.into_iter().for_each(|at| self.remove_slot(at));
@@ -160,10 +160,10 @@ impl RouteKeys {
             .is_some_and(|(at, _)| *at <= until)
     }
 
-    /// Drops the keys that expire at or before `until` and gives them, the most recently used
-    /// first: the order of `due` is no part of the state.
+    /// Drops and returns the keys that expire at or before `until`. They are sorted, the most
+    /// recently used first, because the order within `due` is not replicated.
     pub(crate) fn expire(&mut self, until: u64) -> Vec<u64> {
-        let mut gone = Vec::new();
+        let mut expired = Vec::new();
         while let Some(due) = self.due.first_entry()
             && *due.key() <= until
         {
@@ -172,20 +172,20 @@ impl RouteKeys {
                 slot.due_at = NEVER;
                 let (key, used, expires_at) = (slot.key, slot.used, slot.expires_at);
                 if expires_at <= until {
-                    gone.push((used, key));
+                    expired.push((used, key));
                     self.remove_slot(at);
                 } else {
                     self.schedule(at, expires_at);
                 }
             }
         }
-        gone.sort_unstable();
-        gone.into_iter().rev().map(|(_, key)| key).collect()
+        expired.sort_unstable();
+        expired.into_iter().rev().map(|(_, key)| key).collect()
     }
 
     fn find(&self, key: u64) -> Option<u32> {
-        let has_it = |at| self.slots[at as usize].key == key;
-        self.by_key.find(key, has_it)
+        let matches = |at| self.slots[at as usize].key == key;
+        self.by_key.find(key, matches)
     }
 
     fn insert(&mut self, key: u64, expires_at: u64) {
@@ -215,7 +215,7 @@ impl RouteKeys {
         self.schedule(at, expires_at);
     }
 
-    /// Lists the slot, which `due` does not list, under this time.
+    /// Adds an unscheduled slot to `due` under `time`.
     fn schedule(&mut self, at: u32, time: u64) {
         if time == NEVER {
             return;
@@ -253,7 +253,7 @@ impl RouteKeys {
         self.slots[at as usize].newer = self.free;
         (self.free, self.expected) = (at, NONE);
         if self.by_key.len() == 0 {
-            // Gives back the memory that a burst took.
+            // Frees the memory that a burst took.
             *self = Self::default();
         }
     }

@@ -9,10 +9,9 @@ use super::MEDIUM;
 use super::keys::RouteKeys;
 use crate::deltas::DeltaWriter;
 
-/// How long after its last route an empty table keeps its holder, in microseconds. Holder
-/// numbers are used once, and an endpoint that is asked now and then must not use one up each
-/// time.
-const EMPTY_FOR_MICROS: u64 = 600_000_000;
+/// How long after its last route an empty table keeps its holder. Holder numbers are never reused,
+/// so a rarely used endpoint must not consume one for each route.
+const EMPTY_TABLE_TTL_MICROS: u64 = 600_000_000;
 
 /// The kinds, in the order in which a publisher's tables are listed.
 const KINDS: [RouteKind; 2] = [RouteKind::Speculative, RouteKind::Estimated];
@@ -84,7 +83,7 @@ impl RouteTable {
 
     /// Whether the table is empty and has been unused for long.
     pub(super) fn is_over(&self, until: Timestamp) -> bool {
-        let over = self.last_used.0.saturating_add(EMPTY_FOR_MICROS);
+        let over = self.last_used.0.saturating_add(EMPTY_TABLE_TTL_MICROS);
         self.keys.len() == 0 && over <= until.0
     }
 
@@ -126,11 +125,11 @@ impl RouteTable {
     }
 }
 
-/// Publishers known by routes only, the least recently used first, equals by name.
+/// Publishers known by routes only, the least recently used first, ties ordered by name.
 ///
-/// Whoever may record routes can invent publishers. So these have a limit of their own, and the
-/// longest unused makes room for the next one. An image carries the times, so that every copy
-/// of the state comes to the same order.
+/// Any client that may record routes can invent publishers. So these publishers have a limit of
+/// their own, with LRU eviction. An image carries the times, so that every copy of the state has
+/// the same order.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RoutedOnly(BTreeSet<(Timestamp, Arc<Publisher>)>);
 
@@ -145,7 +144,7 @@ impl RoutedOnly {
         self.0.insert((at, Arc::clone(publisher)));
     }
 
-    /// Whether it was there.
+    /// Returns whether the publisher was present.
     pub(super) fn remove(&mut self, publisher: &Arc<Publisher>, used: Timestamp) -> bool {
         self.0.remove(&(used, Arc::clone(publisher)))
     }
