@@ -1,11 +1,11 @@
-//! What scorers are asked about a prompt, and what their answer means.
+//! Asks scorers about a prompt and interprets their answer.
 //!
 //! ```text
 //!  tokens ──refused, no tokenizer, unknown model──▶ text ──▶ load
 //!     │  └──up to a picture──▶ tokens and text
-//!     └──nobody answers─────────────────────────────────────▶ load
+//!     └──no answer─────────────────────────────────────────▶ load
 //! ```
-//! Where the answer may not be all, what this picker has sent counts too.
+//! Where the answer may be incomplete, the prompts that this picker has sent count too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,22 +16,20 @@ use proto_api::{limits, v1};
 use router_discovery::{EstimatedRouting, PoolEndpoint, Strategy};
 
 use crate::holdings::Holdings;
-use crate::path::ApiPath;
-use crate::request::ReadRequest;
-use crate::sent_prompts::{PrefixHash, REMEMBERED_AGE, conversation_seed, prefix_hashes};
-use crate::text::cut_to;
+use crate::report::cut_to;
+use crate::request::{ApiPath, ReadRequest};
+use crate::sent_prompts::{PROMPT_TTL, PrefixHash, conversation_seed, prefix_hashes};
 use crate::{DeciderSettings, Mode, RouteRequest, ScoreError, Scorers, multimodal};
 
-/// What must be left of a request's time for everything but scorers.
+/// The part of a request's deadline that is reserved for the steps after scoring.
 pub(crate) const MARGIN: Duration = Duration::from_millis(20);
 
-/// Bytes of a prompt per token, where nobody has counted them.
+/// Estimate for prompts that no scorer has tokenised.
 const BYTES_PER_TOKEN: usize = 4;
 
-/// Tokens that a body of no length may still stand for: a template's own text, and
-/// an image behind a short address. What a scorer counts beyond this and
-/// [`TOKENS_PER_BYTE`] is not believed.
-const TOKENS_BESIDE: usize = 65_536;
+/// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
+/// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].
+const TOKENS_OVERHEAD: usize = 65_536;
 
 /// Tokens that one byte of a body may stand for: a template may repeat it.
 const TOKENS_PER_BYTE: usize = 4;
@@ -39,21 +37,21 @@ const TOKENS_PER_BYTE: usize = 4;
 /// What is known of a prompt.
 pub(crate) struct ScoredPrompt {
     pub(crate) mode: Mode,
-    /// Why nothing better is known than what [`mode`](Self::mode) says.
+    /// Why the scores are not exact: one of [`FALLBACK_REASONS`](crate::FALLBACK_REASONS).
     pub(crate) fallback: Option<&'static str>,
-    /// Estimated from the prompt's bytes where nobody has counted them.
+    /// Estimated from the prompt's bytes if no scorer has counted them.
     pub(crate) prompt_tokens: u32,
-    /// Known by the prompt's tokens.
+    /// Matches by tokens.
     pub(crate) holdings: Holdings,
-    /// The first so many of `prompt_tokens` are those that `holdings` are about.
+    /// `holdings` cover this many leading tokens of the prompt.
     counted_tokens: u32,
-    /// How long engines' events have been taken into the index that `holdings` are from.
+    /// How long the index behind `holdings` has received events.
     index_age: Duration,
-    /// Known by the prompt's text.
+    /// Matches by text.
     pub(crate) text_match: Option<TextMatch>,
-    /// Tell where the prompt was sent before.
+    /// Used to find the endpoints that were sent the same prefix.
     pub(crate) prefix_hashes: Vec<PrefixHash>,
-    /// Decides among equal endpoints, so that a conversation stays although nobody knows it.
+    /// Breaks ties, so that a conversation stays on one endpoint even without any match.
     pub(crate) seed: Option<u64>,
     /// How long scorers took.
     pub(crate) scoring: Option<Duration>,
@@ -95,7 +93,7 @@ impl TextMatch {
 }
 
 impl ScoredPrompt {
-    /// Nothing but the size.
+    /// Only the prompt's size is known.
     fn by_load(bytes: usize) -> Self {
         Self {
             mode: Mode::Load,
@@ -121,8 +119,8 @@ impl ScoredPrompt {
 
     fn tracked(response: v1::ScoreResponse, bytes: usize) -> Self {
         let guessed = Self::by_load(bytes);
-        let counted = response.prompt_tokens.min(most_tokens(bytes));
-        // What follows a picture or a first prompt is not counted.
+        let counted = response.prompt_tokens.min(tokens_max(bytes));
+        // The scorer does not count tokens after the first image or the first prompt.
         let prompt_tokens = match response.prompt_extent() {
             v1::PromptExtent::UntilMedia | v1::PromptExtent::FirstPrompt => {
                 counted.max(guessed.prompt_tokens)
@@ -146,15 +144,15 @@ impl ScoredPrompt {
         }
     }
 
-    /// By text: the matching ratio and the threshold, if it is above.
+    /// The best text match ratio and the threshold, if the ratio exceeds it.
     pub(crate) fn ratio_above(&self) -> Option<(f64, f64)> {
         let text_match = self.text_match.as_ref()?;
         let (ratio, threshold) = (text_match.best, text_match.rules.threshold);
         (ratio > threshold).then_some((ratio, threshold))
     }
 
-    /// What counts of an address for the choice: reusable tokens, and the share of
-    /// the prompt that need not be computed.
+    /// The reusable tokens at an address, and the share of the prompt that need not be computed
+    /// there.
     pub(crate) fn prefix_at(&self, address: SocketAddr) -> (u32, f64) {
         let holding = self.holdings.of(address).map(|holding| holding.best);
         let counted = f64::from(self.counted_tokens) / f64::from(self.prompt_tokens.max(1));
@@ -164,7 +162,7 @@ impl ScoredPrompt {
         });
         let text_match = self.text_match.as_ref();
         match text_match.filter(|_| self.ratio_above().is_some()) {
-            // What follows a picture is of use only where all before it is held.
+            // Text after an image is reusable only if everything before the image is cached.
             Some(_) if holding.is_some_and(|best| self.lacks_counted(best)) => held,
             Some(text_match) => self.or_share(held, text_match.share(address)),
             None => held,
@@ -177,9 +175,9 @@ impl ScoredPrompt {
         lacking > best.block_size && self.has_events_of(best)
     }
 
-    /// Whether the index has all that an address holds of the prompts that were sent there.
+    /// Whether the index has every block that an address holds of the prompts sent to it.
     pub(crate) fn is_indexed(&self, address: SocketAddr) -> bool {
-        // Of a prompt with a picture only a part was compared.
+        // Only a part of a prompt with an image was compared.
         let holding = self
             .holdings
             .of(address)
@@ -190,13 +188,14 @@ impl ScoredPrompt {
     fn has_events_of(&self, best: &v1::EndpointScore) -> bool {
         match best.trust() {
             v1::Trust::Exact => true,
-            // What is missing was there before the index.
-            v1::Trust::Partial => self.index_age > REMEMBERED_AGE,
+            // The missing blocks predate the index, and so every remembered prompt.
+            v1::Trust::Partial => self.index_age > PROMPT_TTL,
             _ => false,
         }
     }
 
-    /// The same where such a share of the prompt was also sent to the address.
+    /// Raises `held` to the `share` of the prompt that was sent to the address, if that exceeds the
+    /// threshold.
     pub(crate) fn or_sent(&self, held: (u32, f64), share: f64) -> (u32, f64) {
         let text_match = self.text_match.as_ref();
         if share > text_match.map_or(0.0, |text_match| text_match.rules.threshold) {
@@ -206,32 +205,32 @@ impl ScoredPrompt {
         }
     }
 
-    /// The same where an address may also have seen such a share of the text.
+    /// Raises `held` to at least `share` of the prompt.
     fn or_share(&self, held: (u32, f64), share: f64) -> (u32, f64) {
-        // A float within u32: the prompt's tokens are its bound.
+        // Fits in u32: the prompt's tokens are the upper bound.
         let tokens = (share * f64::from(self.prompt_tokens)) as u32;
         (held.0.max(tokens), held.1.max(share))
     }
 }
 
-fn most_tokens(bytes: usize) -> u32 {
+fn tokens_max(bytes: usize) -> u32 {
     let tokens = bytes.saturating_mul(TOKENS_PER_BYTE);
-    u32::try_from(tokens.saturating_add(TOKENS_BESIDE)).unwrap_or(u32::MAX)
+    u32::try_from(tokens.saturating_add(TOKENS_OVERHEAD)).unwrap_or(u32::MAX)
 }
 
-/// A prompt, and whom to ask about it.
+/// The scoring step of one request.
 pub(crate) struct ScoreCall<'a> {
     pub(crate) scorers: &'a Scorers,
     pub(crate) settings: &'a DeciderSettings,
     pub(crate) route: &'a RouteRequest,
     pub(crate) request: &'a ReadRequest<'a>,
     pub(crate) eligible: &'a [&'a Arc<PoolEndpoint>],
-    /// Endpoints that may compute the prompt for one of these.
+    /// Prefill endpoints, which may compute the prompt for an eligible one.
     pub(crate) prefill: &'a [&'a Arc<PoolEndpoint>],
 }
 
 impl ScoreCall<'_> {
-    /// Asks what there is to ask. Always answers in time.
+    /// Always returns before the request's deadline.
     pub(crate) async fn ask(&self, strategy: &Strategy) -> ScoredPrompt {
         let bytes = self.request.bytes;
         if !self.request.is_scored() || *strategy == Strategy::LoadOnly {
@@ -272,10 +271,9 @@ impl ScoreCall<'_> {
         }
     }
 
-    /// By tokens; by text where scorers are well, but have no tokens for this prompt
-    /// or for a part of it.
+    /// Scores by tokens. Falls back to text if scorers work but cannot tokenise all of the prompt.
     async fn by_tokens(&self, input: Input) -> Result<ScoredPrompt, ScoreError> {
-        // Whatever matches is better than nothing.
+        // Any match is better than none.
         let rules = EstimatedRouting {
             threshold: 0.0,
             ..Default::default()
@@ -335,7 +333,7 @@ impl ScoreCall<'_> {
         self.scorers.score(request, bytes, deadline).await
     }
 
-    /// The prompt as scorers take it, or why they do not.
+    /// The prompt for a score request, or the reason for the fallback.
     fn input(&self) -> Result<Input, &'static str> {
         let (text, fields) = self.request.text().ok_or("unread")?;
         let mut body = text.clone();
@@ -360,8 +358,8 @@ impl ScoreCall<'_> {
         (last > now).then(|| last.min(now + self.settings.score_timeout + per_mib))
     }
 
-    /// All endpoints by name. More than a question may hold are left out: the
-    /// answer then lists whoever holds anything, and others are dropped here.
+    /// The names of all endpoints, or none if they exceed the limit of a score request. The scorer
+    /// then lists every endpoint with a match, and the ineligible ones are ignored here.
     fn candidates(&self) -> Vec<String> {
         if self.eligible.len() + self.prefill.len() > limits::CANDIDATES {
             return Vec::new();

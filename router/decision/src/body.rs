@@ -10,30 +10,28 @@ use serde_json::value::RawValue;
 
 use crate::multimodal::is_media;
 
-/// Objects and arrays within each other, at most: what most JSON readers allow.
+/// The deepest nesting of objects and arrays that most JSON parsers allow.
 const DEPTH_MAX: usize = 128;
 
-/// The longest number, in bytes. Longer ones are no quantity of anything.
 const NUMBER_BYTES_MAX: usize = 512;
 
-/// The longest model name, in bytes.
 const MODEL_BYTES_MAX: usize = 512;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BodyFields {
     /// `None` where it is missing, null or empty.
     pub(crate) model: Option<String>,
-    /// Where the model's value stands, quotes and all. Without a field `model`: the empty
-    /// range where it can be added.
+    /// The model's value, with its quotes. Without a field `model`: the empty range where one can
+    /// be inserted.
     model_at: Range<usize>,
-    /// Where the value of `messages`, `prompt` or `input` stands; empty without any.
+    /// The value of `messages`, `prompt` or `input`; empty without any.
     pub(crate) prompt_at: Range<usize>,
     /// Strings that are [media](crate::multimodal), without their quotes.
     pub(crate) media: Vec<Range<usize>>,
     pub(crate) is_streamed: bool,
 }
 
-/// Why a body is no request. The messages hold nothing of the body.
+/// Why a body is invalid. The messages never quote the body.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("the body is not UTF-8: see byte {0}")]
@@ -54,7 +52,7 @@ pub(crate) enum BodyError {
     ModelTooLong(usize),
 }
 
-/// The outermost object's members that matter, as they stand in the text.
+/// The relevant top-level members, unparsed.
 #[derive(Default)]
 struct Members<'a> {
     models: Vec<&'a RawValue>,
@@ -116,10 +114,10 @@ impl BodyFields {
             return Err(BodyError::ModelTwice);
         }
         let model = members.models.first();
-        let behind_brace = before_object + 1;
+        let after_brace = before_object + 1;
         Ok(Self {
             model: model.map_or(Ok(None), |value| model_name(value.get()))?,
-            model_at: model.map_or(behind_brace..behind_brace, |value| range_of(text, value)),
+            model_at: model.map_or(after_brace..after_brace, |value| range_of(text, value)),
             prompt_at: members.prompt.map_or(0..0, |value| range_of(text, value)),
             media,
             is_streamed: members.stream.is_some_and(|value| value.get() == "true"),
@@ -129,28 +127,28 @@ impl BodyFields {
     /// The body with another model name, and every other byte as it was.
     pub(crate) fn renamed(&self, bytes: &[u8], model: &str) -> Vec<u8> {
         let mut value = serde_json::Value::from(model).to_string();
-        let (before, behind) = (&bytes[..self.model_at.start], &bytes[self.model_at.end..]);
+        let (before, after) = (&bytes[..self.model_at.start], &bytes[self.model_at.end..]);
         if self.model_at.is_empty() {
-            let alone = behind.trim_ascii_start().starts_with(b"}");
+            let alone = after.trim_ascii_start().starts_with(b"}");
             value = format!("\"model\":{value}{}", if alone { "" } else { "," });
         }
-        [before, value.as_bytes(), behind].concat()
+        [before, value.as_bytes(), after].concat()
     }
 }
 
-/// Where a value stands in the text that it was read from.
+/// `value` must be a slice of `text`.
 fn range_of(text: &str, value: &RawValue) -> Range<usize> {
     let start = value.get().as_ptr().addr() - text.as_ptr().addr();
     start..start + value.get().len()
 }
 
-/// The name that the value of `model` stands for.
+/// Parses the JSON value of `model`.
 fn model_name(value: &str) -> Result<Option<String>, BodyError> {
-    // Escapes make it longer than what it stands for, at most six times.
+    // Escapes make a string at most six times longer.
     if value.len() > 6 * MODEL_BYTES_MAX + 2 {
         return Err(BodyError::ModelTooLong(value.len() - 2));
     }
-    // Half of a surrogate pair is JSON, but no text.
+    // A lone surrogate is valid JSON, but not a valid string.
     let model: Option<String> = serde_json::from_str(value).map_err(|_| BodyError::ModelNotText)?;
     match model.as_ref().map_or(0, String::len) {
         0 => Ok(None),
@@ -159,7 +157,8 @@ fn model_name(value: &str) -> Result<Option<String>, BodyError> {
     }
 }
 
-/// Where media stand, if it is JSON. Refuses what JSON allows and engines' readers do not.
+/// Finds the media strings, assuming valid JSON. Rejects nesting and numbers that JSON allows but
+/// engines' parsers do not.
 fn media_in(json: &[u8]) -> Result<Vec<Range<usize>>, BodyError> {
     let (mut media, mut depth, mut at) = (Vec::new(), 0_usize, 0);
     while let Some(byte) = json.get(at) {
@@ -167,8 +166,8 @@ fn media_in(json: &[u8]) -> Result<Vec<Range<usize>>, BodyError> {
             b'"' => {
                 let string = at + 1..string_end(json, at + 1);
                 at = string.end;
-                let behind = json.get(at + 1..).unwrap_or_default();
-                let is_name = || behind.trim_ascii_start().starts_with(b":");
+                let after = json.get(at + 1..).unwrap_or_default();
+                let is_name = || after.trim_ascii_start().starts_with(b":");
                 if is_media(&json[string.clone()]) && !is_name() {
                     media.push(string);
                 }
@@ -181,9 +180,9 @@ fn media_in(json: &[u8]) -> Result<Vec<Range<usize>>, BodyError> {
             }
             b'}' | b']' => depth = depth.saturating_sub(1),
             b'0'..=b'9' => {
-                let of_number =
+                let is_in_number =
                     |byte: &&u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
-                let length = json[at..].iter().take_while(of_number).count();
+                let length = json[at..].iter().take_while(is_in_number).count();
                 let number = &json[at..at + length];
                 if !is_finite(number) {
                     return Err(BodyError::NumberTooLarge(at));
@@ -197,7 +196,7 @@ fn media_in(json: &[u8]) -> Result<Vec<Range<usize>>, BodyError> {
     Ok(media)
 }
 
-/// Where the closing quote of a string stands.
+/// The position of a string's closing quote.
 fn string_end(json: &[u8], mut at: usize) -> usize {
     while let Some(next) = memchr2(b'"', b'\\', json.get(at..).unwrap_or_default()) {
         at += next;
@@ -210,7 +209,7 @@ fn string_end(json: &[u8], mut at: usize) -> usize {
 }
 
 fn is_finite(number: &[u8]) -> bool {
-    // So few digits without an exponent always fit.
+    // Fewer than 300 digits without an exponent always fit.
     if number.len() < 300 && !number.iter().any(|byte| matches!(byte, b'e' | b'E')) {
         return true;
     }
@@ -347,7 +346,7 @@ mod tests {
         );
     }
 
-    /// Against the reader that everybody uses: what one takes, the other takes.
+    /// Differential test: both parsers must accept the same documents.
     #[test]
     fn random_documents_are_read_as_serde_json_reads_them() {
         let mut seed = 7_u64;
@@ -367,11 +366,11 @@ mod tests {
         for _ in 0..50_000 {
             let mut text = base.clone();
             for _ in 0..=random(2) {
-                let place = random(text.len() as u64) as usize;
+                let at = random(text.len() as u64) as usize;
                 match random(3) {
-                    0 => drop(text.remove(place)),
-                    1 => text[place] = b"{}[]\",:\\u0e-. \ntfn1"[random(19) as usize],
-                    _ => text.insert(place, b"{}[]\",:\\u0e-. \ntfn1"[random(19) as usize]),
+                    0 => drop(text.remove(at)),
+                    1 => text[at] = b"{}[]\",:\\u0e-. \ntfn1"[random(19) as usize],
+                    _ => text.insert(at, b"{}[]\",:\\u0e-. \ntfn1"[random(19) as usize]),
                 }
             }
             let theirs: Option<Value> = serde_json::from_slice(&text).ok();
@@ -380,7 +379,7 @@ mod tests {
                 read,
                 Err(BodyError::NotJson(_) | BodyError::NotUtf8(_) | BodyError::NumberTooLarge(_))
             );
-            // Half of a surrogate pair, and a name that stands twice, are JSON.
+            // Lone surrogates and duplicate names are valid JSON.
             let shown = String::from_utf8_lossy(&text);
             if theirs.is_some() {
                 assert!(!form, "{shown}");

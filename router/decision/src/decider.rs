@@ -1,13 +1,13 @@
-//! The way of one decision: read, ask, pick, record.
+//! The steps of one decision: read, wait, filter, ask, pick, record.
 //!
 //! ```text
 //!  RouteRequest ─ read path, model ─ wait for room ─ eligible ─ ask scorers ─ pick ─ record ─▶ Routed
 //!            │ 400                  │ 429          │ 503      │ late, away:   │ 429
 //!            ▼                      ▼              ▼          ▼ by load       ▼
 //! ```
-//! Scorers may have no tokens for a prompt: its text is compared then. They may be
-//! away: the decision is then made by load and by what was sent before, and says so.
-//! What is not one of the API's paths, or has no body, goes by load.
+//! If scorers cannot tokenise a prompt, its text is compared. If they are unavailable, the decision
+//! uses load and the prompts sent before, and reports a fallback. Requests for unknown paths or
+//! without a body are routed by load.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,14 +23,13 @@ use tracing::{Instrument, info_span};
 
 use crate::ask::{MARGIN, ScoreCall, ScoredPrompt};
 use crate::eligible::{allowed, eligible, eligible_for_prefill, no_endpoint};
+use crate::encoding::BodyDecoder;
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, Room, tenant_of};
 use crate::in_flight::InFlightTracker;
-use crate::log;
 use crate::outcome::RequestOutcome;
 use crate::record::{Record, records_of};
 use crate::report;
 use crate::request::ReadRequest;
-use crate::text::BodyDecoder;
 use crate::{
     Decide, DeciderSettings, DecisionStats, EngineStates, Mode, Refused, RouteRequest, Routed,
     SampledLoads, Scorers,
@@ -39,14 +38,14 @@ use crate::{
 /// Tells an engine with several data-parallel ranks which one to use.
 const RANK_HEADER: &str = "x-data-parallel-rank";
 
-/// Tells an endpoint that answers who computes the prompt for it.
+/// Names the prefill endpoint to the decode endpoint.
 const PREFILL_HEADER: &str = "x-prefiller-host-port";
 
 /// Headers by which a client could make endpoints connect anywhere.
 const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 
-/// Pairs of block sizes that are warned of, at most.
-const SIZES_WARNED: usize = 64;
+/// Limits the distinct pairs of block sizes that get a warning.
+const SIZE_WARNINGS_MAX: usize = 64;
 
 /// Picks endpoints of one pool.
 pub struct Decider {
@@ -65,13 +64,13 @@ pub struct Decider {
     sizes_warned: Mutex<BTreeSet<(u32, u32)>>,
 }
 
-/// A request that may go on.
+/// A request that flow control has admitted.
 struct Admitted<'a> {
     view: Arc<PoolView>,
     request: ReadRequest<'a>,
     /// `None` without flow control.
     admission: Option<Admission<'a>>,
-    /// How long it has waited for that.
+    /// Time spent in the queue.
     queued: Duration,
 }
 
@@ -126,8 +125,8 @@ impl Decider {
         Arc::clone(&self.pool.borrow())
     }
 
-    /// The rank that holds the prefix, where an address has several. Engines count
-    /// those behind their own address from 0.
+    /// The rank that holds the prefix, if an address has several. Engines number the ranks behind
+    /// their own address from 0.
     fn local_rank(&self, scored: &ScoredPrompt, address: SocketAddr) -> Option<u32> {
         let holding = scored.holdings.of(address)?;
         let first = holding.first_rank?;
@@ -146,7 +145,8 @@ impl Decider {
         }
     }
 
-    /// Silent, this would be a fleet without a single hit.
+    /// Warns of a block size mismatch, which would otherwise go unnoticed as a fleet without cache
+    /// hits.
     fn check_block_size(&self, scored: &ScoredPrompt, strategy: &Strategy) {
         if scored.mode == Mode::Tracking
             && let Strategy::Tracking(routing) = strategy
@@ -156,7 +156,7 @@ impl Decider {
             self.stats.block_size_differs.inc();
             let warned = self.sizes_warned.lock();
             let mut warned = warned.unwrap_or_else(PoisonError::into_inner);
-            if warned.len() < SIZES_WARNED && warned.insert((policy, engine)) {
+            if warned.len() < SIZE_WARNINGS_MAX && warned.insert((policy, engine)) {
                 tracing::warn!(
                     policy,
                     engine,
@@ -191,7 +191,7 @@ impl Decider {
             eligible(view, subset, engines, request.target_model())
         };
         let mut eligible = find(&view)?;
-        let question = ScoreCall {
+        let call = ScoreCall {
             scorers: &self.scorers,
             settings: &self.settings,
             route: &route,
@@ -199,13 +199,13 @@ impl Decider {
             eligible: &eligible,
             prefill: &allowed(&view.prefill_endpoints, &route.subset),
         };
-        let mut scored = question.ask(&view.strategy).await;
+        let mut scored = call.ask(&view.strategy).await;
         // Endpoints that left the pool during scoring are not picked.
-        let now = self.view();
-        if !Arc::ptr_eq(&now, &view) {
-            eligible = find(&now)?;
+        let latest = self.view();
+        if !Arc::ptr_eq(&latest, &view) {
+            eligible = find(&latest)?;
         }
-        // Flow control has let it go on: it is not shed any more.
+        // A request that flow control has admitted is never shed.
         let priority = match admission {
             Some(_) => 0,
             None => request.model.priority,
@@ -213,14 +213,15 @@ impl Decider {
         let mut choice = self.pick(&route.request_id, priority, &scored, &eligible)?;
         if request.is_scored() {
             let (engines, model) = (self.engines.as_deref(), request.target_model());
-            let endpoints = eligible_for_prefill(&now, &route.subset, engines, model, &*self.loads);
+            let endpoints =
+                eligible_for_prefill(&latest, &route.subset, engines, model, &*self.loads);
             self.pick_prefill(&route.request_id, &scored, &mut choice, &endpoints);
         }
         let took = began.elapsed().saturating_sub(queued);
         self.stats.note(&scored, choice.reason, took);
         self.check_block_size(&scored, &view.strategy);
         let id = &route.request_id;
-        log::handled(id, &request, &scored, &choice, took, queued);
+        report::log(id, &request, &scored, &choice, took, queued);
         let report = || report::decision(id, &request, &scored, &choice, took);
         let report = self.scorers.report(report);
         let address = choice.endpoint.address;
@@ -230,10 +231,10 @@ impl Decider {
         let rank = rank.map(|rank| (RANK_HEADER, rank.to_string()));
         let prefill = choice.prefill.as_ref();
         let prefill = prefill.map(|at| (PREFILL_HEADER, at.endpoint.to_string()));
-        // What is sent instead of a compressed body is not.
+        // A rewritten body is sent uncompressed.
         let encoding = decoded.filter(|is| *is).map(|_| "content-encoding");
         let mut remove_headers = Vec::from_iter(encoding);
-        if !now.prefill_endpoints.is_empty() || choice.endpoint.role().is_some() {
+        if !latest.prefill_endpoints.is_empty() || choice.endpoint.role().is_some() {
             remove_headers.extend(HELPER_HEADERS);
         }
         Ok(Routed {
@@ -247,7 +248,7 @@ impl Decider {
                 mode: scored.mode,
                 in_flight: choice.in_flight,
                 prefill: choice.prefill,
-                _tenant_permit: admission.and_then(|mut of| of.tenant_permit.take()),
+                _tenant_permit: admission.and_then(|mut admission| admission.tenant_permit.take()),
                 stats: Arc::clone(&self.stats),
                 is_exact: scored.mode == Mode::Tracking && scored.fallback.is_none(),
                 predicted: choice.predicted,
@@ -261,8 +262,8 @@ impl Decider {
         })
     }
 
-    /// Reads a request, and lets it wait while its endpoints are saturated. Its deadline moves
-    /// by that time.
+    /// Reads a request and queues it while its endpoints are saturated. Extends its deadline by the
+    /// time in the queue.
     async fn admit(&self, route: &mut RouteRequest) -> Result<Admitted<'_>, Refused> {
         let mut view = self.view();
         let mut request = self.read(route, &view).await?;
@@ -280,7 +281,7 @@ impl Decider {
             let room_of = |to: &Destination| self.room(to);
             let mut entered = flow_control.enter(arrival, &room_of)?;
             if entered.is_waiting() {
-                // Only few texts may be held at a time.
+                // Frees the decoder's permit: only a few decoded bodies may exist at a time.
                 drop(request);
                 let waited = entered.wait(&room_of).await;
                 view = self.view();
@@ -316,9 +317,9 @@ impl Decider {
         let engines = self.engines.as_deref();
         let eligible = match eligible(&view, &to.subset, engines, &to.model) {
             Ok(eligible) => eligible,
-            // One may come.
+            // An endpoint may still become ready.
             Err(_) if view.endpoints.is_empty() => return Room::NONE,
-            // It is refused at once.
+            // The filter step refuses the request without a wait.
             Err(_) => return Room::UNLIMITED,
         };
         let prefill = eligible_for_prefill(&view, &to.subset, engines, &to.model, &*self.loads);

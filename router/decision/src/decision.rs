@@ -1,5 +1,5 @@
-//! The seams of the decision: front ends ask through [`Decide`], and say what became of
-//! the request through [`ResponseObserver`].
+//! The interface for front ends: they ask through [`Decide`], and report the request's outcome
+//! through [`ResponseObserver`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -21,7 +21,7 @@ pub trait Decide: Send + Sync + 'static {
 
 /// Holds a user's text: never log it.
 pub struct RouteRequest {
-    /// `x-request-id`, or one that was made up.
+    /// `x-request-id`, or a generated id.
     pub request_id: String,
     /// Without the query.
     pub path: String,
@@ -48,7 +48,7 @@ impl Headers {
         Self(pairs.collect())
     }
 
-    /// What they take in memory, in bytes: names, values, and 64 for each.
+    /// Size in memory: names, values, and 64 bytes for each header.
     pub fn bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 64;
         let entries = self.0.iter();
@@ -62,6 +62,11 @@ impl Headers {
     pub fn get(&self, name: &str) -> Option<&str> {
         self.get_all(name)
             .find_map(|value| std::str::from_utf8(value).ok())
+    }
+
+    /// The value of the first of `names` that is present.
+    pub(crate) fn first_of(&self, names: &[&str]) -> Option<&str> {
+        names.iter().find_map(|name| self.get(name))
     }
 
     pub fn get_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
@@ -85,29 +90,47 @@ pub struct SubsetEntry {
     pub port: Option<u16>,
 }
 
+impl SubsetEntry {
+    /// Parses `ip`, `[ip]`, `ip:port` or `[ip]:port`. An IPv4-mapped address becomes IPv4.
+    pub fn parse(text: &str) -> Option<Self> {
+        if let Ok(address) = text.parse::<SocketAddr>() {
+            return Some(Self {
+                ip: address.ip().to_canonical(),
+                port: Some(address.port()),
+            });
+        }
+        let bare = text.strip_prefix('[').and_then(|ip| ip.strip_suffix(']'));
+        let ip: IpAddr = bare.unwrap_or(text).parse().ok()?;
+        Some(Self {
+            ip: ip.to_canonical(),
+            port: None,
+        })
+    }
+}
+
 /// Where a request goes.
 pub struct Routed {
     /// First choice, then what to fall back to. Never empty.
     pub endpoints: Vec<SocketAddr>,
-    /// What to send instead of the body that came.
+    /// Replaces the request's body.
     pub body: Option<Bytes>,
     /// Headers for the engine, overwritten if the client sent them.
     pub set_headers: Vec<(&'static str, String)>,
     /// Headers that the engine is not sent, if the client sent them.
     pub remove_headers: Vec<&'static str>,
-    /// For the answer, where the engine is asked for another model than the client named.
+    /// Set if the model was renamed: restores the client's name in the response.
     pub model_name: Option<ModelNameRestorer>,
     pub observer: Box<dyn ResponseObserver>,
 }
 
-/// Learns how a routed request ends. Dropping it without
-/// [`finished`](ResponseObserver::finished) means that nobody knows.
+/// Observes a routed request to its end. If it is dropped without
+/// [`finished`](ResponseObserver::finished), the outcome is unknown.
 pub trait ResponseObserver: Send + Sync {
     /// The response has begun. `served` is the endpoint that the gateway says it
     /// comes from; it may not be the first choice.
     fn responded(&mut self, status: u16, served: Option<SocketAddr>);
 
-    /// Part of the response's body has passed: the first time, a token was made.
+    /// A part of the response's body has passed. The first call marks the first token.
     fn progressed(&mut self);
 
     fn finished(self: Box<Self>, end: End, usage: Option<Usage>);
@@ -122,11 +145,11 @@ pub enum End {
     Cancelled,
 }
 
-/// What the engine says it did, from the response's `usage`.
+/// Token counts from the response's `usage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     pub prompt_tokens: u64,
-    /// Tokens of the prompt that were not computed again; `None`: not said.
+    /// Prompt tokens served from the cache; `None` if not reported.
     pub cached_tokens: Option<u64>,
     pub completion_tokens: u64,
 }
@@ -136,7 +159,7 @@ pub trait EngineStates: Send + Sync + 'static {
     /// Whether an engine serves a model, as far as is known.
     fn serves(&self, engine: &SocketAddr, model: &str) -> bool;
 
-    /// Whether every engine is known to serve a model, which spares a question for each.
+    /// Whether every engine is known to serve a model, which saves one lookup per engine.
     fn all_serve(&self, _model: &str) -> bool {
         false
     }
@@ -145,7 +168,7 @@ pub trait EngineStates: Send + Sync + 'static {
     fn is_left_out(&self, engine: &SocketAddr) -> bool;
 }
 
-/// What engines say of their load.
+/// The load that engines report in their metrics.
 pub trait SampledLoads: Send + Sync + 'static {
     /// An endpoint's load and when it was sampled; `None`: nothing fresh enough.
     fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)>;
@@ -160,12 +183,12 @@ pub trait SampledLoads: Send + Sync + 'static {
         false
     }
 
-    /// The lowest data-parallel rank behind an address, if the engine says it.
+    /// The lowest data-parallel rank behind an address, if reported.
     fn first_rank(&self, _: &SocketAddr) -> Option<u32> {
         None
     }
 
-    /// When the engine's process started, in milliseconds since 1970, if it says so.
+    /// When the engine's process started, in Unix milliseconds, if reported.
     fn process_start_ms(&self, _: &SocketAddr) -> Option<u64> {
         None
     }
@@ -194,7 +217,7 @@ impl SampledLoads for Loads {
     }
 }
 
-/// Endpoints are picked by what this picker has sent.
+/// No load samples: only this picker's own requests count as load.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoLoads;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use router_discovery::{PoolEndpoint, PoolView};
 
-use crate::text::cut;
+use crate::report::cut;
 use crate::{EngineStates, Refused, RefusedKind, SampledLoads, Subset};
 
-/// Ready endpoints that the subset allows and that serve the model, in the pool's order.
-/// Those that failed lately only where there are no others. Never empty.
+/// Ready endpoints that the subset allows and that serve the model, in the pool's order. Recently
+/// failed endpoints are included only if there are no others. Never empty.
 pub(crate) fn eligible<'a>(
     view: &'a PoolView,
     subset: &Subset,
@@ -36,8 +36,8 @@ pub(crate) fn eligible<'a>(
     Ok(eligible)
 }
 
-/// Endpoints that may compute a prompt of the model for another one. Failing ones are never
-/// among them: the endpoint that answers can compute the prompt itself.
+/// Prefill endpoints for the model. Failing ones are never included, because the decode endpoint
+/// can compute the prompt itself.
 pub(crate) fn eligible_for_prefill<'a>(
     view: &'a PoolView,
     subset: &Subset,
@@ -56,7 +56,7 @@ pub(crate) fn eligible_for_prefill<'a>(
     eligible
 }
 
-/// Those that the subset has, in the same order.
+/// The endpoints that the subset allows, in the same order.
 pub(crate) fn allowed<'a>(
     endpoints: &'a [Arc<PoolEndpoint>],
     subset: &Subset,

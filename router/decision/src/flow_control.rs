@@ -1,17 +1,16 @@
 //! Flow control: requests wait here while every endpoint that they may go to is saturated.
 //!
 //! ```text
-//!  request ── there is room, and nobody waits ──▶ scorers, pick
+//!  request ── there is room, queue is empty ───▶ scorers, pick
 //!     │                                             ▲
 //!     └──▶ queue ───────── its turn, and room ──────┘
 //!            └── full, or too late ──▶ 429
 //! ```
-//! Engines have queues of their own, but compute in the order of arrival: a tenant who sends
-//! more than they can do would delay everybody.
+//! Engines have queues of their own, but serve them in order of arrival. A tenant that overloads
+//! them would delay all others.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -22,15 +21,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::in_flight::InFlightTracker;
-use crate::model::first;
+use crate::model::hash_of;
 use crate::request_queue::{Queued, RequestQueue};
 use crate::{
     DecisionStats, FlowControlSettings, Headers, QueueOutcome, Refused, RefusedKind, SampledLoads,
     Subset,
 };
 
-/// How often waiting requests are looked at. Engines have some requests waiting, so none idles
-/// meanwhile.
+/// How often the queue is checked. Saturated engines have a backlog, so none idles meanwhile.
 const TICK: Duration = Duration::from_millis(10);
 
 /// Names the tenant; the newer name first.
@@ -42,7 +40,7 @@ const FAIRNESS_ID: [&str; 2] = [
 pub(crate) struct FlowControl {
     settings: FlowControlSettings,
     state: Mutex<FlowState>,
-    /// The one waiting request that has the permit lets all of them go on.
+    /// The waiting request that holds this permit runs the dispatch loop for the whole queue.
     dispatcher: Semaphore,
     stats: Arc<DecisionStats>,
 }
@@ -50,8 +48,8 @@ pub(crate) struct FlowControl {
 #[derive(Default)]
 struct FlowState {
     queue: RequestQueue<WaitingRequest>,
-    /// Requests that went on and are not in flight yet, by number; each with the
-    /// [`Room::endpoints`] that it takes room of.
+    /// Admitted requests that are not in flight yet: from the request's number to the
+    /// [`Room::endpoints`] whose capacity it takes.
     admitted: HashMap<u64, u64>,
     /// Permits for the requests of each tenant that has any.
     tenants: HashMap<u64, Weak<Semaphore>>,
@@ -60,7 +58,7 @@ struct FlowState {
 
 struct WaitingRequest {
     destination: Destination,
-    /// Equal destinations have equal hashes.
+    /// The hash of `destination`.
     hash: u64,
     tenant: Arc<Semaphore>,
     admit: oneshot::Sender<OwnedSemaphorePermit>,
@@ -73,16 +71,15 @@ pub(crate) struct Destination {
     pub(crate) subset: Subset,
 }
 
-/// A request as flow control sees it.
 pub(crate) struct Arrival {
     pub(crate) priority: i32,
     pub(crate) tenant: u64,
-    /// Of its body.
+    /// The size of the body.
     pub(crate) bytes: usize,
     pub(crate) destination: Destination,
 }
 
-/// What the endpoints of a destination can take.
+/// The free capacity of a destination's endpoints.
 #[derive(Clone, Copy)]
 pub(crate) struct Room {
     /// A hash of their addresses.
@@ -93,7 +90,7 @@ pub(crate) struct Room {
 
 pub(crate) type RoomOf<'a> = dyn Fn(&Destination) -> Room + Sync + 'a;
 
-/// A request that waits, or went on. Drop it when the request is in flight, or has ended.
+/// A queued or admitted request. Drop it when the request is in flight or has ended.
 pub(crate) struct Admission<'a> {
     control: &'a FlowControl,
     number: u64,
@@ -122,7 +119,7 @@ impl FlowControl {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets a request go on, or queues it.
+    /// Admits a request or queues it.
     pub(crate) fn enter(
         &self,
         arrival: Arrival,
@@ -186,7 +183,7 @@ impl FlowControl {
         })
     }
 
-    /// Lets waiting requests go on, for as long as it is polled.
+    /// Admits waiting requests for as long as it is polled.
     async fn dispatch(&self, room_of: &RoomOf<'_>) -> Infallible {
         let _permit = self.dispatcher.acquire().await;
         loop {
@@ -209,16 +206,16 @@ impl FlowState {
         permits
     }
 
-    /// Counts a request as sent on if there is room for it.
+    /// Admits a request if there is room for it.
     fn admit(&mut self, number: u64, room: Room) -> bool {
-        let has_room = room.left_by(&self.admitted).requests > 0;
+        let has_room = room.minus_admitted(&self.admitted).requests > 0;
         if has_room {
             self.admitted.insert(number, room.endpoints);
         }
         has_room
     }
 
-    /// Lets everybody go on for whom there is room, in turn.
+    /// Admits every waiting request for which there is room, in queue order.
     fn admit_waiting(&mut self, room_of: &RoomOf<'_>) {
         let Self {
             queue, admitted, ..
@@ -229,12 +226,15 @@ impl FlowState {
             let next = queue.next(|waiting| {
                 let room = rooms
                     .entry(waiting.hash)
-                    .or_insert_with(|| room_of(&waiting.destination).left_by(admitted));
+                    .or_insert_with(|| room_of(&waiting.destination).minus_admitted(admitted));
                 room.requests > 0 && waiting.tenant.available_permits() > 0
             });
             let Some(next) = next else { return };
             let endpoints = rooms[&next.content.hash].endpoints;
-            for room in rooms.values_mut().filter(|of| of.endpoints == endpoints) {
+            for room in rooms
+                .values_mut()
+                .filter(|room| room.endpoints == endpoints)
+            {
                 room.requests = room.requests.saturating_sub(1);
             }
             admitted.insert(next.number, endpoints);
@@ -258,9 +258,9 @@ impl Room {
         requests: usize::MAX,
     };
 
-    /// Requests until each of these endpoints is saturated, if engines let all wait that were
-    /// sent since their load was sampled. Endpoints of unknown load do not count; where no load
-    /// is known, there is no limit. A new endpoint has no room before its first scrape has ended.
+    /// Counts the requests until each endpoint is saturated, assuming that all requests sent since
+    /// the last load sample are waiting. Endpoints of unknown load do not count. If no load is
+    /// known, there is no limit. A new endpoint has no room until its first scrape has ended.
     pub(crate) fn at(
         endpoints: &[&Arc<PoolEndpoint>],
         loads: &dyn SampledLoads,
@@ -292,9 +292,9 @@ impl Room {
         }
     }
 
-    /// Without what requests take that are not in flight yet.
-    fn left_by(self, admitted: &HashMap<u64, u64>) -> Self {
-        let taken = admitted.values().filter(|of| **of == self.endpoints);
+    /// Subtracts the admitted requests that are not in flight yet.
+    fn minus_admitted(self, admitted: &HashMap<u64, u64>) -> Self {
+        let taken = admitted.values().filter(|hash| **hash == self.endpoints);
         Self {
             requests: self.requests.saturating_sub(taken.count()),
             ..self
@@ -307,7 +307,7 @@ impl Admission<'_> {
         self.wait.is_some()
     }
 
-    /// Ends when the request may go on, and gives the time that it has waited.
+    /// Waits for admission and returns the time spent in the queue.
     pub(crate) async fn wait(&mut self, room_of: &RoomOf<'_>) -> Result<Duration, Refused> {
         let Some(wait) = &mut self.wait else {
             return Ok(Duration::ZERO);
@@ -351,15 +351,9 @@ impl Drop for Admission<'_> {
     }
 }
 
-/// Requests without an id are those of one tenant.
+/// Requests without an id share one tenant.
 pub(crate) fn tenant_of(headers: &Headers) -> u64 {
-    hash_of(&first(headers, &FAIRNESS_ID).unwrap_or_default())
-}
-
-pub(crate) fn hash_of(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+    hash_of(&headers.first_of(&FAIRNESS_ID).unwrap_or_default())
 }
 
 fn full() -> Refused {

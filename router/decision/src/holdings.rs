@@ -1,4 +1,4 @@
-//! A score answer: its rows by the addresses that requests go to, and its keys.
+//! A score response, indexed by endpoint address.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,9 @@ use hashbrown::HashMap;
 use proto_api::v1;
 use smallvec::SmallVec;
 
-/// Who holds what of a prompt that was cut in one way.
+use crate::SubsetEntry;
+
+/// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
     rows: Vec<v1::EndpointScore>,
@@ -16,11 +18,11 @@ pub(crate) struct Holdings {
     pub(crate) keys: Vec<v1::RouteKeys>,
 }
 
-/// What an address holds at best.
+/// The best match at an address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Holding<'a> {
-    /// The best row. Engines often name themselves without a port: it is the
-    /// index's name of the endpoint, not the pool's.
+    /// Has the index's name for the endpoint, not the pool's: engines often name themselves without
+    /// a port.
     pub(crate) best: &'a v1::EndpointScore,
     /// The lowest data-parallel rank that is known behind the address, if there
     /// are several.
@@ -28,13 +30,12 @@ pub(crate) struct Holding<'a> {
 }
 
 impl Holdings {
-    /// Rows of endpoints that are named by anything but an IP address are left
-    /// out: no request can go there by name.
+    /// Ignores rows whose endpoint is not an IP address: requests cannot be routed to a name.
     pub(crate) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
         let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(rows.len());
         for (index, row) in rows.iter().enumerate() {
-            if let Some(address) = parsed(&row.address) {
-                by_address.entry(address).or_default().push(index);
+            if let Some(SubsetEntry { ip, port }) = SubsetEntry::parse(&row.address) {
+                by_address.entry((ip, port)).or_default().push(index);
             }
         }
         Self {
@@ -44,8 +45,7 @@ impl Holdings {
         }
     }
 
-    /// What an address holds; the most blocks, then the best score and the lowest
-    /// rank. `None`: no row is about it.
+    /// The row with the most blocks, then the best score, then the lowest rank.
     pub(crate) fn of(&self, address: SocketAddr) -> Option<Holding<'_>> {
         let ip = address.ip().to_canonical();
         let rows = [None, Some(address.port())].map(|port| self.by_address.get(&(ip, port)));
@@ -74,16 +74,6 @@ impl Holdings {
         let rows = self.rows.iter();
         rows.map(|row| row.block_size).filter(|size| *size > 0)
     }
-}
-
-/// `ip`, `ip:port` or `[ip]:port`.
-fn parsed(address: &str) -> Option<(IpAddr, Option<u16>)> {
-    if let Ok(address) = address.parse::<SocketAddr>() {
-        return Some((address.ip().to_canonical(), Some(address.port())));
-    }
-    let bare = address.strip_prefix('[').and_then(|a| a.strip_suffix(']'));
-    let ip: IpAddr = bare.unwrap_or(address).parse().ok()?;
-    Some((ip.to_canonical(), None))
 }
 
 #[cfg(test)]

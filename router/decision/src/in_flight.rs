@@ -1,8 +1,8 @@
-//! What this picker has sent to each endpoint: the newest load, and prompts.
+//! The requests and prompts that this picker has sent to each endpoint.
 //!
-//! Engines' metrics and events are always a little old. Without these records a burst would
-//! go where its first request went, and a conversation's next turn anywhere. Records follow
-//! addresses, not views of the pool: an endpoint that leaves and comes back keeps its own.
+//! Engines' metrics and events always lag. Without these records, a whole burst would follow its
+//! first request, and a conversation's next turn could go anywhere. Records are kept by address, so
+//! they survive when an endpoint leaves the pool and returns.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -15,24 +15,23 @@ use tokio::sync::mpsc;
 
 use crate::SampledLoads;
 use crate::saved_prompts::ComputedPrompt;
-use crate::sent_prompts::{PrefixHash, REMEMBERED_AGE, SentPrompts};
+use crate::sent_prompts::{PROMPT_TTL, PrefixHash, SentPrompts};
 
-/// Endpoints that are remembered although nothing is in flight there.
-const IDLE_ENDPOINTS: usize = 8192;
+/// From this many records on, those of idle endpoints are dropped.
+const IDLE_ENDPOINTS_MAX: usize = 8192;
 
-/// Moments that are remembered per endpoint, and for how long: no load that counts is older.
-const MOMENTS_MAX: usize = 1024;
-const MOMENTS_AGE: Duration = Duration::from_secs(10);
+/// Limits of the timestamps per endpoint. No usable load sample is older.
+const TIMESTAMPS_MAX: usize = 1024;
+const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
 
-/// How long a token of a prompt counts as work that is still to be done, at most:
-/// 2,000 tokens per second, less than engines compute. The first token says it
-/// exactly, but where an answer is not streamed it is seen only with the last one,
-/// and an endpoint would look buried while it generates.
-const PREFILL_TOKEN: Duration = Duration::from_micros(500);
+/// The longest time for which one prompt token counts as pending: 2,000 tokens per second, slower
+/// than engines compute. The first token normally ends the prefill. An unstreamed response shows it
+/// only at its end, and the endpoint would look overloaded while it decodes.
+const PREFILL_TIME_PER_TOKEN: Duration = Duration::from_micros(500);
 
 /// Hashes of computed prompts that are remembered for all endpoints together: some 20,000
 /// prompts of 10 KB, in 40 MB at most.
-const PROMPT_HASHES: usize = 1 << 19;
+const PROMPT_HASHES_MAX: usize = 1 << 19;
 
 pub(crate) struct InFlightTracker {
     endpoints: Mutex<HashMap<SocketAddr, EndpointRecord>>,
@@ -43,33 +42,32 @@ pub(crate) struct InFlightTracker {
     unsaved: OnceLock<mpsc::Sender<ComputedPrompt>>,
 }
 
-/// The records while a request is placed, so that the next one sees where.
+/// The records, locked during a pick so that the next pick sees its result.
 pub(crate) struct LockedRecords<'a> {
     tracker: &'a Arc<InFlightTracker>,
     endpoints: MutexGuard<'a, HashMap<SocketAddr, EndpointRecord>>,
     now: Instant,
 }
 
-/// When something happened lately, oldest first.
+/// Recent timestamps, oldest first.
 #[derive(Debug, Default)]
-struct Moments(VecDeque<Instant>);
+struct Timestamps(VecDeque<Instant>);
 
 #[derive(Debug, Default)]
 struct EndpointRecord {
     requests: u32,
-    sent: Moments,
-    ended: Moments,
-    /// Tokens of each prompt that is still to be computed, by when that must be done; the
-    /// number tells equal times apart.
+    sent: Timestamps,
+    ended: Timestamps,
+    /// Tokens of each pending prefill, by deadline. The number distinguishes equal deadlines.
     prefills: BTreeMap<(Instant, u64), u64>,
     prefill_tokens: u64,
-    /// Since when the endpoint computes the first of them.
+    /// When the first pending prefill started.
     prefill_since: Option<Instant>,
     prefill_number: u64,
     prompts: SentPrompts,
 }
 
-/// One request in the records, until it is dropped.
+/// Counts one request as in flight until it is dropped.
 pub(crate) struct InFlightGuard {
     tracker: Arc<InFlightTracker>,
     pub(crate) endpoint: SocketAddr,
@@ -90,7 +88,7 @@ impl InFlightTracker {
         })
     }
 
-    /// Takes up the prompts of an earlier process. Further ones are sent to `unsaved`.
+    /// Restores the prompts of an earlier process. New ones are sent to `unsaved`.
     pub(crate) fn restore(
         &self,
         prompts: Vec<ComputedPrompt>,
@@ -98,7 +96,7 @@ impl InFlightTracker {
     ) {
         let mut endpoints = self.endpoints();
         for prompt in prompts {
-            let hashes_max = PROMPT_HASHES / endpoints.len().max(1);
+            let hashes_max = PROMPT_HASHES_MAX / endpoints.len().max(1);
             let known = &mut endpoints.entry(prompt.endpoint).or_default().prompts;
             known.note_process(prompt.process_start_ms, prompt.at);
             known.sent(&prompt.hashes);
@@ -149,8 +147,8 @@ impl LockedRecords<'_> {
         record.map_or(0, |record| record.prefills.len() as u32)
     }
 
-    /// The share of a prompt that an endpoint should hold because it was sent there. Where
-    /// the index has all of an endpoint's events, only what they cannot show yet counts.
+    /// The share of a prompt that an endpoint should hold because it was sent there. If the index
+    /// has all of the endpoint's events, only prompts too recent for the index count.
     pub(crate) fn sent_share(
         &mut self,
         endpoint: SocketAddr,
@@ -165,7 +163,7 @@ impl LockedRecords<'_> {
         record.prompts.note_process(process, self.now);
         let age = match is_indexed() {
             true => self.tracker.announced_within,
-            false => REMEMBERED_AGE,
+            false => PROMPT_TTL,
         };
         record.prompts.share(prompt, self.now, age)
     }
@@ -178,7 +176,7 @@ impl LockedRecords<'_> {
         prompt: Vec<u64>,
     ) -> InFlightGuard {
         if !self.endpoints.contains_key(&endpoint) {
-            let is_full = self.endpoints.len() >= IDLE_ENDPOINTS;
+            let is_full = self.endpoints.len() >= IDLE_ENDPOINTS_MAX;
             self.endpoints.retain(|_, record| {
                 record.requests > 0 || !is_full && record.prompts.remembers_any(self.now)
             });
@@ -200,17 +198,17 @@ impl LockedRecords<'_> {
     }
 }
 
-impl Moments {
+impl Timestamps {
     fn note(&mut self, now: Instant) {
-        let old = |at: &Instant| now.duration_since(*at) > MOMENTS_AGE;
-        while self.0.len() >= MOMENTS_MAX || self.0.front().is_some_and(old) {
+        let old = |at: &Instant| now.duration_since(*at) > TIMESTAMP_TTL;
+        while self.0.len() >= TIMESTAMPS_MAX || self.0.front().is_some_and(old) {
             self.0.pop_front();
         }
         self.0.push_back(now);
     }
 
     fn since(&self, moment: Instant) -> u32 {
-        // Loads are sampled several times a second: few moments are newer.
+        // Loads are sampled several times a second, so few timestamps are newer.
         let newer = self.0.iter().rev().take_while(|at| **at > moment);
         newer.count() as u32
     }
@@ -223,21 +221,23 @@ impl EndpointRecord {
         with_ended.saturating_sub(self.sent.since(moment))
     }
 
-    /// One prompt more; the endpoint computes it after those that are pending.
+    /// Adds a prefill, which the endpoint computes after the pending ones.
     fn begin_prefill(&mut self, tokens: u64, now: Instant) -> (Instant, u64) {
         let before = self.pending_prefill(now);
         if before == 0 {
             self.prefill_since = Some(now);
         }
         let work = u32::try_from(before.saturating_add(tokens)).unwrap_or(u32::MAX);
-        let until = now.checked_add(PREFILL_TOKEN * work).unwrap_or(now);
+        let until = now
+            .checked_add(PREFILL_TIME_PER_TOKEN * work)
+            .unwrap_or(now);
         self.prefill_number += 1;
         self.prefills.insert((until, self.prefill_number), tokens);
         self.prefill_tokens = self.prefill_tokens.saturating_add(tokens);
         (until, self.prefill_number)
     }
 
-    /// Tokens that are not done by `now`.
+    /// Drops expired prefills and returns the tokens of the others.
     fn pending_prefill(&mut self, now: Instant) -> u64 {
         while let Some(first) = self.prefills.first_entry()
             && first.key().0 <= now
@@ -261,7 +261,7 @@ impl InFlightGuard {
         records.send(endpoint, self.prefill_tokens, self.prompt.clone())
     }
 
-    /// Another endpoint computes the prompt, and this one gets it from there.
+    /// A prefill endpoint computes the prompt, and this endpoint fetches the result.
     pub(crate) fn prefilled_elsewhere(&mut self) {
         self.prefill_tokens = 0;
         if let Some(record) = self.tracker.endpoints().get_mut(&self.endpoint) {
@@ -275,7 +275,7 @@ impl InFlightGuard {
         self.end_prefill(true);
     }
 
-    /// The engine never will.
+    /// The engine will not compute the prompt.
     pub(crate) fn refused(&mut self) {
         self.end_prefill(false);
     }
@@ -286,7 +286,7 @@ impl InFlightGuard {
         }
         let prompt = std::mem::take(&mut self.prompt);
         let mut endpoints = self.tracker.endpoints();
-        let hashes_max = PROMPT_HASHES / endpoints.len().max(1);
+        let hashes_max = PROMPT_HASHES_MAX / endpoints.len().max(1);
         let Some(record) = endpoints.get_mut(&self.endpoint) else {
             return;
         };
@@ -394,12 +394,12 @@ mod tests {
     fn idle_endpoints_are_bounded_and_those_in_use_are_kept() {
         let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
         let kept = tracker.lock().send(address(1), 7, Vec::new());
-        for n in 0..3 * IDLE_ENDPOINTS {
+        for n in 0..3 * IDLE_ENDPOINTS_MAX {
             let n = u32::try_from(n).unwrap();
             let address = SocketAddr::from((std::net::Ipv4Addr::from(n), 9));
             drop(tracker.lock().send(address, 0, Vec::new()));
         }
-        assert!(tracker.endpoints().len() <= IDLE_ENDPOINTS);
+        assert!(tracker.endpoints().len() <= IDLE_ENDPOINTS_MAX);
         assert_eq!(tracker.lock().in_flight(address(1), None).requests, 1);
         drop(kept);
     }

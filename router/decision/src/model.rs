@@ -1,4 +1,4 @@
-//! What the manifests say of the model that a request names.
+//! Resolves a request's model and priority from the pool's manifests.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -16,15 +16,14 @@ const OBJECTIVE: [&str; 2] = [
 ];
 
 /// The longest target that a header may name, in bytes.
-const TARGET_BYTES: usize = 512;
+const TARGET_BYTES_MAX: usize = 512;
 
-/// Which model really answers, and how important that is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ResolvedModel {
-    /// The name that the engine serves; empty where neither the request nor the
-    /// pool names one, and the engine takes its own.
+    /// The name that the engine serves. Empty if neither the request nor the pool names one: the
+    /// engine then uses its default.
     pub(crate) target: String,
-    /// It is another name than the request has.
+    /// The target differs from the name in the request.
     pub(crate) renamed: bool,
     /// As the InferenceModel says; Standard where there is none.
     pub(crate) criticality: Criticality,
@@ -32,10 +31,9 @@ pub(crate) struct ResolvedModel {
     pub(crate) priority: i32,
 }
 
-/// Looks a model up. A name that no InferenceModel has is served as it is, as
-/// Standard: models are announced for what they change, not to be allowed. A request
-/// without a model means the pool's only one; of several it counts as the least
-/// important, and the engine knows which it is.
+/// A name without an InferenceModel is served unchanged, as Standard: InferenceModels are not an
+/// allow list. A request without a model means the pool's only model. If the pool has several, the
+/// request gets the lowest criticality and the engine chooses the model.
 pub(crate) fn resolve(
     view: &PoolView,
     headers: &Headers,
@@ -45,10 +43,12 @@ pub(crate) fn resolve(
     let only = || view.models.keys().next().filter(|_| view.models.len() == 1);
     let name = model.or_else(|| only().map(String::as_str));
     let rule = name.and_then(|name| view.models.get(name));
-    let ordered = first(headers, &REWRITE).filter(|target| may_be_ordered(view, target));
+    let rewrite = headers
+        .first_of(&REWRITE)
+        .filter(|target| is_allowed_rewrite(view, target));
     let criticality = if model.is_some() {
         // A request that names two models gets the lower priority.
-        let rules = [rule, ordered.and_then(|target| view.models.get(target))];
+        let rules = [rule, rewrite.and_then(|target| view.models.get(target))];
         rules
             .into_iter()
             .flatten()
@@ -58,8 +58,10 @@ pub(crate) fn resolve(
         view.models.values().map(|rule| rule.criticality).min()
     };
     let criticality = criticality.unwrap_or_default();
-    let target = ordered.or_else(|| target(rule?, seed_of(request_id, 0)));
-    let objective = first(headers, &OBJECTIVE).and_then(|name| view.objectives.get(name));
+    let target = rewrite.or_else(|| weighted_target(rule?, hash_of(&(request_id, 0_u64))));
+    let objective = headers
+        .first_of(&OBJECTIVE)
+        .and_then(|name| view.objectives.get(name));
     ResolvedModel {
         target: target.or(name).unwrap_or_default().to_owned(),
         renamed: target.is_some_and(|target| Some(target) != name),
@@ -80,10 +82,10 @@ pub(crate) fn model_rules_matter(view: &PoolView) -> bool {
     })
 }
 
-/// A header may name what the pool's InferenceModels know; anything where there
-/// are none. The header is the gateway's, but clients can send it too.
-fn may_be_ordered(view: &PoolView, target: &str) -> bool {
-    if target.is_empty() || target.len() > TARGET_BYTES {
+/// A rewrite header may name any model that the pool's InferenceModels know, or any model at all if
+/// there are none. The header is meant for gateways, but clients can send it too.
+fn is_allowed_rewrite(view: &PoolView, target: &str) -> bool {
+    if target.is_empty() || target.len() > TARGET_BYTES_MAX {
         return false;
     }
     let mut targets = view.models.values().flat_map(|rule| &rule.targets);
@@ -92,20 +94,15 @@ fn may_be_ordered(view: &PoolView, target: &str) -> bool {
         || targets.any(|known| known.name == target)
 }
 
-pub(crate) fn first<'a>(headers: &'a Headers, names: &[&str]) -> Option<&'a str> {
-    names.iter().find_map(|name| headers.get(name))
-}
-
-/// A number that looks random and is the same for the same request on every picker.
-pub(crate) fn seed_of(request_id: &str, salt: u64) -> u64 {
+/// The same on every picker, unlike a hash with random keys.
+pub(crate) fn hash_of(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    request_id.hash(&mut hasher);
-    salt.hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 
-/// One target, with the chance that its weight gives it.
-fn target(rule: &ModelRule, seed: u64) -> Option<&str> {
+/// Chooses a target with a probability in proportion to its weight.
+fn weighted_target(rule: &ModelRule, seed: u64) -> Option<&str> {
     let total: u64 = rule.targets.iter().map(|t| u64::from(t.weight)).sum();
     let mut left = seed.checked_rem(total)?;
     rule.targets.iter().find_map(|target| {

@@ -1,5 +1,5 @@
-//! The client's name for its model, put back into the answer of an engine that serves the model
-//! under another name.
+//! Restores the client's model name in the response of an engine that serves the model under
+//! another name.
 
 use bytes::Bytes;
 use memchr::memchr;
@@ -11,19 +11,19 @@ use crate::usage::media_type;
 pub struct ModelNameRestorer {
     /// Key and value as the engine writes them, and what the client gets.
     fields: [(Vec<u8>, Vec<u8>); 2],
-    /// The beginning of such a field at the end of what has come so far.
+    /// The end of the last part, if it may be the start of such a field.
     held: Vec<u8>,
 }
 
 impl ModelNameRestorer {
     #[must_use]
-    pub fn new(engines: &str, clients: &str) -> Self {
+    pub fn new(served: &str, requested: &str) -> Self {
         let field = |blank: &str, name: &str| {
             let value = serde_json::Value::from(name);
             format!("\"model\":{blank}{value}").into_bytes()
         };
         Self {
-            fields: ["", " "].map(|blank| (field(blank, engines), field(blank, clients))),
+            fields: ["", " "].map(|blank| (field(blank, served), field(blank, requested))),
             held: Vec::new(),
         }
     }
@@ -40,8 +40,8 @@ impl ModelNameRestorer {
         (is_read && is_plain).then_some(self)
     }
 
-    /// The next part of the body. Its end is held back where it may be the beginning of the field,
-    /// unless the part is the last one.
+    /// Rewrites the next part of the body. Unless `is_last`, holds back an end that may be the
+    /// start of the field.
     pub fn restore(&mut self, part: &[u8], is_last: bool) -> Bytes {
         let mut bytes = std::mem::take(&mut self.held);
         bytes.extend_from_slice(part);
@@ -51,9 +51,9 @@ impl ModelNameRestorer {
             let (before, quoted) = rest.split_at(at);
             restored.extend_from_slice(before);
             let mut fields = self.fields.iter();
-            if let Some((engines, clients)) = fields.find(|(known, _)| quoted.starts_with(known)) {
-                restored.extend_from_slice(clients);
-                rest = &quoted[engines.len()..];
+            if let Some((served, requested)) = fields.find(|(known, _)| quoted.starts_with(known)) {
+                restored.extend_from_slice(requested);
+                rest = &quoted[served.len()..];
             } else if !is_last && self.may_begin(quoted) {
                 self.held = quoted.to_vec();
                 return restored.into();
@@ -70,7 +70,7 @@ impl ModelNameRestorer {
         self.fields.iter().any(|(known, _)| known.starts_with(end))
     }
 
-    /// What is held back when the body has ended without a last part.
+    /// Returns the held-back bytes. Call it if the body ends without a part marked as last.
     pub fn finish(&mut self) -> Bytes {
         std::mem::take(&mut self.held).into()
     }

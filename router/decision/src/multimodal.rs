@@ -1,15 +1,15 @@
-//! Pictures, sounds and ciphertext: long base64 strings of a body, which no model
-//! reads as text. What they cost an engine has nothing to do with their bytes.
+//! Media: images, audio and ciphertext in long base64 strings. Models do not read them as text, so
+//! their size says nothing about their cost.
 
 use std::ops::Range;
 
 use sha2::{Digest, Sha256};
 
-/// A longer string may be media, and counts as so many bytes of text then: 1,024
-/// tokens, about what a picture costs.
+/// A longer string may be media, and then counts as this many bytes of text: 1,024 tokens, about
+/// the cost of an image.
 pub(crate) const MEDIA_BYTES: usize = 4096;
 
-/// So much of a long string tells whether it is base64.
+/// The bytes of a long string that are checked for base64.
 const HEAD_BYTES: usize = 1024;
 
 /// Whether a JSON string, as it stands between its quotes, is a `data:` URL or
@@ -30,19 +30,18 @@ pub(crate) fn text_bytes(body: &[u8], media: &[Range<usize>]) -> usize {
     body.len() - beyond
 }
 
-/// The body with the SHA-256 of each medium in its place, which is what scorers
-/// compare media by.
+/// The body with each media string replaced by its SHA-256, by which scorers compare media.
 pub(crate) fn hashed(body: &[u8], media: &[Range<usize>]) -> Vec<u8> {
     let mut short = Vec::with_capacity(text_bytes(body, media));
-    let mut behind = 0;
+    let mut copied_to = 0;
     for at in media {
-        short.extend_from_slice(&body[behind..at.start]);
+        short.extend_from_slice(&body[copied_to..at.start]);
         for byte in Sha256::digest(&body[at.clone()]) {
             short.extend_from_slice(format!("{byte:02x}").as_bytes());
         }
-        behind = at.end;
+        copied_to = at.end;
     }
-    short.extend_from_slice(&body[behind..]);
+    short.extend_from_slice(&body[copied_to..]);
     short
 }
 

@@ -1,4 +1,4 @@
-//! What a routed request teaches: where it was served, and whether the prediction was right.
+//! Follows a routed request to its end: where it was served, and whether the prediction was right.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Instant;
 use proto_api::v1;
 
 use crate::in_flight::InFlightGuard;
-use crate::log::TARGET;
+use crate::report::TARGET;
 use crate::scorers::DecisionReport;
 use crate::{DecisionStats, End, Mode, ResponseObserver, Scorers, Usage};
 
@@ -16,17 +16,17 @@ pub(crate) struct RequestOutcome {
     pub(crate) request_id: String,
     pub(crate) mode: Mode,
     pub(crate) in_flight: InFlightGuard,
-    /// At the endpoint that computes the prompt, until it has, if that is another one.
+    /// Counts the request at its prefill endpoint, if it has one, until the first token.
     pub(crate) prefill: Option<InFlightGuard>,
     pub(crate) _tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
     pub(crate) stats: Arc<DecisionStats>,
-    /// What the engine is asked for.
+    /// The target model.
     pub(crate) model: String,
     pub(crate) arrived: Instant,
     /// The answer is streamed, and has not begun.
     pub(crate) awaits_first_token: bool,
     pub(crate) scorers: Arc<Scorers>,
-    /// `None` where nobody wants to know.
+    /// `None` if no scorer is known.
     pub(crate) report: Option<Arc<DecisionReport>>,
     /// The whole prompt was compared by its tokens.
     pub(crate) is_exact: bool,
@@ -36,7 +36,7 @@ pub(crate) struct RequestOutcome {
 }
 
 impl RequestOutcome {
-    /// What was predicted for the endpoint that serves it.
+    /// The predicted cached tokens at the endpoint that serves the request.
     fn prediction(&self) -> Option<u32> {
         let mut predicted = self.predicted.iter().filter(|_| self.is_exact);
         let served = predicted.find(|(address, _)| *address == self.in_flight.endpoint);

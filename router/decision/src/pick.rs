@@ -1,4 +1,4 @@
-//! The choice among eligible endpoints: what is known of each goes to the picker.
+//! Collects scores and load of the eligible endpoints and calls the picker.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 
 use crate::ask::ScoredPrompt;
 use crate::in_flight::InFlightGuard;
-use crate::model::seed_of;
+use crate::model::hash_of;
 use crate::sent_prompts::{hashes_of, rounded_up};
 use crate::{Decider, Refused, RefusedKind};
 
@@ -26,7 +26,7 @@ pub(crate) struct Choice<'a> {
     /// Tokens of the prompt that the endpoint does not hold.
     missing_tokens: u32,
     pub(crate) in_flight: InFlightGuard,
-    /// At the endpoint that computes the prompt, if that is another one.
+    /// Counts the request at its prefill endpoint, if it has one.
     pub(crate) prefill: Option<InFlightGuard>,
 }
 
@@ -75,8 +75,8 @@ impl Decider {
             })
             .collect();
         let decision = self.decisions.fetch_add(1, Ordering::Relaxed);
-        let drawn = || seed_of(request_id, decision.wrapping_add(1));
-        let seed = scored.seed.unwrap_or_else(drawn);
+        let random_seed = || hash_of(&(request_id, decision.wrapping_add(1)));
+        let seed = scored.seed.unwrap_or_else(random_seed);
         let ask = Ask {
             prompt_tokens: scored.prompt_tokens,
             priority,
@@ -124,7 +124,7 @@ impl Decider {
         })
     }
 
-    /// Lets one of these endpoints compute the prompt if much of it is missing at the choice.
+    /// Picks a prefill endpoint if the chosen endpoint lacks much of the prompt.
     pub(crate) fn pick_prefill(
         &self,
         request_id: &str,

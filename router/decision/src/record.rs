@@ -1,4 +1,4 @@
-//! What is recorded of a decision, so that the next one knows of it.
+//! Records a route in the index, so that the next decision sees it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,32 +9,31 @@ use crate::Mode;
 use crate::ask::ScoredPrompt;
 use crate::holdings::Holdings;
 
-/// Keys of one record; what lies behind is not told.
-const KEYS: usize = 65_536;
+/// A record is truncated to this many keys.
+const KEYS_MAX: usize = 65_536;
 
-/// Where the engine has confirmed all but such a part of a prompt, the record would change no
-/// choice: most next turns of conversations need none.
+/// A record is skipped if at most one in this many blocks is unconfirmed, because it would change
+/// no pick. This covers most later turns of a conversation.
 const NEEDLESS_PART: usize = 8;
 
-/// What became of a record.
 #[derive(Debug)]
 pub(crate) enum Record {
     /// To be sent.
     Route(v1::RecordRouteRequest),
-    /// It would say nothing new, or nothing is to be recorded.
+    /// The route adds nothing to the index.
     Needless,
-    /// It cannot be said under which name or in which keys.
+    /// The endpoint's rank or its list of keys is unknown.
     Unknown,
 }
 
-/// The records of a request that goes to `address`; takes the keys they need.
+/// The records of a request that goes to `address`. Moves their keys out of `scored`.
 pub(crate) fn records_of(
     scored: &mut ScoredPrompt,
     address: SocketAddr,
     cluster: Option<&str>,
     speculation: Duration,
 ) -> impl Iterator<Item = Record> {
-    let to = |kind: v1::RouteKind| v1::RecordRouteRequest {
+    let route_of = |kind: v1::RouteKind| v1::RecordRouteRequest {
         cluster: cluster.unwrap_or_default().to_owned(),
         address: address.to_string(),
         kind: kind.into(),
@@ -43,21 +42,21 @@ pub(crate) fn records_of(
     let speculative = (scored.mode == Mode::Tracking).then(|| {
         let route = v1::RecordRouteRequest {
             lifetime_ms: u32::try_from(speculation.as_millis()).unwrap_or(u32::MAX),
-            ..to(v1::RouteKind::Speculative)
+            ..route_of(v1::RouteKind::Speculative)
         };
         with_keys(route, &mut scored.holdings, address)
     });
     let estimated = scored.text_match.as_mut().map(|text_match| {
         let route = v1::RecordRouteRequest {
             capacity: text_match.rules.capacity,
-            ..to(v1::RouteKind::Estimated)
+            ..route_of(v1::RouteKind::Estimated)
         };
         with_keys(route, &mut text_match.holdings, address)
     });
     speculative.into_iter().chain(estimated)
 }
 
-/// Names the endpoint as the index does, and its keys of the prompt.
+/// Adds the index's name for the endpoint, and the prompt's keys for its block size and profile.
 fn with_keys(
     mut route: v1::RecordRouteRequest,
     holdings: &mut Holdings,
@@ -65,10 +64,10 @@ fn with_keys(
 ) -> Record {
     let speculative = route.kind() == v1::RouteKind::Speculative;
     let mut confirmed = 0;
-    let mut place = (holdings.keys.len() == 1).then_some(0);
+    let mut list_at = (holdings.keys.len() == 1).then_some(0);
     if let Some(holding) = holdings.of(address) {
         let row = holding.best;
-        // The engine chooses the rank by itself: nobody knows where the blocks will be.
+        // The engine chooses the rank, so the location of the blocks is unknown.
         if speculative && holding.first_rank.is_some() && row.reusable_tokens == 0 {
             return Record::Unknown;
         }
@@ -76,13 +75,13 @@ fn with_keys(
             confirmed = row.matched_blocks as usize;
         }
         let mut lists = holdings.keys.iter();
-        place =
+        list_at =
             lists.position(|keys| keys.profile == row.profile && keys.block_size == row.block_size);
         route.cluster.clone_from(&row.cluster);
         route.address.clone_from(&row.address);
         route.rank = row.rank;
     }
-    let Some(place) = place else {
+    let Some(list_at) = list_at else {
         // A prompt shorter than a block has no keys at all.
         return if holdings.keys.is_empty() {
             Record::Needless
@@ -90,8 +89,8 @@ fn with_keys(
             Record::Unknown
         };
     };
-    route.keys = holdings.keys.swap_remove(place).keys;
-    route.keys.truncate(KEYS);
+    route.keys = holdings.keys.swap_remove(list_at).keys;
+    route.keys.truncate(KEYS_MAX);
     let new = route.keys.len().saturating_sub(confirmed);
     if new * NEEDLESS_PART <= route.keys.len() {
         return Record::Needless;

@@ -1,15 +1,14 @@
-//! Requests that go nowhere, and what their clients see: the one place where statuses are
-//! decided.
+//! Refused requests and their error responses. All statuses are decided here.
 
 use serde_json::json;
 
-/// Says why a request was dropped, to whoever reads the response's headers.
+/// The response header that says why a request was dropped.
 const DROP_REASON: &str = "x-llm-d-request-dropped-reason";
 
-/// Seconds after which there may be room, or an endpoint.
+/// In seconds.
 const RETRY_AFTER: &str = "1";
 
-/// Why a request goes nowhere. Becomes an immediate response.
+/// Why a request is not routed. Becomes an immediate response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refused {
@@ -38,11 +37,11 @@ pub enum RefusedKind {
     Unavailable,
     /// It took longer than the request's deadline.
     Deadline,
-    /// A mistake of ours.
+    /// A bug in the picker.
     Internal,
     /// Headers, metadata or attributes are longer than is allowed.
     HeadersTooLarge,
-    /// This picker holds as many streams or bytes as it may.
+    /// This picker has reached its limit of streams or buffered bytes.
     Crowded,
     /// No valid API key.
     Unauthorized,
@@ -78,7 +77,7 @@ impl RefusedKind {
         Self::EngineSilent,
     ];
 
-    const fn row(self) -> RefusalCodes {
+    const fn codes(self) -> RefusalCodes {
         const CLIENT: &str = "invalid_request_error";
         const SERVICE: &str = "service_unavailable";
         const SATURATED: Option<&str> = Some("rejected-saturated");
@@ -104,17 +103,17 @@ impl RefusedKind {
     /// The HTTP status that the client sees.
     #[must_use]
     pub const fn status(self) -> u16 {
-        self.row().0
+        self.codes().0
     }
 
     /// For logs, metrics and the error's `code`.
     #[must_use]
     pub const fn label(self) -> &'static str {
-        self.row().1
+        self.codes().1
     }
 
     /// Whether the same request may succeed in a moment.
-    const fn is_passing(self) -> bool {
+    const fn is_transient(self) -> bool {
         matches!(
             self,
             Self::Saturated | Self::NoEndpoint | Self::Unavailable | Self::Crowded
@@ -141,9 +140,9 @@ impl From<&Refused> for Immediate {
 impl Immediate {
     /// In the form of the API that the path belongs to.
     pub fn new(refused: &Refused, path: &str) -> Self {
-        let (status, label, error_type, drop_reason) = refused.kind.row();
+        let (status, label, error_type, drop_reason) = refused.kind.codes();
         let mut headers = vec![("content-type", "application/json".to_owned())];
-        if refused.kind.is_passing() {
+        if refused.kind.is_transient() {
             headers.push(("retry-after", RETRY_AFTER.to_owned()));
         }
         headers.extend(drop_reason.map(|reason| (DROP_REASON, reason.to_owned())));

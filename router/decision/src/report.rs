@@ -1,15 +1,25 @@
-//! What scorers are told of a decision, for whoever asks them why a request went where it went.
-//! Never a prompt.
+//! Explains a decision: a log line, and a report to scorers for `kvatlas why`. Neither contains a
+//! prompt or any header but the request's id. Client-supplied text is truncated, and the logger
+//! escapes it.
 
+use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto_api::v1;
+use router_discovery::{Criticality, PoolEndpoint};
 use router_picker::Candidate;
 
 use crate::ask::ScoredPrompt;
 use crate::pick::{Choice, Considered};
 use crate::request::ReadRequest;
-use crate::text::cut;
+
+/// The log target, the same for every front end.
+pub(crate) const TARGET: &str = "router_ext_proc";
+
+/// The longest client-supplied text in a log line.
+const LOGGED_BYTES: usize = 256;
+/// The most labels that are logged of one endpoint.
+const LABELS_MAX: usize = 32;
 
 /// `took` is the time of the whole decision.
 pub(crate) fn decision(
@@ -52,5 +62,159 @@ impl Considered {
             waiting: load.map(|load| load.waiting),
             running: load.map(|load| load.running),
         }
+    }
+}
+
+/// Logs one line per routed request, and another one if its text matched. `decision` excludes the
+/// time `queued`.
+pub(crate) fn log(
+    request_id: &str,
+    request: &ReadRequest<'_>,
+    scored: &ScoredPrompt,
+    choice: &Choice<'_>,
+    decision: Duration,
+    queued: Duration,
+) {
+    let request_id = cut(request_id);
+    if let Some((ratio, threshold)) = scored.ratio_above() {
+        tracing::info!(
+            target: TARGET,
+            {
+                "x-request-id" = request_id,
+                "matching ratio" = matching_ratio(ratio, threshold),
+            },
+            "Do prefix-aware routing!"
+        );
+    }
+    tracing::info!(
+        target: TARGET,
+        {
+            "x-request-id" = request_id,
+            model = cut(request.named_model()),
+            resolvedTargetModel = cut(request.target_model()),
+            criticality = criticality(request.model.criticality),
+            endpoint = LoggedEndpoint(choice.endpoint).to_string(),
+            mode = scored.mode.as_str(),
+            fallback = scored.fallback,
+            reason = choice.reason,
+            cost = cost_line(&choice.considered),
+            prefill = choice.prefill.as_ref().map(|at| tracing::field::display(at.endpoint)),
+            prompt_tokens = scored.prompt_tokens,
+            predicted_cached_tokens = choice.predicted[0].1,
+            scorer_ms = scored.scoring.map(millis),
+            decision_ms = millis(decision),
+            queue_ms = (!queued.is_zero()).then(|| millis(queued)),
+        },
+        "Request handled"
+    );
+}
+
+/// The cost breakdown at the chosen endpoint and at the next best one.
+fn cost_line(considered: &[Considered]) -> String {
+    match considered {
+        [] => String::new(),
+        [only] => only.cost.to_string(),
+        [choice, next, ..] => format!("{}, next {} {}", choice.cost, next.address, next.cost),
+    }
+}
+
+/// The format that users search for, including the leading space.
+fn matching_ratio(ratio: f64, threshold: f64) -> String {
+    format!(" {ratio:.2} > {threshold:.2}")
+}
+
+fn criticality(criticality: Criticality) -> &'static str {
+    match criticality {
+        Criticality::Sheddable => "Sheddable",
+        Criticality::Standard => "Standard",
+        Criticality::Critical => "Critical",
+    }
+}
+
+fn millis(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1e6).round() / 1e3
+}
+
+/// An endpoint as other pickers print it, so that the same searches find it.
+struct LoggedEndpoint<'a>(&'a PoolEndpoint);
+
+impl fmt::Display for LoggedEndpoint<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(endpoint) = self;
+        // Endpoints of files and flags may be named without a namespace.
+        let namespace = if endpoint.name.contains('/') {
+            ""
+        } else {
+            "default/"
+        };
+        write!(
+            f,
+            "{{NamespacedName:{namespace}{} Address:{} Labels:map[",
+            endpoint.name, endpoint.address
+        )?;
+        for (at, (name, value)) in endpoint.labels.iter().take(LABELS_MAX).enumerate() {
+            let space = if at == 0 { "" } else { " " };
+            write!(f, "{space}{name}:{value}")?;
+        }
+        f.write_str("]}")
+    }
+}
+
+/// Truncates a client-supplied text for logs and error messages.
+pub fn cut(text: &str) -> &str {
+    cut_to(text, LOGGED_BYTES)
+}
+
+/// Truncates to at most `bytes`, at a character boundary.
+pub(crate) fn cut_to(text: &str, bytes: usize) -> &str {
+    if text.len() <= bytes {
+        return text;
+    }
+    let mut end = bytes;
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_reads_as_in_other_pickers() {
+        let endpoint = PoolEndpoint {
+            labels: [("app", "qwen"), ("zone", "b")]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+            ..PoolEndpoint::new("default/qwen-0", "10.0.0.1:8000".parse().unwrap())
+        };
+        assert_eq!(
+            LoggedEndpoint(&endpoint).to_string(),
+            "{NamespacedName:default/qwen-0 Address:10.0.0.1:8000 Labels:map[app:qwen zone:b]}"
+        );
+        let flag = PoolEndpoint {
+            name: "10.0.0.1:8000".to_owned(),
+            labels: Default::default(),
+            ..endpoint
+        };
+        assert_eq!(
+            LoggedEndpoint(&flag).to_string(),
+            "{NamespacedName:default/10.0.0.1:8000 Address:10.0.0.1:8000 Labels:map[]}"
+        );
+    }
+
+    #[test]
+    fn ratios_read_as_users_know_them() {
+        assert_eq!(matching_ratio(0.54, 0.5), " 0.54 > 0.50");
+        assert_eq!(matching_ratio(1.0, 0.0), " 1.00 > 0.00");
+    }
+
+    #[test]
+    fn long_texts_are_cut_at_a_character() {
+        assert_eq!(cut("short"), "short");
+        let long = "é".repeat(300);
+        assert_eq!(cut(&long).len(), 256);
+        assert_eq!(cut_to("aé", 2), "a");
     }
 }

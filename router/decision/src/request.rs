@@ -1,15 +1,15 @@
-//! What is read of a request before anybody is asked.
+//! Reads a request: its path, its body's fields, and its model.
 
+use std::borrow::Cow;
 use std::time::Instant;
 
 use bytes::Bytes;
 use router_discovery::PoolView;
 
 use crate::body::BodyFields;
+use crate::encoding::{BodyDecoder, BodyText, is_encoded};
 use crate::model::{ResolvedModel, model_rules_matter, resolve};
 use crate::multimodal::{MEDIA_BYTES, text_bytes};
-use crate::path::ApiPath;
-use crate::text::{BodyDecoder, BodyText, is_encoded};
 use crate::{ModelNameRestorer, Refused, RefusedKind, RouteRequest};
 
 pub(crate) struct ReadRequest<'a> {
@@ -17,7 +17,7 @@ pub(crate) struct ReadRequest<'a> {
     /// `None` where the body is not read.
     body: Option<(BodyText<'a>, BodyFields)>,
     pub(crate) model: ResolvedModel,
-    /// Bytes that an engine may have to compute: a picture counts as little.
+    /// Bytes that an engine may have to compute. Each media string counts as [`MEDIA_BYTES`].
     pub(crate) bytes: usize,
 }
 
@@ -33,18 +33,18 @@ impl<'a> ReadRequest<'a> {
             // Nothing to read: any endpoint will do.
             (None, _) | (_, ApiPath::Unknown) => (ApiPath::Unknown, None),
             (Some(body), path) => {
-                let text = decoder.read(request, body, until).await;
+                let text = decoder.read(&request.headers, body, until).await;
                 (path, fields(request, text, view)?)
             }
         };
-        // No rule holds for a body that is not read.
+        // No model rule applies to a body that is not read.
         let name = match &read {
             Some((_, fields)) => fields.model.as_deref(),
             None => Some(""),
         };
         let bytes = match (&read, body) {
             (Some((text, fields)), _) => text_bytes(&text.bytes, &fields.media),
-            // An upload, or what nobody here can read: its bytes say nothing.
+            // The size of an upload or an unreadable body says nothing about its cost.
             (None, body) => body.map_or(0, Bytes::len).min(MEDIA_BYTES),
         };
         Ok(Self {
@@ -61,7 +61,7 @@ impl<'a> ReadRequest<'a> {
         Some((&text.bytes, fields))
     }
 
-    /// Whether it has a prompt that engines may hold.
+    /// Whether the request has a prompt that engines may have cached.
     pub(crate) fn is_scored(&self) -> bool {
         !matches!(self.path, ApiPath::Named | ApiPath::Unknown)
     }
@@ -88,8 +88,8 @@ impl<'a> ReadRequest<'a> {
         is_other.then(|| ModelNameRestorer::new(self.target_model(), named))
     }
 
-    /// The body to send, where it must be another one than came, and whether it is
-    /// no longer compressed.
+    /// The body with the target model, if the model was renamed, and whether the original was
+    /// decoded.
     pub(crate) fn rewritten(&self) -> Option<(Bytes, bool)> {
         let (text, fields) = self.body.as_ref().filter(|_| self.model.renamed)?;
         let body = fields.renamed(&text.bytes, &self.model.target);
@@ -97,16 +97,16 @@ impl<'a> ReadRequest<'a> {
     }
 }
 
-/// The fields of a text. Engines may ignore `content-encoding` or not, so a body of which
-/// that matters must not be a way past an InferenceModel; where there is nothing to get
-/// past, it goes on, unread if need be.
+/// Parses a body. An engine may or may not honour a `content-encoding` that cannot be decoded here.
+/// Such a body is refused if it could bypass an InferenceModel. Otherwise it is routed, unread if
+/// it is not JSON.
 fn fields<'a>(
     request: &RouteRequest,
     text: BodyText<'a>,
     view: &PoolView,
 ) -> Result<Option<(BodyText<'a>, BodyFields)>, Refused> {
-    let unsure = !text.decoded && is_encoded(&request.headers);
-    if unsure && model_rules_matter(view) {
+    let is_undecoded = !text.decoded && is_encoded(&request.headers);
+    if is_undecoded && model_rules_matter(view) {
         return Err(Refused::new(
             RefusedKind::BadRequest,
             "the body's content-encoding cannot be read here, and this pool has InferenceModels \
@@ -115,7 +115,142 @@ fn fields<'a>(
     }
     match BodyFields::read(&text.bytes) {
         Ok(fields) => Ok(Some((text, fields))),
-        Err(_) if unsure => Ok(None),
+        Err(_) if is_undecoded => Ok(None),
         Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),
+    }
+}
+
+/// The kind of body that a path expects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ApiPath {
+    /// OpenAI's chat completions: scored.
+    Chat,
+    /// OpenAI's completions: scored.
+    Completion,
+    /// OpenAI's responses, which Codex uses: scored.
+    Responses,
+    /// Anthropic's messages, which Claude Code uses: scored.
+    Messages,
+    /// Another body that names a model: routed by load.
+    Named,
+    /// Anything else: routed by load, and not read.
+    Unknown,
+}
+
+/// Matched as suffixes: a gateway may serve the API under a prefix, and rewrite the path only after
+/// the picker.
+const API_PATHS: [(&str, ApiPath); 17] = [
+    ("/chat/completions", ApiPath::Chat),
+    ("/completions", ApiPath::Completion),
+    ("/responses", ApiPath::Responses),
+    ("/messages", ApiPath::Messages),
+    ("/messages/count_tokens", ApiPath::Named),
+    ("/tokenize", ApiPath::Named),
+    ("/detokenize", ApiPath::Named),
+    ("/completions/render", ApiPath::Named),
+    ("/embeddings", ApiPath::Named),
+    ("/v2/embed", ApiPath::Named),
+    ("/rerank", ApiPath::Named),
+    ("/score", ApiPath::Named),
+    ("/classify", ApiPath::Named),
+    ("/pooling", ApiPath::Named),
+    ("/moderations", ApiPath::Named),
+    ("/images/generations", ApiPath::Named),
+    ("/inference/v1/generate", ApiPath::Named),
+];
+
+impl ApiPath {
+    /// Classifies a `:path` without its query. Accepts every spelling that engines do, because an
+    /// unrecognised path is routed unread and would bypass its model's rules.
+    pub(crate) fn of(path: &str) -> Self {
+        let path = plain_path(path);
+        let known = API_PATHS.iter().find(|(suffix, _)| path.ends_with(suffix));
+        known.map_or(Self::Unknown, |(_, kind)| *kind)
+    }
+}
+
+/// Whether the model is read from the body of requests for a path.
+pub fn names_model(path: &str) -> bool {
+    ApiPath::of(path) != ApiPath::Unknown
+}
+
+/// Normalises a path: decodes escapes once, as servers do, and resolves empty, `.` and `..`
+/// segments. Invalid UTF-8 matches no path of the API.
+pub fn plain_path(path: &str) -> Cow<'_, str> {
+    let is_plain = path.starts_with('/') && !path.ends_with('/');
+    if is_plain && !["%", "//", "/."].iter().any(|part| path.contains(part)) {
+        return Cow::Borrowed(path);
+    }
+    let decoded = percent_decoded(path.as_bytes());
+    let decoded = String::from_utf8_lossy(&decoded);
+    let mut segments = Vec::new();
+    for segment in decoded.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => {
+                segments.pop();
+            }
+            _ => segments.push(segment),
+        }
+    }
+    Cow::Owned(format!("/{}", segments.join("/")))
+}
+
+/// An invalid escape stays as it is.
+fn percent_decoded(text: &[u8]) -> Vec<u8> {
+    let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut at = 0;
+    while at < text.len() {
+        let escaped = (text[at] == b'%')
+            .then(|| digit(at + 1)?.checked_mul(16)?.checked_add(digit(at + 2)?))
+            .flatten()
+            .and_then(|byte| u8::try_from(byte).ok());
+        bytes.push(escaped.unwrap_or(text[at]));
+        at += if escaped.is_some() { 3 } else { 1 };
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_suffix_decides() {
+        for (path, expected) in [
+            ("/v1/chat/completions", ApiPath::Chat),
+            ("/team-a/v1/chat/completions", ApiPath::Chat),
+            ("/v1/completions", ApiPath::Completion),
+            ("/v1/completions/", ApiPath::Completion),
+            ("/v1/embeddings", ApiPath::Named),
+            ("/v2/rerank", ApiPath::Named),
+            ("/llm/qwen/chat/completions", ApiPath::Chat),
+            ("/openai/v1/responses", ApiPath::Responses),
+            ("/v1/responses/resp_1", ApiPath::Unknown),
+            ("/anthropic/v1/messages", ApiPath::Messages),
+            ("/v1/messages/count_tokens", ApiPath::Named),
+            ("/v1/chat/completions/render", ApiPath::Named),
+            ("/v1/chat/%63ompletions", ApiPath::Chat),
+            ("/%76%31%2Fchat%2fcompletions", ApiPath::Chat),
+            ("/v1/chat/completions//", ApiPath::Chat),
+            ("//v1///chat/completions", ApiPath::Chat),
+            ("/v1/./chat/x/../completions/.", ApiPath::Chat),
+            // Decoded once: servers do not decode what they decoded.
+            ("/v1/chat/%2563ompletions", ApiPath::Unknown),
+            ("/v1/chat/Completions", ApiPath::Unknown),
+            ("/v1/chat/completions%", ApiPath::Unknown),
+            ("/v1/chat/completions%6", ApiPath::Unknown),
+            ("/v1/chat/completions%zz", ApiPath::Unknown),
+            ("/v1/chat/completions%ff", ApiPath::Unknown),
+            ("/../..", ApiPath::Unknown),
+            ("/v1/models", ApiPath::Unknown),
+            ("/v1/audio/transcriptions", ApiPath::Unknown),
+            ("/v1/chat/completionsx", ApiPath::Unknown),
+            ("/", ApiPath::Unknown),
+            ("", ApiPath::Unknown),
+        ] {
+            assert_eq!(ApiPath::of(path), expected, "{path}");
+        }
     }
 }

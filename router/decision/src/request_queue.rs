@@ -1,17 +1,17 @@
-//! Requests that wait, in the order in which they go on: the highest priority first, then the
-//! tenants of that priority in turn, and each tenant's requests as they came.
+//! The queue of flow control: highest priority first, round-robin among the tenants of a priority,
+//! and first in, first out within a tenant.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 pub(crate) struct RequestQueue<T> {
-    /// By priority. None is empty.
+    /// By priority. No band is empty.
     bands: BTreeMap<Reverse<i32>, VecDeque<Flow<T>>>,
     requests: usize,
     bytes: usize,
 }
 
-/// The requests of one tenant that have the same priority, never none.
+/// The requests of one tenant at one priority. Never empty.
 struct Flow<T> {
     tenant: u64,
     requests: VecDeque<Queued<T>>,
@@ -23,7 +23,6 @@ pub(crate) struct Queued<T> {
     pub(crate) content: T,
 }
 
-/// Where a request stands.
 struct QueuePosition {
     priority: Reverse<i32>,
     flow: usize,
@@ -45,7 +44,6 @@ impl<T> RequestQueue<T> {
         self.requests
     }
 
-    /// Of all requests together.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -63,9 +61,9 @@ impl<T> RequestQueue<T> {
         }
     }
 
-    /// Takes the first request that may go on. Its tenant is then the last one in turn.
-    pub(crate) fn next(&mut self, mut may_go_on: impl FnMut(&T) -> bool) -> Option<Queued<T>> {
-        let mut position = self.find(|request| may_go_on(&request.content))?;
+    /// Takes the first request that can be admitted, and moves its tenant to the back of the round.
+    pub(crate) fn next(&mut self, mut can_admit: impl FnMut(&T) -> bool) -> Option<Queued<T>> {
+        let mut position = self.find(|request| can_admit(&request.content))?;
         let flows = self.bands.get_mut(&position.priority)?;
         let flow = flows.remove(position.flow)?;
         flows.push_back(flow);
@@ -78,8 +76,8 @@ impl<T> RequestQueue<T> {
         self.take(&position)
     }
 
-    /// Makes room for a request: takes the newest one of the tenant that has most of them, among
-    /// those of the lowest priority. `None` if it would have to be the new request itself.
+    /// Makes room for a request: evicts the newest request of the longest flow at the lowest
+    /// priority. `None` if that would be the new request itself.
     pub(crate) fn displace(&mut self, priority: i32, tenant: u64) -> Option<Queued<T>> {
         let (lowest, flows) = self.bands.last_key_value()?;
         let own = match lowest.0.cmp(&priority) {
@@ -163,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_cannot_go_on_holds_nobody_up_and_keeps_the_turn() {
+    fn a_blocked_tenant_keeps_its_position_and_blocks_no_other() {
         let mut queue = queue(&[(0, 1, 1), (0, 1, 2), (0, 2, 3), (0, 3, 4)]);
         let next = queue.next(|number| *number == 3);
         assert_eq!(next.map(|next| next.number), Some(3));
@@ -175,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_is_not_waited_for() {
+    fn a_removed_request_leaves_the_queue() {
         let mut queue = queue(&[(0, 1, 1), (0, 2, 2), (0, 1, 3)]);
         assert_eq!(queue.remove(1).map(|gone| gone.number), Some(1));
         assert!(queue.remove(1).is_none());

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::Decider;
-use crate::sent_prompts::REMEMBERED_AGE;
+use crate::sent_prompts::PROMPT_TTL;
 
 /// A killed process loses the prompts of this much time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,7 +29,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Prompts that wait to be saved. Further ones are not saved.
 const UNSAVED_MAX: usize = 8192;
 
-/// A longer file replaces the older one. It has as many hashes as the picker keeps in memory.
+/// A longer file is rotated. This size holds as many hashes as the picker keeps in memory.
 const FILE_BYTES: u64 = 8 << 20;
 
 /// A prompt for which an endpoint has sent a first token.
@@ -88,7 +88,7 @@ fn append(file: &Path, prompts: &[ComputedPrompt], clock: Clock) -> io::Result<(
     let mut lines = String::new();
     for prompt in prompts {
         let (at, start) = (clock.unix_ms(prompt.at), prompt.process_start_ms);
-        // Each line begins with its line end, which ends a line that a crash cut short.
+        // The newline comes first, to terminate a line that a crash cut short.
         let _ = write!(lines, "\n{at} {} {}", prompt.endpoint, start.unwrap_or(0));
         for hash in &prompt.hashes {
             let _ = write!(lines, " {hash:x}");
@@ -102,7 +102,7 @@ fn append(file: &Path, prompts: &[ComputedPrompt], clock: Clock) -> io::Result<(
     Ok(())
 }
 
-/// The prompts that still count, oldest first.
+/// The unexpired prompts, oldest first.
 fn read(file: &Path, clock: Clock) -> Vec<ComputedPrompt> {
     let mut prompts = Vec::new();
     for file in [&older(file), file] {
@@ -154,7 +154,7 @@ impl Clock {
     /// `None` if the time is in the future, or too long ago to count.
     fn recent(self, unix_ms: u64) -> Option<Instant> {
         let age = self.unix.checked_sub(Duration::from_millis(unix_ms));
-        let age = age.filter(|age| *age <= REMEMBERED_AGE)?;
+        let age = age.filter(|age| *age <= PROMPT_TTL)?;
         self.instant.checked_sub(age)
     }
 }

@@ -1,12 +1,10 @@
-//! The scorers that a picker asks: several addresses, one answer in time.
+//! The client for a picker's scorers.
 //!
-//! A scorer that fails or keeps silent is left out for a growing pause and looked
-//! after meanwhile, so that requests do not pay for finding out. Answers come from
-//! whoever is fresh and least busy; where one is slow, a bounded share of requests
-//! goes to a second one too.
+//! A circuit breaker leaves out a scorer that fails or times out, and probes it in the background
+//! so that requests do not pay for the check. Requests go to the least busy scorer that is not
+//! stale. A bounded share of slow requests is hedged to a second scorer.
 
 mod api;
-mod breaker;
 mod call;
 mod hedging;
 mod node;
@@ -35,10 +33,8 @@ use pool::ScorerPool;
 use recorder::QueuedRecord;
 use reporter::Reports;
 
-/// How long one attempt to remove an endpoint may take.
-const REMOVAL_ATTEMPT: Duration = Duration::from_secs(5);
+const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause between two attempts.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq)]
@@ -47,16 +43,15 @@ pub struct ScorersSettings {
     /// that it leads to.
     pub addresses: Vec<String>,
     pub tls: ClientTls,
-    /// The bearer token that scorers are shown.
+    /// The bearer token for scorers.
     pub token_file: Option<PathBuf>,
-    /// What this picker is called where its decisions are explained.
+    /// This picker's name in decision reports.
     pub picker: String,
-    /// An answer from a scorer that has not heard its store for longer is none.
+    /// An answer is discarded if its scorer has not heard from the store for longer.
     pub max_age: Duration,
-    /// Questions under way at a time; more are not asked.
+    /// The most concurrent score requests. Further ones fail as busy.
     pub in_flight: usize,
-    /// Second requests, sent because the first takes longer than 19 of 20, per
-    /// request. 0: none.
+    /// The share of requests that may be hedged when they exceed the p95 latency. 0: none.
     pub hedge_share: f64,
 }
 
@@ -96,20 +91,20 @@ struct ScorerClient {
     stats: ScorerStats,
 }
 
-/// Since when the index takes events, as far as its answers tell.
+/// When the index started, as inferred from the revisions in answers.
 #[derive(Debug)]
 struct IndexStart {
-    /// The highest since then.
+    /// The highest revision seen.
     revision: u64,
     at: Instant,
 }
 
 impl IndexStart {
-    /// A new store takes its first revision from the clock, on which this is about a minute.
+    /// A new store derives its first revision from the clock. This jump is about a minute of that
+    /// clock.
     const REVISION_JUMP: u64 = 1 << 26;
 
-    /// Scorers are a little behind one another. A revision far ahead is that of an index
-    /// that has begun anew.
+    /// Scorers lag one another slightly. A revision far ahead means that the index was recreated.
     fn note(&mut self, revision: u64, now: Instant) {
         if revision.saturating_sub(self.revision) > Self::REVISION_JUMP {
             self.at = now;
@@ -132,7 +127,7 @@ impl Scorers {
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
     pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &ScorersSettings) -> Self {
-        Self::of(ScorerPool::of_own(scorer), settings)
+        Self::of(ScorerPool::in_process(scorer), settings)
     }
 
     fn of(pool: ScorerPool, settings: &ScorersSettings) -> Self {
@@ -152,7 +147,7 @@ impl Scorers {
             stats: ScorerStats::default(),
         });
         let tasks = TaskTracker::new();
-        let (queue, waiting) = mpsc::channel(recorder::QUEUE);
+        let (queue, waiting) = mpsc::channel(recorder::QUEUE_MAX);
         tasks.spawn(recorder::run(Arc::clone(&shared), waiting, stop.clone()));
         tasks.spawn(reporter::run(Arc::clone(&shared), stop.clone()));
         let (prober, until) = (Arc::clone(&shared), stop.clone());
@@ -165,8 +160,8 @@ impl Scorers {
         }
     }
 
-    /// Asks, and answers before `deadline` in any case. `bytes` is the prompt's
-    /// size, by which answers' durations are compared.
+    /// Always returns by `deadline`. `bytes` is the prompt's size, which selects the latency class
+    /// for hedging.
     ///
     /// # Errors
     /// [`ScoreError`]; the caller goes on without scores.
@@ -185,7 +180,7 @@ impl Scorers {
         Ok(response)
     }
 
-    /// How long the index has taken events, from the start of this picker on at most.
+    /// How long the index has received events. At most the age of this picker.
     pub(crate) fn index_age(&self) -> Duration {
         self.index_start().at.elapsed()
     }
@@ -195,7 +190,7 @@ impl Scorers {
         start.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has a route recorded by some scorer, soon. Never waits.
+    /// Queues a route for one scorer to record. Never waits.
     pub fn record(&self, request: v1::RecordRouteRequest) {
         let waiting = QueuedRecord {
             request,
@@ -206,21 +201,21 @@ impl Scorers {
         }
     }
 
-    /// Has every scorer told of a decision, soon. Never waits. `None` if no scorer is known.
+    /// Queues a decision report for every scorer. Never waits. `None` if no scorer is known.
     pub(crate) fn report(
         &self,
         decision: impl FnOnce() -> v1::Decision,
     ) -> Option<Arc<DecisionReport>> {
-        let is_read = !self.shared.pool.nodes().is_empty();
-        is_read.then(|| self.shared.reports.begin(decision()))
+        let has_scorers = !self.shared.pool.nodes().is_empty();
+        has_scorers.then(|| self.shared.reports.begin(decision()))
     }
 
-    /// The same of how the decision's request has ended.
+    /// Queues the report again, with the request's result.
     pub(crate) fn report_end(&self, report: &Arc<DecisionReport>, result: v1::DecisionResult) {
         self.shared.reports.end(report, result);
     }
 
-    /// Has an endpoint's memberships removed, trying until `deadline`.
+    /// Removes an endpoint's memberships from the index, retrying until `deadline`.
     ///
     /// # Errors
     /// The last scorer's failure.
@@ -232,8 +227,8 @@ impl Scorers {
         let mut last = ScoreError::NoScorer;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             if let Some(node) = self.shared.pool.choose(&[]) {
-                let patience = left.min(REMOVAL_ATTEMPT);
-                let Err(failure) = node.remove_endpoint(request.clone(), patience).await else {
+                let timeout = left.min(REMOVAL_ATTEMPT_TIMEOUT);
+                let Err(failure) = node.remove_endpoint(request.clone(), timeout).await else {
                     return Ok(());
                 };
                 last = ScoreError::Failed {
@@ -260,7 +255,7 @@ impl Scorers {
         let nodes = self.shared.pool.nodes();
         (
             nodes.len(),
-            nodes.iter().filter(|node| node.is_in()).count(),
+            nodes.iter().filter(|node| node.is_available()).count(),
         )
     }
 
@@ -281,10 +276,10 @@ impl Drop for Scorers {
 /// No scorer gave an answer that can be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScoreError {
-    /// None is configured, or no name of theirs leads to an address.
+    /// No scorer is configured, or no name resolves to an address.
     #[error("no scorer is known")]
     NoScorer,
-    /// All failed lately and are left out for a moment.
+    /// All scorers failed recently and are left out.
     #[error("all {0} scorers are left out after failures")]
     AllLeftOut(usize),
     /// This picker waits for too many answers already.
@@ -293,7 +288,7 @@ pub enum ScoreError {
     #[error("scorer {scorer}: {failure}")]
     Failed {
         scorer: String,
-        /// What it said. Scorers put no prompt text there.
+        /// Contains no prompt text.
         failure: Failure,
     },
     #[error("no scorer answered within {0:?}")]
@@ -301,7 +296,7 @@ pub enum ScoreError {
     /// The request's own deadline is too near.
     #[error("no time is left to ask")]
     NoTime,
-    /// A scorer answered, but has not heard its store for too long.
+    /// A scorer answered, but has not heard from its store for too long.
     #[error("scorer {scorer} last heard its store {age:?} ago, more than {bound:?}")]
     TooOld {
         scorer: String,

@@ -1,7 +1,7 @@
-//! The prompts that one endpoint was sent, by the hashes of their beginnings.
+//! The prompts that were sent to one endpoint, as prefix hashes.
 //!
-//! An engine announces a prefix some time after it has computed it, and the index may be
-//! young, partial or away. The prompts sent to an engine then say what it holds.
+//! An engine announces a prefix some time after computing it, and the index may be new, partial or
+//! unavailable. The prompts sent to the engine then indicate what it holds.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,31 +14,31 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::multimodal::MEDIA_BYTES;
 
-/// Shorter beginnings of a prompt are not told apart.
+/// Shorter prefixes are not hashed.
 const PREFIX_BYTES_MIN: usize = 256;
 
-/// Each hashed beginning is longer than the one before by one part in so many.
+/// Each hashed prefix is longer than the one before by 1 / `STEP_PARTS`.
 const STEP_PARTS: usize = 8;
 
 /// How long a computed prompt counts where the index cannot say what an engine holds.
-pub(crate) const REMEMBERED_AGE: Duration = Duration::from_secs(10 * 60);
+pub(crate) const PROMPT_TTL: Duration = Duration::from_secs(10 * 60);
 
-/// Prompts that one request may push out: no request pays for a whole memory.
-const FORGOTTEN_AT_ONCE: usize = 4;
+/// The most prompts that one request evicts, which bounds its latency.
+const EVICTIONS_MAX: usize = 4;
 
-/// The end of a first question, which tells conversations apart.
+/// Bytes at the end of the first question that identify a conversation.
 const OPENING_BYTES: usize = 256;
 
-/// The hash of a prompt's first so many bytes.
+/// The hash of a prompt's first `bytes`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PrefixHash {
     bytes: usize,
     hash: u64,
 }
 
-/// Hashes of a prompt's beginnings, each longer than the one before by an eighth at least,
-/// and of the whole prompt: some 80 of 4 MiB. Of each medium only the end is read. The same
-/// text for another model has other hashes.
+/// Hashes of a prompt's prefixes, each at least an eighth longer than the one before, and of the
+/// whole prompt: about 80 hashes for 4 MiB. Only the end of each media string is read. The hashes
+/// depend on the model.
 pub(crate) fn prefix_hashes(
     model: &str,
     body: &[u8],
@@ -61,13 +61,13 @@ pub(crate) fn prefix_hashes(
             piece = later;
         }
     };
-    let mut behind = prompt_at.start;
+    let mut hashed_to = prompt_at.start;
     let within = |medium: &&Range<usize>| prompt_at.contains(&medium.start);
     for medium in media.iter().filter(within) {
-        hash(&body[behind..medium.start]);
-        behind = medium.end - MEDIA_BYTES;
+        hash(&body[hashed_to..medium.start]);
+        hashed_to = medium.end - MEDIA_BYTES;
     }
-    hash(&body[behind..prompt_at.end]);
+    hash(&body[hashed_to..prompt_at.end]);
     if hashes.last().is_some_and(|last| last.bytes < bytes) {
         let hash = hasher.digest();
         hashes.push(PrefixHash { bytes, hash });
@@ -75,9 +75,9 @@ pub(crate) fn prefix_hashes(
     hashes
 }
 
-/// A shared beginning ends somewhere between two hashes. Where the index knows one that ends
-/// there, it is taken to be the same. Otherwise every request of a burst would seem to compute the
-/// difference again, and too many would wait at the endpoint that the index names.
+/// A shared prefix ends somewhere between two hashes. If the index knows a prefix that ends in that
+/// range, it is assumed to be the same one. Otherwise every request of a burst would seem to
+/// compute the difference again, and too many would queue at the endpoint that the index names.
 pub(crate) fn rounded_up(sent_share: f64, indexed_share: f64) -> f64 {
     let next_hash = sent_share + sent_share / STEP_PARTS as f64;
     match (sent_share..next_hash).contains(&indexed_share) {
@@ -95,15 +95,14 @@ pub(crate) fn conversation_seed(prompt: &[u8]) -> Option<u64> {
     Some(xxh3_64(&prompt[end.saturating_sub(OPENING_BYTES)..end]))
 }
 
-/// What is remembered of a prompt: its length is that of the prompt it is compared with.
+/// Lengths are not stored: they come from the prompt that is compared with these hashes.
 pub(crate) fn hashes_of(prompt: &[PrefixHash]) -> Vec<u64> {
     prompt.iter().map(|prefix| prefix.hash).collect()
 }
 
-/// One beginning of prompts.
 #[derive(Debug, Default)]
 struct Prefix {
-    /// Prompts that have it and are still to be computed.
+    /// Prompts with this prefix that are not computed yet.
     in_flight: u32,
     /// When the engine last computed it.
     computed_at: Option<Instant>,
@@ -116,9 +115,9 @@ pub(crate) struct SentPrompts {
     computed: VecDeque<(Instant, Vec<u64>)>,
     /// Hashes in `computed`.
     computed_hashes: usize,
-    /// When the engine's process started, in milliseconds since 1970, if it says so.
+    /// When the engine's process started, in Unix milliseconds, if reported.
     process_start_ms: Option<u64>,
-    /// What was computed before is lost.
+    /// Prompts computed before this time are no longer cached.
     restarted_at: Option<Instant>,
 }
 
@@ -134,7 +133,7 @@ impl SentPrompts {
         let counts = |at: Instant| {
             now.duration_since(at) <= age && self.restarted_at.is_none_or(|restart| at > restart)
         };
-        // An engine that has a prompt has its beginnings too.
+        // An engine that has a prompt has its prefixes too.
         let known = prompt.partition_point(|prefix| {
             let known = self.prefixes.get(&prefix.hash);
             known.is_some_and(|known| known.in_flight > 0 || known.computed_at.is_some_and(counts))
@@ -166,7 +165,7 @@ impl SentPrompts {
         }
     }
 
-    /// The engine has computed a prompt that was sent. Of all of them so many hashes are kept.
+    /// Marks a sent prompt as computed, and evicts old prompts beyond `hashes_max`.
     pub(crate) fn computed(&mut self, prompt: Vec<u64>, now: Instant, hashes_max: usize) {
         self.change(&prompt, |prefix| {
             prefix.in_flight -= 1;
@@ -174,14 +173,14 @@ impl SentPrompts {
         });
         self.computed_hashes += prompt.len();
         self.computed.push_back((now, prompt));
-        for _ in 0..FORGOTTEN_AT_ONCE {
+        for _ in 0..EVICTIONS_MAX {
             if self.computed_hashes > hashes_max || !self.remembers_all(now) {
-                self.forget_oldest();
+                self.evict_oldest();
             }
         }
     }
 
-    /// The engine never will compute it.
+    /// The engine will not compute the prompt.
     pub(crate) fn refused(&mut self, prompt: &[u64]) {
         self.change(prompt, |prefix| prefix.in_flight -= 1);
     }
@@ -189,20 +188,20 @@ impl SentPrompts {
     /// Whether any computed prompt still counts.
     pub(crate) fn remembers_any(&self, now: Instant) -> bool {
         let newest = self.computed.back();
-        newest.is_some_and(|(at, _)| now.duration_since(*at) <= REMEMBERED_AGE)
+        newest.is_some_and(|(at, _)| now.duration_since(*at) <= PROMPT_TTL)
     }
 
     fn remembers_all(&self, now: Instant) -> bool {
         let oldest = self.computed.front();
-        oldest.is_none_or(|(at, _)| now.duration_since(*at) <= REMEMBERED_AGE)
+        oldest.is_none_or(|(at, _)| now.duration_since(*at) <= PROMPT_TTL)
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some((at, prompt)) = self.computed.pop_front() else {
             return;
         };
         self.computed_hashes -= prompt.len();
-        // A later prompt may have the same beginnings.
+        // A later prompt may have the same prefixes.
         self.change(&prompt, |prefix| {
             prefix.computed_at = prefix.computed_at.filter(|last| *last != at);
         });
@@ -255,8 +254,8 @@ mod tests {
         let share = |after: Duration, age| sent.share(&numbered(1), now + after, age);
         assert!(share(SECOND, SECOND) > 0.9);
         assert!(share(2 * SECOND, SECOND) < 0.1);
-        assert!(share(2 * SECOND, REMEMBERED_AGE) > 0.9);
-        let later = now + REMEMBERED_AGE + SECOND;
+        assert!(share(2 * SECOND, PROMPT_TTL) > 0.9);
+        let later = now + PROMPT_TTL + SECOND;
         assert!(!sent.remembers_any(later));
         compute(&mut sent, 2, later, 1_000);
         assert!(!sent.prefixes.contains_key(&numbered(1)[2].hash));
@@ -271,9 +270,9 @@ mod tests {
             compute(&mut sent, n, at, 30);
         }
         assert_eq!((sent.computed.len(), sent.computed_hashes), (10, 30));
-        // The first two beginnings are zeros alone.
+        // The first two prefixes are all zeros.
         assert_eq!(sent.prefixes.len(), 2 + 10);
-        let share = |n| sent.share(&numbered(n), now + 100 * SECOND, REMEMBERED_AGE);
+        let share = |n| sent.share(&numbered(n), now + 100 * SECOND, PROMPT_TTL);
         assert!(share(90) > 0.99 && share(89) < 0.9);
     }
 
@@ -281,7 +280,7 @@ mod tests {
     fn a_new_process_has_an_empty_cache() {
         let now = Instant::now();
         let mut sent = SentPrompts::default();
-        let share = |sent: &SentPrompts| sent.share(&numbered(0), now + SECOND, REMEMBERED_AGE);
+        let share = |sent: &SentPrompts| sent.share(&numbered(0), now + SECOND, PROMPT_TTL);
         compute(&mut sent, 0, now, 1_000);
         for start_ms in [None, Some(7), None, Some(7)] {
             sent.note_process(start_ms, now + SECOND);

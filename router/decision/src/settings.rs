@@ -1,4 +1,4 @@
-//! What can be set of decisions.
+//! Settings of the decision.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -16,16 +16,16 @@ pub struct DeciderSettings {
     pub choices: usize,
     /// How long scorers may take, within the request's deadline.
     pub score_timeout: Duration,
-    /// What is added to that for each MiB of the body: long prompts take longer to
-    /// cut into tokens, and are worth more.
+    /// Added to `score_timeout` for each MiB of the body: long prompts take longer to tokenise, and
+    /// a cache hit saves more.
     pub score_timeout_per_mib: Duration,
-    /// How long a decision counts as held before the engine says so.
+    /// The TTL of a speculative route: how long it counts without the engine's confirmation.
     pub speculation: Duration,
     /// The cluster that the pool's endpoints are in, as the index names it. `None`:
     /// their addresses are enough.
     pub cluster: Option<String>,
-    /// Prompts with so many tokens to compute, or more, are computed by a prefill endpoint,
-    /// if the pool has any. 0: none are.
+    /// A prompt with at least this many uncached tokens goes to a prefill endpoint, if the pool has
+    /// any. 0: never.
     pub prefill_threshold: u32,
     pub flow_control: FlowControlSettings,
 }
@@ -56,7 +56,7 @@ pub struct FlowControlSettings {
     pub tenant_requests: Option<NonZeroU32>,
     /// How many may wait; more get 429.
     pub requests: usize,
-    /// The same for their bodies together, in bytes.
+    /// The same limit for the bytes of all waiting bodies.
     #[serde(with = "byte_size")]
     pub bytes: usize,
     /// How long a request may wait; 429 after that.
@@ -77,7 +77,6 @@ impl Default for FlowControlSettings {
 }
 
 impl FlowControlSettings {
-    /// Notes what cannot work.
     pub fn validate(&self, mistakes: &mut Mistakes) {
         if let (Some(limit), false) = (self.tenant_requests, self.enabled) {
             let want = "epp.flow_control.enabled: true beside it";

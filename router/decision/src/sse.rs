@@ -1,4 +1,4 @@
-//! Lines of a stream that comes in arbitrary pieces.
+//! Splits a stream of server-sent events into lines.
 
 use memchr::memchr2;
 
@@ -34,7 +34,7 @@ impl Lines {
         self.keep(rest);
     }
 
-    /// The stream has ended: so has its last line.
+    /// Emits the last line at the end of the stream.
     pub(crate) fn finish(&mut self, mut on_line: impl FnMut(&[u8])) {
         self.take(&mut on_line);
     }

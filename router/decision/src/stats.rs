@@ -1,4 +1,4 @@
-//! What was asked and decided, as plain numbers: services turn them into metrics.
+//! Plain counters of scoring and decisions. Services turn them into metrics.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::ask::ScoredPrompt;
 
-/// Models that are counted apart; clients choose the names. Others count as [`OTHER`].
+/// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;
 const OTHER: &str = "other";
 
@@ -33,17 +33,16 @@ impl Count {
 /// Counts of one [`Scorers`](crate::Scorers).
 #[derive(Debug, Default)]
 pub struct ScorerStats {
-    /// Requests sent to scorers, second ones too.
+    /// Requests sent to scorers, including hedges and failovers.
     pub requests: Count,
-    /// Second requests because the first was slow.
+    /// Requests sent to a second scorer because the first was slow.
     pub hedges: Count,
-    /// Of those, the ones that answered first.
+    /// Hedges that answered first.
     pub hedges_won: Count,
     /// Requests sent to another scorer because one failed or kept silent.
     pub failovers: Count,
     /// Times that a scorer was left out.
     pub left_out: Count,
-    /// Routes recorded.
     pub recorded: Count,
     /// Routes given up: the queue was full, no scorer took them in their lifetime,
     /// or a scorer refused them.
@@ -139,9 +138,9 @@ impl Histogram {
 pub enum QueueOutcome {
     /// An endpoint had room.
     Admitted,
-    /// Refused: as many wait as may.
+    /// Refused: the queue is full.
     Full,
-    /// Refused: it has waited for as long as it may.
+    /// Refused: the wait timed out.
     Expired,
     ClientLeft,
 }
@@ -205,9 +204,9 @@ pub struct DecisionStats {
     pub fallbacks: [Count; FALLBACK_REASONS.len()],
     /// By [`PICK_REASONS`].
     pub reasons: [Count; PICK_REASONS.len()],
-    /// From the question to the decision.
+    /// The duration of a decision, without the time in the queue.
     pub decision: Histogram,
-    /// Of that, the wait for scorers, where they answered.
+    /// The wait for scorers, if they answered.
     pub scoring: Histogram,
     /// Estimated: decisions whose matching ratio was above the threshold.
     pub prefix_routed: Count,
@@ -215,21 +214,21 @@ pub struct DecisionStats {
     pub block_size_differs: Count,
     /// Decisions that could not be recorded: the endpoint's keys are not known.
     pub not_recorded: Count,
-    /// Requests whose prompt another endpoint computes than the one that answers.
+    /// Requests that were given a prefill endpoint.
     pub prefills: Count,
     pub queue: QueueStats,
-    /// Requests routed; less [`ended`](Self::ended) of them are in flight.
+    /// Routed requests. Those that have not [`ended`](Self::ended) are in flight.
     pub begun: Count,
     /// Routed requests that are over.
     pub ended: Count,
-    /// Finished requests whose engine said how much it reused, and for which that
-    /// had been predicted. The following ones count their tokens.
+    /// Finished requests with both a predicted and a reported number of cached tokens. The token
+    /// counters below cover these requests.
     pub compared: Count,
-    /// Of those, the ones where both are equal.
+    /// Compared requests whose prediction was exact.
     pub compared_exact: Count,
     pub predicted_tokens: Count,
     pub cached_tokens: Count,
-    /// Sum of the differences, each without its sign.
+    /// The sum of the absolute differences.
     pub error_tokens: Count,
     pub by_model: StatsByModel,
 }
@@ -267,12 +266,12 @@ fn count(names: &[&str], counts: &[Count], name: Option<&str>) {
     }
 }
 
-/// Of answers with status 200.
+/// Counts only responses with status 200.
 #[derive(Debug, Default)]
 pub struct ModelStats {
-    /// Of streamed answers, from the request.
+    /// Time to first token, for streamed responses.
     pub first_token: Histogram,
-    /// The rest is known where an answer has `usage`.
+    /// Tokens are counted only for responses with `usage`.
     pub prompt_tokens: Count,
     pub cached_tokens: Count,
     pub completion_tokens: Count,

@@ -1,18 +1,18 @@
-//! What an engine says it did, read from the response while it passes.
+//! Reads the token counts in `usage` from a response while it streams through.
 
 use memchr::memmem;
 use serde::Deserialize;
 
 use crate::Usage;
-use crate::compressed::{Coding, Inflater};
+use crate::encoding::{Coding, Inflater};
 use crate::sse::Lines;
 
-/// How much of a response that is one JSON text is kept. Engines write `usage`
-/// behind the text they made.
+/// The tail of a JSON response that is kept. Engines write `usage` after the generated text.
 const TAIL_BYTES: usize = 64 * 1024;
 
-/// So many places are tried, so that a body full of them costs little.
-const TRIES: usize = 16;
+/// The most occurrences of [`NEEDLE`] that are parsed, which bounds the cost of a body full of
+/// them.
+const TRIES_MAX: usize = 16;
 
 /// The most that one piece of a compressed response may hold.
 const INFLATED_BYTES: usize = 16 << 20;
@@ -21,13 +21,13 @@ const NEEDLE: &[u8] = b"\"usage\"";
 
 /// Looks for `usage` in a response's body, in bounded memory.
 pub struct UsageTap {
-    form: AnswerFormat,
+    format: AnswerFormat,
     compressed: Option<Box<Inflater>>,
     found: Option<Usage>,
 }
 
 enum AnswerFormat {
-    /// Not one of ours, or compressed in a way that is not read.
+    /// An unknown content type or encoding.
     Off,
     Sse(Lines),
     Json(Tail),
@@ -36,7 +36,7 @@ enum AnswerFormat {
 impl UsageTap {
     pub fn off() -> Self {
         Self {
-            form: AnswerFormat::Off,
+            format: AnswerFormat::Off,
             compressed: None,
             found: None,
         }
@@ -50,7 +50,7 @@ impl UsageTap {
             return Self::off();
         }
         let kind = media_type(header("content-type"));
-        let form = if kind.eq_ignore_ascii_case("text/event-stream") {
+        let format = if kind.eq_ignore_ascii_case("text/event-stream") {
             AnswerFormat::Sse(Lines::default())
         } else if kind.eq_ignore_ascii_case("application/json") {
             AnswerFormat::Json(Tail::default())
@@ -58,7 +58,7 @@ impl UsageTap {
             AnswerFormat::Off
         };
         Self {
-            form,
+            format,
             compressed: coding
                 .and_then(|coding| Inflater::new(coding, INFLATED_BYTES).ok())
                 .map(Box::new),
@@ -80,7 +80,7 @@ impl UsageTap {
 
     fn read(&mut self, bytes: &[u8]) {
         let found = &mut self.found;
-        match &mut self.form {
+        match &mut self.format {
             AnswerFormat::Off => {}
             // With usage in every event, the last one counts.
             AnswerFormat::Sse(lines) => lines.feed(bytes, |line| *found = in_line(line, *found)),
@@ -88,10 +88,10 @@ impl UsageTap {
         }
     }
 
-    /// The body has ended, or nobody waits for the rest.
+    /// Call it when the body has ended or is abandoned.
     pub fn finish(&mut self) -> Option<Usage> {
         let found = &mut self.found;
-        match std::mem::replace(&mut self.form, AnswerFormat::Off) {
+        match std::mem::replace(&mut self.format, AnswerFormat::Off) {
             AnswerFormat::Off => {}
             AnswerFormat::Sse(mut lines) => lines.finish(|line| *found = in_line(line, *found)),
             AnswerFormat::Json(tail) => *found = tail.usage(),
@@ -100,7 +100,7 @@ impl UsageTap {
     }
 }
 
-/// What `content-type` says, without parameters.
+/// A value of `content-type` without its parameters.
 pub(crate) fn media_type(kind: Option<&str>) -> &str {
     let kind = kind.and_then(|kind| kind.split(';').next());
     kind.unwrap_or_default().trim()
@@ -110,34 +110,34 @@ pub(crate) fn media_type(kind: Option<&str>) -> &str {
 #[derive(Default)]
 struct Tail {
     bytes: Vec<u8>,
-    /// The beginning is gone.
-    cut: bool,
+    /// The start of the body was dropped.
+    is_truncated: bool,
 }
 
 impl Tail {
     fn feed(&mut self, bytes: &[u8]) {
         let kept = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
         let total = self.bytes.len() + kept.len();
-        self.cut |= kept.len() < bytes.len();
+        self.is_truncated |= kept.len() < bytes.len();
         // Moving the rest down once per TAIL_BYTES keeps small pieces cheap.
         if total > 2 * TAIL_BYTES {
             self.bytes.drain(..total - TAIL_BYTES);
-            self.cut = true;
+            self.is_truncated = true;
         }
         self.bytes.extend_from_slice(kept);
     }
 
     fn usage(&self) -> Option<Usage> {
-        if !self.cut {
+        if !self.is_truncated {
             return in_json(&self.bytes)?.usage();
         }
-        // A quote within a JSON string is escaped, so the needle is a whole
-        // string of the text; with a colon behind it, a key.
+        // Quotes inside JSON strings are escaped, so the needle is a whole string. If a colon
+        // follows, it is a key.
         let mut end = self.bytes.len();
-        for _ in 0..TRIES {
+        for _ in 0..TRIES_MAX {
             let at = memmem::rfind(&self.bytes[..end], NEEDLE)?;
-            let behind = self.bytes[at + NEEDLE.len()..].trim_ascii_start();
-            let value = behind.strip_prefix(b":").and_then(first_value);
+            let after = self.bytes[at + NEEDLE.len()..].trim_ascii_start();
+            let value = after.strip_prefix(b":").and_then(first_value);
             if let Some(usage) = value.and_then(TokenCounts::usage) {
                 return Some(usage);
             }
@@ -154,18 +154,18 @@ fn first_value(text: &[u8]) -> Option<TokenCounts> {
         .ok()
 }
 
-/// What is known with this line. Anthropic's last event may count only what was
-/// made; the prompt's tokens stand in the first.
+/// Updates `known` from one line. Anthropic's last event may count only the output tokens. The
+/// prompt's tokens are in its first event.
 fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
     let data = line.strip_prefix(b"data:");
     let data = data.filter(|data| memmem::find(data, NEEDLE).is_some());
     let Some(counts) = data.and_then(in_json) else {
         return known;
     };
-    let made = counts.made();
+    let generated = counts.generated();
     counts.usage().or_else(|| {
         known.map(|known| Usage {
-            completion_tokens: made.unwrap_or(known.completion_tokens),
+            completion_tokens: generated.unwrap_or(known.completion_tokens),
             ..known
         })
     })
@@ -210,26 +210,29 @@ struct Details {
 }
 
 impl TokenCounts {
-    fn made(&self) -> Option<u64> {
+    fn generated(&self) -> Option<u64> {
         self.completion_tokens.or(self.output_tokens)
     }
 
     fn usage(self) -> Option<Usage> {
-        let beside = [
+        let cache_tokens = [
             self.cache_read_input_tokens,
             self.cache_creation_input_tokens,
         ];
-        let beside = beside.into_iter().flatten().fold(0, u64::saturating_add);
-        let made = self.made();
+        let cache_tokens = cache_tokens
+            .into_iter()
+            .flatten()
+            .fold(0, u64::saturating_add);
+        let generated = self.generated();
         let details = self.prompt_tokens_details.or(self.input_tokens_details);
         let cached = details.and_then(|details| details.cached_tokens);
         Some(Usage {
             prompt_tokens: self
                 .prompt_tokens
                 .or(self.input_tokens)?
-                .saturating_add(beside),
+                .saturating_add(cache_tokens),
             cached_tokens: cached.or(self.cache_read_input_tokens),
-            completion_tokens: made.unwrap_or(0),
+            completion_tokens: generated.unwrap_or(0),
         })
     }
 }
@@ -319,8 +322,8 @@ mod tests {
 
     #[test]
     fn of_a_long_json_body_the_end_is_read_in_bounded_memory() {
-        let made = r#" \"usage\":{\"prompt_tokens\":5} "#.repeat(20_000);
-        let body = format!(r#"{{"text":"{made}","usage" : {COUNTS},"more":["usage"]}}"#);
+        let generated = r#" \"usage\":{\"prompt_tokens\":5} "#.repeat(20_000);
+        let body = format!(r#"{{"text":"{generated}","usage" : {COUNTS},"more":["usage"]}}"#);
         for piece in [100, 70_000, usize::MAX] {
             assert_eq!(usage_of("application/json", &body, piece), Some(EXPECTED));
         }

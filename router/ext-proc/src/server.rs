@@ -8,7 +8,6 @@
 //! ```
 
 mod driver;
-mod health;
 mod limits;
 mod messages;
 mod service;
@@ -18,6 +17,7 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
+use router_decision::Decide;
 use services_edge::listener::{Listener, ListenerSettings};
 use services_edge::tls::{Certificates, TlsError};
 use tokio::net::TcpListener;
@@ -26,39 +26,35 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+
+use limits::StreamContext;
+use service::Processor;
 
 pub use settings::Settings;
 pub use stats::{Gauge, StreamStats};
 
-use health::Health;
-use limits::StreamContext;
-use router_decision::Decide;
-use service::Processor;
-
-/// How often a quiet connection is asked whether it lives.
+/// The interval of HTTP/2 pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A connection that has not answered by then is dead.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After the drain timeout, connections have so long to say goodbye.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Time for connections to close after the drain timeout.
+const CLOSE_GRACE: Duration = Duration::from_secs(2);
 
-/// Why serving ended, or could not begin.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// See [`TlsError`].
     #[error("TLS on the ext_proc port cannot be set up")]
     Tls(#[from] TlsError),
-    /// The ext_proc port.
     #[error("serving ext_proc failed")]
     ExtProc(#[source] tonic::transport::Error),
-    /// The health port.
     #[error("serving health checks failed")]
     Health(#[source] tonic::transport::Error),
 }
 
-/// Where gateways and probes come in.
 #[derive(Debug)]
 pub struct Listeners {
     /// For ext_proc, under the TLS of [`Settings::tls`].
@@ -69,20 +65,19 @@ pub struct Listeners {
 
 #[derive(Debug, Clone)]
 pub struct Lifecycle {
-    /// Whether requests can be routed: what readiness probes see. When the sender
-    /// is gone, its last word stays.
+    /// Whether requests can be routed, as readiness probes see it. The last value stays when the
+    /// sender is dropped.
     pub readiness: watch::Receiver<bool>,
-    /// Ends the server in an orderly way.
+    /// Starts a graceful shutdown.
     pub shutdown: CancellationToken,
 }
 
 /// Serves until the shutdown is over.
 ///
-/// From [`Lifecycle::shutdown`] on, health says `NOT_SERVING`; for
-/// [`Settings::drain_delay`] everything else goes on, so that gateways notice;
-/// then no connection and no stream is taken any more, and open streams have what
-/// is left of [`Settings::drain_timeout`] to end. What is still open then is cut:
-/// requests with an immediate 503, responses with `UNAVAILABLE`.
+/// From [`Lifecycle::shutdown`] on, health checks report `NOT_SERVING`. Serving continues for
+/// [`Settings::drain_delay`], so that gateways notice. After that, new connections and streams are
+/// refused, and open streams have the rest of [`Settings::drain_timeout`] to end. Then pending
+/// requests get an immediate 503, and responses end with `UNAVAILABLE`.
 ///
 /// # Errors
 /// [`ServeError`] if a certificate cannot be used, or a listener fails.
@@ -91,14 +86,14 @@ pub async fn serve(
     decide: Arc<dyn Decide>,
     settings: Settings,
     stats: Arc<StreamStats>,
-    life: Lifecycle,
+    lifecycle: Lifecycle,
 ) -> Result<(), ServeError> {
     let (tls, reload_interval) = (settings.tls_source(), settings.cert_reload_interval);
     let certificates = Certificates::load(&tls, &["h2"], reload_interval).await?;
     let Lifecycle {
         readiness,
         shutdown,
-    } = life;
+    } = lifecycle;
     let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
     let health = Health::new().await;
     let context = Arc::new(StreamContext::new(
@@ -113,7 +108,7 @@ pub async fn serve(
     };
     let ext_proc = Listener::new(listeners.ext_proc, connections, closing.clone())
         .with_certificates(certificates)
-        .grpc(settings.drain_timeout + FAREWELL);
+        .grpc(settings.drain_timeout + CLOSE_GRACE);
     let ext_proc = ext_proc_router(context, &settings, &health)
         .serve_with_incoming_shutdown(ext_proc, closing.clone().cancelled_owned());
     tokio::select! {
@@ -124,7 +119,7 @@ pub async fn serve(
     }
 }
 
-/// Goes on while the rest drains, to say `NOT_SERVING`.
+/// Keeps running during the drain, to report `NOT_SERVING`.
 async fn serve_health(
     listener: Option<TcpListener>,
     connections: ListenerSettings,
@@ -141,7 +136,7 @@ async fn serve_health(
         .map_err(ServeError::Health)
 }
 
-/// Ends when nobody can be waited for any longer.
+/// Runs the phases of a shutdown, and returns when their time is up.
 async fn drain(
     shutdown: &CancellationToken,
     settings: &Settings,
@@ -154,13 +149,13 @@ async fn drain(
     closing.cancel();
     sleep(settings.drain_timeout.saturating_sub(settings.drain_delay)).await;
     stop.cancel();
-    sleep(FAREWELL).await;
+    sleep(CLOSE_GRACE).await;
 }
 
-/// Windows let a body of several megabytes come without waiting for updates. A
-/// stream that is not read holds its own window only, and the connection's is so
-/// much larger that others go on. A message that comes in one frame is not copied: with the
-/// 16 KiB of a frame that HTTP/2 begins with, bodies would take several.
+/// The windows let a body of several megabytes arrive without waiting for updates. A stream that is
+/// not read fills only its own window. The connection's window is much larger, so other streams
+/// continue. A message in a single frame is not copied, and with HTTP/2's default frame size of 16
+/// KiB a body would need several.
 fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &Health) -> Router {
     const STREAM_WINDOW_BYTES: u32 = 256 << 10;
     const CONNECTION_WINDOW_BYTES: u32 = 1 << 28;
@@ -178,4 +173,65 @@ fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &He
         .http2_max_pending_accept_reset_streams(Some(settings.streams_max))
         .add_service(Processor::new(context))
         .add_optional_service(health)
+}
+
+/// The health service name for liveness.
+const LIVENESS: &str = "liveness";
+
+/// The health service names for readiness. Existing manifests use the last one.
+const READINESS: [&str; 4] = [
+    "",
+    "readiness",
+    "envoy.service.ext_proc.v3.ExternalProcessor",
+    "inference-extension",
+];
+
+struct Health {
+    reporter: HealthReporter,
+}
+
+impl Health {
+    /// Alive, and not ready yet.
+    async fn new() -> Self {
+        let health = Self {
+            reporter: HealthReporter::new(),
+        };
+        health
+            .reporter
+            .set_service_status(LIVENESS, ServingStatus::Serving)
+            .await;
+        health.set_ready(false).await;
+        health
+    }
+
+    fn service(&self) -> HealthServer<HealthService> {
+        HealthServer::new(HealthService::from_health_reporter(self.reporter.clone()))
+    }
+
+    /// Publishes readiness until the shutdown begins, and then not ready. Never returns.
+    async fn follow(&self, mut readiness: watch::Receiver<bool>, shutdown: CancellationToken) {
+        while !shutdown.is_cancelled() {
+            let ready = *readiness.borrow_and_update();
+            self.set_ready(ready).await;
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                changed = readiness.changed() => if changed.is_err() {
+                    shutdown.cancelled().await;
+                },
+            }
+        }
+        self.set_ready(false).await;
+        std::future::pending().await
+    }
+
+    async fn set_ready(&self, ready: bool) {
+        let status = if ready {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        for service in READINESS {
+            self.reporter.set_service_status(service, status).await;
+        }
+    }
 }

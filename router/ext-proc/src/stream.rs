@@ -4,8 +4,8 @@
 //!  request   Awaited ──▶ Gathering ──▶ Deciding ──▶ Over (sent on, or refused)
 //!  response  Awaited ──▶ Passing ──▶ Ended
 //! ```
-//! The two halves are nearly independent: a gateway answers some requests itself,
-//! and shows that response whatever has become of the request.
+//! The two halves are nearly independent: a gateway answers some requests itself, and sends that
+//! response here whatever the state of the request.
 //!
 //! | from the gateway | answer |
 //! |---|---|
@@ -53,7 +53,7 @@ pub(crate) struct StreamRules {
     pub(crate) test_selection: bool,
 }
 
-/// Whom a stream is waiting for.
+/// What a stream is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waits {
     /// The client, to send the rest of its request.
@@ -68,25 +68,25 @@ pub(crate) enum Waits {
 pub(crate) struct Stream {
     rules: StreamRules,
     /// Becomes the request's id if the request has none.
-    spare_id: u128,
+    fallback_id: u128,
     request: Request,
     response: Response,
     /// Set where the response names another model than the request did.
     model_name: Option<ModelNameRestorer>,
-    /// Somebody observes the response.
+    /// A response observer exists and has not been told the end.
     observed: bool,
     /// The gateway sends nothing more.
     half_closed: bool,
-    /// The gateway does not show response bodies.
+    /// The gateway does not send response bodies.
     headers_only: bool,
     closed: bool,
 }
 
 impl Stream {
-    pub(crate) fn new(rules: StreamRules, spare_id: u128) -> Self {
+    pub(crate) fn new(rules: StreamRules, fallback_id: u128) -> Self {
         Self {
             rules,
-            spare_id,
+            fallback_id,
             request: Request::Awaited,
             response: Response::Awaited,
             model_name: None,
@@ -105,7 +105,7 @@ impl Stream {
         }
     }
 
-    /// What follows from an event. Nothing does once the stream has ended.
+    /// Returns the actions for an event; none once the stream has ended.
     pub(crate) fn on(&mut self, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
         if self.closed {
@@ -142,7 +142,7 @@ impl Stream {
         }
     }
 
-    /// An orderly end. What the gateway still wants to hear is sent first.
+    /// An orderly end. A pending decision is answered first.
     fn half_closed(&mut self, out: &mut Vec<Action>) {
         self.half_closed = true;
         if !matches!(self.request, Request::Deciding(_)) {
@@ -150,7 +150,7 @@ impl Stream {
         }
     }
 
-    /// Ends a stream whose gateway has said its last word.
+    /// Ends a stream after the gateway's last message.
     fn leave(&mut self, out: &mut Vec<Action>) {
         let end = match self.response {
             Response::Awaited => None,
@@ -165,8 +165,8 @@ impl Stream {
         self.close(out);
     }
 
-    /// The gateway is gone. One that shows no bodies may have been done, and shown
-    /// as much as it ever shows.
+    /// The gateway has reset the stream. For a gateway that sends no response bodies, this may be
+    /// the normal end.
     fn reset(&mut self, out: &mut Vec<Action>) {
         if self.headers_only {
             return self.leave(out);
@@ -175,7 +175,7 @@ impl Stream {
         self.close(out);
     }
 
-    /// A request that is still here gets an answer; a response can only be cut.
+    /// A pending request is refused. A response can only be aborted.
     fn stopped(&mut self, out: &mut Vec<Action>) {
         if matches!(self.request, Request::Over) {
             self.finish(End::Cancelled, out);
@@ -194,8 +194,8 @@ impl Stream {
         }
     }
 
-    /// Tells the observer, if there is one: before the answer that makes the
-    /// gateway leave.
+    /// Notifies the observer, if any. Must precede the answer after which the gateway closes the
+    /// stream.
     fn finish(&mut self, end: End, out: &mut Vec<Action>) {
         let usage = self.response.usage();
         if std::mem::take(&mut self.observed) {
@@ -217,8 +217,8 @@ impl Stream {
     }
 }
 
-/// Cuts a body into messages that every data plane takes. At least one, so that
-/// an empty body is answered too; `end_of_stream` stands on the last.
+/// Splits a body into messages that every data plane accepts. Sends at least one, so that an empty
+/// body is answered too. `end_of_stream` is set on the last.
 fn body_answers(mut body: Bytes, end_of_stream: bool, out: &mut Vec<Action>) {
     /// Some data planes take no more than 64 KiB in one message.
     const CHUNK_BYTES: usize = 62_000;

@@ -1,4 +1,4 @@
-//! Between Envoy's protobuf messages and the state machine's events and answers.
+//! Converts between Envoy's protobuf messages and the state machine's events and answers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,11 +31,11 @@ const SERVED_KEY: &str = "x-gateway-destination-endpoint-served";
 const ATTRIBUTES: &str = "envoy.filters.http.ext_proc";
 const UPSTREAM_ADDRESS: &str = "upstream.address";
 
-/// Tells conformance tests who served.
+/// Names the serving endpoint to conformance tests.
 const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 
 impl ProcessingRequest {
-    /// Of headers and trailers.
+    /// The encoded size of headers and trailers.
     pub(crate) fn headers_bytes(&self) -> usize {
         let parts = [
             &self.request_headers,
@@ -46,13 +46,13 @@ impl ProcessingRequest {
         parts.into_iter().flatten().map(Bytes::len).sum()
     }
 
-    /// Of metadata and attributes.
+    /// The encoded size of metadata and attributes.
     pub(crate) fn metadata_bytes(&self) -> usize {
         let parts = self.metadata.iter().chain(&self.attributes);
         parts.map(Bytes::len).sum()
     }
 
-    /// `None` for what this picker need not know, such as flow control.
+    /// `None` for messages that the picker ignores, such as flow control.
     pub(crate) fn event(self) -> Result<Option<Event>, DecodeError> {
         let metadata = || self.metadata.clone().map(Metadata::decode).transpose();
         Ok(Some(if let Some(head) = self.request_headers {
@@ -96,8 +96,8 @@ fn headers(head: HttpHeaders) -> Headers {
     }))
 }
 
-/// The strings of the subset hint. What is not text becomes an entry that cannot
-/// be read: a hint must never count for less than it says.
+/// The strings of the subset hint. A value that is not a string becomes an unparsable entry, so
+/// that a malformed hint never allows the whole pool.
 fn hint(metadata: &Metadata) -> Option<Vec<String>> {
     let namespace = metadata.filter_metadata.get(SUBSET_NAMESPACE)?;
     let value = namespace.fields.get(SUBSET_KEY)?;
@@ -116,8 +116,8 @@ fn text_of(value: &Value) -> String {
     }
 }
 
-/// The endpoint that the response comes from: as the load balancer says, else as
-/// the connection says.
+/// The endpoint that served the response: from the load balancer's metadata, or else from the
+/// upstream address.
 fn served(
     metadata: Option<&Metadata>,
     attributes: &[Bytes],
@@ -195,8 +195,8 @@ fn immediate(refused: &Refused) -> ImmediateResponse {
     }
 }
 
-/// The picked endpoint stands in a header and in metadata: gateways read one or
-/// the other, and they must not differ.
+/// The picked endpoint is set in a header and in metadata: gateways read one or the other, and they
+/// must not differ.
 fn request_headers(change: Mutation) -> ProcessingResponse {
     let Mutation {
         destination,

@@ -4,16 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use router_decision::{Count, RefusedKind, cut};
 use tracing::Span;
+
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Complete,
     ClientLeft,
-    /// The engine's answer has no end.
+    /// The engine's response broke off.
     BrokenOff,
     Refused(RefusedKind),
 }
@@ -42,27 +44,27 @@ pub struct GatewayStats {
     pub sent_elsewhere: Count,
 }
 
-/// What is known of a request. Written when it is dropped.
+/// One request's access log line, written on drop.
 pub(crate) struct AccessLine {
-    pub(crate) request_id: HeaderValue,
+    request_id: HeaderValue,
     client: SocketAddr,
     method: Method,
     path: String,
     began: Instant,
     pub(crate) engine: Option<SocketAddr>,
-    /// `None`: the client left before there was one.
-    pub(crate) status: Option<StatusCode>,
+    /// `None` if the client left before the response.
+    status: Option<StatusCode>,
     head: Option<Duration>,
     pub(crate) bytes: u64,
     pub(crate) end: Ending,
-    /// Of the request, to the end of its answer.
+    /// Lasts until the end of the response.
     pub(crate) span: Span,
     stats: Arc<GatewayStats>,
 }
 
 impl AccessLine {
-    /// Copies what it needs: a part of a request's head keeps the whole buffer that the head was
-    /// read into, and this value lasts as long as the answer.
+    /// Copies its arguments: a slice of the request's head would keep the whole read buffer alive
+    /// until the response ends.
     pub(crate) fn new(
         client: SocketAddr,
         method: &Method,
@@ -88,7 +90,10 @@ impl AccessLine {
         }
     }
 
-    pub(crate) fn answered(&mut self, status: StatusCode) {
+    /// Notes the head of the response, and adds the request's id to it unless it has one.
+    pub(crate) fn answered(&mut self, status: StatusCode, headers: &mut HeaderMap) {
+        let id = headers.entry(REQUEST_ID);
+        id.or_insert_with(|| self.request_id.clone());
         self.status = Some(status);
         self.head = Some(self.began.elapsed());
     }

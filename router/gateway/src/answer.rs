@@ -1,5 +1,4 @@
-//! An engine's answer on its way to the client: passed on as it comes, and read in
-//! passing for what it teaches.
+//! Responses to clients: an engine's, which is streamed through and observed, or the gateway's own.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,26 +7,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderMap, Response};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use router_decision::{End, ModelNameRestorer, ResponseObserver, Routed, UsageTap};
+use router_decision::{
+    End, Immediate, ModelNameRestorer, Refused, ResponseObserver, Routed, UsageTap,
+};
+use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
+use crate::attempts::remove_hop_by_hop_headers;
 use crate::engine::{Engine, EngineAnswer, EngineConnection, EngineError};
-use crate::headers::{REQUEST_ID, end_connection_headers};
+use crate::engines::ModelList;
 use crate::settings::GatewaySettings;
 use crate::stored_responses::ResponseIdTap;
 
 /// Ignored by every reader of event streams.
 const COMMENT: Bytes = Bytes::from_static(b": still there\n\n");
 
-/// What the client is sent.
 pub(crate) enum ResponseBody {
-    /// The gateway's own answer.
     Own(Full<Bytes>),
-    /// An engine's.
     Engine(Box<PassingBody>),
 }
 
@@ -44,17 +44,17 @@ pub(crate) struct PassingBody {
     response_id: Option<ResponseIdTap>,
     /// `None` where no comment may be inserted.
     events: Option<EventStream>,
-    /// Sent after what was sent before has left the buffers.
+    /// Returned on the next poll, after the earlier data has been flushed.
     failure: Option<EngineError>,
     silence_timeout: Duration,
     line: AccessLine,
-    _request: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// What it takes to insert comments into a stream of events.
+/// State for inserting keep-alive comments into an event stream.
 struct EventStream {
     interval: Duration,
-    /// Silence at the end of which the next comment is due.
+    /// The length of silence after which the next comment is due.
     comment_at: Duration,
     /// The last bytes that have passed.
     last: [u8; 4],
@@ -66,7 +66,7 @@ impl PassingBody {
         routed: Routed,
         response_id: Option<ResponseIdTap>,
         mut line: AccessLine,
-        request: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         settings: &GatewaySettings,
     ) -> Response<ResponseBody> {
         let Routed {
@@ -75,12 +75,10 @@ impl PassingBody {
             ..
         } = routed;
         let (mut head, incoming) = answer.response.into_parts();
-        end_connection_headers(&mut head.headers);
+        remove_hop_by_hop_headers(&mut head.headers);
         head.version = http::Version::HTTP_11;
-        let id = head.headers.entry(REQUEST_ID);
-        id.or_insert_with(|| line.request_id.clone());
         observer.responded(head.status.as_u16(), Some(answer.engine.endpoint.address));
-        line.answered(head.status);
+        line.answered(head.status, &mut head.headers);
         line.engine = Some(answer.engine.endpoint.address);
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
         let usage = UsageTap::for_response(header);
@@ -100,12 +98,12 @@ impl PassingBody {
             failure: None,
             silence_timeout: settings.silence_timeout,
             line,
-            _request: request,
+            _permit: permit,
         };
         Response::from_parts(head, ResponseBody::Engine(Box::new(body)))
     }
 
-    fn note(&mut self, data: &[u8]) {
+    fn observe(&mut self, data: &[u8]) {
         if self.line.bytes == 0
             && let Some(observer) = &mut self.observer
         {
@@ -126,14 +124,14 @@ impl PassingBody {
         }
     }
 
-    fn finish(&mut self, end: End, why: Ending) {
+    fn finish(&mut self, end: End, ending: Ending) {
         let Some(connection) = self.connection.take() else {
             return;
         };
         if end == End::Complete {
             self.engine.keep(connection);
         }
-        self.line.end = why;
+        self.line.end = ending;
         if let Some(observer) = self.observer.take() {
             observer.finished(end, self.usage.finish());
         }
@@ -153,7 +151,7 @@ impl PassingBody {
         match connection.poll_frame(&mut self.incoming, cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
-                    self.note(data);
+                    self.observe(data);
                 }
                 Poll::Ready(Some(Ok(match &mut self.model_name {
                     Some(name) => frame.map_data(|data| name.restore(&data, false)),
@@ -166,8 +164,8 @@ impl PassingBody {
                 Poll::Ready(name.map(|name| Ok(Frame::data(name.finish()))))
             }
             Poll::Ready(Some(Err(failure))) => {
-                // An error closes the client's connection at once. What was passed on
-                // before is written first.
+                // An error closes the client's connection at once. Yield first, so that the earlier
+                // data is flushed.
                 self.failure = Some(failure);
                 cx.waker().wake_by_ref();
                 Poll::Pending
@@ -207,7 +205,7 @@ impl PassingBody {
 
 impl Drop for PassingBody {
     fn drop(&mut self) {
-        // A body of a known length is not asked for more than that.
+        // hyper does not poll a body of known length past its last byte.
         if self.incoming.is_end_stream() {
             self.finish(End::Complete, Ending::Complete);
         } else {
@@ -274,4 +272,47 @@ impl Body for ResponseBody {
             Self::Engine(body) => body.incoming.size_hint(),
         }
     }
+}
+
+pub(crate) fn json(value: &Value) -> Response<Bytes> {
+    let mut response = Response::new(value.to_string().into());
+    let kind = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+pub(crate) fn model_list(models: ModelList) -> Response<Bytes> {
+    let models: Vec<_> = models.into_iter().map(|(_, model)| model).collect();
+    json(&serde_json::json!({"object": "list", "data": models}))
+}
+
+/// `missing` says why the gateway is not ready.
+pub(crate) fn health(missing: Option<&'static str>) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::from_static(missing.unwrap_or("ok\n").as_bytes()));
+    let kind = HeaderValue::from_static("text/plain");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    if missing.is_some() {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    }
+    response
+}
+
+pub(crate) fn refusal(refused: &Refused, path: &str) -> Response<Bytes> {
+    let immediate = Immediate::new(refused, path);
+    let mut response = Response::new(immediate.body.into());
+    *response.status_mut() =
+        StatusCode::from_u16(immediate.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    for (name, value) in immediate.headers {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    response
+}
+
+/// Completes one of the gateway's own responses, and its access log line.
+pub(crate) fn own(mut response: Response<Bytes>, mut line: AccessLine) -> Response<ResponseBody> {
+    line.answered(response.status(), response.headers_mut());
+    line.bytes = response.body().len() as u64;
+    response.map(|body| ResponseBody::Own(Full::new(body)))
 }

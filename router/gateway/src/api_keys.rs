@@ -1,5 +1,5 @@
-//! API keys: those that clients must have, and the one for engines. Both come from
-//! files that are read again all the time, so that a new key counts within seconds.
+//! API keys: those that clients must present, and the one for engines. Both files are reloaded
+//! periodically, so a new key takes effect within seconds.
 
 use std::collections::HashSet;
 use std::io;
@@ -14,8 +14,7 @@ use router_decision::{Refused, RefusedKind};
 use services_edge::access::{bearer_token, digest};
 use tokio_util::sync::CancellationToken;
 
-/// How often the files are read.
-const REFRESH: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Where Anthropic's clients send their key.
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
@@ -33,8 +32,7 @@ pub struct KeysError {
 pub struct Keys {
     clients_file: Option<PathBuf>,
     engines_file: Option<PathBuf>,
-    /// Digests, so that the time of a comparison tells nothing of a key. `None`: clients
-    /// need no key.
+    /// Digests, so that comparison time reveals nothing about a key. `None`: clients need no key.
     clients: ArcSwapOption<HashSet<[u8; 32]>>,
     engines: ArcSwapOption<HeaderValue>,
 }
@@ -55,33 +53,33 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Reads the files again until `stop`. While one cannot be read, its last keys count.
+    /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let mut was_well = true;
+        let mut was_readable = true;
         while stop
-            .run_until_cancelled(tokio::time::sleep(REFRESH))
+            .run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL))
             .await
             .is_some()
         {
             let refreshed = self.refresh();
-            if let (Err(error), true) = (&refreshed, was_well) {
+            if let (Err(error), true) = (&refreshed, was_readable) {
                 let error = error as &dyn std::error::Error;
                 tracing::error!(error, "the last keys stay in use");
             }
-            was_well = refreshed.is_ok();
+            was_readable = refreshed.is_ok();
         }
     }
 
     fn refresh(&self) -> Result<(), KeysError> {
         if let Some(path) = &self.clients_file {
-            let digests = lines(path)?
+            let digests = read_keys(path)?
                 .iter()
                 .map(|key| digest(key.as_bytes()))
                 .collect();
             self.clients.store(Some(Arc::new(digests)));
         }
         if let Some(path) = &self.engines_file {
-            let key = HeaderValue::try_from(format!("Bearer {}", lines(path)?[0]));
+            let key = HeaderValue::try_from(format!("Bearer {}", read_keys(path)?[0]));
             let mut key = key.map_err(|error| unusable(path, io::Error::other(error)))?;
             key.set_sensitive(true);
             self.engines.store(Some(Arc::new(key)));
@@ -89,8 +87,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Lets a client with a valid key pass. Its key stays here if it is one of ours, or
-    /// if engines have one of their own.
+    /// Checks the client's key. Removes it from the headers if the gateway checks keys or has its
+    /// own key for engines.
     pub(crate) fn check(&self, headers: &mut HeaderMap) -> Result<(), Refused> {
         let clients = self.clients.load();
         if let Some(clients) = &*clients
@@ -109,7 +107,7 @@ impl Keys {
         Ok(())
     }
 
-    /// What engines want as `Authorization`.
+    /// The `Authorization` header for engines.
     pub(crate) fn for_engines(&self) -> Option<HeaderValue> {
         self.engines.load().as_deref().cloned()
     }
@@ -120,8 +118,8 @@ fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     bearer_token(headers).into_iter().chain(plain)
 }
 
-/// At least one.
-fn lines(path: &Path) -> Result<Vec<String>, KeysError> {
+/// The keys in a file. A file without any is an error.
+fn read_keys(path: &Path) -> Result<Vec<String>, KeysError> {
     let text = std::fs::read_to_string(path).map_err(|source| unusable(path, source))?;
     let text = text.trim_start_matches('\u{feff}').replace('\t', " ");
     let lines = text

@@ -1,11 +1,11 @@
-//! A request on its way to engines: the first choice, and others if that one fails.
+//! Sends a request to the first choice, and to other engines if that one fails.
 //!
 //! | what happens | then |
 //! |---|---|
 //! | the connection is refused | the next engine |
 //! | it ends without an answer | the next engine, each once, [`REACHED_MAX`] in all |
 //! | 429 or 503 | the same; the last such answer passes |
-//! | silence | nobody else: the engine may still compute |
+//! | silence | no retry: the engine may still compute |
 //!
 //! Engines that have failed lately come after all others.
 
@@ -14,6 +14,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, EXPECT, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
+    UPGRADE,
+};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
@@ -22,13 +26,11 @@ use router_decision::{Refused, RefusedKind, Routed, Subset};
 
 use crate::engine::{EngineAnswer, EngineError};
 use crate::gateway::Gateway;
-use crate::headers::end_request_headers;
 
-/// Engines that may get one request. A request that brings engines down must not reach
-/// all of them.
+/// The most engines that one request reaches. A request that crashes engines must not reach all of
+/// them.
 const REACHED_MAX: usize = 3;
 
-/// What engines are sent.
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,
     pub(crate) path: PathAndQuery,
@@ -39,7 +41,7 @@ pub(crate) struct EngineRequest {
 impl EngineRequest {
     pub(crate) fn new(head: Parts, path: &PathAndQuery, body: Bytes) -> Self {
         let mut headers = head.headers;
-        end_request_headers(&mut headers);
+        clean_request_headers(&mut headers);
         Self {
             method: head.method,
             path: path.clone(),
@@ -48,7 +50,7 @@ impl EngineRequest {
         }
     }
 
-    /// The request with what the decision wants changed.
+    /// The request with the decision's changes applied.
     fn build(&self, routed: &Routed, is_first_choice: bool) -> Request<Full<Bytes>> {
         let body = routed.body.as_ref().unwrap_or(&self.body);
         let mut request = Request::new(Full::new(body.clone()));
@@ -59,7 +61,7 @@ impl EngineRequest {
         for name in &routed.remove_headers {
             headers.remove(*name);
         }
-        // The rank that holds the prefix is another one elsewhere.
+        // The rank and the prefill endpoint apply only to the first choice.
         let set = routed.set_headers.iter().filter(|_| is_first_choice);
         for (name, value) in set {
             if let Ok(value) = HeaderValue::from_str(value) {
@@ -71,8 +73,8 @@ impl EngineRequest {
 }
 
 impl Gateway {
-    /// Sends a request where it is decided; once more if all those engines are lost, because
-    /// others may have been left out of the decision.
+    /// Decides and sends. Decides once more if all chosen engines fail, because the first decision
+    /// may have left out others.
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
@@ -81,7 +83,9 @@ impl Gateway {
         let mut reached = Vec::new();
         let routed = self.decide(request, subset.clone()).await?;
         match self.first_answer(request, &routed, &mut reached).await {
-            Err(refused) if is_lost(&refused) && reached.len() < REACHED_MAX => drop(routed),
+            Err(refused) if is_engine_failure(&refused) && reached.len() < REACHED_MAX => {
+                drop(routed)
+            }
             answer => return Ok((answer?, routed)),
         }
         let routed = self.decide(request, subset).await?;
@@ -89,8 +93,8 @@ impl Gateway {
         Ok((answer, routed))
     }
 
-    /// The first answer that is worth passing on. `reached` lists the engines that have got
-    /// the request.
+    /// The first response that is not 429 or 503, or else the last of those. `reached` lists the
+    /// engines that have received the request.
     async fn first_answer(
         &self,
         request: &EngineRequest,
@@ -100,9 +104,9 @@ impl Gateway {
         let mut busy = None;
         let endpoints = routed.endpoints.iter().filter(|at| !reached.contains(at));
         let mut endpoints: VecDeque<_> = endpoints.map(|address| (*address, false)).collect();
-        while let Some((address, was_put_off)) = endpoints.pop_front() {
+        while let Some((address, was_deferred)) = endpoints.pop_front() {
             let engine = self.engines.get(address);
-            if !was_put_off && !engine.availability.admits() {
+            if !was_deferred && !engine.availability.admits() {
                 endpoints.push_back((address, true));
                 continue;
             }
@@ -136,7 +140,7 @@ impl Gateway {
     }
 }
 
-fn is_lost(refused: &Refused) -> bool {
+fn is_engine_failure(refused: &Refused) -> bool {
     let kinds = [RefusedKind::NoEndpoint, RefusedKind::EngineFailed];
     kinds.contains(&refused.kind)
 }
@@ -154,4 +158,66 @@ fn silent(limit: Duration) -> Refused {
 fn no_answer() -> Refused {
     let message = "the engine ended the request without an answer";
     Refused::new(RefusedKind::EngineFailed, message)
+}
+
+const HOP_BY_HOP: [HeaderName; 7] = [
+    TE,
+    TRAILER,
+    TRANSFER_ENCODING,
+    UPGRADE,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+    PROXY_AUTHORIZATION,
+];
+
+/// Removes the hop-by-hop headers, including those that `Connection` names.
+pub(crate) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
+    let names_headers = |value: &&HeaderValue| *value != "keep-alive" && *value != "close";
+    let connection: Vec<_> = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter(names_headers)
+        .cloned()
+        .collect();
+    for value in connection {
+        for name in value.to_str().unwrap_or_default().split(',') {
+            headers.remove(name.trim());
+        }
+    }
+    headers.remove(CONNECTION);
+    for name in &HOP_BY_HOP {
+        headers.remove(name);
+    }
+}
+
+/// Also removes the framing of the body, which is buffered and gets its own length.
+fn clean_request_headers(headers: &mut HeaderMap) {
+    remove_hop_by_hop_headers(headers);
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(EXPECT);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_of_one_connection_end_and_others_pass() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("connection", "keep-alive, X-Hop"),
+            ("connection", "x-other"),
+            ("x-hop", "1"),
+            ("x-other", "1"),
+            ("te", "trailers"),
+            ("keep-alive", "timeout=5"),
+            ("transfer-encoding", "chunked"),
+            ("traceparent", "00-1"),
+        ] {
+            headers.append(name, HeaderValue::from_static(value));
+        }
+        clean_request_headers(&mut headers);
+        let left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
+        assert_eq!(left, ["traceparent"]);
+    }
 }

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 /// How long the next piece of a body may take.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Memory is counted in units of so many bytes.
+/// One semaphore permit stands for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;
 
-/// The largest buffer that is allocated for bytes that have not come.
+/// The most that is preallocated for bytes that have not arrived.
 const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The memory for all bodies.
@@ -51,7 +51,7 @@ impl BodyMemory {
             });
         };
         self.check_length(first.len())?;
-        // Only bytes that have come count. Otherwise a few stalled uploads shut out everybody.
+        // Only received bytes count. Otherwise a few stalled uploads would block all clients.
         let mut memory = self.take(first.len())?;
         if body.is_end_stream() {
             return Ok(BufferedBody {

@@ -1,16 +1,15 @@
-//! What a path asks for: an answer of the gateway's own, an engine, or administration.
+//! Classifies a path: answered by the gateway, by an engine, or administration.
 
 use http::uri::PathAndQuery;
 use router_decision::plain_path;
 
-/// Who answers.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// Whether this gateway takes requests.
     Health,
     /// The models of all engines.
     Models,
-    /// One of them.
+    /// One model, by name.
     Model(String),
     /// The engine that made the response with this id.
     StoredResponse(String),
@@ -20,8 +19,8 @@ pub(crate) enum Route {
     Administration,
 }
 
-/// Below these, engines have their API. Everything else is administration unless
-/// [`PLAIN_API`] lists it, so that new routes of engines stay closed.
+/// The first segments of the engines' API. Any other path is administration unless [`PLAIN_API`]
+/// lists it, so that new routes of engines stay closed.
 const API: [&str; 6] = ["v1", "v2", "api", "inference", "cohere", "anthropic"];
 
 const PLAIN_API: [&str; 17] = [
@@ -76,27 +75,27 @@ impl Route {
 }
 
 /// The path for an engine: without the gateway's prefix, and with single slashes.
-pub(crate) fn for_engine(asked: &PathAndQuery, prefix: &str) -> PathAndQuery {
-    let path = asked.path();
+pub(crate) fn for_engine(requested: &PathAndQuery, prefix: &str) -> PathAndQuery {
+    let path = requested.path();
     let rest = path
         .strip_prefix(prefix)
         .filter(|rest| rest.starts_with('/'));
     let rest = rest.unwrap_or(path);
     if rest.len() == path.len() && !path.contains("//") {
-        return asked.clone();
+        return requested.clone();
     }
-    let mut joined = String::with_capacity(asked.as_str().len());
+    let mut joined = String::with_capacity(requested.as_str().len());
     for char in rest.chars() {
         if char != '/' || !joined.ends_with('/') {
             joined.push(char);
         }
     }
-    if let Some(query) = asked.query() {
+    if let Some(query) = requested.query() {
         joined.push('?');
         joined.push_str(query);
     }
-    // A part of a path is a path.
-    joined.try_into().unwrap_or_else(|_| asked.clone())
+    // Cannot fail: a part of a valid path is valid.
+    joined.try_into().unwrap_or_else(|_| requested.clone())
 }
 
 #[cfg(test)]

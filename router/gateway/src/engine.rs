@@ -1,4 +1,4 @@
-//! One engine: its kept connections, whether it works, and the models that it has.
+//! One engine: its connection pool, its availability and its models.
 
 mod availability;
 mod connection;
@@ -28,20 +28,20 @@ use crate::engines::ModelList;
 use crate::settings::GatewaySettings;
 
 /// Engines close unused connections after 5 s.
-const IDLE_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Unused connections that are kept per engine.
-const IDLE_CONNECTIONS: usize = 1_024;
+const IDLE_CONNECTIONS_MAX: usize = 1_024;
 
 pub(crate) struct Engine {
     pub(crate) endpoint: Arc<PoolEndpoint>,
     host: HeaderValue,
-    /// The newest last, with the time since when it is unused.
+    /// Idle connections and since when they are idle, newest last.
     idle: Mutex<Vec<(Instant, Box<EngineConnection>)>>,
     pub(crate) availability: Availability,
     /// `None` until the engine has listed its models.
     pub(crate) models: ArcSwapOption<ModelList>,
-    /// The engine has answered a question for its models with 401.
+    /// The engine has answered `GET /v1/models` with 401.
     pub(crate) wants_key: AtomicBool,
 }
 
@@ -67,29 +67,29 @@ impl Engine {
     }
 
     /// Whether requests go to the same URL as to this endpoint.
-    pub(crate) fn is(&self, endpoint: &PoolEndpoint) -> bool {
+    pub(crate) fn has_url_of(&self, endpoint: &PoolEndpoint) -> bool {
         self.endpoint.url == endpoint.url
     }
 
-    /// Makes a request one for this engine.
-    fn direct<B>(&self, request: &mut Request<B>) {
+    /// Sets this engine's host and path prefix.
+    fn set_target<B>(&self, request: &mut Request<B>) {
         request.headers_mut().insert(HOST, self.host.clone());
         if !self.endpoint.url.path_prefix.is_empty() {
             let path = format!("{}{}", self.endpoint.url.path_prefix, request.uri());
-            // A prefix before a path is a path.
+            // Cannot fail: a prefix and a path form a valid path.
             *request.uri_mut() = path.parse().unwrap_or_default();
         }
     }
 
-    /// Sends a request on a kept connection, or on a new one. An engine may close a kept
-    /// connection just then; the request is sent again once. A connection that ends later than
-    /// a round trip may take has delivered the request.
+    /// Sends a request on an idle connection, or on a new one. The engine may be closing the idle
+    /// connection at that moment, so the request is retried once. There is no retry if the
+    /// connection ends later than the connect timeout, because the request was then delivered.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
-        if let Some(connection) = self.kept_connection() {
+        if let Some(connection) = self.idle_connection() {
             let sent = Instant::now();
             match self.send_on(connection, request(), settings).await {
                 Err(EngineError::Ended(_)) if sent.elapsed() < settings.connect_timeout => {}
@@ -120,7 +120,7 @@ impl Engine {
         mut request: Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
-        self.direct(&mut request);
+        self.set_target(&mut request);
         let response = connection.send(request, settings.silence_timeout).await?;
         self.availability.answered();
         Ok(EngineAnswer {
@@ -168,7 +168,7 @@ impl Engine {
         connection.map(Box::new).map_err(EngineError::Ended)
     }
 
-    /// A new connection without a protocol.
+    /// Opens the TCP or TLS stream.
     async fn open(&self, within: Duration) -> io::Result<EngineStream> {
         let stream = timeout(within, self.endpoint.connect()).await??;
         prepare(match &stream {
@@ -178,21 +178,21 @@ impl Engine {
         Ok(stream)
     }
 
-    fn kept_connection(&self) -> Option<Box<EngineConnection>> {
+    fn idle_connection(&self) -> Option<Box<EngineConnection>> {
         let now = Instant::now();
         loop {
             let (since, mut connection) = self.idle.lock().pop()?;
-            if now - since < IDLE_MAX && connection.is_reusable() {
+            if now - since < IDLE_TIMEOUT && connection.is_reusable() {
                 return Some(connection);
             }
         }
     }
 
-    /// Keeps a connection for the next request if it can be used again.
+    /// Returns a connection to the pool if it is reusable.
     pub(crate) fn keep(&self, mut connection: Box<EngineConnection>) {
         if connection.is_reusable() {
             let mut idle = self.idle.lock();
-            if idle.len() < IDLE_CONNECTIONS {
+            if idle.len() < IDLE_CONNECTIONS_MAX {
                 idle.push((Instant::now(), connection));
             }
         }
@@ -202,7 +202,7 @@ impl Engine {
     pub(crate) fn close_idle(&self) {
         let now = Instant::now();
         let mut idle = self.idle.lock();
-        let old = idle.partition_point(|(since, _)| now - *since >= IDLE_MAX);
+        let old = idle.partition_point(|(since, _)| now - *since >= IDLE_TIMEOUT);
         let closed: Vec<_> = idle.drain(..old).collect();
         drop(idle);
         drop(closed);

@@ -1,4 +1,4 @@
-//! All engines: those that the pool has, with the models that each of them lists.
+//! The engines of the pool, with the models that each one lists.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,19 +21,17 @@ use crate::engine::Engine;
 use crate::settings::GatewaySettings;
 
 /// How often engines list their models. An engine that does not answer is left out.
-const REFRESH: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long the list may take.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest list that is read, in bytes.
-const LIST_BYTES: usize = 4 << 20;
+/// The longest list of models that is read.
+const LIST_BYTES_MAX: usize = 4 << 20;
 
-/// Engines that are asked at a time.
-const ASKED_AT_ONCE: usize = 64;
+const CONCURRENT_LISTINGS: usize = 64;
 
-/// Asked for an unknown model, engines list theirs again, if that is so long ago.
-const FRESH: Duration = Duration::from_secs(1);
+/// Clients' requests trigger a new listing of models at most this often.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The models of one engine by name, as it describes them.
 pub(crate) type ModelList = Map<String, Value>;
@@ -46,9 +44,10 @@ pub struct Engines {
     settings: GatewaySettings,
     /// The models of every engine, if all have the same.
     same_models: ArcSwapOption<ModelList>,
-    /// An engine's models stay unknown until a client brings the key.
-    lack_key: AtomicBool,
-    /// When a client's request had the models listed last.
+    /// An engine needs a key that is not configured, so its models stay unknown until a client
+    /// sends one.
+    lacks_key: AtomicBool,
+    /// When a client's request last triggered a listing.
     refreshed: Mutex<Option<Instant>>,
     ready: watch::Sender<bool>,
 }
@@ -64,20 +63,20 @@ impl Engines {
             pool,
             by_address: ArcSwap::default(),
             keys,
-            // A shorter limit would end a question before the engine is seen to hang.
+            // A shorter limit would end a listing before the engine is seen to hang.
             settings: GatewaySettings {
                 silence_timeout: 2 * LIST_TIMEOUT,
                 ..settings
             },
             same_models: ArcSwapOption::empty(),
-            lack_key: AtomicBool::new(false),
+            lacks_key: AtomicBool::new(false),
             refreshed: Mutex::default(),
             ready: watch::Sender::new(false),
         }
     }
 
-    /// Whether every engine of the pool has been asked for its models. Marked as changed after
-    /// each round of questions.
+    /// Whether every engine of the pool has been asked for its models. Marked as changed after each
+    /// round.
     #[must_use]
     pub fn are_known(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
@@ -96,7 +95,7 @@ impl Engines {
                 tokio::select! {
                     // A pool that never changes has no sender.
                     Ok(()) = pool.changed() => {}
-                    () = tokio::time::sleep(REFRESH) => {}
+                    () = tokio::time::sleep(REFRESH_INTERVAL) => {}
                 }
             }
         };
@@ -107,18 +106,18 @@ impl Engines {
         let known = |engines: &HashMap<_, _>| engines.get(&address).map(Arc::clone);
         known(&self.by_address.load())
             .or_else(|| known(&self.update()))
-            // It has just left the pool.
+            // The engine has just left the pool.
             .unwrap_or_else(|| Arc::new(Engine::new(Arc::new(PoolEndpoint::new("", address)))))
     }
 
-    /// Takes up the pool as it stands. Engines that stay keep their connections.
+    /// Applies the current view of the pool. Engines that remain keep their connections.
     fn update(&self) -> Arc<HashMap<SocketAddr, Arc<Engine>>> {
         let view = Arc::clone(&self.pool.borrow());
         let before = self.by_address.load();
         let engines = view.all_endpoints().map(|endpoint| {
             let known = before
                 .get(&endpoint.address)
-                .filter(|engine| engine.is(endpoint));
+                .filter(|engine| engine.has_url_of(endpoint));
             let engine =
                 known.map_or_else(|| Arc::new(Engine::new(Arc::clone(endpoint))), Arc::clone);
             (endpoint.address, engine)
@@ -132,29 +131,29 @@ impl Engines {
     async fn list_models(&self, engines: Vec<Arc<Engine>>, key: Option<&HeaderValue>) {
         let key = self.keys.for_engines().or_else(|| key.cloned());
         let settings = &self.settings;
-        let asked = engines
+        let listings = engines
             .into_iter()
-            .map(|engine| look_at(engine, key.clone(), settings));
-        let asked = futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
-        asked.collect::<()>().await;
+            .map(|engine| poll_engine(engine, key.clone(), settings));
+        let listings = futures::stream::iter(listings).buffer_unordered(CONCURRENT_LISTINGS);
+        listings.collect::<()>().await;
         let engines = self.by_address.load_full();
         self.same_models.store(same_models(&engines));
-        let lack_key = engines.values().any(|engine| {
+        let lacks_key = engines.values().any(|engine| {
             engine.wants_key.load(Ordering::Relaxed) && engine.models.load().is_none()
         });
-        let lack_key = lack_key && self.keys.for_engines().is_none();
-        self.lack_key.store(lack_key, Ordering::Relaxed);
+        let lacks_key = lacks_key && self.keys.for_engines().is_none();
+        self.lacks_key.store(lacks_key, Ordering::Relaxed);
     }
 
     /// Lists models again for a client, unless that was just done. The client does not wait for
     /// engines that are left out.
     pub(crate) async fn refresh(&self, key: Option<&HeaderValue>) {
-        // Without a key nothing is learnt, and the next client may have one.
-        if key.is_none() && self.lack_key() {
+        // A listing without a key would fail, and would delay the next client that has one.
+        if key.is_none() && self.lacks_key() {
             return;
         }
         let mut refreshed = self.refreshed.lock().await;
-        if refreshed.is_none_or(|at| at.elapsed() >= FRESH) {
+        if refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL_MIN) {
             let mut engines: Vec<_> = self.update().values().map(Arc::clone).collect();
             engines.retain(|engine| !engine.availability.is_left_out());
             self.list_models(engines, key).await;
@@ -162,8 +161,8 @@ impl Engines {
         }
     }
 
-    pub(crate) fn lack_key(&self) -> bool {
-        self.lack_key.load(Ordering::Relaxed)
+    pub(crate) fn lacks_key(&self) -> bool {
+        self.lacks_key.load(Ordering::Relaxed)
     }
 
     /// Whether every engine lists its models without a client's help.
@@ -183,8 +182,8 @@ impl Engines {
         base.map(|(name, _)| name).collect()
     }
 
-    /// Whether an engine answers.
-    pub(crate) fn some_work(&self) -> bool {
+    /// Whether any engine answers.
+    pub(crate) fn any_works(&self) -> bool {
         self.all().iter().any(|engine| engine.availability.works())
     }
 
@@ -206,7 +205,7 @@ impl Engines {
         all
     }
 
-    /// Without those that only compute prompts for others.
+    /// All engines except prefill engines.
     pub(crate) fn all(&self) -> Vec<Arc<Engine>> {
         let view = Arc::clone(&self.pool.borrow());
         let engines = self.by_address.load();
@@ -217,7 +216,7 @@ impl Engines {
     }
 
     /// Whether every engine has the same models.
-    pub(crate) fn are_alike(&self) -> bool {
+    pub(crate) fn have_same_models(&self) -> bool {
         self.same_models.load().is_some()
     }
 
@@ -257,8 +256,8 @@ impl EngineStates for Engines {
     }
 }
 
-/// Notes an engine's models, and whether it answers at all.
-async fn look_at(engine: Arc<Engine>, key: Option<HeaderValue>, settings: &GatewaySettings) {
+/// Updates an engine's models and whether it hangs, and closes its old idle connections.
+async fn poll_engine(engine: Arc<Engine>, key: Option<HeaderValue>, settings: &GatewaySettings) {
     engine.close_idle();
     let models = tokio::time::timeout(LIST_TIMEOUT, list(&engine, key, settings)).await;
     engine.availability.set_hangs(models.is_err());
@@ -274,7 +273,7 @@ async fn list(
     settings: &GatewaySettings,
 ) -> Option<ModelList> {
     let path = Uri::from_static("/v1/models");
-    let (status, body) = engine.fetch(&path, key, LIST_BYTES, settings).await?;
+    let (status, body) = engine.fetch(&path, key, LIST_BYTES_MAX, settings).await?;
     if status == StatusCode::UNAUTHORIZED && !engine.wants_key.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             engine = %engine.endpoint.address,

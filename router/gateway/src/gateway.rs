@@ -1,4 +1,4 @@
-//! The way of one request, from its head to the head of its answer.
+//! Handles one request, from its head to the head of its response.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,21 +18,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::access_log::{AccessLine, Ending, GatewayStats};
-use crate::answer::{PassingBody, ResponseBody};
+use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
+use crate::answer::{self, PassingBody, ResponseBody};
 use crate::api_keys::Keys;
 use crate::attempts::EngineRequest;
 use crate::body::BodyMemory;
 use crate::dispatch::{self, Route};
 use crate::engine::EngineAnswer;
 use crate::engines::Engines;
-use crate::headers::REQUEST_ID;
-use crate::own_answer;
 use crate::settings::GatewaySettings;
 use crate::stored_responses::StoredResponses;
 use crate::upgrade::{Upgrade, set_upgrade_headers};
 
-/// How long a decision may take.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers clients of the engines of one pool.
@@ -50,7 +47,6 @@ pub struct Gateway {
     pub(crate) settings: GatewaySettings,
 }
 
-/// Who answers a request.
 enum Responder {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
@@ -93,9 +89,9 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
-        let asked = head.uri.path_and_query().cloned();
-        let asked = asked.unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let path = dispatch::for_engine(&asked, &self.settings.path_prefix);
+        let requested = head.uri.path_and_query().cloned();
+        let requested = requested.unwrap_or_else(|| PathAndQuery::from_static("/"));
+        let path = dispatch::for_engine(&requested, &self.settings.path_prefix);
         let route = Route::of(path.path());
         let id = request_id(&mut head.headers);
         let mut line = AccessLine::new(client, &head.method, path.path(), id, &self.stats);
@@ -105,30 +101,30 @@ impl Gateway {
             line.span.in_scope(|| inject_current(&mut head.headers));
         }
         let protocol = upgrade.as_ref().map(|upgrade| upgrade.protocol.clone());
-        let answer = self.ask(head, body, &path, &route, protocol);
+        let answer = self.respond(head, body, &path, &route, protocol);
         let answer = answer.instrument(line.span.clone()).await;
         match answer {
             Ok(Responder::Engine(answer, routed, permit)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
-                    return self.join(upgrade, answer, routed.observer, line, permit);
+                    return self.tunnel(upgrade, answer, routed.observer, line, permit);
                 }
                 let tap = self.stored_responses.tap(path.path());
                 PassingBody::response(answer, *routed, tap, line, permit, &self.settings)
             }
             Ok(Responder::Own(response)) => {
                 line.end = Ending::Complete;
-                own_answer::sent(response, line)
+                answer::own(response, line)
             }
             Err(refused) => {
                 line.end = Ending::Refused(refused.kind);
-                own_answer::sent(own_answer::refusal(&refused, path.path()), line)
+                answer::own(answer::refusal(&refused, path.path()), line)
             }
         }
     }
 
-    async fn ask(
+    async fn respond(
         &self,
         mut head: Parts,
         body: Incoming,
@@ -137,9 +133,9 @@ impl Gateway {
         upgrade_to: Option<HeaderValue>,
     ) -> Result<Responder, Refused> {
         if *route == Route::Health {
-            return Ok(Responder::Own(own_answer::health(self.missing())));
+            return Ok(Responder::Own(answer::health(self.unready_reason())));
         }
-        // Browsers ask without a key what they may ask.
+        // Browsers send CORS preflight requests without a key.
         if head.method != Method::OPTIONS || !body.is_end_stream() {
             self.keys.check(&mut head.headers)?;
         }
@@ -149,12 +145,12 @@ impl Gateway {
             return Ok(Responder::Own(answer));
         }
         let closed = *route == Route::Administration && !self.settings.administration;
-        // An engine is no way to other hosts.
+        // An engine must not become a tunnel to other hosts.
         if closed || head.method == Method::CONNECT {
             return Err(not_open(path.path()));
         }
         let permit = self.admit()?;
-        if self.engines.lack_key() {
+        if self.engines.lacks_key() {
             self.engines.refresh(head.headers.get(AUTHORIZATION)).await;
         }
         let body = self.bodies.read(body).await?;
@@ -167,16 +163,16 @@ impl Gateway {
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
 
-    fn missing(&self) -> Option<&'static str> {
+    fn unready_reason(&self) -> Option<&'static str> {
         if !(self.ready)() {
             return Some(
                 "starting or stopping: /readyz on the port for operators says what is awaited\n",
             );
         }
-        (!self.engines.some_work()).then_some("no engine answers\n")
+        (!self.engines.any_works()).then_some("no engine answers\n")
     }
 
-    /// A place among the requests at a time.
+    /// A permit for one of the concurrent requests.
     fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         let permit = Arc::clone(&self.requests).try_acquire_owned();
         permit.map_err(|_| {
@@ -199,15 +195,14 @@ impl Gateway {
         }
         let mut models = self.engines.models();
         let Route::Model(name) = route else {
-            return Ok(Some(own_answer::model_list(models)));
+            return Ok(Some(answer::model_list(models)));
         };
         let model = models.remove(name);
         let model = model.ok_or_else(|| unknown_model(name))?;
-        Ok(Some(own_answer::json(&model)))
+        Ok(Some(answer::json(&model)))
     }
 
-    /// Asks for an engine; again after a new look at the engines' models if none of them
-    /// had the one that is asked for.
+    /// Decides. If no engine has the model, refreshes the engines' models and decides again.
     pub(crate) async fn decide(
         &self,
         request: &EngineRequest,
@@ -242,7 +237,7 @@ fn route_request(request: &EngineRequest, subset: Subset) -> RouteRequest {
     }
 }
 
-/// Those that decisions depend on, and the client's trace.
+/// The headers that decisions depend on, and the client's trace context.
 fn deciding_headers(headers: &HeaderMap) -> Headers {
     let decides = |name: &str| {
         name.starts_with("x-llm-d-")
@@ -253,11 +248,11 @@ fn deciding_headers(headers: &HeaderMap) -> Headers {
     Headers::new(read.map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec())))
 }
 
-/// The client's own, or a new one.
+/// The client's request id, or a new one.
 fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
     headers.entry(REQUEST_ID).or_insert_with(|| {
         let id = HeaderValue::try_from(format!("{:032x}", rand::random::<u128>()));
-        // Digits are fine in a header.
+        // Cannot fail: hexadecimal digits are valid in a header.
         id.unwrap_or(HeaderValue::from_static("-"))
     })
 }

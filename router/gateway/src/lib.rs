@@ -4,9 +4,9 @@
 //!  client ─▶ server ─▶ dispatch ─▶ body ─▶ Decide ─▶ attempts ─▶ engine
 //!  client ◀───────────────────── answer ◀──────────────────────── engine
 //! ```
-//! A request is one task from its first byte to its last: the engine's connection is
-//! driven by the task that answers the client. So either side's end ends the other at
-//! once, and no chunk changes the thread.
+//! One task handles a request from its first byte to its last, and also drives the engine's
+//! connection. When either side closes, the other is closed at once, and no chunk moves between
+//! threads.
 
 mod access_log;
 mod answer;
@@ -17,8 +17,6 @@ mod dispatch;
 mod engine;
 mod engines;
 mod gateway;
-mod headers;
-mod own_answer;
 mod server;
 mod settings;
 mod stored_responses;

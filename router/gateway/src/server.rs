@@ -22,7 +22,7 @@ use crate::gateway::Gateway;
 /// clients keep connections, so that none is closed while a request is on its way.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often a quiet HTTP/2 connection is asked whether it lives.
+/// The interval of HTTP/2 pings.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Protocols that are offered under TLS, the preferred one first.
@@ -50,9 +50,9 @@ pub async fn serve(
     let listener = port.listen(CONNECTIONS, server.stop.clone());
     let accepted = listener.connections(1, Duration::MAX);
     let accept = accepted.for_each(|connection| {
-        // It never fails.
+        // The listener yields no errors.
         if let Ok(connection) = connection {
-            connections.spawn(Arc::clone(&server).converse(connection));
+            connections.spawn(Arc::clone(&server).serve_connection(connection));
         }
         ready(())
     });
@@ -88,14 +88,14 @@ fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
 struct Server {
     http: auto::Builder<TokioExecutor>,
     gateway: Arc<Gateway>,
-    /// Connections end after the request that they are at.
+    /// Closes each connection after its current requests.
     stop: CancellationToken,
 }
 
 impl Server {
-    async fn converse(self: Arc<Self>, connection: Connection) {
+    async fn serve_connection(self: Arc<Self>, connection: Connection) {
         let Some(client) = connection.client().address() else {
-            // It has been closed already.
+            // The connection is already closed.
             return;
         };
         let service = service_fn(|request| {
@@ -107,8 +107,8 @@ impl Server {
         let stream = TokioIo::new(connection);
         let connection = self.http.serve_connection_with_upgrades(stream, service);
         let mut connection = pin!(connection);
-        // A token of its own: with one for all, every part of an answer would take the lock that
-        // all connections share.
+        // A child token: with a shared one, every chunk of a response would take a lock that all
+        // connections share.
         let stop = self.stop.child_token();
         let ended: Result<(), Box<dyn Error + Send + Sync>> = tokio::select! {
             ended = connection.as_mut() => ended,

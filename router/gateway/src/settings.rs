@@ -12,7 +12,7 @@ use services_edge::config::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewaySettings {
-    /// Where clients ask.
+    /// The address for clients.
     pub http: ListenAddress,
     /// The folder of `tls.crt` and `tls.key`; none: no TLS.
     pub certificates: Option<PathBuf>,
@@ -39,13 +39,13 @@ pub struct GatewaySettings {
     /// How long an engine may send nothing. There is no limit for a whole answer.
     #[serde(with = "human_duration")]
     pub silence_timeout: Duration,
-    /// An event stream gets a comment when it was silent for so long. Users cannot set it.
+    /// An event stream gets a keep-alive comment after this much silence. Users cannot set it.
     #[serde(skip)]
     pub comment_interval: Duration,
-    /// From the shutdown on, requests are taken as ever for so long.
+    /// How long new requests are still accepted after the shutdown begins.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
-    /// After that, answers have so long to finish.
+    /// How long responses have to finish after `drain_delay`.
     #[serde(with = "human_duration")]
     pub drain_timeout: Duration,
 }
@@ -72,7 +72,6 @@ impl Default for GatewaySettings {
 }
 
 impl GatewaySettings {
-    /// Notes what cannot work.
     pub fn validate(&self, mistakes: &mut Mistakes) {
         let prefix = &self.path_prefix;
         if !prefix.is_empty() && (!prefix.starts_with('/') || prefix.ends_with('/')) {

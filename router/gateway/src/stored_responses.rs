@@ -6,17 +6,15 @@ use std::sync::Arc;
 
 use quick_cache::sync::Cache;
 
-/// Responses that are remembered. Of others all engines are asked.
-const RESPONSES: usize = 100_000;
+/// The cache's capacity. For an id that is not cached, all engines are asked.
+const RESPONSES_MAX: usize = 100_000;
 
 /// The id is in the first bytes of an answer.
 const HEAD_BYTES: usize = 4 << 10;
 
-/// How ids begin.
-const PREFIX: &str = "resp_";
+const ID_PREFIX: &str = "resp_";
 
-/// The longest id, in bytes.
-const ID_BYTES: usize = 256;
+const ID_BYTES_MAX: usize = 256;
 
 pub(crate) struct StoredResponses {
     engines: Cache<String, SocketAddr>,
@@ -31,7 +29,7 @@ pub(crate) struct ResponseIdTap {
 impl Default for StoredResponses {
     fn default() -> Self {
         Self {
-            engines: Cache::new(RESPONSES),
+            engines: Cache::new(RESPONSES_MAX),
         }
     }
 }
@@ -45,7 +43,7 @@ impl StoredResponses {
         self.engines.insert(id, engine);
     }
 
-    /// For the answer to a request that makes a response.
+    /// `None` unless requests for this path create a response.
     pub(crate) fn tap(self: &Arc<Self>, path: &str) -> Option<ResponseIdTap> {
         path.ends_with("/responses").then(|| ResponseIdTap {
             responses: Arc::clone(self),
@@ -55,7 +53,7 @@ impl StoredResponses {
 }
 
 impl ResponseIdTap {
-    /// Whether more is wanted.
+    /// Returns whether the tap needs more data.
     pub(crate) fn feed(&mut self, data: &[u8], engine: SocketAddr) -> bool {
         let room = HEAD_BYTES - self.head.len();
         self.head.extend_from_slice(&data[..data.len().min(room)]);
@@ -67,12 +65,15 @@ impl ResponseIdTap {
     }
 }
 
-/// The first JSON string that is an id of a response, if it is there to its end.
+/// The first complete JSON string that is a response id.
 fn quoted_id(text: &[u8]) -> Option<&str> {
-    let is_start = |window: &[u8]| window[0] == b'"' && window.ends_with(PREFIX.as_bytes());
-    let start = text.windows(PREFIX.len() + 1).position(is_start)? + 1;
+    let is_start = |window: &[u8]| window[0] == b'"' && window.ends_with(ID_PREFIX.as_bytes());
+    let start = text.windows(ID_PREFIX.len() + 1).position(is_start)? + 1;
     let rest = &text[start..];
-    let end = rest.iter().take(ID_BYTES).position(|byte| *byte == b'"')?;
+    let end = rest
+        .iter()
+        .take(ID_BYTES_MAX)
+        .position(|byte| *byte == b'"')?;
     std::str::from_utf8(&rest[..end]).ok()
 }
 

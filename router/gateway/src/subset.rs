@@ -1,5 +1,5 @@
-//! Engines that a request is limited to for what decisions do not read: the response
-//! that it continues, and models that are named in a form, a query or an unread body.
+//! Limits a request's engines by what the decision does not read: the stored response that it
+//! continues, or a model named in a form, a query or an unread body.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode, Uri};
+use memchr::memmem::find;
 use router_decision::{Refused, Subset, SubsetEntry, names_model, unknown_model};
 use serde::Deserialize;
 use tokio::time::{Duration, timeout};
@@ -18,14 +19,14 @@ use crate::engine::Engine;
 use crate::gateway::Gateway;
 use crate::settings::GatewaySettings;
 
-/// How long all engines together may take to say who has a response.
+/// How long engines may take to say whether they have a response.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest response that is looked at in a search, in bytes.
-const FOUND_BYTES: usize = 16 << 20;
+/// The longest stored response that a search reads.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The longest name of a model in a form, in bytes.
-const NAME_BYTES: usize = 1024;
+const NAME_BYTES_MAX: usize = 1024;
 
 #[derive(Deserialize)]
 struct Continued<'a> {
@@ -52,18 +53,18 @@ impl Gateway {
             _ => None,
         };
         if let Some(id) = stored {
-            let engine = self.keeper(&id, request).await;
+            let engine = self.engine_with_response(&id, request).await;
             return Ok(engine.map_or(Subset::Whole, |engine| only(&[engine])));
         }
-        if names_model(path) || self.engines.are_alike() {
+        if names_model(path) || self.engines.have_same_models() {
             return Ok(Subset::Whole);
         }
         let Some(model) = model_of(request) else {
             return Ok(Subset::Whole);
         };
         match self.engines.with_model(&model) {
-            // Without engines the decision says so.
-            engines if engines.is_empty() && self.engines.some_work() => Err(unknown_model(&model)),
+            // If no engine works, the decision refuses the request.
+            engines if engines.is_empty() && self.engines.any_works() => Err(unknown_model(&model)),
             engines if engines.is_empty() => Ok(Subset::Whole),
             engines => Ok(only(&engines)),
         }
@@ -71,10 +72,10 @@ impl Gateway {
 
     /// The engine that has a stored response. Engines are asked if it was made before
     /// this process, or through another gateway.
-    async fn keeper(&self, id: &str, request: &EngineRequest) -> Option<SocketAddr> {
+    async fn engine_with_response(&self, id: &str, request: &EngineRequest) -> Option<SocketAddr> {
         let engines = self.engines.all();
         let known = self.stored_responses.engine_of(id);
-        // It may have left the pool since.
+        // The engine may have left the pool since.
         let known = known.filter(|known| {
             engines
                 .iter()
@@ -86,23 +87,23 @@ impl Gateway {
         let path: Uri = format!("/v1/responses/{id}").parse().ok()?;
         let key = request.headers.get(AUTHORIZATION);
         let settings = &self.settings;
-        let asked = engines
+        let searches = engines
             .into_iter()
-            .map(|engine| keeps(engine, &path, key.cloned(), settings));
-        let engine = join_all(asked).await.into_iter().flatten().next()?;
+            .map(|engine| find_response(engine, &path, key.cloned(), settings));
+        let engine = join_all(searches).await.into_iter().flatten().next()?;
         self.stored_responses.remember(id.to_owned(), engine);
         Some(engine)
     }
 }
 
 /// The engine's address if it has a stored response.
-async fn keeps(
+async fn find_response(
     engine: Arc<Engine>,
     path: &Uri,
     key: Option<HeaderValue>,
     settings: &GatewaySettings,
 ) -> Option<SocketAddr> {
-    let found = engine.fetch(path, key, FOUND_BYTES, settings);
+    let found = engine.fetch(path, key, RESPONSE_BYTES_MAX, settings);
     let (status, _) = timeout(SEARCH_TIMEOUT, found).await.ok()??;
     (status == StatusCode::OK).then_some(engine.endpoint.address)
 }
@@ -115,7 +116,7 @@ fn only(engines: &[SocketAddr]) -> Subset {
     Subset::Only(engines.iter().map(entry).collect())
 }
 
-/// The response that a new one follows.
+/// The body's `previous_response_id`.
 fn continued(body: &[u8]) -> Option<Cow<'_, str>> {
     find(body, b"\"previous_response_id\"")?;
     let body: Continued<'_> = serde_json::from_slice(body).ok()?;
@@ -136,18 +137,14 @@ fn model_of(request: &EngineRequest) -> Option<String> {
     named.model.map(Cow::into_owned)
 }
 
-/// The value of a form's field `model`. It may stand behind a file.
+/// The value of a form's field `model`, which may come after a file.
 fn in_form(body: &[u8]) -> Option<String> {
     let field = b"name=\"model\"";
     let after_name = &body[find(body, field)? + field.len()..];
     let value = &after_name[find(after_name, b"\r\n\r\n")? + 4..];
-    let value = &value[..value.len().min(NAME_BYTES)];
+    let value = &value[..value.len().min(NAME_BYTES_MAX)];
     let end = find(value, b"\r\n")?;
     String::from_utf8(value[..end].to_vec()).ok()
-}
-
-fn find(text: &[u8], part: &[u8]) -> Option<usize> {
-    memchr::memmem::find(text, part)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! WebSockets and other protocols that begin as a request: both connections are joined.
+//! Tunnels WebSockets and other upgraded connections between client and engine.
 
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
@@ -12,9 +12,9 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
 use crate::answer::ResponseBody;
+use crate::attempts::remove_hop_by_hop_headers;
 use crate::engine::EngineAnswer;
 use crate::gateway::Gateway;
-use crate::headers::{REQUEST_ID, end_connection_headers};
 
 /// A client that wants to speak another protocol.
 pub(crate) struct Upgrade {
@@ -41,7 +41,7 @@ pub(crate) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue
 
 impl Gateway {
     /// Passes on an engine's 101, and then bytes in both directions.
-    pub(crate) fn join(
+    pub(crate) fn tunnel(
         &self,
         upgrade: Upgrade,
         answer: EngineAnswer,
@@ -51,11 +51,9 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         let Upgrade { protocol, client } = upgrade;
         let (mut head, _) = answer.response.into_parts();
-        end_connection_headers(&mut head.headers);
+        remove_hop_by_hop_headers(&mut head.headers);
         set_upgrade_headers(&mut head.headers, protocol);
-        let id = head.headers.entry(REQUEST_ID);
-        id.or_insert_with(|| line.request_id.clone());
-        line.answered(head.status);
+        line.answered(head.status, &mut head.headers);
         line.engine = Some(answer.engine.endpoint.address);
         observer.responded(head.status.as_u16(), line.engine);
         let (mut engine, early) = answer.connection.into_stream();

@@ -23,12 +23,11 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 /// The largest answer: all endpoints, and a long prompt's keys.
-const ANSWER_BYTES: usize = 32 << 20;
+const ANSWER_BYTES_MAX: usize = 32 << 20;
 
-/// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection without traffic is tried so often.
+/// The interval and timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
@@ -37,8 +36,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     certificate: "access.certificate",
 };
 
-/// One scorer. Callers drop a call that takes longer than its `timeout`, which only
-/// tells the scorer how long its work is of use.
+/// One scorer. `timeout` is only a hint to the scorer: callers enforce it by dropping the call.
 #[async_trait]
 pub trait ScorerApi: Send + Sync + 'static {
     async fn score(
@@ -75,16 +73,16 @@ pub(super) struct GrpcScorer {
     is_encrypted: bool,
     channel: Channel,
     token: Option<Arc<TokenFile>>,
-    /// It has refused this picker, which is said once.
+    /// The scorer has refused this picker's token, which is logged once.
     was_refused: AtomicBool,
-    /// The last look found no connection, and TLS may be the reason.
+    /// The last probe could not connect, possibly because of TLS.
     had_failed: AtomicBool,
     /// Why there is no connection.
     not_connected: Diagnoses,
 }
 
 impl GrpcScorer {
-    /// With TLS, the scorer's certificate has to be for the host that comes with it.
+    /// `tls` includes the host that the scorer's certificate must name.
     pub(super) fn new(
         address: SocketAddr,
         tls: Option<(&ClientTls, &str)>,
@@ -137,11 +135,9 @@ impl GrpcScorer {
         })
     }
 
-    /// A status as a failure.
-    ///
-    /// Calls that this side gives up are dropped and get no status. `Cancelled` comes
-    /// from a deadline that has passed, which tonic 0.14 reports so on both sides, or
-    /// from a peer that broke the call off: either way there was no answer in time.
+    /// Calls that this side abandons are dropped and get no status. `Cancelled` therefore means an
+    /// expired deadline, which tonic 0.14 reports that way on both sides, or a peer that aborted
+    /// the call. Both count as a timeout.
     fn failure(&self, status: &Status) -> Failure {
         match status.code() {
             Code::Cancelled => Failure::new(FailureKind::DeadlineExceeded, status.message()),
@@ -168,7 +164,7 @@ impl ScorerApi for GrpcScorer {
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         let mut client =
-            ScorerClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES);
+            ScorerClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.score(self.request(request, timeout)).await;
         answer
             .inspect(|_| self.not_connected.clear())
@@ -214,13 +210,13 @@ impl ScorerApi for GrpcScorer {
         let answer = client.check(HealthCheckRequest { service }).await;
         let failure = answer.as_ref().err().and_then(|status| status.source());
         let found = failure.and_then(|failure| self.diagnosis(failure));
-        // A scorer that ends hangs up too, but only once.
+        // A scorer that shuts down also closes the connection, but only once.
         let had_failed = self.had_failed.swap(found.is_some(), Ordering::Relaxed);
         let found = found.filter(|_| had_failed);
         self.not_connected.set(found.into_iter().collect());
         match answer {
             Ok(answer) => answer.into_inner().status == i32::from(ServingStatus::Serving),
-            // Somebody answers, but knows no health service.
+            // The server answers but has no health service.
             Err(status) => matches!(status.code(), Code::Unimplemented | Code::NotFound),
         }
     }

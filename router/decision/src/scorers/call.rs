@@ -1,9 +1,8 @@
-//! One question: the first scorer, a second one if it is slow or fails, and the
-//! first answer that can be used.
+//! One score request, with hedging and failover. The first usable answer wins.
 //!
 //! ```text
 //!  ask ──▶ first ──────────────────────────▶ answer
-//!            │ slower than 19 of 20: hedge (a bounded share)
+//!            │ slower than the p95: hedge (a bounded share)
 //!            │ half of the time is over, or it failed: fail over
 //!            └──▶ another ─────────────────▶ answer
 //! ```
@@ -16,36 +15,34 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use proto_api::{Failure, FailureKind, v1};
 
-use super::breaker::ScorerFailure;
-use super::node::ScorerNode;
+use super::node::{ScorerFailure, ScorerNode};
 use super::{ScoreError, ScorerClient};
 
-/// Scorers asked for one question, at most.
-const ATTEMPTS: usize = 4;
+/// The most scorers that one request is sent to.
+const ATTEMPTS_MAX: usize = 4;
 
-/// Sooner than this nobody counts as slow.
+/// No request is hedged sooner.
 const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
 
-/// One question on its way.
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
     request: v1::ScoreRequest,
-    /// The question's size, which its duration is compared by.
+    /// The prompt's size, which selects the latency class.
     bytes: usize,
     began: Instant,
     deadline: Instant,
     asked: Vec<Arc<ScorerNode>>,
     /// When each of them was asked.
     asked_at: Vec<Instant>,
-    /// The position of the one that was asked because the first was slow.
+    /// The position of the hedged attempt in `asked`.
     hedge: Option<usize>,
     running: FuturesUnordered<BoxFuture<'static, AttemptResult>>,
 }
 
-/// The position of a scorer that was asked, and what came of it.
+/// An attempt's position in `asked`, and its result.
 type AttemptResult = (usize, Result<v1::ScoreResponse, Failure>);
 
-/// What happens next if nobody answers.
+/// What happens when the timer fires before an answer.
 enum Next {
     Hedge,
     FailOver,
@@ -92,14 +89,14 @@ impl<'a> Call<'a> {
             tokio::select! {
                 biased;
                 Some(ended) = self.running.next() => {
-                    let error = match self.judge(ended) {
+                    let error = match self.check_result(ended) {
                         Ok(response) => return Ok(response),
                         Err(error) => error,
                     };
-                    let elsewhere = another_may_know_better(&error) && self.ask_another();
-                    if elsewhere {
+                    let failed_over = should_fail_over(&error) && self.ask_another();
+                    if failed_over {
                         self.shared.stats.failovers.inc();
-                    } else if self.running.is_empty() || !another_may_know_better(&error) {
+                    } else if self.running.is_empty() || !should_fail_over(&error) {
                         return Err(error);
                     }
                 }
@@ -137,7 +134,7 @@ impl<'a> Call<'a> {
     /// Asks a scorer that has not been asked yet; `false` if there is none.
     fn ask_another(&mut self) -> bool {
         let position = self.asked.len();
-        if position >= ATTEMPTS {
+        if position >= ATTEMPTS_MAX {
             return false;
         }
         let Some(node) = self.shared.pool.choose(&self.asked) else {
@@ -147,16 +144,19 @@ impl<'a> Call<'a> {
         self.asked.push(Arc::clone(&node));
         self.asked_at.push(now);
         self.shared.stats.requests.inc();
-        let patience = self.deadline.saturating_duration_since(now);
+        let timeout = self.deadline.saturating_duration_since(now);
         let request = self.request.clone();
         self.running.push(Box::pin(async move {
-            (position, node.score(request, patience).await)
+            (position, node.score(request, timeout).await)
         }));
         true
     }
 
-    /// Whether an answer can be used; keeps the scorer's record.
-    fn judge(&self, (position, result): AttemptResult) -> Result<v1::ScoreResponse, ScoreError> {
+    /// Checks that an answer is usable, and updates the scorer's breaker and the latency window.
+    fn check_result(
+        &self,
+        (position, result): AttemptResult,
+    ) -> Result<v1::ScoreResponse, ScoreError> {
         let node = &self.asked[position];
         let scorer = || node.name.clone();
         let mut response = result.map_err(|failure| {
@@ -168,7 +168,7 @@ impl<'a> Call<'a> {
         let took = self.asked_at[position].elapsed();
         self.shared.latency.note(self.bytes, took);
         let bound = self.shared.max_age;
-        if let Some(age) = leave_out_old(&mut response, bound) {
+        if let Some(age) = remove_stale(&mut response, bound) {
             let scorer = scorer();
             return Err(ScoreError::TooOld { scorer, age, bound });
         }
@@ -182,13 +182,13 @@ impl<'a> Call<'a> {
             FailureKind::DeadlineExceeded | FailureKind::Cancelled | FailureKind::Internal => {
                 ScorerFailure::Silent
             }
-            // It is well, and says no.
+            // The scorer works and has rejected the request.
             _ => return node.answered(),
         };
-        self.blame(node, trouble);
+        self.penalise(node, trouble);
     }
 
-    /// Those that were asked earlier and have not answered yet.
+    /// Penalises the scorers that were asked before the winner.
     fn note_losers(&self, winner: usize) {
         if let Some(hedge) = self.hedge {
             let won = hedge == winner;
@@ -201,27 +201,28 @@ impl<'a> Call<'a> {
                 true => ScorerFailure::Silent,
                 false => ScorerFailure::Outrun,
             };
-            self.blame(node, trouble);
+            self.penalise(node, trouble);
         }
     }
 
     fn late(&self) -> ScoreError {
         for node in &self.asked {
-            self.blame(node, ScorerFailure::Silent);
+            self.penalise(node, ScorerFailure::Silent);
         }
         ScoreError::Late(self.began.elapsed())
     }
 
-    fn blame(&self, node: &ScorerNode, trouble: ScorerFailure) {
+    fn penalise(&self, node: &ScorerNode, trouble: ScorerFailure) {
         if node.failed(trouble) {
             self.shared.stats.left_out.inc();
         }
     }
 }
 
-/// Leaves out endpoints of stores that were last heard longer ago than `bound`: one cluster's
-/// store must not take the others' answers away. Returns the least age if all are that old.
-fn leave_out_old(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Duration> {
+/// Removes the endpoints of stores that have been silent for longer than `bound`, so that one
+/// cluster's store does not invalidate the others' scores. Returns the lowest age if all stores are
+/// that old.
+fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Duration> {
     let is_old = |age_ms| Duration::from_millis(age_ms) > bound;
     let (stores, longest) = (&response.stores, response.age_ms);
     let least = stores.iter().map(|store| store.age_ms).min();
@@ -238,9 +239,8 @@ fn leave_out_old(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Du
     None
 }
 
-/// Whether it makes sense to ask somebody else: all scorers follow the same
-/// stores, so what one refuses, all do.
-fn another_may_know_better(error: &ScoreError) -> bool {
+/// All scorers follow the same stores, so a request that one rejects is rejected by all.
+fn should_fail_over(error: &ScoreError) -> bool {
     match error {
         ScoreError::Failed { failure, .. } => {
             failure.retryable()

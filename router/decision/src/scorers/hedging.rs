@@ -1,18 +1,18 @@
-//! When a scorer counts as slow, and how many second requests may be sent for that.
+//! Hedged requests: their budget, and the latency after which they are sent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Extra requests that may be sent in a row.
+/// The most hedges that the budget can save up.
 const BURST: f64 = 10.0;
 
-/// How much one outcome counts for whether hedging pays.
+/// The weight of one outcome in the moving average of wins.
 const WEIGHT: f64 = 1.0 / 16.0;
 
-/// A share of all requests, which shrinks while second requests do not win.
+/// A token bucket that refills more slowly while hedges lose.
 #[derive(Debug)]
 pub(super) struct Hedging {
-    /// Extra requests per request, at most.
+    /// The most hedges per request.
     share: f64,
     state: Mutex<HedgeBudget>,
 }
@@ -20,7 +20,7 @@ pub(super) struct Hedging {
 #[derive(Debug)]
 struct HedgeBudget {
     saved: f64,
-    /// How many of the latest extra requests answered first, 0 to 1.
+    /// The recent share of hedges that answered first, 0 to 1.
     wins: f64,
 }
 
@@ -36,25 +36,25 @@ impl Hedging {
         }
     }
 
-    /// A request was sent: saves up for an extra one. Where most of them lose, a
-    /// tenth of the share is left to find out when that changes.
+    /// Refills the budget for one request. If most hedges lose, a tenth of the share remains, to
+    /// detect when that changes.
     pub(super) fn sent(&self) {
         let mut state = self.state();
-        let pays = (2.0 * state.wins).clamp(0.1, 1.0);
-        state.saved = (state.saved + self.share * pays).min(BURST);
+        let refill_factor = (2.0 * state.wins).clamp(0.1, 1.0);
+        state.saved = (state.saved + self.share * refill_factor).min(BURST);
     }
 
-    /// Takes one extra request, if there is one.
+    /// Takes one hedge from the budget, if there is one.
     pub(super) fn take(&self) -> bool {
         let mut state = self.state();
-        let there = self.share > 0.0 && state.saved >= 1.0;
-        if there {
+        let is_available = self.share > 0.0 && state.saved >= 1.0;
+        if is_available {
             state.saved -= 1.0;
         }
-        there
+        is_available
     }
 
-    /// Whether an extra request answered first.
+    /// `won`: the hedge answered first.
     pub(super) fn ended(&self, won: bool) {
         let mut state = self.state();
         state.wins += WEIGHT * (f64::from(u8::from(won)) - state.wins);
@@ -68,14 +68,13 @@ impl Hedging {
 /// Answers that are remembered per class.
 const WINDOW: usize = 64;
 
-/// Fewer say nothing.
-const ENOUGH: usize = 16;
+const SAMPLES_MIN: usize = 16;
 
-/// Upper bounds of the classes, in bytes; beyond is one more.
+/// Upper bounds of the size classes, in bytes. One more class takes the larger prompts.
 const CLASSES: [usize; 3] = [8 << 10, 64 << 10, 512 << 10];
 
-/// The latest answers' durations, by the size of the question: long prompts take longer
-/// to cut into tokens, and that makes nobody slow.
+/// Recent latencies by prompt size. Long prompts take longer to tokenise, which must not make a
+/// scorer look slow.
 #[derive(Debug, Default)]
 pub(super) struct Latency {
     classes: [Mutex<Window>; CLASSES.len() + 1],
@@ -97,21 +96,20 @@ impl Default for Window {
 }
 
 impl Latency {
-    /// Notes one answer to a question of `bytes`.
     pub(super) fn note(&self, bytes: usize, took: Duration) {
         let mut window = self.window(bytes);
-        let place = window.seen % WINDOW;
-        window.micros[place] = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+        let slot = window.seen % WINDOW;
+        window.micros[slot] = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         window.seen = window.seen.saturating_add(1);
     }
 
-    /// What 19 of 20 latest answers kept below; `None` if there were too few.
+    /// `None` if there are too few samples.
     pub(super) fn p95(&self, bytes: usize) -> Option<Duration> {
         let (mut micros, seen) = {
             let window = self.window(bytes);
             (window.micros, window.seen.min(WINDOW))
         };
-        if seen < ENOUGH {
+        if seen < SAMPLES_MIN {
             return None;
         }
         let known = &mut micros[..seen];

@@ -1,4 +1,4 @@
-//! One scorer: how to call it, and how it has done.
+//! One scorer: its calls, and the circuit breaker that leaves it out after failures.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
+use services_edge::backoff::Backoff;
 
 use super::api::ScorerApi;
-use super::breaker::{Breaker, ScorerFailure};
 
-/// How long a look at a scorer that was left out may take.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct ScorerNode {
@@ -22,7 +21,7 @@ pub(super) struct ScorerNode {
     api: Arc<dyn ScorerApi>,
     breaker: Mutex<Breaker>,
     in_flight: AtomicUsize,
-    /// Its last answer said that it is cut off from its store.
+    /// The scorer's last answer said that it is cut off from its store.
     stale: AtomicBool,
 }
 
@@ -33,9 +32,9 @@ impl fmt::Debug for ScorerNode {
 }
 
 /// Counts a request until it is dropped.
-struct UnderWay<'a>(&'a AtomicUsize);
+struct InFlightCall<'a>(&'a AtomicUsize);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -52,12 +51,11 @@ impl ScorerNode {
         })
     }
 
-    /// Whether requests may go there.
-    pub(super) fn is_in(&self) -> bool {
+    pub(super) fn is_available(&self) -> bool {
         self.breaker().is_closed()
     }
 
-    /// The smaller, the better to ask: fresh before stale, then the least busy.
+    /// Lower is better: fresh before stale, then the least busy.
     pub(super) fn burden(&self) -> (bool, usize) {
         (
             self.stale.load(Ordering::Relaxed),
@@ -65,16 +63,16 @@ impl ScorerNode {
         )
     }
 
-    /// Not bounded: `patience` only tells the scorer how long its work is of use.
+    /// The caller enforces `timeout`. It is only a hint to the scorer.
     pub(super) async fn score(
         &self,
         request: v1::ScoreRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let _under_way = UnderWay(&self.in_flight);
-        // A scorer in this process that panics is one that failed.
-        let answer = AssertUnwindSafe(self.api.score(request, patience)).catch_unwind();
+        let _in_flight = InFlightCall(&self.in_flight);
+        // A panic of an in-process scorer counts as a failure.
+        let answer = AssertUnwindSafe(self.api.score(request, timeout)).catch_unwind();
         let answer = answer
             .await
             .unwrap_or_else(|_| Err(Failure::new(FailureKind::Internal, "the scorer panicked")))?;
@@ -88,51 +86,50 @@ impl ScorerNode {
     pub(super) async fn record(
         &self,
         request: v1::RecordRouteRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Failure> {
-        self.within(patience, self.api.record(request, patience))
+        self.within(timeout, self.api.record(request, timeout))
             .await
     }
 
     pub(super) async fn remove_endpoint(
         &self,
         request: v1::RemoveEndpointRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Failure> {
-        self.within(patience, self.api.remove_endpoint(request, patience))
+        self.within(timeout, self.api.remove_endpoint(request, timeout))
             .await
     }
 
-    /// Says in the log only that it failed.
+    /// A failure is only logged.
     pub(super) async fn report_decisions(
         &self,
         request: v1::ReportDecisionsRequest,
-        patience: Duration,
+        timeout: Duration,
     ) {
-        let told = self.api.report_decisions(request, patience);
-        if let Err(failure) = self.within(patience, told).await {
+        let call = self.api.report_decisions(request, timeout);
+        if let Err(failure) = self.within(timeout, call).await {
             tracing::debug!(scorer = %self.name, %failure, "decisions were not taken");
         }
     }
 
     async fn within(
         &self,
-        patience: Duration,
+        timeout: Duration,
         call: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        let answered = tokio::time::timeout(patience, call).await;
+        let answered = tokio::time::timeout(timeout, call).await;
         answered.unwrap_or_else(|_| {
             let message = format!("no answer from {}", self.name);
             Err(Failure::new(FailureKind::DeadlineExceeded, message))
         })
     }
 
-    /// It answered a question.
     pub(super) fn answered(&self) {
         self.breaker().answered();
     }
 
-    /// Something went wrong; whether it is left out from now on.
+    /// Returns whether this failure opened the breaker.
     pub(super) fn failed(&self, trouble: ScorerFailure) -> bool {
         let left_out = self
             .breaker()
@@ -143,23 +140,167 @@ impl ScorerNode {
         left_out
     }
 
-    /// Whether it is time to look after it.
     pub(super) fn wants_probe(&self) -> bool {
         self.breaker().wants_probe(Instant::now())
     }
 
-    /// Asks for its health, and lets it in again if it is well.
+    /// Checks the scorer's health and closes the breaker if it is serving.
     pub(super) async fn probe(&self) {
         let asked = tokio::time::timeout(PROBE_TIMEOUT, self.api.is_serving()).await;
-        let well = asked.unwrap_or(false);
+        let is_healthy = asked.unwrap_or(false);
         self.breaker()
-            .probed(well, Instant::now(), rand::rng().random());
-        if well {
+            .probed(is_healthy, Instant::now(), rand::rng().random());
+        if is_healthy {
             tracing::info!(scorer = %self.name, "scorer gets requests again");
         }
     }
 
     fn breaker(&self) -> MutexGuard<'_, Breaker> {
         self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A scorer is left out when its failures add up to this many points.
+const POINTS_MAX: u32 = 12;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ScorerFailure {
+    /// The scorer is unreachable or reports that it is unavailable.
+    Away,
+    /// The scorer timed out or failed internally.
+    Silent,
+    /// Another scorer, asked later, answered first.
+    Outrun,
+}
+
+impl ScorerFailure {
+    fn points(self) -> u32 {
+        match self {
+            Self::Away => POINTS_MAX,
+            Self::Silent => 4,
+            Self::Outrun => 1,
+        }
+    }
+}
+
+/// One scorer's circuit breaker. An answer resets it. The caller supplies the time.
+#[derive(Debug, Default)]
+struct Breaker {
+    points: u32,
+    /// How often the breaker has opened since the last answer.
+    pauses: u32,
+    open_until: Option<Instant>,
+    probing: bool,
+}
+
+impl Breaker {
+    fn is_closed(&self) -> bool {
+        self.open_until.is_none()
+    }
+
+    fn answered(&mut self) {
+        *self = Self::default();
+    }
+
+    /// `jitter` is from 0 to 1. Returns whether this failure opened the breaker.
+    fn failed(&mut self, failure: ScorerFailure, now: Instant, jitter: f64) -> bool {
+        if self.open_until.is_some() {
+            return false;
+        }
+        self.points = self.points.saturating_add(failure.points());
+        if self.points < POINTS_MAX {
+            return false;
+        }
+        self.leave_out(now, jitter);
+        true
+    }
+
+    /// Whether a probe is due. True once per pause.
+    fn wants_probe(&mut self, now: Instant) -> bool {
+        let due = !self.probing && self.open_until.is_some_and(|until| now >= until);
+        self.probing |= due;
+        due
+    }
+
+    /// A healthy scorer gets requests again. Its pauses keep growing until it has answered one.
+    fn probed(&mut self, is_healthy: bool, now: Instant, jitter: f64) {
+        self.probing = false;
+        if self.open_until.is_none() {
+            return;
+        }
+        if is_healthy {
+            self.open_until = None;
+            self.points = 0;
+        } else {
+            self.leave_out(now, jitter);
+        }
+    }
+
+    fn leave_out(&mut self, now: Instant, jitter: f64) {
+        self.pauses = self.pauses.saturating_add(1);
+        let whole = Backoff::default().longest(self.pauses);
+        self.open_until = Some(now + whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_connection_failure_or_three_timeouts_open_the_breaker() {
+        let now = Instant::now();
+        let mut away = Breaker::default();
+        assert!(away.failed(ScorerFailure::Away, now, 1.0));
+        assert!(!away.is_closed());
+        let mut silent = Breaker::default();
+        assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));
+        assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));
+        assert!(silent.is_closed());
+        assert!(silent.failed(ScorerFailure::Silent, now, 1.0));
+        assert!(!silent.is_closed());
+    }
+
+    #[test]
+    fn an_answer_clears_the_record() {
+        let now = Instant::now();
+        let mut breaker = Breaker::default();
+        for _ in 0..100 {
+            assert!(!breaker.failed(ScorerFailure::Silent, now, 1.0));
+            assert!(!breaker.failed(ScorerFailure::Outrun, now, 1.0));
+            breaker.answered();
+        }
+        assert!(breaker.is_closed());
+    }
+
+    #[test]
+    fn pauses_grow_to_a_bound_and_end_with_one_probe_each() {
+        let mut now = Instant::now();
+        let mut breaker = Breaker::default();
+        breaker.failed(ScorerFailure::Away, now, 1.0);
+        let mut pause = Backoff::default().min;
+        for _ in 0..20 {
+            assert!(!breaker.wants_probe(now + pause - Duration::from_millis(1)));
+            now += pause;
+            assert!(breaker.wants_probe(now));
+            assert!(!breaker.wants_probe(now), "one probe at a time");
+            breaker.probed(false, now, 1.0);
+            assert!(!breaker.is_closed());
+            pause = (pause * 2).min(Backoff::default().max);
+        }
+        assert!(breaker.wants_probe(now + Backoff::default().max));
+        breaker.probed(true, now, 1.0);
+        assert!(breaker.is_closed());
+    }
+
+    #[test]
+    fn pauses_grow_while_only_probes_succeed() {
+        let now = Instant::now();
+        let mut breaker = Breaker::default();
+        breaker.failed(ScorerFailure::Away, now, 1.0);
+        breaker.probed(true, now, 1.0);
+        breaker.failed(ScorerFailure::Away, now, 1.0);
+        assert!(!breaker.wants_probe(now + Backoff::default().min));
+        assert!(breaker.wants_probe(now + Backoff::default().min * 2));
     }
 }

@@ -1,4 +1,4 @@
-//! The scorers that there are, and which of them is asked next.
+//! The known scorers, and the choice of the next one to ask.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,19 +18,16 @@ use super::api::{GrpcScorer, ScorerApi};
 use super::node::ScorerNode;
 use crate::ScorersSettings;
 
-/// Scorers known at a time.
-const NODES: usize = 64;
+const NODES_MAX: usize = 64;
 
-/// How often scorers that are left out are looked after.
+/// How often breakers are checked for due probes.
 const PROBE_TICK: Duration = Duration::from_millis(50);
 
-/// How often names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a name may take to be looked up.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where scorers are. Those with TLS have the host that their certificate must name.
+/// Scorers' addresses. With TLS, each has the host that its certificate must name.
 type Addresses = BTreeMap<SocketAddr, Option<String>>;
 
 /// Every scorer by address.
@@ -44,8 +41,8 @@ pub(super) struct ScorerPool {
 }
 
 impl ScorerPool {
-    /// The one that runs in this process, for good.
-    pub(super) fn of_own(scorer: Arc<dyn ScorerApi>) -> Self {
+    /// A fixed pool of the scorer in this process.
+    pub(super) fn in_process(scorer: Arc<dyn ScorerApi>) -> Self {
         let node = ScorerNode::new("in this process".to_owned(), scorer);
         Self {
             nodes: ArcSwap::from_pointee(vec![node]),
@@ -55,7 +52,7 @@ impl ScorerPool {
         }
     }
 
-    /// Those whose addresses need no looking up are there at once.
+    /// Scorers with IP addresses are available at once, the others after name resolution.
     pub(super) fn new(settings: &ScorersSettings) -> Self {
         let pool = Self {
             nodes: ArcSwap::default(),
@@ -78,21 +75,21 @@ impl ScorerPool {
         self.nodes.load_full()
     }
 
-    /// Whom to ask next: the better of two that take turns, among those that are
-    /// not left out and not in `tried`.
+    /// The better of the next two scorers in round-robin order, skipping those that are left out or
+    /// in `tried`.
     pub(super) fn choose(&self, tried: &[Arc<ScorerNode>]) -> Option<Arc<ScorerNode>> {
         let nodes = self.nodes.load();
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let rotated = (0..nodes.len()).map(|step| &nodes[first.wrapping_add(step) % nodes.len()]);
         let is_tried = |node: &Arc<ScorerNode>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));
         rotated
-            .filter(|node| node.is_in() && !is_tried(node))
+            .filter(|node| node.is_available() && !is_tried(node))
             .take(2)
             .min_by_key(|node| node.burden())
             .map(Arc::clone)
     }
 
-    /// Looks names up, until `stop`. What a name led to stays while it leads nowhere.
+    /// Resolves names until `stop`. A name keeps its last addresses while its lookup fails.
     pub(super) async fn resolve(&self, names: &[String], stop: CancellationToken) {
         let mut known: Vec<Vec<SocketAddr>> = vec![Vec::new(); names.len()];
         let mut tick = tokio::time::interval(LOOKUP_INTERVAL);
@@ -115,7 +112,7 @@ impl ScorerPool {
         }
     }
 
-    /// Looks after scorers that are left out, until `stop`.
+    /// Probes the scorers that are left out, until `stop`.
     pub(super) async fn probe(&self, stop: CancellationToken) {
         let probes = TaskTracker::new();
         let mut tick = tokio::time::interval(PROBE_TICK);
@@ -133,7 +130,8 @@ impl ScorerPool {
     /// Keeps the nodes whose addresses stay.
     fn replace(&self, addresses: &Addresses) {
         let old = self.nodes.load();
-        let nodes = addresses.iter().take(NODES).filter_map(|(address, host)| {
+        let addresses = addresses.iter().take(NODES_MAX);
+        let nodes = addresses.filter_map(|(address, host)| {
             let name = address.to_string();
             let kept = old.iter().find(|node| node.name == name);
             kept.map_or_else(

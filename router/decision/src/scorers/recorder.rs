@@ -1,5 +1,5 @@
-//! Tells scorers where requests went. Nobody waits for it: a record that is lost
-//! costs a little accuracy for its lifetime, and is counted.
+//! Sends routes to scorers in the background. A lost record is counted, and costs a little accuracy
+//! for its lifetime.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,34 +13,31 @@ use tokio_util::sync::CancellationToken;
 
 use super::ScorerClient;
 
-/// Records that wait; more are dropped, and counted.
-pub(super) const QUEUE: usize = 4096;
+/// Records beyond this are dropped and counted.
+pub(super) const QUEUE_MAX: usize = 4096;
 
-/// Records under way at a time.
-const IN_FLIGHT: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 
-/// A record waits so long for others. All of them then cost one wake-up of the scorer and one
-/// append of the store. This picker knows of its own requests without either.
-const GATHERING: Duration = Duration::from_millis(10);
+/// Records are batched for this long, so that they cost one wake-up of the scorer and one append to
+/// the store. This picker knows its own requests without them.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// How long a record without a lifetime of its own is tried.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long one attempt may take.
-const ATTEMPT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY: Backoff = Backoff {
     min: Duration::from_millis(20),
-    max: ATTEMPT,
+    max: ATTEMPT_TIMEOUT,
 };
 
-/// A record that waits.
 pub(super) struct QueuedRecord {
     pub(super) request: v1::RecordRouteRequest,
     pub(super) since: Instant,
 }
 
-/// Sends what the queue holds, until `stop`; what waits then is lost.
+/// Sends queued records until `stop`. The remaining ones are lost.
 pub(super) async fn run(
     shared: Arc<ScorerClient>,
     queue: mpsc::Receiver<QueuedRecord>,
@@ -48,7 +45,7 @@ pub(super) async fn run(
 ) {
     let gathered = stream::unfold(queue, |mut queue| async move {
         let mut gathered = vec![queue.recv().await?];
-        sleep(GATHERING).await;
+        sleep(BATCH_DELAY).await;
         while let Ok(waiting) = queue.try_recv() {
             gathered.push(waiting);
         }
@@ -56,7 +53,7 @@ pub(super) async fn run(
     });
     let recording = gathered
         .flatten()
-        .for_each_concurrent(IN_FLIGHT, |waiting| {
+        .for_each_concurrent(IN_FLIGHT_MAX, |waiting| {
             let shared = Arc::clone(&shared);
             async move {
                 match record(&shared, waiting).await {
@@ -68,7 +65,7 @@ pub(super) async fn run(
     let _ = stop.run_until_cancelled(recording).await;
 }
 
-/// Whether a scorer took it in its lifetime.
+/// Whether a scorer accepted the record within its lifetime.
 async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
     let lifetime = match waiting.request.lifetime_ms {
         0 => RECORD_TIMEOUT,
@@ -82,11 +79,11 @@ async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
         if left.is_zero() {
             return false;
         }
-        // Another one first: the last may be frozen, and each attempt takes long then.
+        // Prefer another scorer: the last one may hang, which makes each attempt slow.
         let other = shared.pool.choose(failed.as_slice());
         if let Some(node) = other.or_else(|| shared.pool.choose(&[])) {
             let request = waiting.request.clone();
-            match node.record(request, left.min(ATTEMPT)).await {
+            match node.record(request, left.min(ATTEMPT_TIMEOUT)).await {
                 Ok(()) => return true,
                 Err(failure) if failure.retryable() => failed = Some(node),
                 Err(failure) => {

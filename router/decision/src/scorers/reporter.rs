@@ -1,4 +1,5 @@
-//! Tells every scorer what was decided. Nobody waits for it: what is lost cannot be explained.
+//! Sends decision reports to every scorer in the background. A request whose report is lost cannot
+//! be explained.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,28 +13,27 @@ use tokio_util::sync::CancellationToken;
 
 use super::ScorerClient;
 
-/// A scorer can explain a request so long after its end, at the latest.
+/// The longest delay until a scorer can explain a request.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long one scorer may take.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Decisions that wait; more push out the oldest.
-const WAITING: usize = 4096;
+/// Beyond this, the oldest report is dropped.
+const WAITING_MAX: usize = 4096;
 
 /// Decisions of one message: some 800 kB at most, of [`limits::ROUTE_MESSAGE_BYTES`].
 ///
 /// [`limits::ROUTE_MESSAGE_BYTES`]: proto_api::limits::ROUTE_MESSAGE_BYTES
-const TOGETHER: usize = 512;
+const BATCH_MAX: usize = 512;
 
-/// A decision that scorers are told of, and again when its request has ended.
+/// A decision that is reported when it is made, and again when its request has ended.
 #[derive(Debug)]
 pub(crate) struct DecisionReport {
     number: u64,
     decision: Mutex<v1::Decision>,
 }
 
-/// Decisions that scorers have yet to be told.
+/// Reports that have not been sent yet.
 #[derive(Debug)]
 pub(super) struct Reports {
     picker: String,
@@ -52,7 +52,7 @@ impl Reports {
     pub(super) fn new(picker: String) -> Self {
         Self {
             picker,
-            // Other pickers begin elsewhere.
+            // A random start keeps the numbers of different pickers apart.
             next_number: AtomicU64::new(rand::random()),
             waiting: Mutex::default(),
         }
@@ -76,7 +76,7 @@ impl Reports {
     fn add(&self, report: &Arc<DecisionReport>) {
         let mut waiting = self.waiting();
         waiting.insert(report.number, Arc::clone(report));
-        if waiting.len() > WAITING {
+        if waiting.len() > WAITING_MAX {
             waiting.pop_first();
         }
     }
@@ -98,20 +98,20 @@ pub(super) async fn run(shared: Arc<ScorerClient>, stop: CancellationToken) {
 
 async fn send(shared: &ScorerClient) {
     let nodes = shared.pool.nodes();
-    let reached: Vec<_> = nodes.iter().filter(|node| node.is_in()).collect();
+    let reached: Vec<_> = nodes.iter().filter(|node| node.is_available()).collect();
     if reached.is_empty() {
         return;
     }
     let waiting = std::mem::take(&mut *shared.reports.waiting());
     let decisions = waiting.values().map(|report| report.decision().encoded());
     let decisions: Vec<_> = decisions.collect();
-    for some in decisions.chunks(TOGETHER) {
+    for batch in decisions.chunks(BATCH_MAX) {
         let report = v1::ReportDecisionsRequest {
-            decisions: some.to_vec(),
+            decisions: batch.to_vec(),
         };
-        let told = reached
+        let calls = reached
             .iter()
             .map(|node| node.report_decisions(report.clone(), REPORT_TIMEOUT));
-        join_all(told).await;
+        join_all(calls).await;
     }
 }

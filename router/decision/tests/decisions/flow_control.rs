@@ -1,5 +1,5 @@
-//! Requests wait while every engine is saturated. Time is virtual: the engines here take so
-//! many requests at a time, and compute them in the order of arrival.
+//! Requests wait while every engine is saturated. Time is virtual. The engines here run a fixed
+//! number of requests at a time, in order of arrival.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

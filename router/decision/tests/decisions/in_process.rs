@@ -1,4 +1,4 @@
-//! A scorer in the picker's own process: what holds of one behind gRPC holds of it.
+//! A scorer in the picker's own process behaves like one behind gRPC.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Nothing here takes this long unless it is broken.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Waits for something to come about.
+/// Waits for a condition.
 async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     within(what, async {
         while !holds() {

@@ -77,7 +77,7 @@ async fn what_cannot_be_compared_is_not() {
         observer.responded(status, served);
         observer.finished(End::Complete, usage);
     }
-    // Nobody knows how this one ended.
+    // The outcome of this request is unknown.
     let in_flight = picker.decider.in_flight();
     let last = picker.route(chat()).await.ok().unwrap();
     assert_eq!(in_flight(A.parse().unwrap()), 1);

@@ -99,7 +99,7 @@ pub(crate) fn chat() -> RouteRequest {
     post("/v1/chat/completions", r#"{"model":"m","messages":[]}"#)
 }
 
-/// A row of an answer: so many of 16-token blocks.
+/// A row of an answer, with blocks of 16 tokens.
 pub(crate) fn row(address: &str, rank: u32, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         cluster: "default".to_owned(),

@@ -1,4 +1,4 @@
-//! Prompts that another endpoint computes than the one that answers.
+//! Prompts that a prefill endpoint computes.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ const DECODE: [&str; 2] = ["10.0.0.1:8000", "10.0.0.2:8000"];
 const PREFILL: [&str; 2] = ["10.0.0.3:8000", "10.0.0.4:8000"];
 const HEADER: &str = "x-prefiller-host-port";
 
-/// Of 62 blocks the endpoints hold so many.
+/// Sets how many of the prompt's 62 blocks each endpoint holds.
 async fn picker(held: &[(&str, u32)], threshold: u32) -> (Picker, ScorerDouble) {
     let held = held
         .iter()

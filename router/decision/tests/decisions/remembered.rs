@@ -158,7 +158,7 @@ async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
         .unwrap();
     assert_eq!(first.endpoints, again.endpoints);
     assert_ne!(first.endpoints, other.endpoints);
-    // What is over is for the engine's events to tell.
+    // For finished requests, only the engine's events count.
     drop((first, again));
     let next = picker.route(long("one text", "Where?")).await.ok().unwrap();
     assert_ne!(next.endpoints, other.endpoints);

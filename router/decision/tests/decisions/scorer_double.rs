@@ -80,12 +80,11 @@ impl ScorerDouble {
         }
     }
 
-    /// From now on.
     pub(crate) fn does(&self, does: Does) {
         self.state.lock().unwrap().does = does;
     }
 
-    /// From now on, with records.
+    /// Sets the reaction to records.
     pub(crate) fn does_with_records(&self, does: Does) {
         self.state.lock().unwrap().records = does;
     }
@@ -110,7 +109,7 @@ impl ScorerDouble {
         self.state.lock().unwrap().removed.clone()
     }
 
-    /// What it was last told of decisions.
+    /// The last reported decisions.
     pub(crate) fn last_decision(&self) -> Option<v1::Decision> {
         self.state.lock().unwrap().decisions.last().cloned()
     }

@@ -1,4 +1,4 @@
-//! Several scorers: whoever fails, an answer in time, or a reason.
+//! With several scorers, any failure still gives an answer or an error in time.
 
 use std::time::{Duration, Instant};
 
@@ -82,7 +82,7 @@ async fn with_all_left_out_nobody_waits() {
         ask(&scorers, LIMIT).await,
         Err(ScoreError::Failed { .. })
     ));
-    // Its health is well, so it is let in again, and fails again: both are seen.
+    // The scorer passes its health check, gets requests again, and fails again.
     within("left out", async {
         loop {
             match ask(&scorers, LIMIT).await {
@@ -266,7 +266,7 @@ async fn a_frozen_scorer_is_late_and_at_no_other_fault() {
         assert_eq!(error.reason(), "late", "{error}");
         assert!(error.retryable(), "{error}");
     }
-    // What a scorer's own deadline ends is no other fault either.
+    // A scorer's own timeout also counts as late.
     let gives_up = ScorerDouble::start(Does::Fail(Code::Cancelled)).await;
     let error = ask(&client(&[&gives_up]), LIMIT).await.unwrap_err();
     assert_eq!(error.reason(), "late", "{error}");

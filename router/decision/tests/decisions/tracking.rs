@@ -204,12 +204,12 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
         assert_eq!(fallbacks(&picker, reason), 1, "{reason}");
         let stats = picker.decider.stats();
         assert_eq!(stats.modes[Mode::Fallback as usize].get(), 1);
-        // Who has no tokens for a prompt may still know its text.
+        // A scorer that cannot tokenise a prompt may still match its text.
         assert_eq!(scorer.asked().len(), questions, "{reason}");
     }
 }
 
-/// An answer by text: B has seen so many of 100 blocks.
+/// An answer by text, with B's matches out of 100 blocks.
 fn seen_by_b(blocks: u32) -> Box<v1::ScoreResponse> {
     let known = v1::EndpointScore {
         address: B.to_owned(),

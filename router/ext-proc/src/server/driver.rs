@@ -1,4 +1,4 @@
-//! Drives one stream: hears what happens, does what the state machine says.
+//! Drives one stream: feeds events to the state machine and performs its actions.
 
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
@@ -13,7 +13,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Code, Status};
 
 use super::limits::{BufferedBytes, StreamContext, StreamPermit};
-use super::messages::{HEADERS_BYTES_MAX, Messages, Unread};
+use super::messages::{HEADERS_BYTES_MAX, MessageError, Messages};
 use super::service::{Answers, WaitingAnswer};
 use crate::envoy::ProcessingRequest;
 use crate::stream::{
@@ -22,8 +22,8 @@ use crate::stream::{
 use crate::wire;
 use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed};
 
-/// A decision that comes this much after its deadline still counts: it knows
-/// better where to go than we do.
+/// A decision that misses its deadline by up to this much is still used, which is better than a
+/// refusal.
 const DECISION_GRACE: Duration = Duration::from_millis(250);
 
 pub(super) struct StreamDriver {
@@ -33,19 +33,19 @@ pub(super) struct StreamDriver {
     stream: Stream,
     observer: Option<Box<dyn ResponseObserver>>,
     decision: Option<BoxFuture<'static, Result<Routed, Refused>>>,
-    /// Of the part of a response that is on its way back.
-    passing: Option<BufferedBytes>,
+    /// Accounts for the response chunk that is being sent back.
+    response_bytes: Option<BufferedBytes>,
     arrived: Instant,
-    heard: Instant,
+    last_message_at: Instant,
     decide_by: Instant,
-    /// The gateway may have more to say.
+    /// The gateway may send more messages.
     listening: bool,
 }
 
 enum StreamInput {
     Message(Box<ProcessingRequest>),
     Decided(Result<Routed, Refused>),
-    Late,
+    TimedOut,
     Other(Event),
 }
 
@@ -60,22 +60,22 @@ impl StreamDriver {
             stream,
             observer: None,
             decision: None,
-            passing: None,
+            response_bytes: None,
             arrived: now,
-            heard: now,
+            last_message_at: now,
             decide_by: now,
             listening: true,
         }
     }
 
-    /// Until the stream has ended, one way or another.
+    /// Runs until the stream has ended.
     pub(super) async fn run(mut self, incoming: &mut Messages) {
-        // A token of its own: with one for all, streams would wait for each other's look at it.
+        // A child token: all streams would contend for the lock of a shared one.
         let stop = self.context.stop.child_token();
         let mut stop = Box::pin(stop.cancelled_owned());
         loop {
-            let heard = self.hear(incoming, &mut stop).await;
-            if self.handle(heard).await.is_break() {
+            let input = self.next_input(incoming, &mut stop).await;
+            if self.handle(input).await.is_break() {
                 return;
             }
             if self.stream.waits_for() == Waits::Response {
@@ -84,26 +84,30 @@ impl StreamDriver {
         }
     }
 
-    async fn hear(
+    async fn next_input(
         &mut self,
         incoming: &mut Messages,
         stop: &mut std::pin::Pin<Box<WaitForCancellationFutureOwned>>,
     ) -> StreamInput {
-        let until = self.until();
+        let deadline = self.deadline();
+        let wake_at = deadline.unwrap_or(self.last_message_at);
         tokio::select! {
             biased;
             () = stop => StreamInput::Other(Event::Stopped),
-            decided = settled(&mut self.decision) => {
+            decided = decision_result(&mut self.decision) => {
                 self.decision = None;
                 StreamInput::Decided(decided)
             }
-            message = incoming.next(), if self.listening => self.heard(message),
+            message = incoming.next(), if self.listening => self.received(message),
             () = self.answers.closed() => StreamInput::Other(Event::Reset),
-            () = sleep_until(until.unwrap_or(self.heard).into()), if until.is_some() => StreamInput::Late,
+            () = sleep_until(wake_at.into()), if deadline.is_some() => StreamInput::TimedOut,
         }
     }
 
-    fn heard(&mut self, message: Result<Option<ProcessingRequest>, Unread>) -> StreamInput {
+    fn received(
+        &mut self,
+        message: Result<Option<ProcessingRequest>, MessageError>,
+    ) -> StreamInput {
         match message {
             Ok(Some(message)) => StreamInput::Message(Box::new(message)),
             Ok(None) => {
@@ -117,12 +121,12 @@ impl StreamDriver {
         }
     }
 
-    /// How long whoever is waited for has. Responses may take as long as they like.
-    fn until(&self) -> Option<Instant> {
+    /// The deadline of the current phase. Responses have none.
+    fn deadline(&self) -> Option<Instant> {
         let settings = &self.context.settings;
         match self.stream.waits_for() {
             Waits::Request => {
-                let idle = self.heard + settings.body_idle_timeout;
+                let idle = self.last_message_at + settings.body_idle_timeout;
                 Some(idle.min(self.arrived + settings.body_timeout))
             }
             Waits::Decision => Some(self.decide_by + settings.queue_timeout + DECISION_GRACE),
@@ -130,11 +134,11 @@ impl StreamDriver {
         }
     }
 
-    async fn handle(&mut self, heard: StreamInput) -> ControlFlow<()> {
-        let event = match heard {
+    async fn handle(&mut self, input: StreamInput) -> ControlFlow<()> {
+        let event = match input {
             StreamInput::Message(message) => return self.message(*message).await,
             StreamInput::Decided(decided) => self.decided(decided),
-            StreamInput::Late => self.late(),
+            StreamInput::TimedOut => self.timed_out(),
             StreamInput::Other(event) => event,
         };
         self.apply(event).await
@@ -150,33 +154,34 @@ impl StreamDriver {
             Err(_) => return self.apply(Event::Reset).await,
         };
         if self.stream.waits_for() == Waits::Request {
-            self.heard = Instant::now();
+            self.last_message_at = Instant::now();
         }
-        let event = self.counted(event);
+        let event = self.check_limits(event);
         self.apply(event).await
     }
 
-    /// The event, if there is room for what it brings; else what follows from that.
-    fn counted(&mut self, event: Event) -> Event {
+    /// Counts the event's bytes against the limits. Returns the event, or the failure that replaces
+    /// it.
+    fn check_limits(&mut self, event: Event) -> Event {
         let gathering = self.stream.waits_for() == Waits::Request;
         match &event {
             Event::RequestHeaders(head) if gathering => {
                 if head.headers.bytes() > HEADERS_BYTES_MAX {
-                    return Unread::Headers.event(false);
+                    return MessageError::Headers.event(false);
                 }
                 if !self.permit.held.hold(head.bytes()) {
-                    return Unread::Crowded.event(false);
+                    return MessageError::Crowded.event(false);
                 }
             }
             Event::RequestBody(chunk) if gathering && !self.permit.held.hold(chunk.bytes.len()) => {
-                return Unread::Crowded.event(false);
+                return MessageError::Crowded.event(false);
             }
             Event::ResponseBody(chunk) => {
                 let mut held = BufferedBytes::new(&self.context);
                 if !held.hold_small(chunk.bytes.len()) {
-                    return Unread::Crowded.event(true);
+                    return MessageError::Crowded.event(true);
                 }
-                self.passing = Some(held);
+                self.response_bytes = Some(held);
             }
             _ => {}
         }
@@ -203,7 +208,7 @@ impl StreamDriver {
         }))
     }
 
-    fn late(&self) -> Event {
+    fn timed_out(&self) -> Event {
         let message = if self.stream.waits_for() == Waits::Decision {
             self.context.stats.decisions_late.inc();
             "no endpoint was found in time: send the request again"
@@ -220,17 +225,17 @@ impl StreamDriver {
         }
         for action in actions {
             match action {
-                Action::Decide(question) => self.ask(question),
+                Action::Decide(request) => self.start_decision(request),
                 Action::Send(answer) => {
                     if self.send(answer).await.is_break() {
-                        return self.gone();
+                        return self.reset();
                     }
                 }
                 Action::Responded(status, served) => self.observe(|observer| {
                     observer.responded(status, served);
                 }),
                 Action::Progressed => self.observe(|observer| observer.progressed()),
-                told @ (Action::Finished(..) | Action::Forget) => self.settle(&told),
+                action @ (Action::Finished(..) | Action::Forget) => self.record_end(&action),
                 Action::Close => return ControlFlow::Break(()),
                 Action::Fail(violation) => {
                     self.fail(violation).await;
@@ -242,20 +247,20 @@ impl StreamDriver {
     }
 
     /// The gateway reads no more answers.
-    fn gone(&mut self) -> ControlFlow<()> {
+    fn reset(&mut self) -> ControlFlow<()> {
         for action in self.stream.on(Event::Reset) {
-            self.settle(&action);
+            self.record_end(&action);
         }
         ControlFlow::Break(())
     }
 
-    fn observe(&mut self, tell: impl FnOnce(&mut dyn ResponseObserver)) {
+    fn observe(&mut self, notify: impl FnOnce(&mut dyn ResponseObserver)) {
         if let Some(observer) = &mut self.observer {
-            tell(observer.as_mut());
+            notify(observer.as_mut());
         }
     }
 
-    fn settle(&mut self, action: &Action) {
+    fn record_end(&mut self, action: &Action) {
         let stats = &self.context.stats;
         match action {
             Action::Finished(end, usage) => {
@@ -276,23 +281,23 @@ impl StreamDriver {
         }
     }
 
-    fn ask(&mut self, question: BufferedRequest) {
+    fn start_decision(&mut self, request: BufferedRequest) {
         let stats = &self.context.stats;
-        let ignored = u64::try_from(question.subset_ignored).unwrap_or(u64::MAX);
+        let ignored = u64::try_from(request.subset_ignored).unwrap_or(u64::MAX);
         stats.subset_entries_ignored.add(ignored);
         self.decide_by = Instant::now() + self.context.settings.decision_timeout;
-        let asked = RouteRequest {
-            request_id: question.request_id,
-            path: question.path,
-            headers: question.headers,
-            body: question.body,
-            subset: question.subset,
+        let route = RouteRequest {
+            request_id: request.request_id,
+            path: request.path,
+            headers: request.headers,
+            body: request.body,
+            subset: request.subset,
             arrived: self.arrived,
             deadline: self.decide_by,
         };
         let context = Arc::clone(&self.context);
         self.decision = Some(Box::pin(async move {
-            let decision = AssertUnwindSafe(async { context.decide.decide(asked).await });
+            let decision = AssertUnwindSafe(async { context.decide.decide(route).await });
             decision.catch_unwind().await.unwrap_or_else(|_| {
                 context.stats.panics.inc();
                 Err(Refused::new(RefusedKind::Internal, "the decision failed"))
@@ -300,16 +305,16 @@ impl StreamDriver {
         }));
     }
 
-    /// Waits for a gateway that does not read: for parts of a request only so
-    /// long, for parts of a response as long as the client takes.
+    /// Waits while the gateway does not read: up to the idle timeout for parts of a request, and
+    /// without a limit for parts of a response.
     async fn send(&mut self, answer: PickerMessage) -> ControlFlow<()> {
         if let PickerMessage::Immediate(refused) = &answer {
             self.context.stats.refused(refused.kind).inc();
             tracing::info!(kind = ?refused.kind, reason = %refused, "Request refused");
         }
-        let bounded = answer.of_request();
+        let bounded = answer.is_request_part();
         let held = match &answer {
-            PickerMessage::ResponseBody { .. } => self.passing.take(),
+            PickerMessage::ResponseBody { .. } => self.response_bytes.take(),
             _ => None,
         };
         let waiting = WaitingAnswer {
@@ -352,13 +357,13 @@ impl StreamDriver {
             }
         }
         let status = Status::new(code, violation.to_string());
-        // A gateway that does not read learns it from the end of the stream.
+        // A gateway that does not read sees only the end of the stream.
         let _ = timeout(DECISION_GRACE, self.answers.send(status.into())).await;
     }
 }
 
-/// The decision, once there is one.
-async fn settled(
+/// Stays pending while no decision is in progress.
+async fn decision_result(
     decision: &mut Option<BoxFuture<'static, Result<Routed, Refused>>>,
 ) -> Result<Routed, Refused> {
     match decision {

@@ -1,4 +1,4 @@
-//! What all streams share, and how much of it each may have.
+//! State that all streams share, and the limits on streams and buffered bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,12 +9,11 @@ use super::settings::Settings;
 use super::stats::StreamStats;
 use router_decision::Decide;
 
-/// What all streams of a server share.
 pub(super) struct StreamContext {
     pub(super) decide: Arc<dyn Decide>,
     pub(super) settings: Settings,
     pub(super) stats: Arc<StreamStats>,
-    /// Cuts what is still open.
+    /// Aborts the streams that are still open.
     pub(super) stop: CancellationToken,
     violation_logged: AtomicBool,
 }
@@ -35,22 +34,22 @@ impl StreamContext {
         }
     }
 
-    /// A gateway that is set up wrong does it with every request: said once.
+    /// A misconfigured gateway fails on every request, so only the first violation is logged.
     pub(super) fn first_violation(&self) -> bool {
         !self.violation_logged.swap(true, Ordering::Relaxed)
     }
 }
 
-/// Bytes that are held, out of those of all streams. Dropping it gives them back.
+/// A share of the server's byte budget, released on drop.
 pub(super) struct BufferedBytes {
     context: Arc<StreamContext>,
     bytes: u64,
 }
 
 impl BufferedBytes {
-    /// So much of messages under way each stream may hold when all is full: streams
-    /// of tokens go on.
-    const ALWAYS_BYTES: u64 = 64 << 10;
+    /// Each stream may hold this much even when the budget is exhausted, so that token streams
+    /// continue.
+    const GUARANTEED_BYTES: u64 = 64 << 10;
 
     pub(super) fn new(context: &Arc<StreamContext>) -> Self {
         Self {
@@ -59,29 +58,28 @@ impl BufferedBytes {
         }
     }
 
-    /// Holds so many bytes more, if there is room for them.
+    /// Reserves `bytes` more, if the budget allows.
     pub(super) fn hold(&mut self, bytes: usize) -> bool {
         self.hold_within(bytes, self.context.settings.buffered_bytes_max)
     }
 
-    /// As [`hold`](Self::hold), but a small part has room at all times.
+    /// Like [`hold`](Self::hold), but always succeeds within [`Self::GUARANTEED_BYTES`].
     pub(super) fn hold_small(&mut self, bytes: usize) -> bool {
-        if self.bytes + bytes as u64 <= Self::ALWAYS_BYTES {
+        if self.bytes + bytes as u64 <= Self::GUARANTEED_BYTES {
             return self.hold_within(bytes, usize::MAX);
         }
         self.hold(bytes)
     }
 
-    fn hold_within(&mut self, bytes: usize, most: usize) -> bool {
-        let (more, most) = (bytes as u64, most as u64);
-        let taken = self.context.stats.bytes_buffered.add_within(more, most);
+    fn hold_within(&mut self, bytes: usize, limit: usize) -> bool {
+        let (more, limit) = (bytes as u64, limit as u64);
+        let taken = self.context.stats.bytes_buffered.add_within(more, limit);
         if taken {
             self.bytes += more;
         }
         taken
     }
 
-    /// Holds no bytes any more.
     pub(super) fn release(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > 0 {
@@ -96,18 +94,17 @@ impl Drop for BufferedBytes {
     }
 }
 
-/// One stream of those that there may be, and the bytes of its request. Dropping it gives
-/// both back.
+/// Counts one open stream and the bytes of its request, until it is dropped.
 pub(super) struct StreamPermit {
     context: Arc<StreamContext>,
     pub(super) held: BufferedBytes,
 }
 
 impl StreamPermit {
-    /// `None` if all are taken.
+    /// `None` at the limit of streams.
     pub(super) fn take(context: &Arc<StreamContext>) -> Option<Self> {
-        let most = context.settings.streams_max;
-        if !context.stats.streams_open.add_within(1, most as u64) {
+        let limit = context.settings.streams_max;
+        if !context.stats.streams_open.add_within(1, limit as u64) {
             context.stats.streams_over_limit.inc();
             return None;
         }

@@ -1,9 +1,9 @@
 //! A stream's messages, read straight from its HTTP/2 body.
 //!
-//! tonic's reader copies every byte into a buffer that keeps the size of the largest message
-//! for as long as the stream lives: 32 KiB for each open answer to a prompt of 8,000 tokens.
-//! Here a message that comes in one part is not copied, and nothing stays of any. What is
-//! put together counts among the bytes of all streams.
+//! tonic's reader copies every byte into a buffer that keeps the size of the largest message for
+//! the stream's lifetime: 32 KiB for each open response to a prompt of 8,000 tokens. This reader
+//! does not copy a message that arrives in one frame, and keeps no buffer between messages. Partial
+//! messages count against the server's byte budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,39 +22,38 @@ use router_decision::{Refused, RefusedKind};
 /// Compression flag and length, before every message (gRPC over HTTP/2).
 const PREFIX_BYTES: usize = 5;
 
-/// Buffers begin with so much at most, and double.
+/// The initial size of a buffer, unless the message is shorter. Buffers grow by doubling.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// All headers of one message, in bytes, with 64 for each: what they take in memory.
+/// The limit for all headers of one message, by their size in memory (64 bytes extra for each).
 pub(super) const HEADERS_BYTES_MAX: usize = 1 << 20;
 
 /// All metadata and attributes of one message, in bytes.
 const METADATA_BYTES_MAX: usize = 256 << 10;
 
-/// What of the first message is neither headers nor metadata.
+/// Allowance for the first message's fields other than headers and metadata.
 const FIRST_REST_BYTES: usize = 4 << 10;
 
 /// Why no further message can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unread {
+pub(super) enum MessageError {
     /// The gateway has left, or what it sends is not gRPC.
-    Left,
+    Disconnected,
     /// A message is longer than this many bytes.
     Message(usize),
     /// Headers, or trailers, are longer than [`HEADERS_BYTES_MAX`].
     Headers,
     /// Metadata and attributes are longer than [`METADATA_BYTES_MAX`].
     Metadata,
-    /// All bytes that may be held are.
+    /// The server's byte budget is exhausted.
     Crowded,
 }
 
-impl Unread {
-    /// What follows for the stream. A request is refused; a response that has begun can only be
-    /// cut.
+impl MessageError {
+    /// A pending request is refused. A response that has begun can only be aborted.
     pub(super) fn event(self, request_over: bool) -> Event {
         let (kind, message) = match (self, request_over) {
-            (Self::Left, _) => return Event::Reset,
+            (Self::Disconnected, _) => return Event::Reset,
             (Self::Crowded, true) => return Event::Overrun(Violation::Crowded),
             (_, true) => return Event::Overrun(Violation::TooLong),
             (Self::Crowded, false) => (
@@ -89,7 +88,7 @@ impl Unread {
 pub(super) struct Messages {
     body: Body,
     context: Arc<StreamContext>,
-    /// Came, and has not been looked at.
+    /// Received bytes that are not parsed yet.
     part: Bytes,
     /// The beginning of a message, with its prefix.
     partial: Vec<u8>,
@@ -110,26 +109,26 @@ impl Messages {
         }
     }
 
-    /// The next message; `None` where the gateway has nothing more to send. Loses
-    /// nothing when it is dropped half way.
-    pub(super) async fn next(&mut self) -> Result<Option<ProcessingRequest>, Unread> {
+    /// The next message; `None` when the gateway has finished sending. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<Option<ProcessingRequest>, MessageError> {
         loop {
             if let Some(bytes) = self.message()? {
                 self.is_first = false;
-                let message = ProcessingRequest::decode(bytes).map_err(|_| Unread::Left)?;
+                let message =
+                    ProcessingRequest::decode(bytes).map_err(|_| MessageError::Disconnected)?;
                 if message.headers_bytes() > HEADERS_BYTES_MAX {
-                    return Err(Unread::Headers);
+                    return Err(MessageError::Headers);
                 }
                 if message.metadata_bytes() > METADATA_BYTES_MAX {
-                    return Err(Unread::Metadata);
+                    return Err(MessageError::Metadata);
                 }
                 return Ok(Some(message));
             }
             match next_part(&mut self.body).await {
                 Some(Ok(part)) => self.part = part,
-                Some(Err(_)) => return Err(Unread::Left),
+                Some(Err(_)) => return Err(MessageError::Disconnected),
                 None if self.partial.is_empty() => return Ok(None),
-                None => return Err(Unread::Left),
+                None => return Err(MessageError::Disconnected),
             }
         }
     }
@@ -139,14 +138,14 @@ impl Messages {
         while let Some(Ok(_)) = next_part(&mut self.body).await {}
     }
 
-    /// Gives up what is being put together.
-    pub(super) fn forget(&mut self) {
+    /// Frees the partial message.
+    pub(super) fn discard_partial(&mut self) {
         self.partial = Vec::new();
         self.held.release();
     }
 
-    /// The message that what has come completes.
-    fn message(&mut self) -> Result<Option<Bytes>, Unread> {
+    /// The next message, if the received bytes complete one.
+    fn message(&mut self) -> Result<Option<Bytes>, MessageError> {
         if self.partial.is_empty()
             && let Some(end) = self.end_of(&self.part)?
             && end <= self.part.len()
@@ -167,35 +166,36 @@ impl Messages {
         Ok(None)
     }
 
-    /// Where the message ends that begins with these bytes; `None` before its prefix is
-    /// whole. The first message carries no body: one that is too long need not be read.
-    fn end_of(&self, bytes: &[u8]) -> Result<Option<usize>, Unread> {
+    /// The end of the message that starts with `bytes`; `None` until its prefix is complete. The
+    /// first message has no body, so an oversized one is rejected unread.
+    fn end_of(&self, bytes: &[u8]) -> Result<Option<usize>, MessageError> {
         let Some(&[flag, a, b, c, d]) = bytes.first_chunk() else {
             return Ok(None);
         };
         if flag != 0 {
-            return Err(Unread::Left);
+            return Err(MessageError::Disconnected);
         }
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if self.is_first && length > HEADERS_BYTES_MAX + METADATA_BYTES_MAX + FIRST_REST_BYTES {
-            return Err(Unread::Headers);
+            return Err(MessageError::Headers);
         }
         let most = self.context.settings.message_bytes_max;
         if length > most {
-            return Err(Unread::Message(most));
+            return Err(MessageError::Message(most));
         }
         Ok(Some(PREFIX_BYTES + length))
     }
 
-    /// Room for `more` bytes of a message that ends at `end`, counted before it is taken.
-    fn reserve(&mut self, more: usize, end: usize) -> Result<(), Unread> {
+    /// Grows the buffer for `more` bytes of a message that ends at `end`. Charges the budget before
+    /// it allocates.
+    fn reserve(&mut self, more: usize, end: usize) -> Result<(), MessageError> {
         let (had, need) = (self.partial.capacity(), self.partial.len() + more);
         if need <= had {
             return Ok(());
         }
         let grown = need.max(2 * had).max(BUFFER_BYTES).min(end);
         if !self.held.hold_small(grown - had) {
-            return Err(Unread::Crowded);
+            return Err(MessageError::Crowded);
         }
         self.partial.reserve_exact(grown - self.partial.len());
         Ok(())
@@ -207,7 +207,7 @@ async fn next_part(body: &mut Body) -> Option<Result<Bytes, Status>> {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?;
         match frame.map(|frame| frame.into_data().ok()) {
             Ok(Some(part)) => return Some(Ok(part)),
-            // Trailers of the stream say nothing.
+            // The stream's trailers are ignored.
             Ok(None) => {}
             Err(status) => return Some(Err(status)),
         }
@@ -229,10 +229,10 @@ mod tests {
     use crate::{Settings, StreamStats};
     use router_decision::{Decide, Refused, RouteRequest, Routed};
 
-    struct Nobody;
+    struct NeverDecides;
 
     #[async_trait]
-    impl Decide for Nobody {
+    impl Decide for NeverDecides {
         async fn decide(&self, _: RouteRequest) -> Result<Routed, Refused> {
             std::future::pending().await
         }
@@ -245,7 +245,12 @@ mod tests {
         };
         let stats = Arc::new(StreamStats::default());
         let stop = CancellationToken::new();
-        Arc::new(StreamContext::new(Arc::new(Nobody), settings, stats, stop))
+        Arc::new(StreamContext::new(
+            Arc::new(NeverDecides),
+            settings,
+            stats,
+            stop,
+        ))
     }
 
     fn framed(announced: usize, bytes: &[u8]) -> Vec<u8> {
@@ -276,7 +281,7 @@ mod tests {
         Messages::new(Body::new(body), context)
     }
 
-    async fn body_bytes(messages: &mut Messages) -> Result<Option<usize>, Unread> {
+    async fn body_bytes(messages: &mut Messages) -> Result<Option<usize>, MessageError> {
         let message = messages.next().await?;
         Ok(message.map(|message| message.request_body.map_or(0, |body| body.bytes.len())))
     }
@@ -302,7 +307,7 @@ mod tests {
         let context = context(1 << 20);
         let bytes = framed(400_000, &[b'x'; 100_000]);
         let mut cut = messages(&bytes, 16_384, &context);
-        assert_eq!(body_bytes(&mut cut).await, Err(Unread::Left));
+        assert_eq!(body_bytes(&mut cut).await, Err(MessageError::Disconnected));
         let counted = context.stats.bytes_buffered.get();
         assert!((100_000..=200_000).contains(&counted), "{counted}");
         drop(cut);
@@ -314,7 +319,7 @@ mod tests {
         let context = context(10_000);
         let long = framed(100_000, &[b'x'; 90_000]);
         let mut long = messages(&long, 16_384, &context);
-        assert_eq!(body_bytes(&mut long).await, Err(Unread::Crowded));
+        assert_eq!(body_bytes(&mut long).await, Err(MessageError::Crowded));
         let mut short = messages(&body_message(50_000), 16_384, &context);
         assert_eq!(body_bytes(&mut short).await, Ok(Some(50_000)));
     }
@@ -324,13 +329,16 @@ mod tests {
         let context = context(1 << 30);
         for length in [2 * HEADERS_BYTES_MAX, 60 * HEADERS_BYTES_MAX] {
             let mut head = messages(&framed(length, b""), 5, &context);
-            assert_eq!(body_bytes(&mut head).await, Err(Unread::Headers));
+            assert_eq!(body_bytes(&mut head).await, Err(MessageError::Headers));
         }
         let most = context.settings.message_bytes_max;
         let bytes = [framed(0, b""), framed(most + 1, b"")].concat();
         let mut later = messages(&bytes, 5, &context);
         assert_eq!(body_bytes(&mut later).await, Ok(Some(0)));
-        assert_eq!(body_bytes(&mut later).await, Err(Unread::Message(most)));
+        assert_eq!(
+            body_bytes(&mut later).await,
+            Err(MessageError::Message(most))
+        );
     }
 
     #[tokio::test]
@@ -343,7 +351,10 @@ mod tests {
             framed(1, b"\xff"),
         ] {
             let mut broken = messages(&bytes, 100, &context);
-            assert_eq!(body_bytes(&mut broken).await, Err(Unread::Left));
+            assert_eq!(
+                body_bytes(&mut broken).await,
+                Err(MessageError::Disconnected)
+            );
         }
     }
 }

@@ -28,11 +28,11 @@ use super::messages::Messages;
 use crate::stream::PickerMessage;
 use crate::wire;
 
-/// Answers that wait for the gateway to read them. What they hold is counted.
-const ANSWERS_WAITING: usize = 4;
+/// Answers that may be queued for the gateway. Their bytes count against the budget.
+const ANSWERS_QUEUED_MAX: usize = 4;
 
-/// A stream that has ended is read for so long until the gateway ends it as well:
-/// without that, parts under way would be answered with errors.
+/// How long a finished stream is still read, until the gateway closes it. Otherwise messages in
+/// transit would cause errors.
 const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) type Answers = mpsc::Sender<WaitingAnswer>;
@@ -41,7 +41,7 @@ pub(super) type Answers = mpsc::Sender<WaitingAnswer>;
 pub(super) struct WaitingAnswer {
     /// A gRPC message, or how the stream ends.
     pub(super) message: Result<Bytes, Status>,
-    /// Given back when the gateway takes it.
+    /// Released when the gateway reads the answer.
     pub(super) held: Option<BufferedBytes>,
 }
 
@@ -84,7 +84,7 @@ impl Service<Request<Body>> for Processor {
                 Status::unimplemented("the method is Process").into_http()
             ));
         }
-        let (answers, outgoing) = mpsc::channel(ANSWERS_WAITING);
+        let (answers, outgoing) = mpsc::channel(ANSWERS_QUEUED_MAX);
         match StreamPermit::take(&self.context) {
             Some(permit) => {
                 let context = Arc::clone(&self.context);
@@ -103,7 +103,7 @@ impl Service<Request<Body>> for Processor {
     }
 }
 
-/// Ends with the first status, or with OK behind the last message.
+/// The response ends with the first status, or with OK after the last message.
 fn response(answers: mpsc::Receiver<WaitingAnswer>) -> Response<Body> {
     let messages = ReceiverStream::new(answers).map(|WaitingAnswer { message, held }| {
         drop(held);
@@ -133,7 +133,7 @@ async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, an
         let status = Status::internal("the picker failed on this stream");
         let _ = timeout(LINGER, answers.send(status.into())).await;
     }
-    incoming.forget();
+    incoming.discard_partial();
     drop(answers);
     // A client that still sends after that is cut off.
     let _ = timeout(LINGER, incoming.drain()).await;

@@ -17,7 +17,7 @@ pub struct Settings {
     pub tls: bool,
     /// The folder of `tls.crt` and `tls.key`; none: a certificate that is made at each start.
     pub certificates: Option<PathBuf>,
-    /// How often these files are looked at.
+    /// How often the certificate files are checked for changes.
     #[serde(skip)]
     pub cert_reload_interval: Duration,
     /// Answer health checks on the ext_proc port too.
@@ -60,10 +60,10 @@ pub struct Settings {
     /// From a request's headers to its last byte; 503 after that.
     #[serde(with = "human_duration")]
     pub body_timeout: Duration,
-    /// From the shutdown on, streams are taken as ever for so long.
+    /// How long new streams are still accepted after the shutdown begins.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
-    /// From the shutdown on, open streams have so long to end.
+    /// How long open streams have to end, from the start of the shutdown.
     #[serde(skip)]
     pub drain_timeout: Duration,
     /// Let `test-epp-endpoint-selection` limit the pick, and tell who served in
@@ -98,7 +98,6 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Notes what cannot work.
     pub fn validate(&self, mistakes: &mut Mistakes) {
         let size = |bytes: usize| ByteSize(bytes as u64);
         for (key, value) in [

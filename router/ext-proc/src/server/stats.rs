@@ -1,4 +1,4 @@
-//! What happened on all streams, as plain numbers.
+//! Plain counters for all streams of a server.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,7 +9,6 @@ use router_decision::{Count, RefusedKind};
 pub struct Gauge(AtomicU64);
 
 impl Gauge {
-    /// How many now.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -19,9 +18,9 @@ impl Gauge {
         self.0.fetch_sub(less, Ordering::Relaxed);
     }
 
-    /// Adds unless that is above `most`.
-    pub(super) fn add_within(&self, more: u64, most: u64) -> bool {
-        let grown = |now: u64| now.checked_add(more).filter(|grown| *grown <= most);
+    /// Adds `more` unless the sum would exceed `limit`.
+    pub(super) fn add_within(&self, more: u64, limit: u64) -> bool {
+        let grown = |now: u64| now.checked_add(more).filter(|grown| *grown <= limit);
         let update = self
             .0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, grown);
@@ -32,12 +31,11 @@ impl Gauge {
 /// Counts of one server.
 #[derive(Debug, Default)]
 pub struct StreamStats {
-    /// Streams that are open.
     pub streams_open: Gauge,
     /// Bytes of requests that wait for their decision, of messages that are not whole
     /// yet, and of response bodies that the gateway has not taken back.
     pub bytes_buffered: Gauge,
-    /// Streams that were taken.
+    /// Accepted streams.
     pub streams: Count,
     /// Streams over the limit, answered with 503 at once; not among the refused.
     pub streams_over_limit: Count,
@@ -61,8 +59,7 @@ pub struct StreamStats {
     pub usages: Count,
     /// Entries of subset hints that could not be read.
     pub subset_entries_ignored: Count,
-    /// Streams ended with a gRPC error: gateways that are not set up as they must
-    /// be.
+    /// Streams ended with a gRPC error because the gateway is misconfigured.
     pub violations: Count,
 }
 

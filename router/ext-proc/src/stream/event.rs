@@ -17,7 +17,7 @@ pub(crate) enum Event {
     ResponseHeaders(ResponseHead),
     ResponseBody(BodyChunk),
     ResponseTrailers,
-    /// The question of [`Action::Decide`] has been answered.
+    /// The result of [`Action::Decide`].
     Decided(Result<Route, Refused>),
     /// The request ran into a limit that only the driver can see.
     Refused(Refused),
@@ -25,17 +25,17 @@ pub(crate) enum Event {
     Overrun(Violation),
     /// The gateway has nothing more to send.
     HalfClosed,
-    /// The gateway has left, or the connection has.
+    /// The gateway has reset the stream, or the connection is lost.
     Reset,
-    /// This picker ends now.
+    /// This picker is shutting down.
     Stopped,
 }
 
 /// What the driver has to do, in this order.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Find an endpoint; [`Event::Decided`] is the answer. At most once. Wanted for as long as
-    /// the stream [waits for it](super::Waits::Decision).
+    /// Start the decision, at most once. [`Event::Decided`] is its result. The decision is needed
+    /// only while the stream [waits for it](super::Waits::Decision).
     Decide(BufferedRequest),
     /// Tell the gateway.
     Send(PickerMessage),
@@ -45,7 +45,7 @@ pub(crate) enum Action {
     Progressed,
     /// Tell the observer how it ended.
     Finished(End, Option<Usage>),
-    /// Drop the observer: nobody knows how it ended.
+    /// Drop the observer: the outcome is unknown.
     Forget,
     /// End the stream with OK.
     Close,
@@ -62,7 +62,7 @@ pub(crate) struct RequestHead {
 }
 
 impl RequestHead {
-    /// What headers and hint take in memory, in bytes.
+    /// The size of headers and hint in memory.
     pub(crate) fn bytes(&self) -> usize {
         let hint = self.hint.iter().flatten();
         let hint: usize = hint.map(|text| text.len() + size_of::<String>()).sum();
@@ -85,7 +85,7 @@ pub(crate) struct BufferedRequest {
     pub(crate) headers: Headers,
     pub(crate) body: Option<Bytes>,
     pub(crate) subset: Subset,
-    /// Entries of the hint that nobody can read.
+    /// Entries of the hint that cannot be parsed.
     pub(crate) subset_ignored: usize,
 }
 
@@ -131,8 +131,8 @@ pub(crate) enum PickerMessage {
 }
 
 impl PickerMessage {
-    /// It belongs to the request, whose parts must not wait for ever.
-    pub(crate) fn of_request(&self) -> bool {
+    /// Whether the message belongs to the request, whose parts are sent with a timeout.
+    pub(crate) fn is_request_part(&self) -> bool {
         matches!(
             self,
             Self::RequestHeaders(_)
@@ -157,7 +157,7 @@ impl std::fmt::Debug for PickerMessage {
     }
 }
 
-/// What is changed of a request's headers.
+/// Changes to a request's headers.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Mutation {
     /// `ip:port`, the first choice first, separated by commas.

@@ -132,7 +132,7 @@ impl Seen {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Messages in any order, from a gateway that has lost its mind.
+    /// Messages in any order, as from a faulty gateway.
     #[test]
     fn any_order_is_survived(steps in proptest::collection::vec(step(), 0..40)) {
         let mut stream = Stream::new(RULES, 0);

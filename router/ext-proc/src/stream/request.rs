@@ -1,4 +1,4 @@
-//! The request's half: gather, ask, send on.
+//! The request's half of a stream: buffer the body, decide, forward.
 
 use std::net::SocketAddr;
 
@@ -39,7 +39,7 @@ pub(super) enum Request {
     Awaited,
     /// Its body is coming.
     Gathering(Box<Gathering>),
-    /// Somebody is looking for an endpoint.
+    /// The decision is in progress.
     Deciding(Box<Pending>),
     /// Sent on, refused, or answered by the gateway itself.
     Over,
@@ -47,11 +47,11 @@ pub(super) enum Request {
 
 pub(super) struct Gathering {
     head: RequestHead,
-    /// `None` until a body message came, be it an empty one.
+    /// `None` until the first body message, even an empty one.
     body: Option<Bytes>,
 }
 
-/// What has to be known to send a request on.
+/// What is needed to forward the request after the decision.
 pub(super) struct Pending {
     body: Option<Bytes>,
     ended_by: EndedBy,
@@ -126,13 +126,13 @@ impl Stream {
         let RequestHead { headers, hint, .. } = head;
         let (subset, subset_ignored) = self.subset_of(&headers, hint.as_deref());
         let known_id = headers.get(REQUEST_ID).filter(|id| !id.is_empty());
-        let request_id = known_id.map_or_else(|| uuid_text(self.spare_id), str::to_owned);
+        let request_id = known_id.map_or_else(|| uuid_text(self.fallback_id), str::to_owned);
         let has_id = headers.get_all(REQUEST_ID).any(|id| !id.is_empty());
         self.request = Request::Deciding(Box::new(Pending {
             body: body.clone(),
             ended_by,
             new_request_id: (!has_id).then(|| request_id.clone()),
-            remove: present(&headers),
+            remove: control_headers_in(&headers),
         }));
         out.push(Action::Decide(BufferedRequest {
             request_id,
@@ -150,15 +150,15 @@ impl Stream {
         hint: Option<&[String]>,
     ) -> (router_decision::Subset, usize) {
         let (hinted, ignored) = subset::parse(hint);
-        let wanted = self.rules.test_selection.then_some(());
-        let Some(wanted) = wanted.and_then(|()| headers.get(TEST_SELECTION)) else {
+        let wanted = headers.get(TEST_SELECTION);
+        let Some(wanted) = wanted.filter(|_| self.rules.test_selection) else {
             return (hinted, ignored);
         };
         let (selected, unread) = subset::parse(Some(&[wanted.to_owned()]));
         (subset::intersect(hinted, selected), ignored + unread)
     }
 
-    /// Sends the request on its way: headers, body, trailers, in this order.
+    /// Forwards the request: headers, body, trailers, in this order.
     pub(super) fn routed(&mut self, route: Route, out: &mut Vec<Action>) {
         let pending = match std::mem::replace(&mut self.request, Request::Over) {
             Request::Deciding(pending) => *pending,
@@ -205,7 +205,7 @@ impl Gathering {
     }
 }
 
-/// Most bodies come in one part, with an empty one behind it: that one is not copied.
+/// Avoids a copy in the usual case of one part followed by an empty one.
 fn joined(before: Bytes, more: Bytes) -> Bytes {
     if before.is_empty() {
         return more;
@@ -223,7 +223,7 @@ fn too_large(limit: usize) -> Refused {
     Refused::new(RefusedKind::TooLarge, message)
 }
 
-fn present(headers: &Headers) -> Vec<&'static str> {
+fn control_headers_in(headers: &Headers) -> Vec<&'static str> {
     let known = CONTROL_HEADERS.into_iter();
     known
         .filter(|name| headers.get_all(name).next().is_some())

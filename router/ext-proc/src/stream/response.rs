@@ -1,4 +1,4 @@
-//! The response's half: pass on at once, look while it passes.
+//! The response's half of a stream: forward each part at once, and read its usage.
 
 use std::net::SocketAddr;
 
@@ -73,8 +73,8 @@ impl Stream {
         self.pass(PickerMessage::ResponseTrailers, true, out);
     }
 
-    /// The observer is told before the last answer: the gateway leaves as soon as it has that
-    /// one.
+    /// Notifies the observer before the last answer, because the gateway closes the stream as soon
+    /// as it has that answer.
     fn pass(&mut self, answer: PickerMessage, last: bool, out: &mut Vec<Action>) {
         if last {
             self.finish(End::Complete, out);
@@ -93,8 +93,8 @@ impl Stream {
         }
     }
 
-    /// A response before the request has been sent on is the gateway's own: nobody
-    /// waits for the decision any more.
+    /// A response that begins before the request was forwarded is the gateway's own, so the
+    /// decision is abandoned.
     fn response_began(&mut self, tap: UsageTap) {
         self.response = Response::Passing(tap);
         self.request = Request::Over;

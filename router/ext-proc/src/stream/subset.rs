@@ -1,7 +1,5 @@
 //! The subset hint: which endpoints the gateway allows for a request.
 
-use std::net::{IpAddr, SocketAddr};
-
 use router_decision::{Subset, SubsetEntry};
 
 /// Reads a hint: strings that each hold entries separated by commas. Entries that
@@ -15,7 +13,7 @@ pub(super) fn parse(hint: Option<&[String]>) -> (Subset, usize) {
     let words = words.map(str::trim).filter(|word| !word.is_empty());
     let (mut entries, mut ignored) = (Vec::new(), 0);
     for word in words {
-        match parse_entry(word) {
+        match SubsetEntry::parse(word) {
             Some(entry) => entries.push(entry),
             None => ignored += 1,
         }
@@ -41,24 +39,6 @@ fn common(a: SubsetEntry, b: SubsetEntry) -> Option<SubsetEntry> {
     (a.ip == b.ip && ports_agree).then_some(SubsetEntry {
         ip: a.ip,
         port: a.port.or(b.port),
-    })
-}
-
-/// `ip`, `ip:port`, `[v6]:port`, `[v6]`, `v6`.
-fn parse_entry(word: &str) -> Option<SubsetEntry> {
-    if let Ok(address) = word.parse::<SocketAddr>() {
-        return Some(SubsetEntry {
-            ip: address.ip().to_canonical(),
-            port: Some(address.port()),
-        });
-    }
-    let bare = word
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    let ip = bare.unwrap_or(word).parse::<IpAddr>().ok()?;
-    Some(SubsetEntry {
-        ip: ip.to_canonical(),
-        port: None,
     })
 }
 

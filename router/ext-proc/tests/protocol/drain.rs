@@ -1,4 +1,4 @@
-//! The end of a picker, seen by those who are still there.
+//! A picker's shutdown, as open streams and new requests see it.
 
 use std::time::Duration;
 

@@ -147,7 +147,7 @@ async fn usage_split_across_messages_is_read() {
 #[tokio::test]
 async fn the_books_are_closed_when_the_last_answer_arrives() {
     let picker = Picker::start().await;
-    // Each answer shows the books as they were when it was sent: no waiting here.
+    // The observer is notified before each answer is sent, so no wait is needed.
     for _ in 0..50 {
         let mut call = picker.call().await;
         call.routed().await;

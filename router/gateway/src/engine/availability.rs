@@ -5,10 +5,10 @@
 //!    ▲                                            ▲ twice as long, up to 8 s │ fails
 //!    └───────────────── answers ──────────────────┴──────────────────────────┘
 //! ```
-//! Answers of any status count as answers: what is wrong with a request must not take
-//! the engine away from others.
+//! A response of any status counts as success: a bad request must not take the engine away from
+//! other clients.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,10 +24,8 @@ pub(crate) struct Availability {
     /// Lets requests to a working engine pass without the lock.
     failing: AtomicBool,
     pause: Mutex<Option<Pause>>,
-    /// It keeps connections open and answers nothing.
+    /// The engine keeps connections open but does not answer.
     hangs: AtomicBool,
-    /// Times that it was left out.
-    pub(crate) failures: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
@@ -46,7 +44,7 @@ impl Availability {
         failing && matches!(*self.pause.lock(), Some(pause) if Instant::now() < pause.until)
     }
 
-    /// Whether it has answered since it last failed.
+    /// Whether the engine has answered since it last failed.
     pub(crate) fn works(&self) -> bool {
         !self.hangs.load(Ordering::Relaxed) && !self.failing.load(Ordering::Relaxed)
     }
@@ -70,18 +68,17 @@ impl Availability {
         admitted
     }
 
-    /// It refused a connection, or ended one without an answer.
+    /// The engine refused a connection, or ended one without a response.
     pub(crate) fn failed(&self) {
         let mut pause = self.pause.lock();
         let now = Instant::now();
         let number = pause.map_or(1, |pause| pause.number);
-        // Requests that were under way fail together, and count as one failure.
+        // Concurrent requests fail together, and start only one pause.
         if pause.is_none_or(|pause| now >= pause.until) {
             let until = now + PAUSES.longest(number);
             *pause = Some(Pause { until, number });
         }
         self.failing.store(true, Ordering::Relaxed);
-        self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn answered(&self) {
@@ -91,7 +88,7 @@ impl Availability {
         }
     }
 
-    /// Whether it has answered a question that takes no time.
+    /// `hangs`: the engine did not list its models in time.
     pub(crate) fn set_hangs(&self, hangs: bool) {
         self.hangs.store(hangs, Ordering::Relaxed);
     }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use router_discovery::EngineStream;
 
-/// Why there is no answer, or no more of it.
+/// Why a response is missing or incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
     #[error("cannot connect")]
@@ -53,13 +53,13 @@ impl EngineConnection {
         })
     }
 
-    /// The head of the answer, while the request is being sent.
+    /// Sends the request and returns the head of the response.
     pub(crate) async fn send(
         &mut self,
         request: Request<Full<Bytes>>,
         silence: Duration,
     ) -> Result<Response<Incoming>, EngineError> {
-        self.silence.heard();
+        self.silence.restart();
         let mut answer = pin!(self.sender.send_request(request));
         let (dispatcher, ended, timer) = (&mut self.dispatcher, &mut self.ended, &mut self.silence);
         let answered = std::future::poll_fn(|cx| {
@@ -79,7 +79,7 @@ impl EngineConnection {
         }
     }
 
-    /// The next piece of the answer to what was sent last.
+    /// The next frame of the current response.
     pub(crate) fn poll_frame(
         &mut self,
         body: &mut Incoming,
@@ -93,13 +93,13 @@ impl EngineConnection {
             frame = Pin::new(body).poll_frame(&mut no_waker);
         }
         if let Some(frame) = ready!(frame) {
-            self.silence.heard();
+            self.silence.restart();
             return Poll::Ready(Some(frame.map_err(EngineError::BrokenOff)));
         }
         Poll::Ready(None)
     }
 
-    /// Ready when the engine has sent nothing for so long.
+    /// Ready when the engine has sent nothing for `limit`.
     pub(crate) fn poll_silence(&mut self, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
         self.silence.poll(limit, cx)
     }
@@ -127,8 +127,8 @@ impl EngineConnection {
 /// without being set again.
 const TIMER_MAX: Duration = Duration::from_secs(15);
 
-/// The time since an engine's last byte. Bytes only note the time; the timer is set
-/// again when it fires too early.
+/// The time since an engine's last byte. Receiving bytes only updates `since`. The timer is reset
+/// when it fires too early.
 struct Silence {
     since: Instant,
     timer: Pin<Box<Sleep>>,
@@ -143,7 +143,7 @@ impl Silence {
         }
     }
 
-    fn heard(&mut self) {
+    fn restart(&mut self) {
         self.since = Instant::now();
     }
 

@@ -79,7 +79,7 @@ async fn a_gateway_is_healthy_while_an_engine_answers() {
     let alone = TestGateway::before(&[nobody().await]).await;
     let health = alone.ask("GET /health", "", "").await;
     assert!(health.contains(" 503 ") && health.ends_with("no engine answers\n"));
-    // Nobody knows whether there is such a model.
+    // It is unknown whether the model exists.
     let body = r#"{"model":"m"}"#;
     let counted = alone.ask("POST /v1/messages/count_tokens", "", body).await;
     assert!(counted.contains(" 503 "), "{counted}");
@@ -179,7 +179,7 @@ async fn a_stored_response_is_found_on_the_engine_that_made_it() {
         TestEngine::start("q", respond).await,
     );
     let gateway = TestGateway::before(&[a.address, b.address]).await;
-    // Nobody here has seen it made: all engines are asked.
+    // This gateway has not seen the response, so all engines are asked.
     let answer = gateway.ask("GET /v1/responses/resp_of_b", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     let before = a.count();

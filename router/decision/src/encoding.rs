@@ -1,14 +1,97 @@
-//! Bodies that were compressed on their way: gzip and zstd, inflated within a bound.
+//! Decodes bodies: gzip and zstd within a size limit, UTF-16, and byte order marks. Engines accept
+//! the last two, so the decision must too. A compressed body is inflated only for reading.
 
 use std::io::{self, Write};
+use std::time::Instant;
 
+use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
+use proto_api::json_in_utf8;
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
 use zstd::stream::write::Decoder;
 
-/// RFC 9659: what is sent with `content-encoding: zstd` needs no larger window.
+use crate::Headers;
+
+/// The longest text that a compressed body may hold.
+const TEXT_BYTES_MAX: usize = 32 << 20;
+
+/// Decoded copies of bodies that may be in memory at a time.
+const DECODED_BODIES_MAX: usize = 16;
+
+/// Limits the number of decoded bodies in memory.
+#[derive(Debug)]
+pub(crate) struct BodyDecoder(Semaphore);
+
+pub(crate) struct BodyText<'a> {
+    pub(crate) bytes: Bytes,
+    /// The text differs from the body as it was received.
+    pub(crate) decoded: bool,
+    _permit: Option<tokio::sync::SemaphorePermit<'a>>,
+}
+
+impl Default for BodyDecoder {
+    fn default() -> Self {
+        Self(Semaphore::new(DECODED_BODIES_MAX))
+    }
+}
+
+impl BodyDecoder {
+    /// Returns the body unchanged if it cannot be inflated, or if no permit is free before `until`.
+    /// It then fails to parse as JSON.
+    pub(crate) async fn read(
+        &self,
+        headers: &Headers,
+        body: &Bytes,
+        until: Instant,
+    ) -> BodyText<'_> {
+        let unchanged = || BodyText {
+            bytes: body.clone(),
+            decoded: false,
+            _permit: None,
+        };
+        let encoded = is_encoded(headers);
+        let coding = Coding::of(body).filter(|_| encoded);
+        let is_utf8 = matches!(body.get(..2), None | Some([1..0x80, 1..=255]));
+        if coding.is_none() && (encoded || is_utf8) {
+            return unchanged();
+        }
+        let Ok(Ok(permit)) = timeout_at(until.into(), self.0.acquire()).await else {
+            return unchanged();
+        };
+        let raw = body.clone();
+        // Long bodies take milliseconds, which would block other requests.
+        let text = tokio::task::spawn_blocking(move || {
+            let text = match coding {
+                Some(coding) => Inflater::new(coding, TEXT_BYTES_MAX)?.push(&raw)?.into(),
+                None => raw,
+            };
+            io::Result::Ok(json_in_utf8(text))
+        });
+        match text.await {
+            Ok(Ok(bytes)) => BodyText {
+                bytes,
+                decoded: true,
+                _permit: Some(permit),
+            },
+            _ => unchanged(),
+        }
+    }
+}
+
+/// Any encoding but `identity`, in any of the header's values.
+pub(crate) fn is_encoded(headers: &Headers) -> bool {
+    let values = headers.get_all("content-encoding");
+    let mut codings = values.flat_map(|value| value.split(|byte| *byte == b','));
+    codings.any(|coding| {
+        let coding = coding.trim_ascii();
+        !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity")
+    })
+}
+
+/// RFC 9659 limits the window of `content-encoding: zstd` to 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
 
-/// How a body was compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Coding {
     Gzip,
@@ -16,7 +99,7 @@ pub(crate) enum Coding {
 }
 
 impl Coding {
-    /// As the first bytes of a whole body show.
+    /// Detects the coding by the body's magic number.
     pub(crate) fn of(body: &[u8]) -> Option<Self> {
         match body {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
@@ -25,7 +108,7 @@ impl Coding {
         }
     }
 
-    /// As `content-encoding` says.
+    /// Parses a value of `content-encoding`.
     pub(crate) fn named(name: &str) -> Option<Self> {
         match name.trim().to_ascii_lowercase().as_str() {
             "gzip" | "x-gzip" => Some(Self::Gzip),
@@ -35,26 +118,26 @@ impl Coding {
     }
 }
 
-/// Takes a compressed body piece by piece.
+/// A streaming decompressor.
 pub(crate) enum Inflater {
     Gzip(MultiGzDecoder<Output>),
     Zstd(Decoder<'static, Output>),
 }
 
-/// What has come out and was not taken yet: never more than `most` bytes.
+/// Output that has not been taken yet.
 pub(crate) struct Output {
     bytes: Vec<u8>,
-    most: usize,
+    bytes_max: usize,
 }
 
 impl Inflater {
-    /// Lets no piece add more than `most` bytes.
+    /// One piece may inflate to at most `bytes_max`.
     ///
     /// # Errors
     /// If there is no memory.
-    pub(crate) fn new(coding: Coding, most: usize) -> io::Result<Self> {
+    pub(crate) fn new(coding: Coding, bytes_max: usize) -> io::Result<Self> {
         let bytes = Vec::new();
-        let output = Output { bytes, most };
+        let output = Output { bytes, bytes_max };
         Ok(match coding {
             Coding::Gzip => Self::Gzip(MultiGzDecoder::new(output)),
             Coding::Zstd => {
@@ -65,7 +148,7 @@ impl Inflater {
         })
     }
 
-    /// What the next piece adds.
+    /// Returns the output of the next piece.
     ///
     /// # Errors
     /// If the body is damaged, or this piece adds more than is allowed.
@@ -88,7 +171,7 @@ impl Inflater {
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.bytes.len() + bytes.len() > self.most {
+        if self.bytes.len() + bytes.len() > self.bytes_max {
             return Err(io::Error::other("more comes out than is allowed"));
         }
         self.bytes.extend_from_slice(bytes);
@@ -104,9 +187,9 @@ impl Write for Output {
 mod tests {
     use super::*;
 
-    fn inflated(body: &[u8], piece: usize, most: usize) -> io::Result<Vec<u8>> {
+    fn inflated(body: &[u8], piece: usize, bytes_max: usize) -> io::Result<Vec<u8>> {
         let coding = Coding::of(body).expect("a known kind");
-        let mut inflater = Inflater::new(coding, most)?;
+        let mut inflater = Inflater::new(coding, bytes_max)?;
         let pieces = body.chunks(piece).map(|piece| inflater.push(piece));
         Ok(pieces.collect::<io::Result<Vec<_>>>()?.concat())
     }
