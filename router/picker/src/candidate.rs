@@ -9,7 +9,7 @@ pub struct Ask {
     pub prompt_tokens: u32,
     /// Below 0 the request is shed when every endpoint is saturated.
     pub priority: i32,
-    /// Decides among near-ties. Draw a new one for every request.
+    /// Decides among near-ties. Requests with the same seed break ties the same way.
     pub seed: u64,
     /// How many endpoints to rank; 0 counts as 1.
     pub choices: usize,
@@ -21,7 +21,7 @@ pub struct Ask {
 /// One endpoint that may serve the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Candidate {
-    /// What the engine says of itself; `None`: nothing that is fresh enough.
+    /// The engine's own metrics; `None` without a fresh sample.
     pub load: Option<Load>,
     /// What this picker has sent there.
     pub in_flight: InFlight,
@@ -39,7 +39,8 @@ impl Candidate {
         reported.saturating_sub(u64::from(self.in_flight.at_scrape))
     }
 
-    /// How many of those wait, if the engine takes requests of all pickers alike.
+    /// The waiting requests of other pickers, assuming that all pickers' requests wait equally
+    /// often.
     pub(crate) fn others_waiting(&self) -> f64 {
         let load = self.load.unwrap_or_default();
         let share = self.others() as f64 / load.requests().max(1) as f64;
@@ -57,7 +58,7 @@ pub struct Load {
     /// Share of the KV cache that running requests use: 0 to 1.
     pub kv_usage: f64,
     pub decoding: DecodeSpeed,
-    /// Tokens of a usual reply there; 0: unknown.
+    /// The mean length of the engine's replies; 0: unknown.
     pub reply_tokens: f64,
 }
 
@@ -72,21 +73,21 @@ impl Load {
 pub struct DecodeSpeed {
     /// Tokens that the means stand for; 0: nothing is known.
     pub(crate) tokens: f64,
-    /// Between two tokens of a request.
+    /// The inter-token latency.
     pub(crate) token_seconds: f64,
     /// Requests that ran meanwhile.
     pub(crate) running: f64,
 }
 
 impl DecodeSpeed {
-    /// Older tokens fade. So many are made in some seconds.
+    /// The window of the moving averages. An engine generates this many tokens in a few seconds.
     pub(crate) const TOKENS_MAX: f64 = 2_000.0;
 
-    /// No engine is so slow, in seconds.
+    /// A longer inter-token latency, in seconds, is ignored as implausible.
     const GAP_MAX: f64 = 60.0;
 
-    /// After `tokens` more, while `running` requests ran. `seconds` is the sum of the times
-    /// between each of them and the one before it in its request.
+    /// Adds `tokens` that were generated while `running` requests ran. `seconds` is the sum of
+    /// their inter-token latencies.
     #[must_use]
     pub fn after(self, tokens: f64, seconds: f64, running: u32) -> Self {
         let gap = seconds / tokens;
@@ -104,14 +105,12 @@ impl DecodeSpeed {
     }
 }
 
-/// What this picker has sent to one endpoint: requests that no metric shows yet are
-/// among them, those of other pickers are not.
+/// This picker's requests at one endpoint, including those that no metric shows yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct InFlight {
     /// Requests sent and not finished.
     pub requests: u32,
-    /// Of their prompts, tokens that must be computed, until the first token of
-    /// the answer is seen.
+    /// Prompt tokens to compute for the requests that have no first token yet.
     pub prefill_tokens: u64,
     /// For how long the endpoint has computed the first of those prompts.
     pub prefill_time: Duration,
@@ -131,7 +130,7 @@ pub fn share_of_others(candidates: &[Candidate]) -> f64 {
     share(others as f64 / reported as f64)
 }
 
-/// `value` within 0 to 1; not a number counts as 0.
+/// Clamps to 0 to 1. NaN becomes 0.
 pub(crate) fn share(value: f64) -> f64 {
     if value.is_nan() {
         0.0

@@ -1,4 +1,5 @@
-//! What a request costs at one endpoint: seconds of its user, and of the others there.
+//! The cost of a request at one endpoint: seconds of delay for the request itself and for the other
+//! requests there.
 //!
 //! ```text
 //!  wait     = (left + waiting x waiting_tokens) / prefill_rate
@@ -15,10 +16,10 @@
 //!  used     = share of the KV cache that running requests use, at most 0.95
 //! ```
 //! - *wait*: prompts are computed in the order in which they came.
-//! - *compute*: the engine computes a prompt in the same steps in which it decodes, so
-//!   everybody there waits for it, and one more request that comes meanwhile. That counts for
-//!   copies only: new tokens are computed wherever the request goes. What many endpoints hold
-//!   is asked for often, so that one more copy serves many requests and costs each a part.
+//! - *compute*: the engine computes a prompt in the same steps in which it decodes. That delays
+//!   every request there, and one more that arrives meanwhile. The delay counts only for copies,
+//!   because new tokens are computed wherever the request goes. A prefix that many endpoints hold
+//!   is popular, so the cost of one more copy is shared among many requests.
 //! - *decode*: each sequence of a batch makes every step longer, for all of them. Two replies
 //!   overlap for half of their length on average.
 //! - *displace*: a second copy takes the room of other prefixes, which are computed again.
@@ -34,23 +35,23 @@ use std::fmt;
 use crate::candidate::{Ask, Candidate, DecodeSpeed, Load, share};
 use crate::policy::Policy;
 
-/// A fuller cache than this is as bad: the last blocks are free for moments only.
-const MOST_USED: f64 = 0.95;
+/// KV usage is capped here: above it, blocks are free only for moments.
+const KV_USAGE_MAX: f64 = 0.95;
 
-/// No engine is taken to be so many times slower or faster than the mean.
-const MOST_PACE: f64 = 4.0;
+/// Caps how many times slower or faster than the mean an engine counts.
+const PACE_MAX: f64 = 4.0;
 
-/// What a second of the reply counts against one before its first token.
+/// The weight of a second of decoding, relative to a second before the first token.
 const REPLY_SHARE: f64 = 0.5;
 
-/// So much of the prompts without a first token is taken to be left, however long ago they were
-/// sent: the engine may be slower than the settings say.
-const LEAST_LEFT: f64 = 0.5;
+/// The share of pending prefill that always counts as remaining, however long ago it was sent: the
+/// engine may be slower than the settings say.
+const PREFILL_LEFT_MIN: f64 = 0.5;
 
 /// Seconds that a request costs at an endpoint, by their cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Cost {
-    /// Prompts that are computed before it.
+    /// Prompts that are computed before this one.
     pub wait: f64,
     /// The part of its prompt that the endpoint does not hold.
     pub compute: f64,
@@ -65,7 +66,7 @@ impl Cost {
         self.wait + self.compute + self.decode + self.displace
     }
 
-    /// What the requests there add.
+    /// The part of the cost that the endpoint's load causes.
     pub(crate) fn load(&self) -> f64 {
         self.wait + self.decode
     }
@@ -89,16 +90,16 @@ impl fmt::Display for Cost {
 pub(crate) struct CostModel<'a> {
     policy: &'a Policy,
     candidates: &'a [Candidate],
-    /// Where the prompt's length is unknown: the most that an endpoint holds of it.
+    /// If the prompt's length is unknown, the longest match at any endpoint.
     prompt_tokens: f64,
     /// By candidate: tokens of the prompt that must be computed there.
     missing: Vec<f64>,
     /// The least of them: tokens that no endpoint holds.
     new_tokens: f64,
-    /// Of a usual reply.
+    /// The mean length of a reply.
     reply_tokens: f64,
-    /// How much longer than the settings say engines take to decode, on average; 0: no
-    /// engine says it.
+    /// The engines' mean decode time as a multiple of what the settings say; 0 if no engine reports
+    /// it.
     mean_slowness: f64,
 }
 
@@ -125,19 +126,21 @@ impl<'a> CostModel<'a> {
             prompt_tokens,
             new_tokens: missing.iter().copied().fold(f64::INFINITY, f64::min),
             missing,
-            reply_tokens: usual_reply(policy, candidates),
+            reply_tokens: mean_reply_tokens(policy, candidates),
             mean_slowness: 0.0,
         };
-        model.mean_slowness = model.slowness_of_all();
+        model.mean_slowness = model.weighted_slowness();
         model
     }
 
-    /// At each candidate. One that does not report its load is taken to be as busy as the
-    /// others are on average, or busier, if this picker has sent more there.
+    /// The cost at each candidate. A candidate without a load sample counts as at least as busy as
+    /// the mean of the others.
     pub(crate) fn costs(&self) -> Vec<Cost> {
         let copied = self.copied_tokens();
         let each = self.candidates.iter().zip(copied);
-        let mut costs: Vec<Cost> = each.map(|(of, copied)| self.cost(of, copied)).collect();
+        let mut costs: Vec<Cost> = each
+            .map(|(candidate, copied)| self.cost(candidate, copied))
+            .collect();
         let known = costs.iter().zip(self.candidates);
         let known = known.filter(|(_, candidate)| candidate.load.is_some());
         let usual = mean(known.map(|(cost, _)| cost.load()));
@@ -159,12 +162,13 @@ impl<'a> CostModel<'a> {
         self.policy.near_tie * self.prompt_tokens
     }
 
-    /// How long an engine computes so many tokens of a prompt.
+    /// The prefill time of `tokens`.
     pub(crate) fn seconds(&self, tokens: f64) -> f64 {
         tokens / f64::from(self.policy.cost.prefill_rate)
     }
 
-    /// By candidate: tokens that it lacks and others hold, each divided by the number of those.
+    /// By candidate: the tokens that it lacks and others hold, each divided by its number of
+    /// holders.
     fn copied_tokens(&self) -> Vec<f64> {
         let missing = &self.missing;
         let mut order: Vec<usize> = (0..missing.len()).collect();
@@ -177,18 +181,18 @@ impl<'a> CostModel<'a> {
         copied
     }
 
-    /// By what the engine says and this picker has sent.
+    /// The cost from the engine's metrics and this picker's own requests.
     fn cost(&self, candidate: &Candidate, copied: f64) -> Cost {
         let settings = &self.policy.cost;
         let load = candidate.load.unwrap_or_default();
         let own = &candidate.in_flight;
         let requests = candidate.others() as f64 + f64::from(own.requests);
         let delay = 1.0 + settings.others_share * (1.0 + requests);
-        let used = share(load.kv_usage).min(MOST_USED);
+        let used = share(load.kv_usage).min(KV_USAGE_MAX);
         let pace = self.pace(&load);
 
         let sent = pace * self.seconds(own.prefill_tokens as f64);
-        let left = (sent - own.prefill_time.as_secs_f64()).max(LEAST_LEFT * sent);
+        let left = (sent - own.prefill_time.as_secs_f64()).max(PREFILL_LEFT_MIN * sent);
         let waiting = candidate.others_waiting() * f64::from(settings.waiting_tokens);
         let copy = pace * self.seconds(copied) * delay;
         let reply_delay = self.reply_tokens / 2.0 * f64::from(settings.sequence_delay_us) / 1e6;
@@ -208,8 +212,8 @@ impl<'a> CostModel<'a> {
         decoding.token_seconds * 1e6 / expected_us.max(1.0)
     }
 
-    /// Engines count by the tokens that are known of them.
-    fn slowness_of_all(&self) -> f64 {
+    /// The mean slowness, weighted by each engine's observed tokens.
+    fn weighted_slowness(&self) -> f64 {
         let (mut tokens, mut sum) = (0.0, 0.0);
         for load in self.candidates.iter().filter_map(|c| c.load.as_ref()) {
             tokens += load.decoding.tokens;
@@ -218,14 +222,14 @@ impl<'a> CostModel<'a> {
         if tokens > 0.0 { sum / tokens } else { 0.0 }
     }
 
-    /// How much slower than the mean an engine is: 1 as long as little is known.
+    /// How much slower than the mean an engine is. Near 1 while few tokens have been observed.
     fn pace(&self, load: &Load) -> f64 {
         let known = load.decoding.tokens / DecodeSpeed::TOKENS_MAX;
         if known == 0.0 || self.mean_slowness == 0.0 {
             return 1.0;
         }
         let relative = self.slowness(&load.decoding) / self.mean_slowness;
-        1.0 + known * (relative.clamp(1.0 / MOST_PACE, MOST_PACE) - 1.0)
+        1.0 + known * (relative.clamp(1.0 / PACE_MAX, PACE_MAX) - 1.0)
     }
 }
 
@@ -238,12 +242,12 @@ pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
     sum / f64::from(count.max(1))
 }
 
-/// Tokens of a reply: the mean of the engines that say it, else what the settings say.
-fn usual_reply(policy: &Policy, candidates: &[Candidate]) -> f64 {
-    const MOST: f64 = 1e6;
+/// The mean reply length of the engines that report one, or else the setting.
+fn mean_reply_tokens(policy: &Policy, candidates: &[Candidate]) -> f64 {
+    const TOKENS_MAX: f64 = 1e6;
     let loads = candidates.iter().filter_map(|c| c.load.as_ref());
     let replies = loads.map(|load| load.reply_tokens);
-    match mean(replies.filter(|tokens| (1.0..=MOST).contains(tokens))) {
+    match mean(replies.filter(|tokens| (1.0..=TOKENS_MAX).contains(tokens))) {
         0.0 => f64::from(policy.cost.reply_tokens),
         known => known,
     }

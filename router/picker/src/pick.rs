@@ -1,19 +1,18 @@
-//! The choice itself.
+//! Ranks the candidates by cost and gives the reason for the first choice.
 
 use crate::candidate::{Ask, Candidate, share};
 use crate::cost::{Cost, CostModel, mean};
 use crate::policy::Policy;
-use crate::ranking::{RankedCandidate, Ranking, Spread};
+use crate::ranking::{Jitter, RankedCandidate, Ranking};
 use crate::saturation;
 
-/// Candidates whose cost is told with a choice.
-const COSTS: usize = 8;
+/// How many candidates' costs a pick reports.
+const COSTS_REPORTED: usize = 8;
 
 /// Where a request should go.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pick {
-    /// Positions in the candidates, best first, as many as were asked for and
-    /// there are.
+    /// Positions in the candidates, best first, at most [`Ask::choices`].
     pub ranked: Vec<usize>,
     /// Why the first is the first.
     pub reason: Reason,
@@ -28,9 +27,9 @@ pub struct Pick {
 /// Why an endpoint comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// It has more of the prompt than another candidate, and none has more.
+    /// The endpoint holds more of the prompt than some other candidate, and none holds more.
     Prefix,
-    /// All have the same of the prompt.
+    /// All candidates hold the same share of the prompt.
     Load,
     /// The candidate at `from` has more of the prompt, but its load costs more than
     /// that saves.
@@ -38,7 +37,7 @@ pub enum Reason {
         /// Position in the candidates.
         from: usize,
     },
-    /// There is no other.
+    /// There is only one candidate.
     Only,
 }
 
@@ -57,8 +56,7 @@ pub enum PickError {
 
 /// Ranks the candidates for one request.
 ///
-/// Takes time in proportion to the candidates, and memory to the choices. Any
-/// input is safe: what is not a number counts as 0.
+/// Takes O(n log n) time and O(n) memory for n candidates. Any input is safe: NaN counts as 0.
 pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick, PickError> {
     if candidates.is_empty() {
         return Err(PickError::NoCandidates);
@@ -72,7 +70,7 @@ pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick
     let costs = model.costs();
     let mut ranked = rank(&model, ask, &costs);
     let reason = reason(&model, ranked[0], candidates.len());
-    let mut explained: Vec<usize> = ranked.iter().take(COSTS).copied().collect();
+    let mut explained: Vec<usize> = ranked.iter().take(COSTS_REPORTED).copied().collect();
     if let Reason::Spill { from } = reason
         && !explained.contains(&from)
     {
@@ -88,13 +86,13 @@ pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick
     })
 }
 
-/// The best candidates: as many as are asked for or explained, if there are.
+/// The best candidates, enough for both the choices and the reported costs.
 fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
     let near_tie = model.seconds(model.near_tie_tokens());
-    let spread = Spread::new(ask.seed);
-    let mut ranking = Ranking::new(ask.choices.max(COSTS), costs.len());
+    let jitter = Jitter::new(ask.seed);
+    let mut ranking = Ranking::new(ask.choices.max(COSTS_REPORTED), costs.len());
     for (index, cost) in costs.iter().enumerate() {
-        let drawn = spread.of(index);
+        let drawn = jitter.of(index);
         ranking.offer(RankedCandidate {
             index,
             key: cost.total() + near_tie * drawn,
@@ -103,7 +101,7 @@ fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
     }
     let ranked = ranking.finish();
     let mut ranked: Vec<usize> = ranked.iter().map(|entry| entry.index).collect();
-    let first = draw(model, share(ask.others), costs, ranked[0], &spread);
+    let first = draw(model, share(ask.others), costs, ranked[0], &jitter);
     let before = ranked.iter().position(|at| *at == first);
     let before = before.unwrap_or(ranked.len() - 1);
     ranked[..=before].rotate_right(1);
@@ -111,17 +109,17 @@ fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
     ranked
 }
 
-/// The endpoint that looks cheapest to one picker looks so to all of them, until the next
-/// samples. So requests are spread over the endpoints that hold as much of the prompt, the more
-/// the larger the share of the requests is that `others` send. An endpoint's chance is in
-/// proportion to how far its cost is below a limit: then a difference in load is evened out in
-/// about the time of a reply, and not by the next few requests at once.
+/// Draws the first choice. Until the next load sample, all pickers see the same endpoint as the
+/// cheapest. Requests are therefore spread over the endpoints that hold as much of the prompt, more
+/// widely the larger the share of `others`. An endpoint's chance is proportional to how far its
+/// cost is below a limit. A difference in load then evens out in about the time of one reply, not
+/// within the next few requests.
 fn draw(
     model: &CostModel<'_>,
     others: f64,
     costs: &[Cost],
     cheapest: usize,
-    spread: &Spread,
+    jitter: &Jitter,
 ) -> usize {
     if others == 0.0 {
         return cheapest;
@@ -130,10 +128,10 @@ fn draw(
     let alike = || (0..costs.len()).filter(|at| model.missing(*at) <= missing);
     let load = mean(alike().map(|at| costs[at].load()));
     let limit = costs[cheapest].total() + 2.0 * others * load;
-    // Of exponential times, the first is each one's with a chance in proportion to its rate.
+    // An exponential race: each candidate wins with a probability proportional to its rate.
     let (mut first, mut earliest) = (cheapest, f64::INFINITY);
     for at in alike() {
-        let (rate, drawn) = (limit - costs[at].total(), spread.of(at));
+        let (rate, drawn) = (limit - costs[at].total(), jitter.of(at));
         // The time is at least drawn / rate, which spares most logarithms.
         if rate > 0.0 && drawn < earliest * rate {
             let time = -(1.0 - drawn).ln() / rate;

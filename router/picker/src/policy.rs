@@ -1,11 +1,10 @@
-//! How endpoints are picked: every number that can be set.
+//! The picker's settings.
 
 use crate::candidate::share;
 
-/// Every number of the picker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Policy {
-    /// What endpoints hold of a prompt counts for nothing.
+    /// Ignore cached prefixes.
     pub by_load_alone: bool,
     /// Costs that differ by less than this share of the time that the whole prompt takes
     /// are near-ties: the request's seed decides, in favour of the lower cost. 0: only exact
@@ -25,8 +24,8 @@ pub struct Saturation {
     pub kv_usage: f64,
 }
 
-/// How fast engines are, and what they are asked. Only proportions decide: on engines that
-/// are twice as fast at everything, the same endpoint is best.
+/// The engines' speed and workload. Only ratios matter: if engines are twice as fast at everything,
+/// the same endpoint is best.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct CostSettings {
     /// Tokens of prompts that an engine computes in a second. The default is between
@@ -36,7 +35,8 @@ pub struct CostSettings {
     /// Tokens that a waiting request is assumed to need computed, where this
     /// picker did not send it and so cannot know.
     pub waiting_tokens: u32,
-    /// Tokens of a usual reply, as long as no engine says it. The default is that of chats.
+    /// The mean length of a reply, used while no engine reports one. The default is typical of
+    /// chats.
     pub reply_tokens: u32,
     /// Microseconds that a step takes with a single short sequence. Only engines' speeds
     /// relative to each other are judged by it.
@@ -44,7 +44,7 @@ pub struct CostSettings {
     /// Microseconds by which one running sequence makes each step of its engine longer.
     /// The default is the time in which two H100 read the KV of 7,000 tokens of Qwen3-32B.
     pub sequence_delay_us: u32,
-    /// What a second of another request counts against one of the request itself. The
+    /// The weight of a second of another request's delay, relative to the request's own. The
     /// default was the best in simulated fleets, from chats to agents.
     pub others_share: f64,
 }
@@ -83,7 +83,7 @@ impl Default for CostSettings {
 }
 
 impl Policy {
-    /// The same policy with every number in its range.
+    /// Clamps every number to its range.
     pub(crate) fn in_range(&self) -> Self {
         Self {
             near_tie: share(self.near_tie),

@@ -1,14 +1,13 @@
-//! The best few of many, in order.
+//! Top-k selection, and the jitter that spreads near-ties.
 
 use std::cmp::Ordering;
 
-/// One candidate on its way into the ranking.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RankedCandidate {
     pub(crate) index: usize,
-    /// The cost with what the spread adds, in seconds.
+    /// The cost plus jitter, in seconds.
     pub(crate) key: f64,
-    /// The spread alone: decides between equal keys.
+    /// The random draw, which decides between equal keys.
     pub(crate) drawn: f64,
 }
 
@@ -22,34 +21,38 @@ impl RankedCandidate {
     }
 }
 
-/// Up to here keeping the list sorted is cheaper than sorting it at the end.
-const FEW: usize = 32;
+/// Up to this limit, keeping the list sorted is cheaper than sorting it at the end.
+const SORTED_INSERT_MAX: usize = 32;
 
-/// Keeps the best `room` entries.
+/// Keeps the best `limit` entries.
 pub(crate) struct Ranking {
     best: Vec<RankedCandidate>,
-    room: usize,
+    limit: usize,
 }
 
 impl Ranking {
-    pub(crate) fn new(room: usize, candidates: usize) -> Self {
-        let room = room.clamp(1, candidates.max(1));
-        let capacity = if room <= FEW { room } else { candidates };
+    pub(crate) fn new(limit: usize, candidates: usize) -> Self {
+        let limit = limit.clamp(1, candidates.max(1));
+        let capacity = if limit <= SORTED_INSERT_MAX {
+            limit
+        } else {
+            candidates
+        };
         Self {
             best: Vec::with_capacity(capacity),
-            room,
+            limit,
         }
     }
 
     pub(crate) fn offer(&mut self, entry: RankedCandidate) {
-        if self.room > FEW {
+        if self.limit > SORTED_INSERT_MAX {
             self.best.push(entry);
             return;
         }
         // Most candidates end here.
         if self
             .best
-            .get(self.room - 1)
+            .get(self.limit - 1)
             .is_some_and(|last| last.key < entry.key)
         {
             return;
@@ -57,33 +60,33 @@ impl Ranking {
         let position = self
             .best
             .partition_point(|held| held.order(&entry) == Ordering::Less);
-        if position == self.room {
+        if position == self.limit {
             return;
         }
-        if self.best.len() == self.room {
+        if self.best.len() == self.limit {
             self.best.pop();
         }
         self.best.insert(position, entry);
     }
 
     pub(crate) fn finish(mut self) -> Vec<RankedCandidate> {
-        if self.room > FEW {
+        if self.limit > SORTED_INSERT_MAX {
             self.best.sort_unstable_by(RankedCandidate::order);
-            self.best.truncate(self.room);
+            self.best.truncate(self.limit);
         }
         self.best
     }
 }
 
-/// Where near-ties fall: a number per request and endpoint.
-pub(crate) struct Spread(u64);
+/// A pseudo-random number for each request and endpoint.
+pub(crate) struct Jitter(u64);
 
-impl Spread {
+impl Jitter {
     pub(crate) fn new(seed: u64) -> Self {
         Self(mix(seed))
     }
 
-    /// 0 up to, not with, 1; independent for every candidate and seed.
+    /// Uniform in [0, 1), and independent for every candidate and seed.
     pub(crate) fn of(&self, index: usize) -> f64 {
         const STEP: f64 = 1.0 / (1u64 << 53) as f64;
         let drawn = mix(self.0.wrapping_add(index as u64)) >> 11;
@@ -112,8 +115,8 @@ mod tests {
                 drawn: ((index * 31) % 11) as f64,
             })
             .collect();
-        let ranked = |room: usize| {
-            let mut ranking = Ranking::new(room, entries.len());
+        let ranked = |limit: usize| {
+            let mut ranking = Ranking::new(limit, entries.len());
             entries.iter().for_each(|entry| ranking.offer(*entry));
             ranking
                 .finish()
@@ -123,8 +126,8 @@ mod tests {
         };
         let all = ranked(500);
         assert_eq!(all.len(), 500);
-        for room in [1, 2, 31, 32, 33, 499] {
-            assert_eq!(ranked(room), all[..room], "room for {room}");
+        for limit in [1, 2, 31, 32, 33, 499] {
+            assert_eq!(ranked(limit), all[..limit], "limit {limit}");
         }
     }
 }

@@ -18,7 +18,7 @@ pub(crate) fn of_pool(limits: &Saturation, candidates: &[Candidate]) -> f64 {
 
 /// How near an endpoint is to its limits; 1: it is beyond one of them.
 fn of_one(limits: &Saturation, load: &Load) -> f64 {
-    // So that standing at a limit is not yet beyond it.
+    // An endpoint exactly at a limit is not saturated yet.
     const NEARLY: f64 = 1.0 - f64::EPSILON;
     let kv_usage = share(load.kv_usage);
     if load.waiting > limits.waiting || kv_usage > limits.kv_usage {
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_is_left_out() {
+    fn endpoints_of_unknown_load_do_not_count() {
         assert_eq!(of(&[Candidate::default()]), 0.0);
         assert_eq!(of(&[Candidate::default(), busy(9, 0.0)]), 1.0);
         assert_eq!(of(&[]), 0.0);

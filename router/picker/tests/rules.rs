@@ -26,7 +26,7 @@ fn with_prefix(candidate: Candidate, reusable_tokens: u32, prefix: f64) -> Candi
     }
 }
 
-/// Who is first, and why, whatever the seed.
+/// The first choice and its reason, which must not depend on the seed.
 fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, Reason) {
     let with = |seed| {
         let ask = Ask {

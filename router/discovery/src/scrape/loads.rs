@@ -22,28 +22,28 @@ pub struct Loads {
     failed: [AtomicU64; KINDS.len()],
 }
 
-/// What one engine said last.
+/// One engine's last sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct EngineLoad {
     /// Requests of all data-parallel ranks together, and the mean of their caches' usage.
     pub load: Load,
-    /// The lowest data-parallel rank behind this address; `None` if not said.
+    /// The lowest data-parallel rank behind this address, if reported.
     pub first_rank: Option<u32>,
-    /// When its process started, in milliseconds since 1970; `None` if not said.
+    /// When the engine's process started, in Unix milliseconds, if reported.
     pub process_start_ms: Option<u64>,
-    /// When the engine was asked. A request sent later may not be in the
-    /// sample; none sent earlier is missing for having been sent too late.
+    /// When the scrape began. Requests sent later may be missing from the sample.
     pub sampled_at: Instant,
-    /// Tokens after the first of a request, since the engine's start; 0 if not said.
+    /// Output tokens since the engine's start, without the first of each request; 0 if not
+    /// reported.
     pub(super) tokens: f64,
-    /// The sum of the times between each of them and the one before it, in seconds.
+    /// The sum of the inter-token latencies of `tokens`.
     pub(super) token_seconds: f64,
 }
 
 impl EngineLoad {
-    /// With the speed of decoding since the sample before this one.
+    /// Adds the decode speed since the previous sample.
     fn after(mut self, before: Option<&Self>) -> Self {
-        // Counts that shrink are those of an engine that has restarted.
+        // A counter that decreases means that the engine has restarted.
         if let Some(before) = before.filter(|before| before.tokens <= self.tokens) {
             let tokens = self.tokens - before.tokens;
             let seconds = self.token_seconds - before.token_seconds;
@@ -54,24 +54,22 @@ impl EngineLoad {
     }
 }
 
-/// How the scrapes go, in plain numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoadCounters {
     /// Scrapes that gave a load, since the start.
     pub answered: u64,
-    /// Scrapes that did not, since the start, by [`LoadMistake::kind`].
+    /// Failed scrapes since the start, by [`LoadMistake::kind`].
     pub failed: [(&'static str, u64); KINDS.len()],
     /// Endpoints of the pool.
     pub endpoints: usize,
-    /// Of those, endpoints whose load is known.
+    /// Endpoints whose load is known.
     pub fresh: usize,
-    /// Of those, endpoints whose last sample is too old.
+    /// Endpoints whose last sample is too old.
     pub stale: usize,
-    /// Of those, endpoints that have never given a load.
+    /// Endpoints that have never reported a load.
     pub silent: usize,
 }
 
-/// What is kept of one endpoint.
 #[derive(Debug, Default)]
 pub(super) struct LoadSlot {
     sample: Mutex<Option<EngineLoad>>,
@@ -84,7 +82,6 @@ impl LoadSlot {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// When the last sample was taken.
     pub(super) fn sampled_at(&self) -> Option<Instant> {
         self.sample.lock().map(|sample| sample.sampled_at)
     }
@@ -100,8 +97,8 @@ impl Loads {
         }
     }
 
-    /// The load of an endpoint; `None` if it is not in the pool, has never told
-    /// its load, or told it too long ago.
+    /// `None` if the endpoint is not in the pool, has never reported its load, or its sample is
+    /// stale.
     pub fn get(&self, address: &SocketAddr) -> Option<EngineLoad> {
         self.get_at(address, Instant::now())
     }
@@ -131,7 +128,6 @@ impl Loads {
         self.slots.load().get(address).map_or(0, |s| s.failures())
     }
 
-    /// How the scrapes go.
     pub fn counters(&self) -> LoadCounters {
         let now = Instant::now();
         let slots = self.slots.load();
@@ -157,7 +153,7 @@ impl Loads {
         now.saturating_duration_since(sampled_at) <= self.stale_after
     }
 
-    /// The endpoints are now these; who stays keeps its sample.
+    /// Replaces the set of endpoints. Those that remain keep their samples.
     pub(super) fn keep(&self, addresses: impl Iterator<Item = SocketAddr>) {
         let held = self.slots.load();
         let slots = addresses
