@@ -1,4 +1,4 @@
-//! A score answer, before it takes any wire's shape.
+//! A score answer, independent of the wire format.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use proto_model::{
     BlockKey, Incarnation, Medium, Profile, Publisher, Revision, Timestamp, TokenId, Trust,
 };
 
-/// Who holds how much of a prompt, and how fresh that knowledge is.
+/// How much of a prompt each endpoint holds, and how fresh that information is.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScoreAnswer {
     /// The base model, after aliases and adapters are resolved.
@@ -14,17 +14,17 @@ pub struct ScoreAnswer {
     pub lora: Option<String>,
     /// Tokens of the whole prompt, if known.
     pub prompt_tokens: Option<u32>,
-    /// Best first; equals by endpoint and rank.
+    /// Best first; ties are ordered by endpoint and rank.
     pub endpoints: Vec<EndpointScore>,
     /// Every change up to here is counted; 0 where several stores are followed.
     pub revision: Revision,
-    /// Milliseconds since the store was last heard; of several, the longest.
+    /// Milliseconds since the replica was last up to date; the maximum over all stores.
     pub age_ms: u64,
-    /// Where the replica stands; of several, stale unless all are live.
+    /// With several stores: stale unless all are live.
     pub state: ReplicaState,
-    /// Each store, where several are followed; else empty.
+    /// Empty with a single store.
     pub stores: Vec<StoreStanding>,
-    /// What the caller should know; bounded by [`crate::limits::WARNINGS`].
+    /// At most [`crate::limits::WARNINGS`].
     pub warnings: Vec<String>,
     /// Candidates not known as serving this model, as they were named.
     pub unknown_candidates: Vec<String>,
@@ -33,8 +33,7 @@ pub struct ScoreAnswer {
     /// The prompt's keys, if they were asked for; at most
     /// [`crate::limits::ROUTE_KEY_LISTS`].
     pub route_keys: Vec<RouteKeys>,
-    /// Estimation: whole blocks of the prompt's text, as far as they are looked
-    /// at; else 0.
+    /// With estimation, the number of text blocks that were looked up; otherwise 0.
     pub prompt_blocks: u32,
     /// Whether `prompt_tokens` is estimated from the length of the text.
     pub prompt_tokens_estimated: bool,
@@ -74,8 +73,8 @@ pub struct RouteKeys {
     pub keys: Vec<BlockKey>,
 }
 
-/// How the keys of an answer come about. Two of these are what blocks are stored
-/// by; the third exists where only recorded routes are known.
+/// How the keys of an answer are computed. Blocks from events have `Content` or `Engine` keys.
+/// `Text` is only for estimated routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyProfile {
     /// From token ids and extra keys.
@@ -109,7 +108,7 @@ impl fmt::Display for KeyProfile {
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointScore {
     pub publisher: Publisher,
-    /// Blocks there without a hole from the first on, on whatever medium.
+    /// Consecutive blocks from the prompt's first one, on any medium.
     pub matched_blocks: u32,
     /// What the engine will not compute again: vLLM's `cached_tokens`.
     pub reusable_tokens: u32,
@@ -119,7 +118,7 @@ pub struct EndpointScore {
     pub score: f64,
     pub trust: Trust,
     pub incarnation: Incarnation,
-    /// Tokens per block; bytes for [`KeyProfile::Text`], and no tokens at all.
+    /// Tokens per block; bytes for [`KeyProfile::Text`], whose token counts are all 0.
     pub block_size: u32,
     pub profile: KeyProfile,
     /// The newest event's time, by the engine's clock.
@@ -130,8 +129,7 @@ pub struct EndpointScore {
 }
 
 impl EndpointScore {
-    /// Tokens of the matched blocks, the last of the prompt among them; 0 where
-    /// blocks are of text.
+    /// Tokens of the matched blocks, including the prompt's last token; 0 for text blocks.
     #[must_use]
     pub fn matched_tokens(&self) -> u32 {
         match self.profile {
@@ -140,14 +138,14 @@ impl EndpointScore {
         }
     }
 
-    /// Reusable tokens that lie on `medium` at best.
+    /// Reusable tokens whose fastest medium is `medium`.
     #[must_use]
     pub fn on(&self, medium: Medium) -> u32 {
         self.by_medium[medium as usize]
     }
 }
 
-/// How far one of several followed stores is known.
+/// The freshness of one of several followed stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreStanding {
     /// The cluster that its endpoints are listed under, or the store's number.
@@ -158,13 +156,13 @@ pub struct StoreStanding {
     pub state: ReplicaState,
 }
 
-/// Where a replica stands towards its store.
+/// The state of a replica's connection to its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ReplicaState {
-    /// Never yet complete.
+    /// The first snapshot is not loaded yet.
     Starting,
     Live,
-    /// Cut off; right as of its revision.
+    /// Disconnected or lagging. Answers are correct as of their revision.
     Stale,
 }
 

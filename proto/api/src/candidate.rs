@@ -7,20 +7,18 @@ use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 
 /// An endpoint as a caller names it: `[cluster/]address[#rank]`.
 ///
-/// What is left out matches anything, so a scheduler that knows only pod
-/// addresses, or only engines without their ranks, need not guess the rest. A
-/// port is compared only if both sides have one: engines often announce
-/// themselves by pod IP alone, while gateways route to `ip:port`.
+/// An omitted part matches anything, so a scheduler that knows only pod addresses, or engines
+/// without their ranks, need not guess the rest. A port is compared only if both sides have one:
+/// engines often announce themselves by pod IP alone, while gateways route to `ip:port`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Candidate {
     endpoint: Endpoint,
-    /// The address as the caller wrote it, if that is not its usual spelling.
+    /// The address as the caller wrote it, if that is not the canonical form.
     written: Option<String>,
     any_cluster: bool,
     rank: Option<Rank>,
 }
 
-/// Why a text names no candidate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CandidateError {
     #[error(transparent)]
@@ -30,7 +28,6 @@ pub enum CandidateError {
 }
 
 impl Candidate {
-    /// Whether this names the publisher.
     #[must_use]
     pub fn matches(&self, publisher: &Publisher) -> bool {
         let (own_host, own_port) = host_and_port(self.endpoint.address());
@@ -40,14 +37,14 @@ impl Candidate {
             && self.matches_cluster_and_rank(publisher)
     }
 
-    /// The same for a publisher whose address is known to match.
+    /// Like [`matches`](Self::matches), for a publisher whose address is known to match.
     #[must_use]
     pub fn matches_cluster_and_rank(&self, publisher: &Publisher) -> bool {
         (self.any_cluster || self.endpoint.cluster() == publisher.endpoint.cluster())
             && self.rank.is_none_or(|rank| rank == publisher.rank)
     }
 
-    /// The publisher that this names, if it leaves nothing out.
+    /// The publisher, if the candidate has both a cluster and a rank.
     #[must_use]
     pub fn exact(&self) -> Option<Publisher> {
         let rank = self.rank.filter(|_| !self.any_cluster)?;
@@ -57,14 +54,7 @@ impl Candidate {
         })
     }
 
-    /// The address without its port. Candidates and publishers can match only
-    /// if their hosts are equal, so it makes a key for finding them.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        Self::host_of(self.endpoint.address())
-    }
-
-    /// The host of any address, as [`Candidate::host`] gives it.
+    /// An address without its port. A candidate matches only publishers with the same host.
     #[must_use]
     pub fn host_of(address: &str) -> &str {
         host_and_port(address).0

@@ -1,9 +1,9 @@
 //! The wire contract: generated gRPC code, conversions to checked types, and
 //! the one place where errors become statuses.
 //!
-//! Servers and clients meet here. Inside, everybody works with the plain types
-//! ([`ScoreQuery`], [`ScoreAnswer`], the vocabulary of `proto-model`); what came
-//! from a socket is a plain type only after a `TryFrom` has said yes.
+//! Servers and clients share this crate. Other code works with the plain types ([`ScoreQuery`],
+//! [`ScoreAnswer`], the vocabulary of `proto-model`). Input from a socket becomes a plain type only
+//! through a validating `TryFrom`.
 
 mod answer;
 mod batch;

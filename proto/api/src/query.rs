@@ -8,10 +8,10 @@ use crate::Candidate;
 use crate::limits;
 use crate::v1::MediumWeights;
 
-/// What somebody wants to know: who holds how much of this prompt.
+/// Asks how much of a prompt each endpoint holds.
 #[derive(Clone, PartialEq)]
 pub struct ScoreQuery {
-    /// Given back in a stream's response.
+    /// Echoed in a stream's response.
     pub request_id: String,
     /// The model, alias or adapter; empty if the body names it.
     pub model: String,
@@ -21,7 +21,7 @@ pub struct ScoreQuery {
     pub salt: Option<CacheSalt>,
     /// Media items, in the order of their offsets; with [`Input::Tokens`] only.
     pub items: Vec<MediaItem>,
-    /// Whom to ask about; empty: all.
+    /// The endpoints to score; empty means all.
     pub candidates: Vec<Candidate>,
     /// Weights that differ from the scorer's own.
     pub weights: MediumWeights,
@@ -36,8 +36,8 @@ pub struct ScoreQuery {
     /// Answer from recorded routes alone, by the prompt's text; with
     /// [`Input::Text`] and request bodies only.
     pub estimation: Option<Estimation>,
-    /// Whether a text may be left where no endpoint holds the next block, and its
-    /// length be estimated.
+    /// Whether tokenising may stop at the first block that no endpoint holds. The prompt's length
+    /// is then estimated.
     pub held_prefix_only: bool,
 }
 
@@ -64,14 +64,13 @@ impl ScoreQuery {
     }
 }
 
-/// How a prompt's text is cut where only recorded routes are known. Recorders and
-/// askers must agree, or nothing matches.
+/// How a prompt's text is cut into blocks for estimated routes. Recording and querying must use the
+/// same values, or nothing matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Estimation {
     /// Bytes per block, 1 to [`limits::BLOCK_SIZE`].
     pub block_bytes: u32,
-    /// What lies behind this many blocks is not looked at; 1 to
-    /// [`limits::TEXT_BLOCKS`].
+    /// Text after this many blocks is ignored; 1 to [`limits::TEXT_BLOCKS`].
     pub max_blocks: u32,
 }
 

@@ -43,7 +43,7 @@ impl From<RouteKeys> for v1::RouteKeys {
         Self {
             profile: v1::Profile::from(list.profile).into(),
             block_size: list.block_size,
-            // In place: a key is its number.
+            // Reuses the allocation.
             keys: list.keys.into_iter().map(|key| key.0).collect(),
         }
     }

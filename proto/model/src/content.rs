@@ -1,6 +1,6 @@
 //! Profile `content`: keys from what a block holds.
 //!
-//! Two levels, so that the parts can travel alone:
+//! Keys have two levels, which different processes can compute:
 //!
 //! - the **local hash** of a block depends on its own tokens and extra keys and
 //!   on nothing before it, so an ingestor that knows no parent can compute it;
@@ -21,14 +21,14 @@ use crate::{EngineHash, ExtraKey, ExtraRef, TokenId};
 /// Seed of every XXH3-64 in the chain; Dynamo's and Mooncake's value.
 pub const SEED: u64 = 1337;
 
-/// Seed that keeps opaque blocks apart from blocks hashed by content.
+/// Seed that separates opaque blocks from blocks hashed by content.
 const OPAQUE_SEED: u64 = 0x6f70_6171_7565;
 
 /// Separates tokens from extra keys; no token id has this value.
 const EXTRAS_MARK: u32 = u32::MAX;
 
-/// What XXH3 makes of [`SEED`] for every input longer than [`SHORT_BYTES`]; made
-/// once, as it costs as much as hashing the block.
+/// The secret that XXH3 derives from [`SEED`] for inputs longer than [`SHORT_BYTES`]. It is
+/// precomputed, because deriving it costs as much as hashing a block.
 const SECRET: [u8; 192] = const_custom_default_secret(SEED);
 
 /// The longest input that XXH3 hashes by the seed itself, in bytes.
@@ -72,7 +72,7 @@ impl LocalHash {
     }
 }
 
-/// The hash of tokens alone, read where they lie.
+/// The hash of tokens without extra keys, computed without copying them.
 fn plain(tokens: &[TokenId]) -> u64 {
     let bytes = tokens.as_bytes();
     if bytes.len() > SHORT_BYTES {
@@ -98,8 +98,8 @@ fn update_extra(hasher: &mut Xxh3, extra: ExtraRef<'_>) {
     }
 }
 
-/// The local hash of a block whose extra keys the engine hashed but did not
-/// publish: only the engine's own hash tells it apart, so that is its content.
+/// The local hash of a block whose extra keys the engine hashed but did not publish. Only the
+/// engine's hash identifies such a block, so that hash serves as its content.
 #[must_use]
 pub fn opaque_local_hash(hash: EngineHash) -> LocalHash {
     LocalHash(xxh3_64_with_seed(&hash.0.to_be_bytes(), OPAQUE_SEED))
@@ -120,7 +120,7 @@ impl ContentChain {
         Self { parent: None }
     }
 
-    /// A chain that goes on after the block with chain value `parent`.
+    /// A chain that continues after the block with chain value `parent`.
     #[must_use]
     pub fn after(parent: u64) -> Self {
         Self {

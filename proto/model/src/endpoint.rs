@@ -1,5 +1,4 @@
-//! Who holds blocks: endpoints, their data-parallel ranks, publishers, and how far what they
-//! said can be trusted.
+//! Endpoints, their data-parallel ranks, publishers, and the trust in a publisher's blocks.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -19,7 +18,6 @@ pub struct Endpoint {
     address: CompactString,
 }
 
-/// Why a text names no endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     #[error("endpoint {part} is empty; expected cluster/ip[:port]")]
@@ -42,9 +40,9 @@ impl Endpoint {
         })
     }
 
-    /// The same endpoint with its IPv6 address in the usual spelling: `fd00::1` for
-    /// `FD00:0:0:0:0:0:0:1`, `10.0.0.1:80` for `[::ffff:10.0.0.1]:80`. For names that engines and
-    /// callers give, not for stored ones: those must stay as they are.
+    /// The same endpoint with its IPv6 address in canonical form: `fd00::1` for
+    /// `FD00:0:0:0:0:0:0:1`, `10.0.0.1:80` for `[::ffff:10.0.0.1]:80`. Use it for names from
+    /// engines and callers. Stored names must stay as they are.
     #[must_use]
     pub fn canonical(mut self) -> Self {
         if let Some(address) = canonical_ipv6(&self.address) {
@@ -53,7 +51,7 @@ impl Endpoint {
         self
     }
 
-    /// The cluster that the engine runs in; `default` where nobody names one.
+    /// The cluster that the engine runs in; `default` if none is named.
     #[must_use]
     pub fn cluster(&self) -> &str {
         &self.cluster
@@ -66,11 +64,11 @@ impl Endpoint {
     }
 }
 
-/// `None` if it is no IPv6 address.
+/// `None` if the address is not IPv6.
 fn canonical_ipv6(address: &str) -> Option<String> {
     let (ip, port) = match address.strip_prefix('[') {
         Some(rest) => rest.split_once(']')?,
-        // One colon is that of a port.
+        // A single colon precedes a port.
         None if address.bytes().filter(|byte| *byte == b':').count() < 2 => return None,
         None => (address, ""),
     };
@@ -135,15 +133,16 @@ impl fmt::Display for Publisher {
     }
 }
 
-/// Said with every answer, so that a caller never takes a guess for a fact.
+/// How complete and correct a publisher's entries are. Every answer includes it, so that a caller
+/// never takes a guess for a fact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Trust {
     /// Known only from routing decisions, not from the engine.
     Estimated = 0,
-    /// Events were lost: what is listed may be gone, more may exist.
+    /// Events were lost: listed blocks may have been evicted, and more may exist.
     Suspect = 1,
-    /// Joined in the middle: what is listed is true, more may exist.
+    /// The first events were missed: listed blocks exist, and more may.
     Partial = 2,
     /// The whole incarnation has been seen from sequence 0 or from an engine
     /// snapshot, or the engine has since said that its cache is empty.
