@@ -1,4 +1,4 @@
-//! The accept loop of every server: connection permits, TLS, `TCP_NODELAY`, and the end at a drain.
+//! The accept loop of every server: connection permits, TLS, `TCP_NODELAY`, and shutdown.
 //!
 //! ```text
 //!  TcpListener ─▶ permit ─▶ TLS handshake ─┬─▶ http::serve     HTTP/1.1, any tower service
@@ -6,7 +6,6 @@
 //!                                          └─▶ Listener::connections  the same for other servers
 //! ```
 
-mod client_info;
 mod connection;
 mod permits;
 mod port;
@@ -21,25 +20,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::Certificates;
-pub use client_info::ClientInfo;
-pub use connection::Connection;
 use connection::OpeningRules;
+pub use connection::{ClientInfo, Connection};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
 pub use port::{BoundPort, PortError};
 
-/// How long to wait after a failed accept, such as one for want of file descriptors.
+/// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A silent peer is probed so often, and given up after some probes.
+/// The idle time before TCP keepalive probes begin.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// What every HTTP/2 client sends first is so long, in bytes.
+/// The length of the connection preface that every HTTP/2 client sends first.
 const HTTP2_PREFACE_BYTES: usize = 24;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerSettings {
-    /// Connections at a time. One more closes the connection that has been idle for longest.
+    /// Concurrent connections. A further one evicts the connection that has been idle longest.
     pub connections_max: usize,
     /// How long a client may take for the TLS handshake and, on a gRPC port, to send the first
     /// bytes of HTTP/2.
@@ -55,7 +53,6 @@ impl Default for ListenerSettings {
     }
 }
 
-/// A port that is listened on.
 pub struct Listener {
     tcp: TcpListener,
     certificates: Option<Certificates>,
@@ -65,7 +62,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Takes connections until `stop`.
+    /// Accepts connections until `stop`.
     #[must_use]
     pub fn new(tcp: TcpListener, settings: ListenerSettings, stop: CancellationToken) -> Self {
         Self {
@@ -77,7 +74,7 @@ impl Listener {
         }
     }
 
-    /// With certificates, connections are under TLS.
+    /// With certificates, connections use TLS.
     #[must_use]
     pub fn with_certificates(self, certificates: Option<Certificates>) -> Self {
         Self {
@@ -87,13 +84,13 @@ impl Listener {
     }
 
     /// Connections for tonic's `serve_with_incoming`. When all permits are taken and no connection
-    /// is idle, a new one is closed at once. A connection that is open `close_after` the stop is
-    /// closed: tonic would wait for its client.
+    /// is idle, a new one is closed at once. Connections still open `close_after` the stop are
+    /// closed, because tonic would wait for their clients.
     pub fn grpc(self, close_after: Duration) -> impl Stream<Item = io::Result<Connection>> + Send {
         self.connections(HTTP2_PREFACE_BYTES, close_after)
     }
 
-    /// The same for clients whose first `preface_bytes` open a connection.
+    /// Like [`grpc`](Self::grpc), for a protocol whose clients first send `preface_bytes`.
     pub fn connections(
         self,
         preface_bytes: usize,
@@ -174,7 +171,7 @@ impl Listener {
     }
 }
 
-/// Small packets are sent at once, and a peer that is gone without a word is noticed.
+/// Sets `TCP_NODELAY`, and TCP keepalive to detect peers that vanish without closing.
 pub fn prepare(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()

@@ -1,7 +1,6 @@
 //! Logs to standard error, and traces over OTLP where an endpoint is given.
 
 mod otlp;
-mod quiet;
 mod settings;
 mod trace_context;
 
@@ -18,14 +17,37 @@ use std::panic::{self, PanicHookInfo};
 use opentelemetry_otlp::ExporterBuildError;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use thiserror::Error;
-use tracing_subscriber::filter::{FilterExt, ParseError};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, ParseError, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-/// What keeps telemetry going. Call [`Telemetry::shutdown`] last.
+/// Target prefixes of libraries that see prompts or requests. At debug and trace level, some log
+/// their input text, or whole frames and headers. Prompts are never logged, so these targets are
+/// capped at warnings whatever is configured.
+const QUIET_TARGETS: [&str; 13] = [
+    "axum",
+    "fancy_regex",
+    "h2",
+    "hyper",
+    "minijinja",
+    "prost",
+    "regex",
+    "reqwest",
+    "tk_encode",
+    "tokenizers",
+    "tonic",
+    "tower",
+    "zeromq",
+];
+
+/// Targets that are logged only if `log_level` names them: libraries that repeat errors while a
+/// peer is down, and request spans ([`SPANS`]).
+const NAMED_ONLY: &str = "openraft=off,kube_client=off,kvatlas_spans=off";
+
+/// The running telemetry. Call [`Telemetry::shutdown`] last.
 #[must_use = "spans that are still here when the process ends are lost"]
 #[derive(Debug)]
 pub struct Telemetry {
@@ -51,9 +73,8 @@ pub enum TelemetryError {
     Twice(#[source] TryInitError),
 }
 
-/// Sets up the log and the traces of this process, and logs panics. Call it
-/// once, inside a tokio runtime if traces are configured. In traces the service is called after
-/// its `role`.
+/// Sets up the log and traces of this process, and logs panics. Call it once, inside a tokio
+/// runtime if traces are configured. The service name in traces is `kvatlas-<role>`.
 ///
 /// # Errors
 /// [`TelemetryError`]; then nothing is set up.
@@ -78,7 +99,7 @@ pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, Telem
     Ok(Telemetry { traces })
 }
 
-/// The log as one layer, so that its filter does not touch the traces.
+/// The log as one layer, so that its filter does not affect traces.
 fn log_layer<S, W>(
     settings: &TelemetrySettings,
     writer: W,
@@ -88,13 +109,16 @@ where
     S: tracing::Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
+    let cap = Targets::new()
+        .with_default(LevelFilter::TRACE)
+        .with_targets(QUIET_TARGETS.map(|target| (target, LevelFilter::WARN)));
     let filter = EnvFilter::builder()
-        .parse(quiet::directives(&settings.log_level))
+        .parse(format!("{NAMED_ONLY},{}", settings.log_level))
         .map_err(|source| TelemetryError::Filter {
             level: settings.log_level.clone(),
             source,
         })?
-        .and(quiet::cap());
+        .and(cap);
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_ansi(colours);
@@ -111,7 +135,7 @@ where
 }
 
 impl Telemetry {
-    /// Sends what spans are left, for at most [`MAX_FLUSH_TIME`].
+    /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`].
     pub async fn shutdown(self) {
         let Some(provider) = self.traces else { return };
         // The exporter blocks its thread while the runtime sends for it.
@@ -125,7 +149,7 @@ impl Telemetry {
     }
 }
 
-/// From now on panics go to the log instead of to standard error.
+/// Sends panics to the log instead of to standard error.
 fn log_panics() {
     panic::set_hook(Box::new(log_panic));
 }
@@ -143,9 +167,8 @@ fn log_panic(info: &PanicHookInfo<'_>) {
     );
 }
 
-/// The text of a panic, if it stands in the program. One that was put together
-/// may quote a prompt (cutting a string in the middle of a character does), and
-/// no prompt text goes to the log; the location tells which panic it was.
+/// The panic's message if it is a literal. A formatted message may quote a prompt (slicing a string
+/// inside a character does), and prompts are never logged. The location identifies the panic.
 fn message(info: &PanicHookInfo<'_>) -> &'static str {
     let payload = info.payload();
     payload

@@ -1,9 +1,10 @@
-//! A connection that closes itself when its client does not open it in time, or holds up the end.
+//! A connection that closes itself if its client is slow to open it, or delays a shutdown.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,11 +16,12 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
 
-use super::client_info::ClientInfo;
 use super::permits::ConnectionPermit;
 
-/// The first byte that a client sends under TLS. gRPC without it begins with a letter.
+/// The first byte that a TLS client sends. Plaintext gRPC begins with a letter.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// What a client has to do before its connection counts as open, and how long an open one lasts.
@@ -34,8 +36,8 @@ pub(super) struct OpeningRules {
     pub(super) close_after: Duration,
 }
 
-/// A TCP connection, under TLS or not. The handshake is part of the first read or write, so that it
-/// holds up no other connection.
+/// A TCP connection, with or without TLS. The handshake runs in the first read or write, so that it
+/// delays no other connection.
 pub struct Connection {
     io: Io,
     client: ClientInfo,
@@ -62,7 +64,7 @@ impl Connection {
         permit: ConnectionPermit,
         mut rules: OpeningRules,
     ) -> Self {
-        // Looked at with every read that waits: connections do not share its lock.
+        // Every pending read polls the token. A child token avoids contention on its lock.
         rules.stop = rules.stop.child_token();
         let (evicted, stop) = (permit.evicted().clone(), rules.stop.clone());
         let end = async move {
@@ -98,7 +100,7 @@ impl Connection {
         &self.permit
     }
 
-    /// Once nothing is missing, only the end of the server or its eviction closes the connection.
+    /// After the handshake and the preface, only a shutdown or an eviction closes the connection.
     fn opened_if_complete(&mut self) {
         if self.preface_bytes_missing > 0 || matches!(self.io, Io::Handshake(_)) {
             return;
@@ -117,15 +119,15 @@ impl Connection {
         if bytes > 0 && self.preface_bytes_missing > 0 {
             self.preface_bytes_missing = self.preface_bytes_missing.saturating_sub(bytes);
             if self.preface_bytes_missing == 0 {
-                // What tonic does with it is not seen here: from now on it counts as busy.
+                // Tonic's requests are not visible here, so the connection stays busy from now on.
                 self.permit.request_changed(false, true);
                 self.opened_if_complete();
             }
         }
     }
 
-    /// Does `operation` once the handshake is complete; fails if the connection has to close
-    /// before.
+    /// Polls `operation` once the handshake is complete. Fails if the connection has to close
+    /// first.
     fn poll_io<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -171,7 +173,7 @@ impl Connection {
     }
 }
 
-/// Clients see only that the connection ends, and try again and again: one warning is enough.
+/// Warns once per process. Clients see only a closed connection, and keep retrying.
 fn warn_of_client(client: &ClientInfo, seen: &str, expected: &str) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
@@ -222,7 +224,7 @@ impl AsyncWrite for Connection {
     }
 
     fn is_write_vectored(&self) -> bool {
-        // Both kinds of connection take several parts at once.
+        // Both TCP and TLS streams support vectored writes.
         true
     }
 
@@ -241,4 +243,55 @@ impl Connected for Connection {
     fn connect_info(&self) -> ClientInfo {
         self.client.clone()
     }
+}
+
+/// The client of a connection. Every request over HTTP and gRPC has it among its extensions.
+#[derive(Clone, Debug, Default)]
+pub struct ClientInfo {
+    address: Option<SocketAddr>,
+    /// Known after the TLS handshake.
+    certificate_names: Arc<OnceLock<Vec<String>>>,
+}
+
+impl ClientInfo {
+    fn new(address: Option<SocketAddr>) -> Self {
+        Self {
+            address,
+            certificate_names: Arc::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// The common name, DNS names and URIs of a client certificate that was verified; empty
+    /// without one.
+    #[must_use]
+    pub fn certificate_names(&self) -> &[String] {
+        self.certificate_names.get().map_or(&[], Vec::as_slice)
+    }
+
+    fn set_certificate(&self, certificate: &[u8]) {
+        // A connection has one handshake.
+        let _ = self.certificate_names.set(certificate_names(certificate));
+    }
+}
+
+fn certificate_names(certificate: &[u8]) -> Vec<String> {
+    let Ok((_, certificate)) = parse_x509_certificate(certificate) else {
+        return Vec::new();
+    };
+    let common = certificate.subject().iter_common_name();
+    let common = common.filter_map(|name| name.as_str().ok());
+    let mut names: Vec<String> = common.map(str::to_owned).collect();
+    if let Ok(Some(alternative)) = certificate.subject_alternative_name() {
+        for name in &alternative.value.general_names {
+            if let GeneralName::DNSName(name) | GeneralName::URI(name) = name {
+                names.push((*name).to_owned());
+            }
+        }
+    }
+    names
 }

@@ -1,9 +1,8 @@
 //! Connection permits, and which connection loses its permit when there are none left.
 //!
-//! A connection is idle while its client has to act: send a request or the rest of one, or read an
-//! answer. The one that has been idle for longest is closed in favour of a new one. So clients that
-//! hold connections without using them cannot keep out a probe, and no request that the server
-//! works on is broken off.
+//! A connection is idle while the server waits for its client to send a request or read a response.
+//! The connection that has been idle longest is closed in favour of a new one. So clients that hold
+//! unused connections cannot lock out a probe, and no request in progress is aborted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +75,7 @@ impl ConnectionPermits {
         }
     }
 
-    /// Whether there was an idle connection to close.
+    /// Returns `false` if no connection is idle.
     pub(super) fn evict_longest_idle(&self) -> bool {
         let longest = self.idle.lock().pop_first();
         if let Some((_, evicted)) = &longest {
@@ -99,8 +98,8 @@ impl ConnectionPermit {
         new
     }
 
-    /// A request of this connection began or ceased to be worked on by the server, or its client
-    /// did something. With no request worked on, a new idle period begins.
+    /// Records that a request became busy or idle, or that the client made progress. If no request
+    /// is busy afterwards, a new idle period begins.
     pub(crate) fn request_changed(&self, was_busy: bool, is_busy: bool) {
         let mut activity = self.activity.lock();
         activity.busy_requests += usize::from(is_busy);
@@ -118,7 +117,7 @@ impl ConnectionPermit {
         }
     }
 
-    /// The number of the present idle period; `None` while the server works.
+    /// The number of the current idle period; `None` while a request is busy.
     pub(crate) fn idle_period(&self) -> Option<u64> {
         self.activity.lock().idle_period
     }

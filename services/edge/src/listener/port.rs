@@ -12,7 +12,7 @@ use crate::access::AllowedClients;
 use crate::config::{BindError, ListenAddress};
 use crate::tls::{Certificates, TlsError, TlsSource};
 
-/// How often the files of certificates are read.
+/// How often certificate files are reloaded.
 const CERTIFICATE_RELOAD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
@@ -30,8 +30,8 @@ pub struct BoundPort {
 }
 
 impl BoundPort {
-    /// `protocols` are those under TLS, the preferred one first: `h2` for gRPC, `http/1.1` for
-    /// HTTP. Whoever serves the port applies `access`.
+    /// `protocols` are offered by ALPN, the preferred one first: `h2` for gRPC, `http/1.1` for
+    /// HTTP. The server of the port must apply `access`.
     pub async fn bind(
         address: &ListenAddress,
         protocols: &[&str],
@@ -62,8 +62,8 @@ impl BoundPort {
         &self.access
     }
 
-    /// The same port twice: for those who are answered before all is there, and for the rest. The
-    /// first one keeps the certificate of now.
+    /// Two handles to the same socket: one for probes during startup, and one for serving
+    /// afterwards. The first never reloads its certificate.
     pub fn split(self) -> io::Result<(Self, Self)> {
         let tcp = self.tcp.into_std()?;
         let first = Self {
@@ -75,14 +75,14 @@ impl BoundPort {
         Ok((first, Self { tcp, ..self }))
     }
 
-    /// Takes connections until `stop`.
+    /// Accepts connections until `stop`.
     #[must_use]
     pub fn listen(self, settings: ListenerSettings, stop: CancellationToken) -> Listener {
         Listener::new(self.tcp, settings, stop).with_certificates(self.certificates)
     }
 }
 
-/// Without TLS, and open to everybody.
+/// Without TLS or access control.
 impl From<TcpListener> for BoundPort {
     fn from(tcp: TcpListener) -> Self {
         Self {

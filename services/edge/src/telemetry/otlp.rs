@@ -16,14 +16,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::TelemetryError;
-use super::quiet::QUIET_TARGETS;
 use super::settings::OtlpSettings;
+use super::{QUIET_TARGETS, TelemetryError};
 
-/// How long the last spans may take at the end of the process.
+/// How long flushing spans may delay the exit.
 pub const MAX_FLUSH_TIME: Duration = Duration::from_secs(5);
 
-/// What sends the spans, and so must not make any.
+/// Libraries that export spans, and so must not create any.
 const SILENT_TARGETS: [&str; 10] = [
     "h2",
     "hyper",
@@ -37,8 +36,8 @@ const SILENT_TARGETS: [&str; 10] = [
     "tower",
 ];
 
-/// The provider, or nothing where no endpoint is configured. The `OTEL_*` variables count where
-/// no setting says otherwise.
+/// The tracer provider; `None` if no endpoint is configured. Settings take precedence over the
+/// `OTEL_*` variables.
 pub(super) fn provider(
     settings: &OtlpSettings,
     role: &str,
@@ -83,7 +82,7 @@ fn variable(name: &str) -> Option<String> {
     value.filter(|value| !value.is_empty())
 }
 
-/// A variable of exporters: the one for traces, or the one for everything.
+/// An exporter variable: the one for traces, or else the general one.
 fn exporter_variable(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let general = || variable(&format!("OTEL_EXPORTER_OTLP_{name}"));
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}")).or_else(general)
@@ -121,7 +120,7 @@ where
         .boxed()
 }
 
-/// Spans and events of level info and above, of our own making only.
+/// Spans and events of level info and above, except those of the listed libraries.
 fn targets() -> Targets {
     let silent = SILENT_TARGETS.iter().chain(&QUIET_TARGETS);
     Targets::new()

@@ -27,11 +27,11 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OtlpSettings {
-    /// The collector, `http://host:4317` or `https://host:4317`. `None`: the one of
-    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without any there are no traces, and they cost nothing.
+    /// The collector, `http://host:4317` or `https://host:4317`. Defaults to
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without either, tracing is off and costs nothing.
     pub endpoint: Option<String>,
-    /// The share of new traces that is recorded, 0 to 1. A caller's own
-    /// decision is followed.
+    /// The share of new traces that is recorded, 0 to 1. A caller's sampling decision takes
+    /// precedence.
     pub sample_ratio: f64,
 }
 

@@ -9,11 +9,11 @@ use tracing::instrument::{Instrument, Instrumented};
 use tracing::{Span, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// The target of request spans. They are not part of the log unless `telemetry.log_level` names it:
-/// where no traces are configured, they cost nothing.
+/// The target of request spans. The log omits them unless `telemetry.log_level` names it, so they
+/// cost nothing without traces.
 pub const SPANS: &str = "kvatlas_spans";
 
-/// The span of a request that this process answers, below the caller's.
+/// The span of an incoming request, as a child of the caller's span.
 pub fn request_span(path: &str, headers: &HeaderMap) -> Span {
     let span = info_span!(target: SPANS, "request", otel.name = path, otel.kind = "server");
     adopt_parent(&span, |name| headers.get(name)?.to_str().ok());
@@ -36,7 +36,7 @@ pub fn adopt_parent<'h>(span: &Span, header: impl Fn(&str) -> Option<&'h str>) {
     }
 }
 
-/// Names the current span to the server that receives `headers`.
+/// Adds the current span's trace context to the headers of an outgoing request.
 pub fn inject_current(headers: &mut HeaderMap) {
     let span = Span::current();
     if span.is_disabled() {
@@ -53,7 +53,7 @@ pub fn inject_current(headers: &mut HeaderMap) {
     }
 }
 
-/// A layer that gives each request a span, named after its path, below the caller's.
+/// A layer that runs each request in its [`request_span`].
 #[derive(Clone, Copy, Debug)]
 pub struct TraceRequests;
 
