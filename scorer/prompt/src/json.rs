@@ -14,9 +14,9 @@ pub enum JsonError {
     Integer { at: usize },
 }
 
-/// Parses a file of a model, keeping the order of keys. Integers may have any
-/// size (`transformers` writes 1e30 in full for tokenizers without a limit):
-/// those beyond 64 bits are rounded, and no prompt shows them.
+/// Parses a model's file, keeping the order of keys. Integers beyond 64 bits are rounded:
+/// `transformers` writes 1e30 in full for tokenizers without a limit, and such values never reach a
+/// prompt.
 pub(crate) fn parse_file(text: &[u8]) -> Result<Value, JsonError> {
     serde_json::from_slice(text).map_err(|error| syntax(&error))
 }
@@ -31,7 +31,7 @@ pub(crate) fn parse(text: &[u8]) -> Result<Value, JsonError> {
     }
 }
 
-/// Whether there is a float as the parser makes of integers beyond 64 bits.
+/// Whether any float is large enough to have been an integer beyond 64 bits.
 fn has_large_float(value: &Value) -> bool {
     match value {
         Value::Number(number) => {
@@ -57,8 +57,8 @@ fn syntax(error: &serde_json::Error) -> JsonError {
     }
 }
 
-/// The position of the first integer in valid JSON that neither `u64` nor `i64`
-/// holds. The parser itself would turn it into a rounded float without a word.
+/// The position of the first integer in valid JSON that fits neither `u64` nor `i64`. The parser
+/// silently rounds such integers to floats.
 fn oversized_integer(text: &[u8]) -> Option<usize> {
     let mut at = 0;
     while let Some(&byte) = text.get(at) {

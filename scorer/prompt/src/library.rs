@@ -159,7 +159,7 @@ impl ModelLibrary {
 
     /// The model or its last load error; never blocks. A load or retry that is due starts on a
     /// background thread.
-    pub fn at_hand(self: &Arc<Self>, name: &str) -> Result<Arc<Model>, LibraryError> {
+    pub fn try_get(self: &Arc<Self>, name: &str) -> Result<Arc<Model>, LibraryError> {
         let slot = self.slots.lock().touch(name);
         let known = slot.and_then(|slot| slot.known());
         if !matches!(known, Some(Ok(_))) {
@@ -171,7 +171,7 @@ impl ModelLibrary {
     }
 
     /// Starts loading the configured models in the background, up to the capacity.
-    pub fn begin_all(self: &Arc<Self>) {
+    pub fn preload(self: &Arc<Self>) {
         for name in self.config.models.keys().take(self.config.capacity) {
             if let Err(error) = self.start_loading(name) {
                 tracing::warn!(
@@ -206,7 +206,7 @@ impl ModelLibrary {
 
     /// Reloads a loaded model for this engine, unless its configuration names an engine version.
     /// Blocks, because the model's files are read again.
-    pub fn learn(&self, name: &str, engine: Engine) -> Result<(), LibraryError> {
+    pub fn set_engine(&self, name: &str, engine: Engine) -> Result<(), LibraryError> {
         let (_, mut options) = self.location(name)?;
         let slot = self.slots.lock().touch(name);
         let known = slot.as_ref().and_then(|slot| slot.known());
@@ -286,7 +286,7 @@ impl ModelLibrary {
         };
         tracing::info!(model = name, directory = %directory.display(), "loading tokenizer and chat template");
         let model = load(name, &directory, options)?;
-        if let Some(reason) = model.without_chats() {
+        if let Some(reason) = model.chat_error() {
             tracing::warn!(model = name, %reason, "chats of the model have no tokens here");
         }
         Ok(LoadedModel {

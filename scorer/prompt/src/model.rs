@@ -9,7 +9,7 @@ mod tokenizer_config;
 pub(crate) use files::{CONFIG_FILE, FILES, TOKENIZER_FILE};
 pub use files::{LoadError, ModelFiles};
 pub use prompt_text::PromptText;
-use prompt_text::Segments;
+use prompt_text::SegmentCache;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,7 +26,7 @@ use crate::prompt::{PromptError, TokenizedPrompt};
 use crate::read::{ChatRequest, CompletionPrompt, CompletionRequest, TokenizeOptions, Truncate};
 use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
 use templates::Templates;
-use tokenizer::{Keep, ModelTokenizer};
+use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
 
 /// How the engines serve the model, where that differs from what its files say.
@@ -36,8 +36,8 @@ pub struct ServingSettings {
     /// The source of a template to use instead of the model's
     /// (`--chat-template`).
     pub chat_template: Option<String>,
-    /// How templates want content (`--chat-template-content-format`); detected
-    /// if absent.
+    /// The form in which templates take content (`--chat-template-content-format`); detected if
+    /// absent.
     pub content_format: Option<ContentFormat>,
     /// Template variables for requests that do not set them
     /// (`--default-chat-template-kwargs`).
@@ -60,10 +60,10 @@ pub struct ServingSettings {
 pub struct Model {
     name: String,
     tokenizer: ModelTokenizer,
-    segments: Segments,
+    segments: SegmentCache,
     templates: Templates,
     special_tokens: Vec<(String, Value)>,
-    /// What kind of model it is, if the engine renders such models without a template.
+    /// The model's kind, if the engine renders its chats in code instead of a template.
     own_renderer: Option<String>,
     /// OpenAI's format for gpt-oss, if the engine writes the model's chats in it.
     harmony: Option<Template>,
@@ -88,7 +88,7 @@ impl Model {
     ) -> Result<Self, LoadError> {
         let mut config = files.tokenizer_config()?;
         if options.engine.has_transformers_5() {
-            // What `tokenizer.json` says of these tokens counts alone.
+            // Only `tokenizer.json` decides whether these tokens are added.
             (config.add_bos_token, config.add_eos_token) = (None, None);
         }
         let special_tokens = SpecialTokens::of(&config, &files)?;
@@ -99,14 +99,14 @@ impl Model {
         let is_gpt_oss = own_renderer
             .as_ref()
             .is_some_and(|kind| kind.starts_with("GptOss"))
-            && tokenizer.knows("<|channel|>");
+            && tokenizer.is_added_token("<|channel|>");
         Ok(Self {
             name: name.to_owned(),
             harmony: is_gpt_oss
                 .then(|| templates::harmony(&options))
                 .transpose()?,
             tokenizer,
-            segments: Segments::new(),
+            segments: SegmentCache::new(),
             templates,
             special_tokens: special_tokens.into_variables(),
             least_effort: OnceLock::new(),
@@ -135,8 +135,7 @@ impl Model {
         })
     }
 
-    /// A chat request as a prompt none of whose ids are known yet; see
-    /// [`begin`](Self::begin).
+    /// Renders a chat request without tokenising it; see [`begin`](Self::begin).
     pub fn begin_chat(
         &self,
         request: ChatRequest,
@@ -167,13 +166,13 @@ impl Model {
         self.prompt_text(request).map(|rendered| rendered.text)
     }
 
-    /// SGLang has no such fields as vLLM for templates and the tokenizer in requests.
+    /// SGLang's requests lack vLLM's fields for templates and the tokenizer.
     fn is_sglang(&self) -> bool {
         matches!(self.options.engine, Engine::Sglang(_))
     }
 
-    /// What engines make of a request that switches thinking off. vLLM tries whether the
-    /// effort `none` makes a difference, and asks for a low one if not.
+    /// The reasoning effort that the engine uses for a request that disables thinking. Newer vLLM
+    /// tests whether `none` renders differently from the other efforts, and uses `low` if not.
     fn effort_without_thinking(&self) -> Option<&'static str> {
         let engine = self.options.engine;
         if self.is_sglang() || !engine.since(0, 33, 0) {
@@ -213,7 +212,7 @@ impl Model {
         if let Some(source) = template.filter(|_| !self.is_sglang()) {
             let template = self.compile(&source.map_err(PromptError::Body)?)?;
             return template
-                .render_hostile(parts, &self.special_tokens, &self.options)
+                .render_untrusted(parts, &self.special_tokens, &self.options)
                 .map_err(PromptError::Render);
         }
         self.template(parts.tools.is_some())?
@@ -221,8 +220,8 @@ impl Model {
             .map_err(PromptError::Render)
     }
 
-    /// Why no chat of the model can be rendered, if that is so.
-    pub fn without_chats(&self) -> Option<PromptError> {
+    /// The error that prevents rendering any chat of this model, if there is one.
+    pub fn chat_error(&self) -> Option<PromptError> {
         self.template(false)
             .err()
             .filter(|_| self.harmony.is_none())
@@ -254,8 +253,8 @@ impl Model {
         asked
     }
 
-    /// A completion's text as the engine reads it. Only vLLM's renderer for DeepSeek V4
-    /// tells the model what is to follow the answer.
+    /// A completion's text as the engine tokenises it. Only vLLM's renderer for DeepSeek V4 uses
+    /// the suffix.
     pub fn completion_text(&self, text: String, suffix: Option<&str>) -> String {
         let own = self.own_renderer.as_deref().unwrap_or_default();
         match suffix {
@@ -321,14 +320,14 @@ impl Model {
         mut tokens: Vec<u32>,
         options: TokenizeOptions,
     ) -> Result<Vec<u32>, PromptError> {
-        if let Some(keep) = self.keep(options)? {
-            keep.truncate(&mut tokens);
+        if let Some(truncation) = self.truncation(options)? {
+            truncation.truncate(&mut tokens);
         }
         Ok(tokens)
     }
 
     /// Which tokens of a prompt the request keeps; `None`: all.
-    fn keep(&self, options: TokenizeOptions) -> Result<Option<Keep>, PromptError> {
+    fn truncation(&self, options: TokenizeOptions) -> Result<Option<Truncation>, PromptError> {
         let limit = match options.truncate {
             None => return Ok(None),
             Some(Truncate::To(limit)) => limit,
@@ -348,7 +347,7 @@ impl Model {
                 }
             }
         };
-        Ok(Some(Keep {
+        Ok(Some(Truncation {
             limit,
             first: options.truncate_right,
         }))

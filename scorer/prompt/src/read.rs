@@ -1,7 +1,7 @@
 //! OpenAI's and Anthropic's request bodies, as far as they decide the prompt.
 //!
-//! Everything else in a body (sampling, streaming, tracing) is left unread, as
-//! it changes no token of the prompt.
+//! The other fields (sampling, streaming, tracing) do not change the prompt's tokens, and are not
+//! read.
 
 mod body;
 mod chat;
@@ -40,9 +40,9 @@ pub struct TokenizeOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Truncate {
     To(usize),
-    /// What the model's context leaves (`-1`).
+    /// To the length that the model's context allows (`-1`).
     ToContext {
-        /// How many tokens the answer may have, if that is said.
+        /// The most tokens of the answer, if the request limits them.
         output_tokens: Option<usize>,
     },
 }
@@ -54,8 +54,8 @@ pub(crate) struct Common {
     pub(crate) tokenize: TokenizeOptions,
 }
 
-/// Why a request body is refused. The text names the place in the body, what was
-/// found there and what is allowed; values that may be secret are not shown.
+/// Why a request body is refused. The text names the path in the body, what was found there and
+/// what is allowed. Values that may be secret are not shown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
     #[error(

@@ -1,5 +1,4 @@
-//! Chat templates: Jinja as `transformers` sets it up, for the engine renders
-//! through it.
+//! Chat templates: Jinja configured as in `transformers`, which engines render with.
 
 mod bounds;
 mod content_format;
@@ -34,7 +33,7 @@ pub(crate) struct Rendered {
     pub(crate) text: String,
     /// Whether the text ends before the first part that is not text.
     pub(crate) until_media: bool,
-    /// Where the text is cut for the tokenizer: no token reaches over these places.
+    /// Byte offsets that no token may span.
     pub(crate) cuts: Vec<usize>,
 }
 
@@ -45,7 +44,7 @@ pub struct Template {
     format: ContentFormat,
     /// Continuing a message needs a template that mentions its field.
     mentions_content: bool,
-    /// Whether the template has a text for messages of developers.
+    /// Whether the template mentions the role `developer`.
     knows_developer: bool,
     takes_late_system: OnceLock<bool>,
     limits: RenderLimits,
@@ -175,8 +174,8 @@ impl Template {
         }
     }
 
-    /// Whether the template takes system messages after others, found out as vLLM does: by
-    /// trying, with next to none of the variables that templates have otherwise.
+    /// Whether the template accepts system messages after other messages. Like vLLM, this renders a
+    /// test conversation with almost no other variables.
     fn takes_late_system(&self) -> bool {
         *self.takes_late_system.get_or_init(|| {
             let turn = |role| Value::from_pairs([("role", role), ("content", "t")]);
@@ -189,9 +188,9 @@ impl Template {
         })
     }
 
-    /// Renders as [`render`](Self::render) does, with the stack for what a
-    /// hostile template can build from [`RenderLimits::REQUEST_FUEL`].
-    pub(crate) fn render_hostile(
+    /// Like [`render`](Self::render), on a stack large enough for any value that an untrusted
+    /// template can build with [`RenderLimits::REQUEST_FUEL`].
+    pub(crate) fn render_untrusted(
         &self,
         parts: ChatParts,
         special_tokens: &[(String, Value)],
@@ -215,7 +214,7 @@ impl Template {
             .map_err(|error| self.failure(&error))?;
         let mut output = BoundedOutput::new(self.limits.output_bytes, expected);
         let result = template.render_captured_to(context, &mut output);
-        if output.overflowed() {
+        if output.overflowed {
             return Err(RenderError::TooLong {
                 limit: self.limits.output_bytes,
             });
@@ -225,7 +224,7 @@ impl Template {
     }
 }
 
-/// The bytes that two texts begin with in common, whole characters only.
+/// The length in bytes of the common prefix of two texts, in whole characters.
 fn common_length(one: &str, other: &str) -> usize {
     let mut pairs = one.char_indices().zip(other.chars());
     pairs
@@ -250,7 +249,7 @@ fn cut_at_tag(mut rendered: String, last_text: &str) -> Result<String, RenderErr
     Ok(rendered)
 }
 
-/// Where a template writes: memory, up to a limit.
+/// A template's output buffer, with a size limit.
 struct BoundedOutput {
     bytes: Vec<u8>,
     limit: usize,
@@ -258,17 +257,13 @@ struct BoundedOutput {
 }
 
 impl BoundedOutput {
-    /// `expected` bytes have room from the beginning: to grow a long text copies it.
+    /// Reserves `expected` bytes, because growing a long text copies it.
     fn new(limit: usize, expected: usize) -> Self {
         Self {
             bytes: Vec::with_capacity(expected.min(limit)),
             limit,
             overflowed: false,
         }
-    }
-
-    fn overflowed(&self) -> bool {
-        self.overflowed
     }
 
     fn into_text(self) -> Result<String, RenderError> {

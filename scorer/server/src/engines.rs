@@ -251,7 +251,7 @@ impl Engines {
             for engine in served.engines.into_iter().take(ATTEMPTS) {
                 if let Some(peer) = engines.peers.identify(engine).await {
                     let library = Arc::clone(scoring.library());
-                    let learn = move || library.learn(&model, peer.engine);
+                    let learn = move || library.set_engine(&model, peer.engine);
                     return tokio::task::spawn_blocking(learn).await.ok()?.ok();
                 }
             }

@@ -203,14 +203,14 @@ const HEALTH_SERVICES: [&str; 5] = [
 async fn report_health(reporter: HealthReporter, scorer: Arc<Scorer>, stop: CancellationToken) {
     set_health(&reporter, ServingStatus::NotServing).await;
     let ready = scorer.scoring().replicas().ready();
-    let leaving = stop.run_until_cancelled(scorer.leaving());
-    tokio::pin!(leaving);
+    let draining = stop.run_until_cancelled(scorer.draining());
+    tokio::pin!(draining);
     tokio::select! {
-        _ = &mut leaving => return,
+        _ = &mut draining => return,
         () = ready => {}
     }
     set_health(&reporter, ServingStatus::Serving).await;
-    leaving.await;
+    draining.await;
     set_health(&reporter, ServingStatus::NotServing).await;
 }
 

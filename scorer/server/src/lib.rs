@@ -1,6 +1,6 @@
 //! The scorer as a service.
 //!
-//! The way of a question, by file:
+//! The path of a query, by file:
 //!
 //! | step | file |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | look up | `scoring/lookup`, with `scorer-index` |
 //! | answer | `scoring/answer` |
 //!
-//! `replica` keeps the index current from a store. `routes` records where requests went. No
-//! answer waits for a network, but for `engines`, where they are asked about prompts.
+//! `replica` keeps the index current from a store. `routes` records where requests went. An answer
+//! waits for the network only if `engines` is set to ask an engine for token ids.
 
 mod decisions;
 mod engines;

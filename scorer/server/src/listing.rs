@@ -153,7 +153,7 @@ fn info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
         .status
         .clone()
         .unwrap_or_else(|| unreported(&known.name));
-    if content.is_short() {
+    if content.has_overflowed() {
         status.cursor.trust = status.cursor.trust.min(Trust::Suspect);
     }
     let held = known.holder.map(|holder| content.index().held_by(holder));
@@ -209,7 +209,7 @@ pub(crate) fn stats(scoring: &Scoring) -> StatsInfo {
         blocks: index.blocks as u64,
         bytes: index.bytes as u64,
         resets: replica.resets(),
-        trouble: replica.trouble(),
+        trouble: replica.last_error(),
     });
     StatsInfo {
         revision: freshness.revision,
@@ -217,7 +217,7 @@ pub(crate) fn stats(scoring: &Scoring) -> StatsInfo {
         state: freshness.state,
         stores: stores.collect(),
         left_out: sizes.iter().map(|(_, index)| index.overflowed).sum(),
-        trouble: replicas.first().trouble(),
+        trouble: replicas.first().last_error(),
         publishers: sizes.iter().map(|(publishers, _)| publishers).sum(),
         memberships: sizes.iter().map(|(_, index)| index.memberships).sum(),
         blocks: sizes.iter().map(|(_, index)| index.blocks as u64).sum(),
@@ -245,7 +245,7 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
         let configured = configured.is_some_and(|(model, _)| model.source.is_some());
         let engines = scoring.engines();
         let problem = known.as_ref().and_then(|known| match known {
-            Ok(loaded) => Some(with_causes(&loaded.model.without_chats()?)),
+            Ok(loaded) => Some(with_causes(&loaded.model.chat_error()?)),
             Err(error) => Some(with_causes(error)),
         });
         let is_left_to_engines = problem.is_some() && engines.asks_about_prompts();

@@ -35,7 +35,7 @@ const PROMPT_TOKENS: [f64; 8] = [
 
 const RATIO: [f64; 11] = [0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0];
 
-/// Which way a query came; the label `rpc`.
+/// The interface through which a query came; the label `rpc`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Rpc {
     Score,
@@ -59,13 +59,13 @@ impl Rpc {
     }
 }
 
-/// Names and values of so many labels.
+/// Label names and values.
 type Labels<const COUNT: usize> = [(&'static str, &'static str); COUNT];
 
 /// Counters by their labels.
 pub(crate) type Counters<const LABELS: usize> = Family<Labels<LABELS>, Counter>;
 
-/// Counts and times queries. Clones share their numbers.
+/// Counts and times queries. Clones share the metrics.
 #[derive(Debug, Clone)]
 pub struct ScorerMetrics {
     requests: Counters<2>,
@@ -92,7 +92,7 @@ impl Default for ScorerMetrics {
 }
 
 impl ScorerMetrics {
-    /// Adds these and the replicas' own to a registry, under `kvatlas_scorer_`.
+    /// Registers these metrics and those of the replicas, under `kvatlas_scorer_`.
     pub fn register(&self, registry: &mut Registry, replicas: impl Into<Replicas>) {
         registry.register(
             "kvatlas_scorer_requests",
@@ -161,7 +161,7 @@ impl ScorerMetrics {
     }
 }
 
-/// Counts what is recorded, and what becomes of it. Clones share their numbers.
+/// Counts recorded routes and their results. Clones share the metrics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RouteMetrics {
     calls: Counters<2>,
@@ -199,7 +199,7 @@ impl RouteMetrics {
         self.calls.get_or_create(&labels).inc();
     }
 
-    /// A command is queued, for as long as what is given back lives.
+    /// Counts a command as queued until the guard is dropped.
     pub(crate) fn queued(&self) -> GaugeGuard {
         GaugeGuard::new(&self.queued)
     }

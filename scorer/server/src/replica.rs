@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!  watch ──▶ follow ──apply──▶ Content { index, directory, revision } ◀── lookups
-//!               └─ snapshot ──▶ another Content, aside, then swapped in whole
+//!               └─ snapshot ──▶ a new Content, swapped in when complete
 //! ```
 //!
-//! An answer takes one [`Content`], reads its revision, and only then looks up.
-//! The writer moves the revision only after it has applied everything up to it.
-//! So an answer may know more than the revision it reports, and never less.
+//! An answer takes one [`Content`], reads its revision, and only then looks up. The follower
+//! advances the revision only after it has applied everything up to it. So an answer may be newer
+//! than the revision that it reports, but never older.
 
 mod content;
 mod directory;
@@ -38,12 +38,12 @@ use freshness::Freshness;
 use memory::MemoryShare;
 pub(crate) use replicas::StoreFreshness;
 
-/// A replica of one store's index. Shared by everything that answers.
+/// A replica of one store's index, shared by all queries.
 #[derive(Debug)]
 pub struct Replica {
     name: String,
-    /// The cluster that the store's endpoints are listed under, in the place of that in
-    /// their names: where clusters have a store each, engines need not know their cluster.
+    /// Replaces the cluster in the names of the store's endpoints. With one store per cluster,
+    /// engines then need not know their cluster.
     label: Option<String>,
     content: RwLock<Arc<Content>>,
     freshness: Freshness,
@@ -53,8 +53,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// An empty replica of the only store, which answers nothing until it is
-    /// followed. For several stores: [`Replicas::new`].
+    /// An empty replica of the only store. It answers nothing until it is followed. For several
+    /// stores, see [`Replicas::new`].
     pub fn new(limits: IndexLimits, settings: FollowSettings) -> Arc<Self> {
         let memory = MemoryShare::alone(limits);
         Self::numbered(1, None, memory, settings)
@@ -80,27 +80,24 @@ impl Replica {
         })
     }
 
-    /// What the store is called in answers, metrics and logs: its label, or its
-    /// place among the configured stores (`store-2`).
+    /// The store's name in answers, metrics and logs: its label, or its position in the
+    /// configuration (`store-2`).
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The cluster that the store's endpoints are listed under, if it is not that
-    /// of their own names.
     pub(crate) fn label(&self) -> Option<&str> {
         self.label.as_deref()
     }
 
-    /// Follows the store until `stop`. Reconnects with backoff, and resumes where
-    /// it stands.
+    /// Follows the store until `stop`. Reconnects with backoff, and resumes at the current
+    /// revision.
     pub async fn follow(self: Arc<Self>, watch: Arc<dyn IndexWatch>, stop: CancellationToken) {
         let _following = GaugeGuard::new(&self.followers);
         follow::follow(&self, watch.as_ref(), &stop).await;
     }
 
-    /// Whether [`follow`](Self::follow) is running: a replica that nobody follows
-    /// never gets any newer.
+    /// Whether [`follow`](Self::follow) is running. Without it the replica is never updated.
     pub fn is_followed(&self) -> bool {
         self.followers.get() > 0
     }
@@ -115,13 +112,12 @@ impl Replica {
         Arc::clone(&self.content.read())
     }
 
-    /// Milliseconds since the last moment that nothing is known to be missing of:
-    /// the time since the store was heard, and what that was on the way.
+    /// Milliseconds since the replica was last known to be up to date: the time since the store's
+    /// last message, plus that message's delay.
     pub fn age_ms(&self) -> u64 {
         self.freshness.age_ms()
     }
 
-    /// Where the replica stands towards its store.
     pub fn state(&self) -> ReplicaState {
         if !self.freshness.complete() {
             ReplicaState::Starting
@@ -134,15 +130,15 @@ impl Replica {
         }
     }
 
-    /// Returns once answers count every change up to `revision`; with revision
-    /// 0, once there are answers at all.
+    /// Waits until answers include every change up to `revision`. Revision 0 waits for the first
+    /// snapshot.
     pub async fn reached(&self, revision: Revision) {
         self.freshness.wait_for(revision).await;
     }
 
-    /// Why the store was lost, while it is.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.freshness.trouble()
+    /// Why the last watch ended; `None` while the replica is connected.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.freshness.last_error()
     }
 
     pub fn resets(&self) -> u64 {
@@ -158,24 +154,23 @@ impl Replica {
         self.freshness.refusals.load(Ordering::Relaxed)
     }
 
-    /// Whether the store keeps offering an older history than was answered from:
-    /// it was emptied, or restored from a backup. Somebody has to look.
+    /// Whether the store keeps offering revisions older than the replica's. It was then emptied or
+    /// restored from a backup, and an operator has to act.
     pub fn store_went_back(&self) -> bool {
         let refusals = &self.freshness.refusals_in_a_row;
-        refusals.load(Ordering::Relaxed) >= follow::CONSISTENTLY
+        refusals.load(Ordering::Relaxed) >= follow::WENT_BACK_THRESHOLD
     }
 
-    /// The revision to go on from; `None` before the first snapshot.
+    /// `None` before the first snapshot.
     fn resume_from(&self) -> Option<Revision> {
         self.freshness.complete().then(|| self.content().revision())
     }
 
-    fn aside(&self) -> Content {
+    fn empty_content(&self) -> Content {
         Content::new(self.memory.limits(), self.label.clone())
     }
 
-    /// Puts a complete snapshot in the place of all that was, which it gives back:
-    /// to let go of it takes time.
+    /// Swaps in a complete snapshot. Returns the old content, because dropping it is slow.
     fn install(&self, content: Content) -> Result<Arc<Content>, RevisionWentBack> {
         let content = Arc::new(content);
         let mut current = self.content.write();

@@ -1,8 +1,8 @@
-//! Threads of their own for gRPC and HTTP.
+//! A separate runtime for the scorer's gRPC and HTTP servers.
 //!
-//! Where one process also ingests and applies (`kvatlas standalone`), questions would wait
-//! behind a flood of events in a shared runtime. `loadtest-bench score --parts load` measures
-//! the p99 of `Score` while events are applied.
+//! In a process that also ingests and applies events (`kvatlas standalone`), queries in a shared
+//! runtime would wait behind a flood of events. `loadtest-bench score --parts load` measures the
+//! p99 of `Score` while events are applied.
 
 use std::future::Future;
 use std::io;
@@ -14,15 +14,14 @@ use tokio_util::task::AbortOnDropHandle;
 pub struct ScoringRuntime(Option<Runtime>);
 
 impl ScoringRuntime {
-    /// As many threads as there are cores.
+    /// Starts one thread per core.
     pub fn new() -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
         builder.thread_name("answering").enable_all();
         builder.build().map(|runtime| Self(Some(runtime)))
     }
 
-    /// Runs the work there, until it ends or nobody waits for it any more.
-    /// A panic of the work is passed on.
+    /// Runs `work` on this runtime, and propagates its panic. Dropping the future aborts `work`.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -34,7 +33,7 @@ impl ScoringRuntime {
             Ok(done) => done,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Only the runtime's end cancels it, and that is this value's.
+                // Only a shutdown cancels the task, and `self` is not dropped while borrowed.
                 Err(_) => std::future::pending().await,
             },
         }
@@ -43,7 +42,7 @@ impl ScoringRuntime {
 
 impl Drop for ScoringRuntime {
     fn drop(&mut self) {
-        // A runtime must not wait for its threads inside another one.
+        // A blocking shutdown panics inside another runtime.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }

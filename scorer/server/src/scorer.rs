@@ -19,20 +19,19 @@ use crate::tokenize::PromptsError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScorerLimits {
-    /// Queries in flight; one more is refused, so that a flood is answered at
-    /// once by "busy" and never by silence.
+    /// Queries in flight. Further queries are refused as busy, so that overload causes fast
+    /// errors instead of timeouts.
     pub in_flight: usize,
-    /// Prompts being tokenised at a time; more wait their turn. About the number
-    /// of cores.
+    /// Prompts that are tokenised concurrently; further ones wait. About the number of cores.
     pub tokenizing: usize,
     /// Open streams, of scores and of changes.
     pub streams: usize,
-    /// Queries of one stream that are worked on at a time.
+    /// Concurrent queries per stream.
     pub per_stream: usize,
-    /// The longest that a query without a deadline of its own may take.
+    /// The longest that a query may take. A caller's deadline can only shorten it.
     pub deadline: Duration,
-    /// How long an estimated route counts after its last use; speculative ones name
-    /// their own lifetime.
+    /// How long an estimated route counts after its last use. Speculative routes carry their own
+    /// lifetime.
     pub estimated_lifetime: Duration,
 }
 
@@ -50,17 +49,17 @@ impl Default for ScorerLimits {
     }
 }
 
-/// Longest list of tokens or keys that is worth no thread of its own: about a
-/// millisecond of hashing.
+/// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
+/// hashing.
 const INLINE_LENGTH: usize = 16 * 1024;
 
-/// The same for texts in bytes, whose tokens have to be found first: a prompt of some
-/// 32,000 tokens. To wake another thread and to be woken by it takes up to 0.1 ms.
+/// The longest text that is tokenised on the caller's thread: about 32,000 tokens. A round trip to
+/// another thread takes up to 0.1 ms.
 const INLINE_BYTES: usize = 160 * 1024;
 
-/// Callers that give at least this much time wait for a model that is being loaded;
-/// others are told so at once, and it costs them none of their time.
-const PATIENT: Duration = Duration::from_secs(2);
+/// Queries with at least this timeout wait for a model that is loading. Others fail at once, so
+/// that the caller keeps its time for a fallback.
+const MODEL_WAIT_MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOADING_TICK: Duration = Duration::from_millis(20);
 
@@ -71,7 +70,7 @@ pub struct Scorer {
     in_flight: Semaphore,
     tokenizing: Arc<Semaphore>,
     streams: Arc<Semaphore>,
-    leaving: CancellationToken,
+    draining: CancellationToken,
     decisions: Decisions,
     metrics: ScorerMetrics,
 }
@@ -83,7 +82,7 @@ impl Scorer {
             in_flight: Semaphore::new(limits.in_flight),
             tokenizing: Arc::new(Semaphore::new(limits.tokenizing)),
             streams: Arc::new(Semaphore::new(limits.streams)),
-            leaving: CancellationToken::new(),
+            draining: CancellationToken::new(),
             decisions: Decisions::default(),
             limits,
             metrics,
@@ -106,15 +105,15 @@ impl Scorer {
         &self.metrics
     }
 
-    /// Has gRPC health say from now on that others should be asked. Queries are
-    /// answered all the same: callers learn of it with a delay.
-    pub fn turn_away(&self) {
-        self.leaving.cancel();
+    /// Makes gRPC health report `NOT_SERVING`. Queries are still answered, because callers notice
+    /// the change late.
+    pub fn start_draining(&self) {
+        self.draining.cancel();
     }
 
-    /// Returns once [`turn_away`](Self::turn_away) was called.
-    pub(crate) async fn leaving(&self) {
-        self.leaving.cancelled().await;
+    /// Returns once [`start_draining`](Self::start_draining) was called.
+    pub(crate) async fn draining(&self) {
+        self.draining.cancelled().await;
     }
 
     /// Answers one query, within `timeout` or the scorer's own deadline.
@@ -125,12 +124,12 @@ impl Scorer {
         timeout: Option<Duration>,
     ) -> Result<Outcome, Failure> {
         let start = Instant::now();
-        let own = self.limits.deadline;
-        let late = match timeout {
-            Some(timeout) if timeout <= own => ScoreError::DeadlineExceeded,
-            _ => ScoreError::OwnDeadline(own),
+        let max_timeout = self.limits.deadline;
+        let timeout_error = match timeout {
+            Some(timeout) if timeout <= max_timeout => ScoreError::DeadlineExceeded,
+            _ => ScoreError::OwnDeadline(max_timeout),
         };
-        let timeout = timeout.unwrap_or(own).min(own);
+        let timeout = timeout.unwrap_or(max_timeout).min(max_timeout);
         let result = match query {
             Err(error) => Err(error),
             Ok(query) => {
@@ -143,7 +142,7 @@ impl Scorer {
                 .await
                 {
                     Ok(result) => result,
-                    Err(_) => Err(late),
+                    Err(_) => Err(timeout_error),
                 }
             }
         };
@@ -158,7 +157,7 @@ impl Scorer {
         result
     }
 
-    /// A place for one more stream, kept for as long as the permit lives.
+    /// A permit for one more stream, to be held while the stream is open.
     pub(crate) fn open_stream(&self) -> Result<OwnedSemaphorePermit, ScoreError> {
         let busy = |_| ScoreError::Busy {
             what: "streams",
@@ -183,26 +182,26 @@ impl Scorer {
             return self.scoring.score(&query, input);
         }
         let began = Instant::now();
-        let kept = match &input {
+        let saved_input = match &input {
             Input::Text(_) if self.scoring.is_loaded(&query.model) => None,
             input => Some(input.clone()),
         };
         let engines = self.scoring.engines();
-        let drawn = query.estimation.is_none() && engines.draws(&input);
-        let asked_ids = query.include_token_ids;
-        query.include_token_ids |= drawn;
+        let sampled = query.estimation.is_none() && engines.draws(&input);
+        let wants_token_ids = query.include_token_ids;
+        query.include_token_ids |= sampled;
         let query = Arc::new(query);
         let mut result = self.compute(&query, input).await;
-        let Some(input) = kept else {
+        let Some(input) = saved_input else {
             return result;
         };
-        if timeout >= PATIENT && self.loaded_meanwhile(&result).await {
+        if timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result).await {
             result = self.compute(&query, input.clone()).await;
         }
         if let Ok(outcome) = &mut result {
             Engines::learn(&self.scoring, &outcome.answer.model);
-            if drawn {
-                let ids = match asked_ids {
+            if sampled {
+                let ids = match wants_token_ids {
                     true => outcome.answer.token_ids.clone(),
                     false => std::mem::take(&mut outcome.answer.token_ids),
                 };
@@ -212,35 +211,36 @@ impl Scorer {
         if !engines.may_know(&result) {
             return result;
         }
-        // Pickers ask another scorer when half of their time is over.
-        let patience = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        match Engines::answer(&self.scoring, &query, input, patience).await {
+        // Pickers send a hedged request to another scorer after half of their timeout.
+        let engine_timeout = (timeout * 2 / 5).saturating_sub(began.elapsed());
+        match Engines::answer(&self.scoring, &query, input, engine_timeout).await {
             Some((mut query, tokens)) => {
-                query.include_token_ids = asked_ids;
+                query.include_token_ids = wants_token_ids;
                 self.compute(&Arc::new(query), tokens).await.or(result)
             }
             None => result,
         }
     }
 
-    /// Waits for the model that the answer lacks; `false` if it is not being loaded.
-    async fn loaded_meanwhile(&self, result: &Result<Outcome, ScoreError>) -> bool {
+    /// Waits for the model if `result` failed for lack of its tokenizer. Returns `false` if the
+    /// model was not loading.
+    async fn wait_for_model(&self, result: &Result<Outcome, ScoreError>) -> bool {
         let Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error })) = result else {
             return false;
         };
         let library = self.scoring.library();
-        let begun = matches!(error, LibraryError::Loading) || library.is_loading(model);
+        let was_loading = matches!(error, LibraryError::Loading) || library.is_loading(model);
         while library.is_loading(model) {
             tokio::time::sleep(LOADING_TICK).await;
         }
-        begun
+        was_loading
     }
 
     async fn compute(&self, query: &Arc<ScoreQuery>, input: Input) -> Result<Outcome, ScoreError> {
         if input
             .text_bytes()
             .is_some_and(|bytes| bytes <= INLINE_BYTES)
-            && let Ok(_turn) = self.tokenizing.try_acquire()
+            && let Ok(_permit) = self.tokenizing.try_acquire()
         {
             let score = || self.scoring.score(query, input);
             return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
@@ -248,14 +248,14 @@ impl Scorer {
                 Err(ScoreError::WorkerLost)
             });
         }
-        let turn = Arc::clone(&self.tokenizing).acquire_owned().await;
-        let turn = turn.map_err(|_| ScoreError::WorkerLost)?;
+        let permit = Arc::clone(&self.tokenizing).acquire_owned().await;
+        let permit = permit.map_err(|_| ScoreError::WorkerLost)?;
         let (scoring, query) = (Arc::clone(&self.scoring), Arc::clone(query));
         let span = tracing::Span::current();
         let work = move || {
-            // Kept until the work is done: a caller that leaves early must not
-            // make room for another while its work goes on.
-            let _turn = turn;
+            // The permit is held until the work ends, even if the caller has left. Otherwise
+            // cancelled queries would exceed the limit.
+            let _permit = permit;
             span.in_scope(|| scoring.score(&query, input))
         };
         let lost = |error: tokio::task::JoinError| {
@@ -269,7 +269,7 @@ impl Scorer {
     }
 }
 
-/// Whether the query is answered faster than a thread is found for it.
+/// Whether scoring the input takes less time than handing it to another thread.
 fn is_short(input: &Input) -> bool {
     match input {
         Input::Tokens(ids) => ids.len() <= INLINE_LENGTH,

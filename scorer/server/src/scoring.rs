@@ -4,7 +4,7 @@
 //!  query ─ read ─ resolve ─ tokenize ─┬─ key space 1: keys ─ lookup ─┐
 //!                                     └─ key space 2: keys ─ lookup ─┴─ answer
 //! ```
-//! Each lookup is one per store that is followed.
+//! Each lookup runs in the index of every followed store.
 
 mod answer;
 mod error;
@@ -42,11 +42,11 @@ use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
 use keys::RouteKeyLists;
 use lookup::IndexQuery;
 
-/// Tokens that are looked up first of a text of which none is known yet, where not all
-/// are asked for: most new prompts differ from the beginning on.
+/// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
+/// prompts differ from all others early.
 const FIRST_TOKENS: usize = 256;
 
-/// The same of a text whose beginning is remembered: a conversation's last turn.
+/// Tokens in the first step if a prefix of the text is cached: a conversation's last turn.
 const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Scoring {
         }
     }
 
-    /// Remembers engine hashes of prompts in at most so many bytes; 0: none.
+    /// Caches the engine hashes of prompts in at most `bytes`; 0 disables the cache.
     pub fn with_key_cache(mut self, bytes: usize) -> Self {
         self.key_cache = Arc::new(KeyCache::new(bytes));
         self
@@ -95,8 +95,7 @@ impl Scoring {
         &self.prompts
     }
 
-    /// Adds the numbers of the caches to a registry, under
-    /// `kvatlas_scorer_token_cache_` and `kvatlas_scorer_key_cache_`.
+    /// Registers the metrics of the key cache and of comparisons with engines.
     pub fn register(&self, registry: &mut Registry) {
         self.engines.register(registry);
         registry.register_collector(Box::new(CacheCollector(Arc::clone(&self.key_cache))));
@@ -114,7 +113,7 @@ impl Scoring {
         self.prompts.library()
     }
 
-    /// Whether text of the model, by whatever name, is tokenised at once.
+    /// Whether the tokenizer of this model, alias or adapter is loaded.
     pub(crate) fn is_loaded(&self, name: &str) -> bool {
         let found = self.catalog.find(name);
         let model = found.map_or(name, |(model, _)| &model.name);
@@ -125,7 +124,7 @@ impl Scoring {
         &self.weights
     }
 
-    /// Answers a query, whose prompt is `input`. Only computes, but for long.
+    /// Scores `input`, which replaces the query's own input. Does no I/O, but may compute for long.
     pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<Outcome, ScoreError> {
         if !self.replicas.any_complete() {
             return Err(ScoreError::NotReady);
@@ -155,7 +154,7 @@ impl Scoring {
         if let Prepared::Tokens(prompt) = &mut prepared
             && (!query.held_prefix_only || query.include_token_ids)
         {
-            prompt.read(usize::MAX)?;
+            prompt.tokenize(usize::MAX)?;
         }
         Ok((target, prepared))
     }
@@ -170,21 +169,22 @@ impl Scoring {
         let candidates = CandidateSet::new(&query.candidates);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
-        // Of whom only routes are known, not the model either: keys tell.
-        let is_asked =
+        // The model of a publisher that is known only from routes is unknown. Its keys match only
+        // if the model is the same.
+        let is_relevant =
             |known: &KnownPublisher| known.is_routed_only() || serves(known, &target.model);
-        let queries = IndexQuery::of_all(&view, &candidates, |known| match is_asked(known) {
+        let queries = IndexQuery::of_all(&view, &candidates, |known| match is_relevant(known) {
             true => [known.holder, known.speculative],
             false => [None, None],
         });
         let mut spaces = target.spaces(&view.directories());
         target.warn(&spaces, &mut warnings);
         if spaces.is_empty() && matches!(prepared, Prepared::Tokens(_)) {
-            // Routes may have been recorded, and may be, before any event.
+            // Routes can be recorded before the first event.
             spaces.extend(target.configured_space());
         }
         let plans = keys::plans(target, &spaces, &prepared)?;
-        self.read_held(target, &queries, &plans, &mut prepared)?;
+        self.tokenize_held_prefix(target, &queries, &plans, &mut prepared)?;
         let mut lists = RouteKeyLists::default();
         let route_keys = query.include_route_keys.then_some(&mut lists);
         let source = self.key_source(target, &prepared);
@@ -194,7 +194,7 @@ impl Scoring {
             prompt_tokens: prepared.prompt_tokens(),
             keys: prepared.keys(),
         };
-        // Endpoints that have stored nothing yet will most likely cut prompts as all others do.
+        // Endpoints that have stored nothing yet most likely use the block format of all others.
         let only_format = BlockFormat::of_all(plans.iter().map(|plan| &*plan.space));
         let mut listing = Listing::new(&candidates, query, warnings);
         for (content, found) in view.contents().iter().zip(found) {
@@ -238,9 +238,9 @@ impl Scoring {
         }
     }
 
-    /// Reads a text on until nobody holds the last block that was read: what follows
-    /// counts for nobody.
-    fn read_held(
+    /// Tokenises in growing steps until no endpoint holds the last block. Later tokens cannot add
+    /// to any match.
+    fn tokenize_held_prefix(
         &self,
         target: &Target<'_>,
         queries: &[IndexQuery<'_>],
@@ -249,8 +249,8 @@ impl Scoring {
     ) -> Result<(), ScoreError> {
         let mut step = NEXT_TOKENS;
         if let Prepared::Tokens(prompt) = prepared {
-            // What is remembered of texts.
-            prompt.read(0)?;
+            // Takes the cached prefix.
+            prompt.tokenize(0)?;
             if prompt.text.ids().is_empty() {
                 step = FIRST_TOKENS;
             }
@@ -260,7 +260,7 @@ impl Scoring {
         while let Prepared::Tokens(prompt) = prepared
             && !prompt.text.is_complete()
         {
-            prompt.read(prompt.text.ids().len() + step)?;
+            prompt.tokenize(prompt.text.ids().len() + step)?;
             step *= 2;
             let source = self.key_source(target, prepared);
             if !prepared.is_complete() && !lookup::holds_last(queries, plans, &source) {

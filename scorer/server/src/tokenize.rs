@@ -10,17 +10,17 @@ use scorer_prompt::{
     with_causes,
 };
 
-/// The models' tokenizers and templates, and bounds on what they are given.
+/// The models' tokenizers and templates, and the limits on their input.
 #[derive(Debug)]
 pub struct Prompts {
     library: Arc<ModelLibrary>,
     limits: RequestLimits,
 }
 
-/// An input as far as it can be read without knowing its model.
+/// An input, parsed as far as possible without its model.
 pub(crate) enum Parsed {
     Text(String),
-    /// A chat of any interface, with the input's name.
+    /// A chat of any interface, with the input's field name for errors.
     Chat(&'static str, Box<ChatBody>),
     Completion(Box<CompletionRequest>),
     Tokens(Vec<TokenId>),
@@ -35,22 +35,22 @@ pub(crate) enum Prepared {
     Keys(KeyList),
 }
 
-/// A prompt's token ids, from the first on and as far as they were asked for, with what else its
-/// keys depend on.
+/// The token ids of a prompt's prefix, and the other inputs of its block keys.
 #[derive(Debug)]
 pub(crate) struct TokenPrompt {
     pub(crate) text: Box<PromptText>,
-    /// What reads the text on, and the input's name for errors; `None` of ready-made ids.
-    reader: Option<(Arc<Model>, &'static str)>,
+    /// The model that tokenises the rest, and the input's field name for errors. `None` if the
+    /// caller sent token ids.
+    tokenizer: Option<(Arc<Model>, &'static str)>,
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) items: Vec<MediaItem>,
     extent: PromptExtent,
 }
 
 impl TokenPrompt {
-    /// Has at least so many token ids known, or all.
-    pub(crate) fn read(&mut self, tokens: usize) -> Result<(), PromptsError> {
-        if let Some((model, field)) = &self.reader {
+    /// Tokenises until at least `tokens` ids are known or the prompt ends.
+    pub(crate) fn tokenize(&mut self, tokens: usize) -> Result<(), PromptsError> {
+        if let Some((model, field)) = &self.tokenizer {
             let failed = |error| PromptsError::Prompt { field, error };
             model.read(&mut self.text, tokens).map_err(failed)?;
         }
@@ -124,8 +124,7 @@ impl Parsed {
 }
 
 impl Prompts {
-    /// Prompts of the library's models. Bodies are bounded by `limits`, and by
-    /// what the API allows.
+    /// Bodies are bounded by `limits` and by the API's own limits.
     pub fn new(library: Arc<ModelLibrary>, limits: RequestLimits) -> Self {
         let limits = RequestLimits {
             body_bytes: limits.body_bytes.min(limits::PROMPT_BYTES),
@@ -139,7 +138,6 @@ impl Prompts {
         &self.library
     }
 
-    /// Reads the input's structure.
     pub(crate) fn parse(&self, input: Input) -> Result<Parsed, PromptsError> {
         let field = input.kind();
         let refused = |error| PromptsError::Body { field, error };
@@ -159,8 +157,8 @@ impl Prompts {
         Ok(Parsed::Chat(field, Box::new(body)))
     }
 
-    /// The input as plain bytes, as far as `max_bytes` of it, and how much of the prompt
-    /// they are. Needs nothing of the model.
+    /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
+    /// Needs no model files.
     pub(crate) fn plain(
         &self,
         input: Input,
@@ -181,8 +179,8 @@ impl Prompts {
         Ok((plain, PromptExtent::Whole))
     }
 
-    /// The prompt with its tokens as the engine would compute them; of a text none are known
-    /// yet. `salt` is the query's own, or else the input's.
+    /// Sets the prompt up for tokenising as the engine would. A text has no token ids until
+    /// [`TokenPrompt::tokenize`] is called. `salt` is the query's, or else the body's.
     pub(crate) fn prepare(
         &self,
         model: &str,
@@ -192,7 +190,7 @@ impl Prompts {
     ) -> Result<Prepared, PromptsError> {
         let failed = |field| move |error| PromptsError::Prompt { field, error };
         let mut extent = PromptExtent::Whole;
-        let (text, reader) = match parsed {
+        let (text, tokenizer) = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
             Parsed::Tokens(ids) => (PromptText::of_ids(ids), None),
             Parsed::Text(text) => {
@@ -243,7 +241,7 @@ impl Prompts {
         };
         Ok(Prepared::Tokens(TokenPrompt {
             text: Box::new(text),
-            reader,
+            tokenizer,
             salt,
             items,
             extent,
@@ -252,7 +250,7 @@ impl Prompts {
 
     fn model(&self, model: &str) -> Result<Arc<Model>, PromptsError> {
         self.library
-            .at_hand(model)
+            .try_get(model)
             .map_err(|error| PromptsError::NoTokenizer {
                 model: model.to_owned(),
                 error,
@@ -260,7 +258,7 @@ impl Prompts {
     }
 }
 
-/// All prompts of a body go to one engine; the first one tells where.
+/// All prompts of a body go to one engine, which is chosen by the first prompt.
 fn extent_of(request: &CompletionRequest) -> PromptExtent {
     if request.prompts().len() > 1 {
         PromptExtent::FirstPrompt
@@ -300,11 +298,11 @@ pub enum PromptsError {
 }
 
 impl PromptsError {
-    /// Whether an engine of the model can tell the token ids all the same.
+    /// Whether an engine of the model may be able to tokenise the prompt despite this error.
     pub(crate) fn engines_may_know(&self) -> bool {
         match self {
             Self::NoTokenizer { error, .. } => !matches!(error, LibraryError::Loading),
-            // What is wrong with the request itself is wrong for an engine too.
+            // An engine would refuse an invalid request too.
             Self::Prompt { error, .. } => !matches!(
                 error,
                 PromptError::Body(_)
@@ -321,8 +319,8 @@ impl From<&PromptsError> for Failure {
         use FailureKind as Kind;
         let text = with_causes(error);
         match error {
-            // Also where trying again may help: "unavailable" would take the scorer out
-            // of service for all models.
+            // Not `Unavailable`, even if a retry may help: callers would stop using this scorer for
+            // all models.
             PromptsError::NoTokenizer { .. } => {
                 Self::of_field(Kind::FailedPrecondition, "model", text)
             }

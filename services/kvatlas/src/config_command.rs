@@ -94,7 +94,7 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
             Err(error) => unusable.push(format!("\n  model {name}: {}", with_causes(&error))),
             Ok(loaded) => notes.extend(
                 loaded
-                    .without_chats()
+                    .chat_error()
                     .map(|reason| format!("model {name}: chats have no tokens here: {reason}")),
             ),
         }

@@ -24,13 +24,13 @@ use std::process::ExitCode;
 use crate::cli::{Cli, Command, StoreArgs};
 use crate::config::Role;
 
-/// The system's allocator keeps what threads freed for each other: under churn
-/// the process grew although nothing in it did.
+/// The system allocator retains memory that one thread frees for another. Under churn, the process
+/// then grows although its data does not.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    end_with_the_reader();
+    exit_on_broken_pipe();
     let cli = Cli::read();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -69,8 +69,8 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// A reader of our output that has seen enough, such as `head`, is no fault.
-fn end_with_the_reader() {
+/// Exits successfully if a reader such as `head` closes standard output.
+fn exit_on_broken_pipe() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let text = panic.payload().downcast_ref::<String>();

@@ -13,9 +13,9 @@ pub(crate) mod backend;
 pub(crate) mod epp;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
+pub(crate) mod monitored_writer;
 mod port;
 mod process;
-pub(crate) mod reach;
 pub(crate) mod scorer;
 pub(crate) mod store;
 mod store_nodes;
@@ -26,8 +26,8 @@ pub(crate) use store_nodes::examine_store;
 
 use std::net::SocketAddr;
 
-/// An address with the loopback interface in the place of "all interfaces".
-pub(crate) fn dialled(address: SocketAddr) -> String {
+/// The address to connect to from this machine: loopback instead of "all interfaces".
+pub(crate) fn local_address(address: SocketAddr) -> String {
     if address.ip().is_unspecified() {
         format!("127.0.0.1:{}", address.port())
     } else {

@@ -5,7 +5,7 @@
 //!                                                        ▲
 //!                         Envoy ⇄ picker, if asked for ──┘
 //! ```
-//! The roles meet at the same seams as they would across processes.
+//! The roles use the same interfaces as they would across processes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,40 +26,40 @@ use crate::roles::ingestor::IngestorRole;
 use crate::roles::scorer::ScorerRole;
 use crate::{dashboard, roles, wiring};
 
-/// How long the start waits for a pool that must be asked for elsewhere.
+/// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a gateway's first requests may wait for the engines' replays.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where it is reached on this machine.
+/// The addresses of the process, as seen from this machine.
 pub(crate) struct Addresses {
     /// Where engines connect, as `tcp://ip:port`; empty if nothing is bound.
     pub(crate) events: String,
     pub(crate) grpc_url: String,
     pub(crate) http_url: String,
-    /// Of the picker, if there is one: ext_proc, and gRPC health.
+    /// The picker's ext_proc and gRPC health addresses, if there is a picker.
     epp: Option<(String, String)>,
     /// Where clients reach the gateway, if there is one.
     listen: Option<String>,
 }
 
-/// What requests come through, if endpoints are configured.
+/// How requests reach the picker, if endpoints are configured.
 #[derive(Clone, Copy)]
 pub(crate) enum FrontEnd {
     /// Envoy, which asks where each request goes.
     ExtProc,
-    /// Clients themselves.
+    /// Clients connect directly.
     Gateway,
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let at = start_all(config, process, FrontEnd::ExtProc).await?;
-    let (ext_proc, health) = at.epp.unzip();
+    let addresses = start_all(config, process, FrontEnd::ExtProc).await?;
+    let (ext_proc, health) = addresses.epp.unzip();
     tracing::info!(
-        events = at.events,
-        grpc = at.grpc_url,
-        http = at.http_url,
+        events = addresses.events,
+        grpc = addresses.grpc_url,
+        http = addresses.http_url,
         ext_proc,
         health,
         "standalone is up"
@@ -69,18 +69,18 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
 /// Everything, with a gateway as its front end.
 pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
-    let at = start_all(config, process, FrontEnd::Gateway).await?;
+    let addresses = start_all(config, process, FrontEnd::Gateway).await?;
     tracing::info!(
-        listen = at.listen,
-        events = at.events,
-        grpc = at.grpc_url,
-        http = at.http_url,
+        listen = addresses.listen,
+        events = addresses.events,
+        grpc = addresses.grpc_url,
+        http = addresses.http_url,
         "gateway is up"
     );
     Ok(())
 }
 
-/// Starts everything; on return every port is bound and questions are answered.
+/// Starts everything. On return, every port is bound and queries are answered.
 pub(crate) async fn start_all(
     config: &Config,
     process: &mut Process,
@@ -112,7 +112,7 @@ pub(crate) async fn start_all(
     };
     let scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
     let replica = Arc::clone(scorer.replicas().first());
-    let known = store.is_own().then(|| Arc::clone(&replica));
+    let known = store.is_embedded().then(|| Arc::clone(&replica));
     let store_routes = store.routes();
     let (metrics, gate) = (&process.metrics, ingestor_gate);
     let ingestor = IngestorRole::start(ingest, store, known, metrics, gate).await?;
@@ -133,7 +133,7 @@ pub(crate) async fn start_all(
     let (mut epp, mut gateway) = (None, None);
     if let Some(pool) = pool {
         let settings = scorers_settings(config);
-        // Without scorers of its own the picker asks the one of this process.
+        // Without configured scorers, the picker uses the scorer of this process.
         let scorers = match settings.addresses.is_empty() {
             true => Scorers::in_process(scorer.in_process(), &settings),
             false => Scorers::start(settings),
@@ -174,25 +174,25 @@ pub(crate) async fn start_all(
         let replayed = engines.iter().filter(|engine| engine.replay.is_some());
         process
             .draining
-            .run_until_cancelled(replays(monitor, replayed.count()))
+            .run_until_cancelled(wait_for_replays(monitor, replayed.count()))
             .await;
     }
     match (epp, gateway) {
-        // Everything goes on until the last answer has ended.
+        // The other roles keep running until the last response has ended.
         (Some(epp), _) => epp.spawn(process),
         (_, Some(gateway)) => gateway.spawn(process),
-        _ => process.spawn_between(std::future::ready(())),
+        _ => process.stop_after_drain(std::future::ready(())),
     }
-    // Nobody should be told of an address that answers "not ready yet".
+    // Callers log the addresses, which should not answer "not ready" by then.
     let loaded = replica.reached(Revision(0));
     process.draining.run_until_cancelled(loaded).await;
     Ok(addresses)
 }
 
-/// Ends when so many engines have replayed what they hold. An index in memory is empty after a
-/// restart, and conversations would leave their engines. Meanwhile clients wait at the gateway's
-/// port, which is bound.
-async fn replays(monitor: Monitor, engines: usize) {
+/// Waits until `engines` publishers have finished their replays. An in-memory index is empty after
+/// a restart, so conversations would move to other engines. Meanwhile clients wait in the backlog
+/// of the gateway's port.
+async fn wait_for_replays(monitor: Monitor, engines: usize) {
     let replayed = async {
         loop {
             let known = monitor.publishers().await;
@@ -210,7 +210,7 @@ async fn replays(monitor: Monitor, engines: usize) {
     }
 }
 
-/// The configuration, and the model that the pool's policy names.
+/// The configuration, extended by the model that the pool's policy names.
 async fn with_policy(config: &Config, pool: Option<&Pool>) -> Result<Config> {
     let mut config = config.clone();
     let Some(pool) = pool else {

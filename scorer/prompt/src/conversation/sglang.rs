@@ -119,7 +119,7 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
         Content::Parts(parts) => parts,
     };
     // Reasoning and refusal parts are left out.
-    parts.retain(|part| !matches!(part, Part::Aside(_)));
+    parts.retain(|part| !matches!(part, Part::ThinkingOrRefusal(_)));
     let only_text = parts.iter().all(|part| matches!(part, Part::Text(_)));
     let joins = role == "tool" && only_text && rules.options.engine.since(0, 5, 11);
     if rules.format == ContentFormat::String || joins {
@@ -133,7 +133,7 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
     }
     let parts = parts.into_iter().filter_map(|part| match part {
         Part::Text(text) => Some(text_part(text)),
-        Part::Aside(_) => None,
+        Part::ThinkingOrRefusal(_) => None,
         Part::ToolReference(name) => Some(tool_reference_part(name)),
         Part::Media(kind) => Some(rules.media.part(kind)),
     });
@@ -151,8 +151,8 @@ fn call(call: ToolCall) -> Json {
 
 /// A tool with the fields that SGLang knows: from 0.5.23 on in the client's order.
 fn definition(tool: Tool, engine: Engine) -> Json {
-    let Tool { function, beside } = tool;
-    let deferred = beside.get("defer_loading").cloned().unwrap_or_default();
+    let Tool { function, extra } = tool;
+    let deferred = extra.get("defer_loading").cloned().unwrap_or_default();
     let field = |name: &str| function.get(name).cloned().unwrap_or_default();
     let mut known = Map::new();
     if engine.since(0, 5, 23) {

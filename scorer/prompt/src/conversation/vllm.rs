@@ -132,7 +132,7 @@ fn strip_billing_line(part: Part) -> Option<Part> {
 }
 
 fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
-    let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::Aside(_));
+    let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::ThinkingOrRefusal(_));
     match rules.format {
         ContentFormat::String => TurnContent::Text(joined(parts, rules.media)),
         // Most templates cannot handle a list in a tool message.
@@ -146,7 +146,7 @@ fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
         }
         ContentFormat::Parts => {
             let parts = parts.into_iter().map(|part| match part {
-                Part::Text(text) | Part::Aside(text) => text_part(text),
+                Part::Text(text) | Part::ThinkingOrRefusal(text) => text_part(text),
                 Part::ToolReference(name) => tool_reference_part(name),
                 Part::Media(kind) => rules.media.part(kind),
             });
@@ -172,7 +172,7 @@ fn joined(parts: Vec<Part>, media: Media) -> String {
 
 fn text(part: Part) -> Option<String> {
     match part {
-        Part::Text(text) | Part::Aside(text) | Part::ToolReference(text) => Some(text),
+        Part::Text(text) | Part::ThinkingOrRefusal(text) | Part::ToolReference(text) => Some(text),
         Part::Media(_) => None,
     }
 }
@@ -260,7 +260,7 @@ fn flat_definition(mut tool: Tool) -> Json {
 fn definition(tool: Tool, engine: Engine) -> Json {
     let Tool {
         mut function,
-        mut beside,
+        mut extra,
     } = tool;
     let mut known = Map::new();
     for name in ["name", "description", "parameters"] {
@@ -277,7 +277,7 @@ fn definition(tool: Tool, engine: Engine) -> Json {
     }
     let mut outer = Map::new();
     if engine.since(0, 21, 0) {
-        optional(&mut beside, "defer_loading", &mut outer);
+        optional(&mut extra, "defer_loading", &mut outer);
         optional(&mut function, "defer_loading", &mut known);
         if let Some(deferred) = outer.get("defer_loading") {
             known
@@ -289,7 +289,7 @@ fn definition(tool: Tool, engine: Engine) -> Json {
         for (name, value) in function {
             known.entry(name).or_insert(value);
         }
-        outer.extend(beside);
+        outer.extend(extra);
     }
     let mut fields = Map::new();
     fields.insert("type".to_owned(), json!("function"));

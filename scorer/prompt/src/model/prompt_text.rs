@@ -1,4 +1,4 @@
-//! A prompt's text on its way to token ids, from the beginning on and as far as asked.
+//! Incremental tokenising: a prompt's text becomes token ids only as far as they are needed.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -10,41 +10,41 @@ use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::Model;
-use super::tokenizer::Keep;
+use super::tokenizer::Truncation;
 use crate::prompt::PromptError;
 use crate::read::TokenizeOptions;
 
-/// Bytes that a segment has at least, and that are read at a time, unless the text ends.
+/// The least bytes of a segment and of one tokenising step, unless the text ends earlier.
 const SEGMENT_BYTES: usize = 1024;
 
 /// Common texts have three to five bytes a token.
 const BYTES_PER_TOKEN: usize = 5;
 
-/// A prompt's text, and the token ids of its beginning.
+/// A prompt's text, and the token ids of a prefix of it.
 pub struct PromptText {
     text: String,
     /// Bytes of the text whose ids are known.
     read: usize,
     ids: Vec<u32>,
     segment: Segment,
-    /// Places where the text is cut in any case, from the last to the first.
+    /// Byte offsets that no token may span, in descending order.
     cuts: Vec<usize>,
-    /// How many ids stand before the text's own.
+    /// The number of special tokens before the text's ids.
     before: usize,
-    /// What follows the text's own ids.
+    /// The special tokens after the text's ids.
     after: Vec<u32>,
-    keep: Option<Keep>,
-    /// Whether a picture, a sound or a video follows the text.
+    truncation: Option<Truncation>,
+    /// Whether a media item follows the text.
     until_media: bool,
     complete: bool,
 }
 
-/// The part of the text that is being read; see [`Segments`].
+/// The segment that is being tokenised; see [`SegmentCache`].
 #[derive(Debug, Clone, Copy, Default)]
 struct Segment {
     key: u128,
     end: usize,
-    /// Where its ids begin.
+    /// The index of its first token id.
     first: usize,
 }
 
@@ -68,7 +68,7 @@ impl PromptText {
             cuts: Vec::new(),
             before: 0,
             after: Vec::new(),
-            keep: None,
+            truncation: None,
             until_media: false,
             complete: true,
         }
@@ -87,7 +87,7 @@ impl PromptText {
         self.until_media
     }
 
-    /// The same, of a prompt that goes on after the text with something else.
+    /// Marks the text as followed by a media item.
     pub(super) fn before_media(mut self) -> Self {
         self.until_media = true;
         self.after.clear();
@@ -100,7 +100,7 @@ impl PromptText {
         self
     }
 
-    /// Whether the segment that is being read is followed by a medium.
+    /// Whether a media item follows the current segment.
     fn is_before_media(&self) -> bool {
         self.until_media && self.segment.end == self.text.len()
     }
@@ -124,9 +124,9 @@ impl PromptText {
     }
 
     fn finish(&mut self) {
-        if let Some(keep) = self.keep {
+        if let Some(truncation) = self.truncation {
             let mut own = self.ids.split_off(self.before);
-            keep.truncate(&mut own);
+            truncation.truncate(&mut own);
             self.ids.append(&mut own);
         }
         self.ids.append(&mut self.after);
@@ -135,8 +135,8 @@ impl PromptText {
 }
 
 impl Model {
-    /// A text as a prompt; none of its ids are known yet. Only prompts of the same
-    /// salt share what is remembered of texts.
+    /// Makes a prompt of a text without tokenising it. Only prompts with the same salt share cached
+    /// segments.
     pub fn begin(
         &self,
         text: String,
@@ -149,9 +149,9 @@ impl Model {
             Default::default()
         };
         let added = before.len() + after.len();
-        let keep = self.keep(options)?.map(|keep| Keep {
-            limit: keep.limit.saturating_sub(added),
-            ..keep
+        let truncation = self.truncation(options)?.map(|truncation| Truncation {
+            limit: truncation.limit.saturating_sub(added),
+            ..truncation
         });
         Ok(PromptText {
             text,
@@ -165,20 +165,20 @@ impl Model {
             before: before.len(),
             ids: before,
             after,
-            keep,
+            truncation,
             until_media: false,
             complete: false,
         })
     }
 
-    /// Reads on until `tokens` ids are known, or all. Those of remembered segments are
-    /// taken in any case: they cost next to nothing.
+    /// Tokenises until `tokens` ids are known or the text ends. Cached segments that follow are
+    /// always added, because they cost almost nothing.
     pub fn read(&self, prompt: &mut PromptText, tokens: usize) -> Result<(), PromptError> {
         if prompt.complete {
             return Ok(());
         }
-        // Which ids are kept is known at the end only.
-        let tokens = prompt.keep.map_or(tokens, |_| usize::MAX);
+        // Truncation needs all ids.
+        let tokens = prompt.truncation.map_or(tokens, |_| usize::MAX);
         while prompt.read < prompt.text.len() {
             if prompt.read == prompt.segment.end && self.next_segment(prompt) {
                 continue;
@@ -207,7 +207,7 @@ impl Model {
         Ok(())
     }
 
-    /// Goes on to the next segment, and behind it if it is remembered: then true.
+    /// Moves to the next segment. If that is cached, adds its ids and returns `true`.
     fn next_segment(&self, prompt: &mut PromptText) -> bool {
         let start = prompt.read;
         while prompt.cuts.pop_if(|cut| *cut <= start).is_some() {}
@@ -232,45 +232,44 @@ impl Model {
     }
 }
 
-/// Bytes that one model's segments take at most.
-const CAPACITY: u64 = 64 << 20;
+/// The memory limit of one model's cache, in bytes.
+const CACHE_BYTES: u64 = 64 << 20;
 
-/// Segments that there is room for from the beginning.
-const EXPECTED: usize = 4096;
+/// The estimated number of segments, for sizing the cache.
+const CACHE_ENTRIES: usize = 4096;
 
-/// Token ids of texts that were read before.
+/// A cache of the token ids of text segments.
 ///
-/// A conversation's next turn begins with the text of the turn before. A text is
-/// therefore cut into segments, each of which ends before an added token, where its
-/// ids depend on nothing around it. A segment's ids are found by a hash of all text up
-/// to its end, and of the request's cache salt: how long an answer takes tells nothing
-/// about texts of another salt.
+/// A conversation's next turn begins with the text of the previous turn. A text is therefore cut
+/// into segments before added tokens, where the ids do not depend on the surrounding text. A
+/// segment's key is a hash of the request's cache salt and of all text up to the segment's end.
+/// Response times thus reveal nothing about texts with another salt.
 #[derive(Debug)]
-pub(super) struct Segments {
-    ids: Cache<u128, Arc<[u32]>, Bytes>,
-    /// Keeps others from making texts whose hashes are equal.
+pub(super) struct SegmentCache {
+    ids: Cache<u128, Arc<[u32]>, ByteWeighter>,
+    /// Random, so that clients cannot construct hash collisions.
     seed: u64,
 }
 
 #[derive(Debug, Clone)]
-struct Bytes;
+struct ByteWeighter;
 
-impl Weighter<u128, Arc<[u32]>> for Bytes {
+impl Weighter<u128, Arc<[u32]>> for ByteWeighter {
     fn weight(&self, _: &u128, ids: &Arc<[u32]>) -> u64 {
-        // With the allocation's own fields and the table's entry.
+        // Includes the `Arc`'s counters and the table entry.
         size_of_val(&**ids) as u64 + 96
     }
 }
 
-impl Segments {
+impl SegmentCache {
     pub(super) fn new() -> Self {
         Self {
-            ids: Cache::with_weighter(EXPECTED, CAPACITY, Bytes),
+            ids: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
             seed: RandomState::new().hash_one(()),
         }
     }
 
-    /// The key of what comes before a text.
+    /// The key that precedes a text's first segment.
     fn start(&self, salt: Option<&CacheSalt>) -> u128 {
         salt.map_or(0, |salt| self.hash(salt.expose().as_bytes()))
     }

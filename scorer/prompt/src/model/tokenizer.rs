@@ -1,4 +1,4 @@
-//! Text to token ids, as `transformers` sets the tokenizer up.
+//! Text to token ids, with the tokenizer configured as in `transformers`.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -14,10 +14,10 @@ use tokenizers::pipeline::{
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 
-/// Classes that put the `bos_token` first unless told otherwise.
+/// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];
 
-/// Text as the request wants it: nothing around it, nothing cut, nothing padded.
+/// No special tokens, truncation or padding: the request decides about these.
 const PLAIN: EncodeOptions = EncodeOptions {
     add_special_tokens: false,
     encode_special_tokens: false,
@@ -27,10 +27,10 @@ const PLAIN: EncodeOptions = EncodeOptions {
 
 pub(super) struct ModelTokenizer {
     inner: PipelineTokenizer,
-    /// Ids that stand for bytes which the vocabulary does not have.
+    /// The ids that [`add_bytes`] gave to bytes missing from the vocabulary.
     unknown: Range<u32>,
     cuts: Cuts,
-    /// What stands before and after a text with `add_special_tokens`.
+    /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
 }
 
@@ -42,13 +42,13 @@ impl fmt::Debug for ModelTokenizer {
 
 /// Which of a prompt's ids to keep.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Keep {
+pub(super) struct Truncation {
     pub(super) limit: usize,
-    /// The first ones, not the last.
+    /// Keep the first ids instead of the last.
     pub(super) first: bool,
 }
 
-impl Keep {
+impl Truncation {
     pub(super) fn truncate(self, ids: &mut Vec<u32>) {
         if self.first {
             ids.truncate(self.limit);
@@ -82,19 +82,16 @@ impl ModelTokenizer {
         Ok(tokenizer)
     }
 
-    /// What stands before and after a text with `add_special_tokens`.
     pub(super) fn around(&self) -> &[Vec<u32>; 2] {
         &self.around
     }
 
-    /// Whether a text is the name of an added token.
-    pub(super) fn knows(&self, token: &str) -> bool {
+    pub(super) fn is_added_token(&self, token: &str) -> bool {
         self.added_token(token, 0, false) == Some((0, token.len()))
     }
 
-    /// Where the text from `from` on can be cut, with each part giving the ids that it
-    /// has in the whole: before the first added token behind `least` bytes, or at the
-    /// text's end.
+    /// The next offset at which the text can be cut without changing its ids: the first added token
+    /// at least `least` bytes after `from`, or the end of the text.
     pub(super) fn next_cut(&self, text: &str, from: usize, least: usize) -> usize {
         if self.cuts == Cuts::None {
             return text.len();
@@ -123,10 +120,11 @@ impl ModelTokenizer {
         Ok(ids)
     }
 
-    /// Adds the ids of a text's beginning, of `bytes` or a little less, and returns its
-    /// length. The beginning is longer where it would be two pre-tokens, and the whole text
-    /// where the tokenizer allows no such cut.
-    /// Before a medium only those ids are added that it cannot change.
+    /// Appends the ids of a prefix of `text`, and returns the prefix's length.
+    ///
+    /// The prefix has `bytes` or slightly fewer. It is longer if that would be only two pre-tokens,
+    /// and is the whole text if the tokenizer allows no such cut. With `before_media`, only ids
+    /// that the following media item cannot change are appended.
     pub(super) fn encode_start(
         &self,
         text: &str,
@@ -147,7 +145,7 @@ impl ModelTokenizer {
             bytes *= 2;
         }
         if before_media {
-            // What stands for a medium is a special token, punctuation or a word.
+            // A media placeholder begins with a special token, punctuation or a word.
             let [one, other] = ["<", "a"].map(|next| self.encode(&format!("{text}{next}")));
             let both = one?.into_iter().zip(other?);
             ids.extend(both.take_while(|(a, b)| a == b).map(|(id, _)| id));
@@ -157,11 +155,11 @@ impl ModelTokenizer {
         Ok(text.len())
     }
 
-    /// The last two pre-tokens of a text's first bytes. `None` if there is no other.
-    /// The text after them may join both: `we` and `'l`, or a line feed and an indentation.
+    /// The byte range of the last two pre-tokens within the first `bytes`; `None` if none precedes
+    /// them. Later text may merge both: `we` and `'l`, or a line feed and an indentation.
     fn last_pre_tokens(&self, text: &str, bytes: usize) -> Result<Option<(usize, usize)>, String> {
         let end = boundary(text, bytes);
-        // Added tokens are no text, and one may reach beyond the end.
+        // Added tokens are not pre-tokenised, and one may extend beyond `end`.
         let window = &text[..boundary(text, end + LONGEST_TOKEN)];
         let mut plain = 0;
         for normalized in [false, true] {
@@ -190,15 +188,15 @@ impl ModelTokenizer {
             .map(|last| (last, end)))
     }
 
-    /// What stands around a text, in the place of what the file says, when the
-    /// configuration says whether `bos_token` and `eos_token` are added.
+    /// The ids around a text if the configuration says whether to add `bos_token` and `eos_token`,
+    /// which overrides `tokenizer.json`.
     fn bos_and_eos(&self, config: &TokenizerConfig, special: &SpecialTokens) -> [Vec<u32>; 2] {
         let class = config
             .tokenizer_class
             .as_deref()
             .map(|class| class.trim_end_matches("Fast"));
         let adds_bos = class.is_some_and(|class| CLASSES_WITH_BOS.contains(&class));
-        // A special token's own text is that token.
+        // A special token's text encodes to exactly that token.
         let token = |wanted: bool, name: &str| {
             let token = special.get(name).filter(|_| wanted);
             let ids = token.and_then(|token| self.encode(token).ok());
@@ -217,10 +215,10 @@ impl ModelTokenizer {
     }
 }
 
-/// Bytes of the longest added token; texts of tokenizers with longer ones are not cut.
+/// The length limit of added tokens, in bytes. Tokenizers with longer ones never cut a text.
 const LONGEST_TOKEN: usize = 1024;
 
-/// The last character's beginning at or before a place.
+/// The last character boundary at or before `at`.
 fn boundary(text: &str, at: usize) -> usize {
     let at = at.min(text.len());
     (0..=at)
@@ -235,7 +233,7 @@ enum Cuts {
     None,
     /// Where an added token begins.
     AtTokens,
-    /// There, and anywhere else but within the last two pre-tokens before the cut.
+    /// At added tokens, and anywhere else if the last two pre-tokens are tokenised again.
     Anywhere,
 }
 
@@ -277,8 +275,8 @@ fn has_short_lookahead(pre_tokenizer: &PipelinePreTokenizer) -> bool {
     }
 }
 
-/// The tokenizer of a `tokenizer.json`, with further tokens after its own, and the ids of
-/// [bytes that it lacks](add_bytes).
+/// Loads a `tokenizer.json` and appends the `missing` tokens. Also returns the ids from
+/// [`add_bytes`].
 fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>), String> {
     let mut json: Value = serde_json::from_slice(file).map_err(|error| error.to_string())?;
     if let Some(fields) = json.as_object_mut()
@@ -289,7 +287,7 @@ fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>
         let missing = missing
             .iter()
             .filter(|token| !token.content.is_empty() && known.insert(token.content.clone()));
-        // The library numbers tokens anew, in the order of these ids.
+        // The library renumbers added tokens in the order of these ids.
         added.extend(missing.map(|token| {
             json!({
                 "id": u32::MAX, "content": token.content, "special": token.special,
@@ -306,9 +304,9 @@ fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>
     Ok((tokenizer, unknown))
 }
 
-/// Gives ids to bytes that a byte-level vocabulary does not have: the library refuses it
-/// otherwise, while engines pass over such bytes. They are those of control characters and
-/// of planes that Unicode does not use.
+/// Gives ids to the bytes that a byte-level vocabulary lacks. The library refuses an incomplete
+/// vocabulary, whereas engines skip such bytes. They belong to control characters and to unused
+/// Unicode planes.
 fn add_bytes(json: &mut Value) -> Range<u32> {
     let is_byte_level = json["model"]["byte_level"] == true;
     let vocabulary = json["model"]["vocab"].as_object_mut();
@@ -332,7 +330,7 @@ fn add_bytes(json: &mut Value) -> Range<u32> {
     first as u32..vocabulary.len() as u32
 }
 
-/// The tokens that files beside `tokenizer.json` list, in the order they are added in.
+/// The tokens that files other than `tokenizer.json` list, in the order in which they are added.
 fn missing_tokens(
     files: &ModelFiles,
     config: &TokenizerConfig,
@@ -351,10 +349,8 @@ fn older_added_tokens(
     files: &ModelFiles,
     special: &SpecialTokens,
 ) -> Result<Vec<Token>, LoadError> {
-    let Some(map) = files.added_tokens()? else {
-        return Ok(Vec::new());
-    };
-    let Some(map) = map.as_object() else {
+    let file = files.added_tokens()?;
+    let Some(map) = file.as_ref().and_then(Value::as_object) else {
         return Ok(Vec::new());
     };
     let mut tokens: Vec<_> = map

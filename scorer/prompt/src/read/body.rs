@@ -16,7 +16,7 @@ pub enum ChatInterface {
     Messages,
 }
 
-/// A request body with a chat, read as far as it means the same to every model.
+/// A request body with a chat, parsed as far as possible without its model.
 pub struct ChatBody {
     interface: ChatInterface,
     model: Option<String>,
@@ -60,18 +60,18 @@ impl ChatBody {
 
     pub fn into_chat(self) -> Result<ChatRequest, BodyError> {
         let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
-        let (fields, places) = self.into_fields()?;
-        let mut chat = ChatRequest::from_fields(fields, &places, &limits)?;
+        let (fields, paths) = self.into_fields()?;
+        let mut chat = ChatRequest::from_fields(fields, &paths, &limits)?;
         chat.common.model = model;
         chat.common.salt = salt;
         Ok(chat)
     }
 
-    /// The chat as plain bytes, as far as `max_bytes` of it.
+    /// The first `max_bytes` of the chat as plain bytes.
     pub fn into_plain(self, max_bytes: usize) -> Result<PlainPrompt, BodyError> {
         let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
-        let (fields, places) = self.into_fields()?;
-        PlainPrompt::of_chat(fields, &places, (model, salt), &limits, max_bytes)
+        let (fields, paths) = self.into_fields()?;
+        PlainPrompt::of_chat(fields, &paths, (model, salt), &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that gives the same prompt, without the model's
@@ -82,8 +82,8 @@ impl ChatBody {
         Ok(fields)
     }
 
-    /// The fields of the `/v1/chat/completions` body that gives the same prompt, and where the
-    /// client wrote them.
+    /// The fields of the equivalent `/v1/chat/completions` body, and their paths in the client's
+    /// body.
     fn into_fields(self) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
         let (fields, messages) = match self.interface {
             ChatInterface::Completions => (self.rest, Vec::new()),
@@ -101,10 +101,10 @@ impl ChatBody {
     }
 }
 
-/// Where the parts of a chat stand in the client's body, for errors.
+/// The paths of a chat's parts in the client's body, for errors.
 pub(super) struct BodyPaths {
     pub(super) interface: ChatInterface,
-    /// For each message the index in the client's own list; empty: the same.
+    /// Each message's index in the client's own list; empty if the indexes are the same.
     messages: Vec<usize>,
 }
 
@@ -116,7 +116,7 @@ impl BodyPaths {
         }
     }
 
-    /// Reads a message of the chat, given its place.
+    /// Calls `read` with the path of a message.
     pub(super) fn message<T>(&self, index: usize, read: impl FnOnce(Path<'_>) -> T) -> T {
         let name = match self.interface {
             ChatInterface::Responses => "input",
@@ -129,8 +129,8 @@ impl BodyPaths {
         self.read(list.index(*index), read)
     }
 
-    /// Reads a tool of the chat, given its place. Tools of `/v1/responses` may hold others, so
-    /// that their numbers differ.
+    /// Calls `read` with the path of a tool. Tools of `/v1/responses` may be nested, so their paths
+    /// have no index.
     pub(super) fn tool<T>(&self, index: usize, read: impl FnOnce(Path<'_>) -> T) -> T {
         match self.interface {
             ChatInterface::Responses => self.read(Path::Root.field("tools[]"), read),
@@ -146,10 +146,10 @@ impl BodyPaths {
         }
     }
 
-    fn read<T>(&self, place: Path<'_>, read: impl FnOnce(Path<'_>) -> T) -> T {
+    fn read<T>(&self, path: Path<'_>, read: impl FnOnce(Path<'_>) -> T) -> T {
         match self.interface {
-            ChatInterface::Completions => read(place),
-            _ => read(Path::Converted(&place)),
+            ChatInterface::Completions => read(path),
+            _ => read(Path::Converted(&path)),
         }
     }
 }

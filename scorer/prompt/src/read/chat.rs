@@ -12,7 +12,7 @@ use crate::limits::RequestLimits;
 pub struct ChatRequest {
     pub(crate) common: Common,
     pub(crate) parts: ChatParts,
-    /// The request's own template, or why it is refused by engines that would take one.
+    /// The request's own template, or the error to report if the engine would use it.
     pub(crate) template: Option<Result<String, BodyError>>,
 }
 
@@ -47,14 +47,14 @@ impl ChatRequest {
 
     pub(super) fn from_fields(
         mut fields: ObjectFields<'_>,
-        places: &BodyPaths,
+        paths: &BodyPaths,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
         let common = fields.common(false)?;
         let template = parse_template(&mut fields, limits)?;
-        let messages = parse_messages(&mut fields, places, limits)?;
-        let tools = tools::definitions(&mut fields, places, limits)?;
-        let interface = places.interface;
+        let messages = parse_messages(&mut fields, paths, limits)?;
+        let tools = tools::definitions(&mut fields, paths, limits)?;
+        let interface = paths.interface;
         Ok(Self {
             common,
             parts: ChatParts {
@@ -66,7 +66,7 @@ impl ChatRequest {
                 add_generation_prompt: fields.bool("add_generation_prompt")?.unwrap_or(true),
                 continue_final_message: fields.bool("continue_final_message")?.unwrap_or(false),
                 documents: parse_documents(&mut fields, limits)?,
-                reasoning_effort: parse_reasoning_effort(&mut fields, places)?,
+                reasoning_effort: parse_reasoning_effort(&mut fields, paths)?,
                 variables: parse_variables(&mut fields)?,
             },
             template,
@@ -98,19 +98,20 @@ fn parse_template(
 
 fn parse_messages(
     fields: &mut ObjectFields<'_>,
-    places: &BodyPaths,
+    paths: &BodyPaths,
     limits: &RequestLimits,
 ) -> Result<Vec<Message>, BodyError> {
     let Some(messages) = fields.array("messages", limits.messages)? else {
         return Err(fields.missing("messages", "an array of messages"));
     };
-    let messages = messages.into_iter().enumerate().map(|(index, message)| {
-        places.message(index, |path| Message::parse(message, path, limits))
-    });
+    let messages = messages
+        .into_iter()
+        .enumerate()
+        .map(|(index, message)| paths.message(index, |path| Message::parse(message, path, limits)));
     messages.collect()
 }
 
-/// Names that `chat_template_kwargs` cannot set: the engine gives them itself.
+/// Names that `chat_template_kwargs` cannot set, because the engine sets them.
 const RESERVED: [&str; 5] = [
     "chat_template",
     "tokenize",
@@ -150,10 +151,10 @@ fn parse_documents(
 
 fn parse_reasoning_effort(
     fields: &mut ObjectFields<'_>,
-    places: &BodyPaths,
+    paths: &BodyPaths,
 ) -> Result<Option<String>, BodyError> {
     let known = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
-    let path = Path::Root.field(places.reasoning_effort());
+    let path = Path::Root.field(paths.reasoning_effort());
     match fields.take("reasoning_effort") {
         None => Ok(None),
         Some(Value::String(effort)) if known.contains(&&*effort) => Ok(Some(effort)),

@@ -16,7 +16,6 @@ pub struct CompletionRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CompletionPrompt {
     Text(String),
-    /// Taken as it is.
     Tokens(Vec<u32>),
 }
 

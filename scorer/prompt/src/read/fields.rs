@@ -58,7 +58,7 @@ impl<'a> ObjectFields<'a> {
     /// The field's value; a null counts as absent.
     pub(super) fn take(&mut self, name: &str) -> Option<Value> {
         let mut fields = self.map.iter_mut();
-        // Most objects have two fields: to hash a name takes longer than to compare it.
+        // Most objects have two fields, so a linear search is faster than hashing the name.
         let value = fields.find(|(field, _)| *field == name)?.1.take();
         Some(value).filter(|value| !value.is_null())
     }
@@ -117,7 +117,7 @@ impl<'a> ObjectFields<'a> {
         }
     }
 
-    /// The fields that chat and completion bodies share, with what the latter default to.
+    /// The fields that chat and completion bodies share. Their defaults differ.
     pub(super) fn common(&mut self, is_completion: bool) -> Result<Common, BodyError> {
         Ok(Common {
             model: self.string("model")?,
@@ -184,7 +184,7 @@ impl<'a> ObjectFields<'a> {
     }
 }
 
-/// A whole number as engines take it: also as `24.0` and `"24"`.
+/// An integer in any form that engines accept, including `24.0` and `"24"`.
 fn integer(value: &Value) -> Option<i64> {
     let whole =
         |number: f64| (number.fract() == 0.0 && number.abs() < 9e15).then_some(number as i64);
@@ -231,7 +231,7 @@ pub(super) fn bad_value(path: Path<'_>, found: &str, allowed: &'static str) -> B
     }
 }
 
-/// A number out of range, or something that is no number at all.
+/// The error for a number out of range, or for a value that is not a number.
 pub(super) fn bad_number(path: Path<'_>, found: &Value, allowed: &'static str) -> BodyError {
     match found {
         Value::Number(number) => BodyError::BadValue {
@@ -243,13 +243,13 @@ pub(super) fn bad_number(path: Path<'_>, found: &Value, allowed: &'static str) -
     }
 }
 
-/// A place in a JSON document, as a chain of steps on the stack.
+/// A path in a JSON document, as a linked list on the stack.
 #[derive(Clone, Copy)]
 pub(super) enum Path<'a> {
     Root,
     Field(&'a Path<'a>, &'a str),
     Index(&'a Path<'a>, usize),
-    /// A place of the client's body from which a part of a chat was made.
+    /// The path in the client's body from which a part of the chat was converted.
     Converted(&'a Path<'a>),
 }
 
@@ -275,7 +275,7 @@ impl fmt::Display for Path<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => Ok(()),
-            Self::Converted(place) => place.fmt(f),
+            Self::Converted(path) => path.fmt(f),
             // Only chat completions have these levels.
             Self::Field(parent, "tool_calls" | "function")
             | Self::Index(Path::Field(parent, "tool_calls"), _)

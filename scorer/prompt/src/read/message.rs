@@ -7,7 +7,7 @@ use super::fields::{ObjectFields, Path, bad_value, within, wrong_type};
 use super::tools::{self, ToolCall};
 use crate::limits::RequestLimits;
 
-/// A message with what may reach a template; engines drop all other fields.
+/// The fields of a message that can reach a template. Engines drop all others.
 #[derive(Debug, Clone)]
 pub(crate) struct Message {
     pub(crate) role: String,
@@ -38,16 +38,16 @@ pub(crate) enum Content {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Part {
     Text(String),
-    /// What a model thought in an earlier turn, or said in the place of an answer.
-    Aside(String),
+    /// A model's thinking or refusal in an earlier turn.
+    ThinkingOrRefusal(String),
     /// The name of a tool whose definition was left out.
     ToolReference(String),
-    /// A picture, a sound, a video, a file or ready embeddings, by the name that templates
-    /// know it by. How many tokens it takes is known only to the engine.
+    /// An image, audio, video, file or embeddings, by the name that templates use for it. Only the
+    /// engine knows how many tokens it takes.
     Media(&'static str),
 }
 
-/// A text without the line that Claude Code puts first, which is new in every request.
+/// A text without the billing line that Claude Code puts first, which differs in every request.
 pub(crate) fn without_billing_line(text: &str) -> &str {
     if text.starts_with(BILLING) {
         return text.split_once('\n').map_or("", |(_, rest)| rest);
@@ -58,7 +58,7 @@ pub(crate) fn without_billing_line(text: &str) -> &str {
 pub(super) const BILLING: &str = "x-anthropic-billing-header";
 
 impl Content {
-    /// The text of each part; one that has none counts as empty.
+    /// The text of each part; empty for parts that are not text.
     pub(crate) fn into_texts(self) -> Vec<String> {
         let parts = match self {
             Self::Absent => Vec::new(),
@@ -113,7 +113,7 @@ impl Message {
     }
 }
 
-/// vLLM passes a name on only if it is a string, and refuses no other type.
+/// vLLM passes such a field on only if it is a string, and ignores other types.
 fn text_or_nothing(value: Option<Value>) -> Option<String> {
     match value {
         Some(Value::String(text)) => Some(text),
@@ -144,12 +144,8 @@ fn parse_content(
     }
 }
 
-/// Part types whose text stands in the field named second.
-const TEXT_PARTS: [(&str, &str); 3] = [
-    ("text", "text"),
-    ("input_text", "text"),
-    ("output_text", "text"),
-];
+/// Part types with a field `text`.
+const TEXT_PARTS: [&str; 3] = ["text", "input_text", "output_text"];
 
 /// Part types that become a number of tokens only the engine knows, and what
 /// templates call them.
@@ -179,17 +175,17 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     let mut fields = ObjectFields::of(part, path)?;
     let kind = match fields.string("type")? {
         Some(kind) => kind,
-        // A media part may leave its type out; its own field tells.
+        // A media part may omit its type, which then follows from its field.
         None => match MEDIA_PARTS.iter().find(|(name, _)| fields.has(name)) {
             Some((kind, _)) => (*kind).to_owned(),
             None => return Err(fields.missing("type", "\"text\" or another part type")),
         },
     };
-    if let Some((_, field)) = TEXT_PARTS.iter().find(|(name, _)| *name == kind) {
-        return Ok(fields.string(field)?.map(Part::Text));
+    if TEXT_PARTS.contains(&kind.as_str()) {
+        return Ok(fields.string("text")?.map(Part::Text));
     }
     if kind == "thinking" || kind == "refusal" {
-        return Ok(fields.string(&kind)?.map(Part::Aside));
+        return Ok(fields.string(&kind)?.map(Part::ThinkingOrRefusal));
     }
     if kind == "tool_reference" {
         return Ok(fields.string("name")?.map(Part::ToolReference));

@@ -1,4 +1,4 @@
-//! `/v1/messages` bodies as chat completion bodies, the way vLLM turns them.
+//! Converts `/v1/messages` bodies to chat completion bodies, as vLLM does.
 
 use serde_json::{Map, Value, json};
 
@@ -7,8 +7,8 @@ use super::fields::{ObjectFields, Path, within};
 use super::message::BILLING;
 use crate::limits::RequestLimits;
 
-/// The chat completion body that gives the same prompt, and which turn each of its messages
-/// is from.
+/// The equivalent chat completion body, and for each of its messages the index of the turn that it
+/// came from.
 pub(super) fn to_chat(
     mut body: ObjectFields<'static>,
     limits: &RequestLimits,
@@ -21,14 +21,14 @@ pub(super) fn to_chat(
         return Err(body.missing("messages", "an array of messages"));
     };
     let path = Path::Root.field("messages");
-    let mut places = vec![0; messages.len()];
+    let mut origins = vec![0; messages.len()];
     for (index, turn) in turns.into_iter().enumerate() {
         push_turn(
             &mut messages,
             ObjectFields::of(turn, path.index(index))?,
             limits,
         )?;
-        places.resize(messages.len(), index);
+        origins.resize(messages.len(), index);
     }
     let mut chat = Map::new();
     if let Some(variables) = body.take("chat_template_kwargs") {
@@ -51,7 +51,7 @@ pub(super) fn to_chat(
         chat.insert("tools".to_owned(), Value::Array(tools));
     }
     chat.insert("messages".to_owned(), Value::Array(messages));
-    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, places))
+    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, origins))
 }
 
 /// System texts, without the billing line if it is a block of its own. Engines join them.
@@ -121,7 +121,7 @@ fn push_turn(
             Some("redacted_thinking" | "tool_reference") => {}
             Some("tool_use") => calls.push(call(block)),
             Some("tool_result") if role == "user" => push_result(messages, block),
-            // The engine refuses what it does not know, and so does the chat.
+            // The engine refuses unknown blocks. Here, parsing the chat refuses them.
             _ => parts.push(block),
         }
     }
@@ -168,7 +168,7 @@ fn call(mut block: Value) -> Value {
     })
 }
 
-/// What a tool answered is a message of its own; pictures in it are another.
+/// A tool result becomes a `tool` message, and its images a `user` message.
 fn push_result(messages: &mut Vec<Value>, mut block: Value) {
     let (mut texts, mut content, mut images) = (Vec::new(), Vec::new(), Vec::new());
     match block.get_mut("content").map(Value::take) {

@@ -1,4 +1,4 @@
-//! A prompt as plain bytes, for those who know nothing of its model.
+//! A prompt as plain bytes, for comparing prompts without a tokenizer or template.
 //!
 //! ```text
 //! chat        tool FD tool FD … FF   message FF message FF …
@@ -6,9 +6,9 @@
 //! part        text, or FB kind FE its JSON, or the name of a medium for 4,096 bytes
 //! completion  the prompt, or its token ids as u32 each, little-endian
 //! ```
-//! FA to FF occur in no UTF-8, so nothing in a text can look like a separator.
-//! Every message ends itself and nothing depends on what follows, so an earlier
-//! turn's messages are the first bytes of a later turn's.
+//! The bytes FA to FF never occur in UTF-8, so no text can contain a separator. Every message has a
+//! terminator and nothing depends on what follows it. An earlier turn's bytes are therefore a
+//! prefix of a later turn's.
 
 use std::borrow::Cow;
 
@@ -25,25 +25,25 @@ use crate::limits::RequestLimits;
 /// Ends the tools, and every message.
 const END: u8 = 0xff;
 /// Ends a role, and the kind of a part.
-const OF: u8 = 0xfe;
-/// Stands between parts.
-const NEXT: u8 = 0xfd;
-/// Begins a part that is no text.
+const END_OF_NAME: u8 = 0xfe;
+/// Separates parts.
+const SEPARATOR: u8 = 0xfd;
+/// Begins a part that is not text.
 const REFERENCE: u8 = 0xfb;
-/// Begins a field beside the content.
+/// Begins a field other than the content.
 const FIELD: u8 = 0xfa;
 
-/// A longer name, such as a picture inside a URL, and longer JSON is replaced by its SHA-256.
+/// Longer names (such as data URLs) and longer JSON are replaced by their SHA-256.
 const NAME_BYTES: usize = 256;
 
-/// The text that a medium counts as, whatever its own bytes: some 1,024 tokens.
+/// The bytes that a media item counts as, whatever its size: about 1,024 tokens.
 const MEDIUM_BYTES: usize = 4096;
 
-/// A message's further fields that templates print, by their mark.
+/// The other fields of a message that templates print, each with its mark.
 const FIELDS: [(&str, u8); 3] = [("name", b'n'), ("tool_calls", b'c'), ("tool_call_id", b'i')];
 
-/// What a body is compared by where no tokenizer and no template is known. A
-/// prompt's text: never log it.
+/// The bytes by which bodies are compared if no tokenizer or template is known. Contains prompt
+/// text: never log it.
 #[derive(Clone)]
 pub struct PlainPrompt {
     model: Option<String>,
@@ -52,11 +52,11 @@ pub struct PlainPrompt {
 }
 
 impl PlainPrompt {
-    /// The fields of a chat, as far as `max_bytes` of the prompt. Takes those that
-    /// [`super::ChatRequest`] refuses for want of the engine's processor.
+    /// The first `max_bytes` of a chat. Also accepts chats that [`super::ChatRequest`] refuses
+    /// because they need the engine's processor.
     pub(super) fn of_chat(
         mut fields: ObjectFields<'_>,
-        places: &BodyPaths,
+        paths: &BodyPaths,
         (model, salt): (Option<String>, Option<CacheSalt>),
         limits: &RequestLimits,
         max_bytes: usize,
@@ -71,12 +71,12 @@ impl PlainPrompt {
         {
             for tool in tools {
                 push_json(&mut bytes, &tool);
-                bytes.push(NEXT);
+                bytes.push(SEPARATOR);
             }
             bytes.push(END);
         }
         for (index, message) in messages.into_iter().enumerate() {
-            places.message(index, |path| {
+            paths.message(index, |path| {
                 push_message(&mut bytes, message, path, limits)
             })?;
         }
@@ -84,7 +84,7 @@ impl PlainPrompt {
         Ok(Self { model, salt, bytes })
     }
 
-    /// The first prompt of a `/v1/completions` body, as far as `max_bytes` of it.
+    /// The first `max_bytes` of the first prompt of a `/v1/completions` body.
     pub fn of_completion(request: CompletionRequest, max_bytes: usize) -> Self {
         let CompletionRequest {
             common, prompts, ..
@@ -104,7 +104,7 @@ impl PlainPrompt {
         }
     }
 
-    /// A plain text, as far as `max_bytes` of it.
+    /// The first `max_bytes` of a text.
     pub fn of_text(text: String, max_bytes: usize) -> Self {
         let mut bytes = text.into_bytes();
         bytes.truncate(max_bytes);
@@ -123,7 +123,7 @@ impl PlainPrompt {
         self.salt.as_ref()
     }
 
-    /// The prompt, as the module's words have it.
+    /// The prompt, in the format that the module documentation describes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -140,7 +140,7 @@ fn push_message(
         return Err(fields.missing("role", "a string such as \"user\""));
     };
     bytes.extend_from_slice(role.as_bytes());
-    bytes.push(OF);
+    bytes.push(END_OF_NAME);
     match fields.take("content") {
         None => {}
         Some(Value::String(text)) => {
@@ -150,7 +150,7 @@ fn push_message(
             let parts = within(path.field("content"), parts, limits.items)?;
             for (index, part) in parts.iter().enumerate() {
                 if index > 0 {
-                    bytes.push(NEXT);
+                    bytes.push(SEPARATOR);
                 }
                 push_part(bytes, part);
             }
@@ -170,8 +170,8 @@ fn push_message(
     Ok(())
 }
 
-/// Text stands for itself, media for what names them, and anything else for its
-/// JSON: what an engine makes of it is not known here.
+/// Writes text as it is, a media item as its name, and any other part as JSON, because its
+/// rendering by the engine is unknown.
 fn push_part(bytes: &mut Vec<u8>, part: &Value) {
     let text = |name| part.get(name).and_then(Value::as_str);
     if let Some(text) = part.as_str().or_else(|| text("text")) {
@@ -181,23 +181,23 @@ fn push_part(bytes: &mut Vec<u8>, part: &Value) {
     let kind = text("type").unwrap_or_default();
     bytes.push(REFERENCE);
     bytes.extend_from_slice(kind.as_bytes());
-    bytes.push(OF);
+    bytes.push(END_OF_NAME);
     match text("uuid").or_else(|| locator(part.get(kind)?)) {
         Some(name) => {
-            let name = short(name.as_bytes());
+            let name = shortened(name.as_bytes());
             bytes.extend(name.iter().cycle().take(MEDIUM_BYTES));
         }
-        None => bytes.extend_from_slice(&short(part.to_string().as_bytes())),
+        None => bytes.extend_from_slice(&shortened(part.to_string().as_bytes())),
     }
 }
 
-/// `{"url": …}`, or the URL itself; of sounds `{"data": …}`.
+/// The URL or data of a media item: `{"url": …}`, a bare URL, or `{"data": …}` for audio.
 fn locator(media: &Value) -> Option<&str> {
     let of = |name| media.get(name).and_then(Value::as_str);
     media.as_str().or_else(|| of("url")).or_else(|| of("data"))
 }
 
-fn short(name: &[u8]) -> Cow<'_, [u8]> {
+fn shortened(name: &[u8]) -> Cow<'_, [u8]> {
     if name.len() > NAME_BYTES {
         hex::encode(Sha256::digest(name)).into_bytes().into()
     } else {
@@ -205,7 +205,7 @@ fn short(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Without blanks, keys in the body's order.
+/// Writes compact JSON, with keys in the body's order.
 fn push_json(bytes: &mut Vec<u8>, value: &Value) {
     match value {
         // A text needs no quotes between separators.

@@ -1,4 +1,4 @@
-//! `/v1/responses` bodies as chat completion bodies, the way vLLM turns them.
+//! Converts `/v1/responses` bodies to chat completion bodies, as vLLM does.
 
 use serde_json::{Map, Value, json};
 
@@ -8,11 +8,11 @@ use crate::limits::RequestLimits;
 
 mod tools;
 
-/// Where a summary stands that takes the place of what the model thought.
+/// The message field for a reasoning summary, which substitutes for the full reasoning.
 const SUMMARY: &str = "reasoning_content";
 
-/// The chat completion body that gives the same prompt, and which item each of its messages
-/// begins with.
+/// The equivalent chat completion body, and for each of its messages the index of its first input
+/// item.
 pub(super) fn to_chat(
     mut body: ObjectFields<'static>,
     limits: &RequestLimits,
@@ -38,10 +38,10 @@ pub(super) fn to_chat(
     if let Some(text) = body.string("instructions")?.filter(|text| !text.is_empty()) {
         messages.push(json!({ "role": "system", "content": text }));
     }
-    let mut places = vec![0; messages.len()];
-    for (place, item) in items {
+    let mut origins = vec![0; messages.len()];
+    for (index, item) in items {
         push(&mut messages, item);
-        places.resize(messages.len(), place);
+        origins.resize(messages.len(), index);
     }
     chat.insert("messages".to_owned(), Value::Array(messages));
     if !tools.is_empty() {
@@ -58,20 +58,20 @@ pub(super) fn to_chat(
     if let Some(variables) = body.take("chat_template_kwargs") {
         chat.insert("chat_template_kwargs".to_owned(), variables);
     }
-    // Unlike for chats, the engine has the tokenizer add what it adds to any text.
+    // Unlike for chats, the engine lets the tokenizer add its special tokens.
     chat.insert("add_special_tokens".to_owned(), true.into());
-    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, places))
+    Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, origins))
 }
 
-/// Whether the prompt goes on with this last item instead of a new turn.
+/// Whether the model continues this last item instead of beginning a new turn.
 fn is_unfinished(item: &Value) -> bool {
     let text = |name: &str| item.get(name).and_then(Value::as_str);
     matches!(text("type"), None | Some("message" | "reasoning"))
         && matches!(text("status"), Some("in_progress" | "incomplete"))
 }
 
-/// Calls, reasoning and text of one assistant turn are items of their own here
-/// and one message of a chat.
+/// Adds an item. The calls, reasoning and text of one assistant turn are separate items, but become
+/// one chat message.
 fn push(messages: &mut Vec<Value>, mut item: Value) {
     let kind = item
         .get("type")
@@ -113,7 +113,7 @@ fn push(messages: &mut Vec<Value>, mut item: Value) {
             assistant(messages, |last| last.get("content").is_none())["content"] = text;
         }
         "message" => messages.push(json!({ "role": take("role"), "content": take("content") })),
-        // Read as text it still counts; as a chat it is refused by its type.
+        // An unknown item counts in a plain prompt. Parsing the chat refuses its type.
         _ => messages.push(json!({ "role": "user", "content": [item] })),
     }
 }
@@ -137,7 +137,7 @@ fn called(kind: &str, mut take: impl FnMut(&'static str) -> Value) -> Value {
     }
 }
 
-/// The last message, if it is the assistant's and `fits`; else a new one.
+/// The last message if it is the assistant's and `fits`; otherwise a new assistant message.
 fn assistant(messages: &mut Vec<Value>, fits: impl Fn(&Value) -> bool) -> &mut Value {
     let last = messages.last();
     if !last.is_some_and(|last| last["role"] == "assistant" && fits(last)) {
@@ -147,7 +147,7 @@ fn assistant(messages: &mut Vec<Value>, fits: impl Fn(&Value) -> bool) -> &mut V
     &mut messages[last]
 }
 
-/// The engine reads no further part.
+/// The text of the first part. The engine ignores the other parts.
 fn first_text(mut parts: Value) -> Option<Value> {
     let text = parts.get_mut(0)?.get_mut("text")?.take();
     text.is_string().then_some(text)

@@ -11,11 +11,10 @@ use crate::limits::RequestLimits;
 /// A tool that the model may call.
 #[derive(Debug, Clone)]
 pub(crate) struct Tool {
-    /// Name, description, parameters and whatever else stands there, in the
-    /// client's order.
+    /// Name, description, parameters and any other fields, in the client's order.
     pub(crate) function: Map<String, Value>,
-    /// What stands beside `type` and `function`.
-    pub(crate) beside: Map<String, Value>,
+    /// The fields other than `type` and `function`.
+    pub(crate) extra: Map<String, Value>,
 }
 
 /// Which tools the model may call.
@@ -32,7 +31,7 @@ pub(crate) enum ToolChoice {
 pub(crate) struct ToolCall {
     pub(crate) id: Option<Value>,
     pub(crate) name: String,
-    /// Any JSON; an empty object where there is none that can be read.
+    /// Any JSON; an empty object if the arguments are missing or cannot be parsed.
     pub(crate) arguments: Value,
     /// The arguments as the client wrote them, if it sent a text.
     pub(crate) text: Option<String>,
@@ -62,12 +61,13 @@ fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
     let Some(function) = fields.take("function") else {
         return Err(fields.missing("function", "an object with name and arguments"));
     };
-    let place = path.field("function");
-    let mut function = ObjectFields::of(function, place)?;
+    let function_path = path.field("function");
+    let mut function = ObjectFields::of(function, function_path)?;
     let Some(name) = function.string("name")? else {
         return Err(function.missing("name", "the function's name"));
     };
-    let (arguments, text) = arguments(function.take("arguments"), place.field("arguments"))?;
+    let (arguments, text) =
+        arguments(function.take("arguments"), function_path.field("arguments"))?;
     Ok(ToolCall {
         id: fields.take("id"),
         name,
@@ -86,7 +86,7 @@ fn check_type(fields: &mut ObjectFields<'_>) -> Result<(), BodyError> {
     }
 }
 
-/// A call's arguments, which clients send as a text of JSON, and that text.
+/// A call's parsed arguments, and their JSON text if the client sent one.
 fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<String>), BodyError> {
     let text = match given {
         Some(value @ (Value::Object(_) | Value::Array(_))) => return Ok((value, None)),
@@ -108,7 +108,7 @@ fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<Stri
 
 pub(super) fn definitions(
     fields: &mut ObjectFields<'_>,
-    places: &BodyPaths,
+    paths: &BodyPaths,
     limits: &RequestLimits,
 ) -> Result<Option<Vec<Tool>>, BodyError> {
     let Some(tools) = fields.array("tools", limits.items)? else {
@@ -117,7 +117,7 @@ pub(super) fn definitions(
     let tools = tools
         .into_iter()
         .enumerate()
-        .map(|(index, tool)| places.tool(index, |path| parse_definition(tool, path)));
+        .map(|(index, tool)| paths.tool(index, |path| parse_definition(tool, path)));
     tools.collect::<Result<_, _>>().map(Some)
 }
 
@@ -130,7 +130,7 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
             "an object with name, description and parameters",
         ));
     };
-    let place = path.field("function");
+    let function_path = path.field("function");
     for (name, required, allowed) in [
         ("name", true, "a string"),
         ("description", false, "a string or null"),
@@ -142,15 +142,15 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
             _ => value.is_string(),
         };
         if !fits && (required || !value.is_null()) {
-            return Err(wrong_type(place.field(name), value, allowed));
+            return Err(wrong_type(function_path.field(name), value, allowed));
         }
     }
-    let mut beside = fields.into_rest();
-    beside.retain(|name, _| name != "type" && name != "function");
-    Ok(Tool { function, beside })
+    let mut extra = fields.into_rest();
+    extra.retain(|name, _| name != "type" && name != "function");
+    Ok(Tool { function, extra })
 }
 
-/// `tool_choice`. Whatever else it may be makes no difference to the prompt.
+/// `tool_choice`. Values other than `none` or a named function do not change the prompt.
 pub(super) fn choice(fields: &mut ObjectFields<'_>) -> ToolChoice {
     match fields.take("tool_choice") {
         Some(Value::String(choice)) if choice == "none" => ToolChoice::None,

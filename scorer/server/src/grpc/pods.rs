@@ -64,7 +64,7 @@ fn pod_scores(
         if set.is_all() {
             add(shared.name(&row.publisher.endpoint).into_owned(), score);
         }
-        for index in set.naming(&row.publisher) {
+        for index in set.matching(&row.publisher) {
             add(candidates[index].to_string(), score);
         }
     }

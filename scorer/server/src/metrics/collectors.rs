@@ -1,5 +1,4 @@
-//! Numbers that are read when somebody asks for the metrics: those of the replicas and of
-//! the key cache.
+//! Metrics that are read at each scrape: those of the replicas and of the key cache.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,13 +13,12 @@ use scorer_index::IndexStats;
 use crate::replica::{Replica, Replicas};
 use crate::scoring::KeyCache;
 
-/// With one store its numbers have no label; with several, `cluster` is the
-/// store's name, of which there are as many as are configured.
+/// With several stores, each metric has the label `cluster`, which is the store's name.
 #[derive(Debug)]
 pub(super) struct ReplicaCollector(pub(super) Replicas);
 
-/// A name, its help, and where the number is read.
-type Number = (
+/// A metric's name, its help text, and the function that reads its value.
+type ReplicaMetric = (
     &'static str,
     &'static str,
     fn(&Replica, &ReplicaSample) -> u64,
@@ -33,7 +31,7 @@ struct ReplicaSample {
 }
 
 #[rustfmt::skip]
-const GAUGES: [Number; 10] = [
+const GAUGES: [ReplicaMetric; 10] = [
     ("revision", "Revision up to which answers count everything", |_, read| read.revision),
     ("age_milliseconds", "Time since the store was last heard", |replica, _| replica.age_ms()),
     ("live", "1 while the store is heard",
@@ -52,14 +50,14 @@ const GAUGES: [Number; 10] = [
 ];
 
 /// Read in milliseconds.
-const AGE: Number = (
+const AGE: ReplicaMetric = (
     "age_seconds",
     "Time since the store was last heard",
     |replica, _| replica.age_ms(),
 );
 
 #[rustfmt::skip]
-const COUNTERS: [Number; 4] = [
+const COUNTERS: [ReplicaMetric; 4] = [
     ("replica_resets", "Snapshots taken over", |replica, _| replica.resets()),
     ("store_reconnects", "Watches that ended", |replica, _| replica.reconnects()),
     ("snapshots_refused", "Snapshots older than what was answered from",
@@ -72,7 +70,7 @@ impl ReplicaCollector {
     fn write<M: EncodeMetric>(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
-        (name, help, of): Number,
+        (name, help, of): ReplicaMetric,
         read: &[ReplicaSample],
         metric: fn(u64) -> M,
     ) -> fmt::Result {

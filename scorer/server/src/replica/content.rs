@@ -1,4 +1,4 @@
-//! The index and its directory at one moment, and the only way to change them.
+//! The index and its directory, and the only way to change them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,7 +8,7 @@ use scorer_index::{IndexLimits, PrefixIndex};
 
 use super::directory::Directory;
 
-/// The store's revision is lower than one that was already answered from.
+/// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the store offers revision {}, but this replica has answered from {}", .to.0, .from.0
@@ -21,13 +21,13 @@ pub struct RevisionWentBack {
 /// How much is known only from routing decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Routed {
-    /// Holders of such blocks that have, or lately had, any.
+    /// Speculative and estimated holders that have, or recently had, blocks.
     pub(crate) holders: usize,
     /// Blocks that engines have not confirmed yet.
     pub(crate) speculative: u64,
 }
 
-/// What is known as of one revision, or a little later.
+/// The index and directory as of one revision, or slightly later.
 #[derive(Debug)]
 pub struct Content {
     index: PrefixIndex,
@@ -53,14 +53,13 @@ impl Content {
         &self.index
     }
 
-    /// Whether the index has refused or forgotten memberships for want of
-    /// memory. Nobody's blocks are then known in full, whatever their cursor
-    /// says: believe no one more than [`proto_model::Trust::Suspect`].
-    pub fn is_short(&self) -> bool {
+    /// Whether the index has refused or dropped memberships for lack of memory. Any holder may then
+    /// be incomplete, so trust is at most [`proto_model::Trust::Suspect`].
+    pub fn has_overflowed(&self) -> bool {
         self.index.overflowed() > 0
     }
 
-    /// The directory of holders. Hold it for a moment only: the follower waits for it.
+    /// Hold the lock briefly: the follower waits for it.
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
     }
@@ -81,11 +80,10 @@ impl Content {
     pub(super) fn apply(&self, deltas: &[Delta]) {
         for delta in deltas {
             match delta {
-                // A block delta concerns the index alone, and there are many.
+                // Block deltas are frequent, and do not need the directory's lock.
                 Delta::Stored { .. } | Delta::Removed { .. } => self.index.apply(delta),
-                // The directory knows a holder before the index can name it,
-                // and after the index has ceased to: a lookup's holder that the
-                // directory does not know has ended since.
+                // The directory gains a holder before the index does, and loses it after. So a
+                // holder from a lookup that the directory lacks has ended since.
                 Delta::HolderBegan { .. } => {
                     self.directory.write().apply(delta);
                     self.index.apply(delta);

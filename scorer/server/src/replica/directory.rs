@@ -11,21 +11,20 @@ use slab::Slab;
 
 use super::hosts::Hosts;
 
-/// One publisher, as far as deltas have told.
+/// One publisher, as known from deltas.
 #[derive(Debug, Clone)]
 pub struct KnownPublisher {
-    /// Its name as it is listed, shared with every answer that lists it.
+    /// The listed name, shared with every answer that contains it.
     pub name: Arc<Publisher>,
-    /// The cluster in its own name, where the store's label stands in its place.
+    /// The original cluster, if the store's label replaces it in `name`.
     pub own_cluster: Option<String>,
-    /// `None` until the store has reported it, and for good where
-    /// it is known only by routes.
+    /// `None` until the store has reported it, and for publishers known only from routes.
     pub status: Option<PublisherStatus>,
-    /// The holder of its current epoch: what its events have told.
+    /// The holder of the blocks that the current incarnation's events have confirmed.
     pub holder: Option<Holder>,
-    /// The holder of what requests sent to it let expect.
+    /// The holder of its speculative routes.
     pub speculative: Option<Holder>,
-    /// The holder of what is guessed from requests sent to it.
+    /// The holder of its estimated routes.
     pub estimated: Option<Holder>,
     pub spaces: BTreeSet<Arc<KeySpace>>,
     /// The spaces of its KV-cache groups that need not hold every block.
@@ -33,7 +32,7 @@ pub struct KnownPublisher {
 }
 
 impl KnownPublisher {
-    /// The base model that it serves; empty until the store has said.
+    /// The base model that it serves; empty until the store has reported it.
     pub fn model(&self) -> &str {
         self.status.as_ref().map_or("", |status| &status.model)
     }
@@ -57,12 +56,12 @@ impl KnownPublisher {
     }
 }
 
-/// What tells the publishers of a store apart: the name as it is listed and,
-/// since one label can stand for several clusters, the cluster of its own name.
+/// Identifies a publisher within a store: its listed name and its original cluster. The latter is
+/// needed because one label can replace several clusters.
 pub(super) type Key = (Publisher, Option<String>);
 
-/// All publishers and spaces. Small beside the index: its size is that of the
-/// fleet, not of its caches.
+/// All publishers and key spaces. Its size depends on the fleet, not on the caches, so it is small
+/// compared with the index.
 #[derive(Debug, Default)]
 pub struct Directory {
     label: Option<String>,
@@ -70,15 +69,14 @@ pub struct Directory {
     /// Slots in `publishers`, as are the numbers in `holders`.
     by_name: BTreeMap<Key, usize>,
     hosts: Hosts,
-    /// Base models that somebody serves, or has stored blocks of.
+    /// Base models that a publisher serves or has stored blocks of.
     models: BTreeMap<String, KnownModel>,
-    /// The clusters of publishers' own names, where a label stands in their place, with the number
-    /// of publishers in each.
+    /// The number of publishers in each original cluster that the label replaces.
     own_clusters: BTreeMap<String, usize>,
     holders: HashMap<Holder, (usize, Source)>,
 }
 
-/// What publishers have in common of one base model, with the number of publishers.
+/// A base model's spaces and groups, each with the number of publishers that use it.
 #[derive(Debug, Default)]
 struct KnownModel {
     serving: usize,
@@ -96,8 +94,7 @@ impl Directory {
         }
     }
 
-    /// Whose holder it is, and where its memberships are known from; `None` once
-    /// it has ended.
+    /// The holder's publisher and source; `None` once the holder has ended.
     pub fn holder(&self, holder: Holder) -> Option<(&KnownPublisher, Source)> {
         let (slot, source) = *self.holders.get(&holder)?;
         Some((self.publishers.get(slot)?, source))
@@ -112,29 +109,28 @@ impl Directory {
         from: Option<&Publisher>,
     ) -> impl Iterator<Item = &'a KnownPublisher> + use<'a> {
         use std::ops::Bound::{Included, Unbounded};
-        // No cluster of its own comes before any.
+        // `None` sorts before every original cluster.
         let from = from.map(|name| (name.clone(), None));
         let from = from.map_or(Unbounded, Included);
         let slots = self.by_name.range((from, Unbounded));
         slots.map(|(_, slot)| &self.publishers[*slot])
     }
 
-    /// The publishers that a candidate of this address can name: those at its host,
-    /// and if it has a port, only those with the same one or none.
+    /// The publishers that a candidate with this address can match. A port is compared only if both
+    /// sides have one.
     pub fn at_address(&self, address: &str) -> impl Iterator<Item = &KnownPublisher> {
         let keys = self.hosts.at(address);
         keys.filter_map(|key| self.publishers.get(*self.by_name.get(key)?))
     }
 
-    /// The cluster of all publishers' own names, if a label stands in its place
-    /// and it is one.
+    /// The original cluster, if the label replaces exactly one.
     pub fn own_cluster(&self) -> Option<&str> {
         let mut names = self.own_clusters.keys();
         let first = names.next()?;
         names.next().is_none().then_some(first.as_str())
     }
 
-    /// The cluster that all publishers are listed under, if it is one.
+    /// The listed cluster, if all publishers share one.
     pub fn only_cluster(&self) -> Option<&str> {
         // Names are in the order of their clusters.
         let (first, _) = self.by_name.first_key_value()?;
@@ -143,13 +139,13 @@ impl Directory {
         (first == last).then_some(first)
     }
 
-    /// Whether the model is a hybrid, as far as any publisher has shown.
+    /// Whether any publisher of the model has announced a KV-cache group.
     pub fn is_hybrid(&self, model: &str) -> bool {
         let known = self.models.get(model);
         known.is_some_and(|known| !known.groups.is_empty())
     }
 
-    /// Whether a publisher of the model has shown a group that this one has not.
+    /// Whether another publisher of the model has announced a group that `known` has not.
     pub(crate) fn lacks_group(&self, known: &KnownPublisher, model: &str) -> bool {
         let has = |number: u16| {
             let groups = known.groups.iter().filter(|space| space.model == model);
@@ -201,7 +197,7 @@ impl Directory {
                 let known = self.entry(&key);
                 let replaced = known.holder_of(*source).replace(*holder);
                 if *source == Source::Confirmed {
-                    // The engine may have been started anew with others.
+                    // The engine may have restarted with other groups.
                     let groups = std::mem::take(&mut known.groups);
                     self.forget_groups(&groups);
                 }
@@ -297,13 +293,13 @@ impl Directory {
         for space in spaces {
             if let Some(group) = space.group() {
                 self.change_model(&space.model, |model| {
-                    count_out(&mut model.groups, &group.number);
+                    decrement(&mut model.groups, &group.number);
                 });
             }
         }
     }
 
-    /// Changes what is known of a model, and forgets the model if that is nothing.
+    /// Updates a model's entry, and removes the entry if no publisher uses it afterwards.
     fn change_model(&mut self, name: &str, change: impl FnOnce(&mut KnownModel)) {
         // Publishers without a status have no model.
         if name.is_empty() {
@@ -324,22 +320,22 @@ impl Directory {
         let known = self.publishers.remove(slot);
         self.hosts.remove(&key);
         if let Some(cluster) = &known.own_cluster {
-            count_out(&mut self.own_clusters, cluster);
+            decrement(&mut self.own_clusters, cluster);
         }
-        // The slot is used again, so no holder may still name it.
+        // The slot will be reused, so no holder may still point to it.
         for holder in known.holders() {
             self.holders.remove(&holder);
         }
         self.change_model(known.model(), |model| model.serving -= 1);
         self.forget_groups(&known.groups);
         for space in &known.spaces {
-            self.change_model(&space.model, |model| count_out(&mut model.spaces, space));
+            self.change_model(&space.model, |model| decrement(&mut model.spaces, space));
         }
     }
 }
 
-/// Counts one less, and forgets what nobody has.
-fn count_out<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+/// Decrements a count, and removes it at zero.
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {

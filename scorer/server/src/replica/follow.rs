@@ -13,9 +13,9 @@ use super::{Content, Replica, RevisionWentBack};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowSettings {
-    /// Unheard for longer than this, the replica calls itself stale.
+    /// The replica reports itself as stale once its age exceeds this.
     pub stale_after: Duration,
-    /// Led nowhere for longer than this, the watch is given up and taken up anew.
+    /// A watch that makes no progress for this long is replaced by a new one.
     pub silent_after: Duration,
     pub backoff: Backoff,
 }
@@ -30,12 +30,12 @@ impl Default for FollowSettings {
     }
 }
 
-/// Steps of clearing up behind ended holders that go with each item.
+/// Steps of clearing the blocks of ended holders, per watch item.
 const SWEEP_STEPS: usize = 8192;
 
-/// Watches in a row that offered an older history, from which on that is no
-/// longer one node that lags behind, but the store's word.
-pub(super) const CONSISTENTLY: u64 = 5;
+/// After this many consecutive watches with an older revision, the store has gone back. Fewer may
+/// come from one lagging node.
+pub(super) const WENT_BACK_THRESHOLD: u64 = 5;
 
 #[derive(Debug, thiserror::Error)]
 enum WatchEnd {
@@ -43,27 +43,28 @@ enum WatchEnd {
     Failed(#[from] WatchError),
     #[error("the store has been silent for {0:?}")]
     Silent(Duration),
-    #[error("the store stood at revision {} for {patience:?}, but this replica stands at {}", .seen.0, .at.0)]
+    #[error("the store stood at revision {} for {timeout:?}, but this replica stands at {}", .seen.0, .at.0)]
     Behind {
         seen: Revision,
         at: Revision,
-        patience: Duration,
+        timeout: Duration,
     },
     #[error("the watch ended without a word")]
     Finished,
     #[error("a {0} came outside a snapshot")]
-    OutOfPlace(&'static str),
+    Unexpected(&'static str),
     #[error(transparent)]
     WentBack(#[from] RevisionWentBack),
 }
 
-/// What one item was good for.
+/// The effect of one watch item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Taken {
-    /// The replica stands further, or knows that there is nothing further.
-    Led,
-    Aside,
-    /// The store stands where this replica has been already.
+enum ItemEffect {
+    /// The replica has advanced, or is confirmed to be up to date.
+    Progress,
+    /// The item arrived during a snapshot that is not complete yet.
+    Staged,
+    /// The store is at a revision older than the replica's.
     Behind(Revision),
 }
 
@@ -72,16 +73,19 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let store = replica.name();
     let mut failures = 0_u32;
     loop {
-        let mut led = false;
+        let mut progressed = false;
         let end = tokio::select! {
             () = stop.cancelled() => return,
-            end = one_watch(replica, watch, &mut led) => end,
+            end = follow_watch(replica, watch, &mut progressed) => end,
         };
-        replica.freshness.lost(end.to_string());
-        failures = if led { 1 } else { failures.saturating_add(1) };
+        replica.freshness.disconnected(end.to_string());
+        if progressed {
+            failures = 0;
+        }
+        failures = failures.saturating_add(1);
         match &end {
             WatchEnd::WentBack(back) => refused(replica, back),
-            // It may be opened again; there is no hurry to ask.
+            // The store may be reopened, so retry at the longest interval.
             WatchEnd::Failed(error) if !error.retryable() => failures = u32::MAX,
             _ => {}
         }
@@ -94,61 +98,63 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     }
 }
 
-/// One older snapshot is one node's, and the next watch may get another one.
-/// Many in a row are the store's: then somebody must decide.
+/// Counts an older snapshot. One may come from a lagging node, but many in a row need an operator.
 fn refused(replica: &Replica, back: &RevisionWentBack) {
-    if replica.freshness.refused() == CONSISTENTLY {
+    if replica.freshness.refused() == WENT_BACK_THRESHOLD {
         error!(
             store = replica.name(),
             offered = back.to.0,
             answered_from = back.from.0,
-            "the store went back: {CONSISTENTLY} times in a row it has offered an older history \
-             than was answered from. Was it emptied, or restored from a backup? Answers stay as of \
-             what they were; restart the scorer to follow the store as it is now"
+            "the store went back: {WENT_BACK_THRESHOLD} times in a row it has offered an older \
+             history than was answered from. Was it emptied, or restored from a backup? Answers \
+             stay as of what they were; restart the scorer to follow the store as it is now"
         );
     }
 }
 
-/// Follows one watch to its end. Sets `led` once it has led further.
-async fn one_watch(replica: &Replica, watch: &dyn IndexWatch, led: &mut bool) -> WatchEnd {
-    let patience = replica.settings.silent_after;
+/// Follows one watch to its end. Sets `progressed` once the replica was up to date.
+async fn follow_watch(
+    replica: &Replica,
+    watch: &dyn IndexWatch,
+    progressed: &mut bool,
+) -> WatchEnd {
+    let timeout = replica.settings.silent_after;
     let mut items = watch.watch(replica.resume_from());
-    let mut aside = None;
-    let mut until = Instant::now() + patience;
+    let mut staged = None;
+    let mut deadline = Instant::now() + timeout;
     loop {
-        let item = match time::timeout_at(until, items.next()).await {
-            Err(_) => return WatchEnd::Silent(patience),
+        let item = match time::timeout_at(deadline, items.next()).await {
+            Err(_) => return WatchEnd::Silent(timeout),
             Ok(None) => return WatchEnd::Finished,
             Ok(Some(Err(error))) => return error.into(),
             Ok(Some(Ok(item))) => item,
         };
-        match take(replica, &mut aside, item) {
-            Ok(Taken::Led) => {
-                *led = true;
-                until = Instant::now() + patience;
+        match apply_item(replica, &mut staged, item) {
+            Ok(ItemEffect::Progress) => {
+                *progressed = true;
+                deadline = Instant::now() + timeout;
             }
-            Ok(Taken::Aside) => until = Instant::now() + patience,
-            Ok(Taken::Behind(seen)) if Instant::now() >= until => {
+            Ok(ItemEffect::Staged) => deadline = Instant::now() + timeout,
+            Ok(ItemEffect::Behind(seen)) if Instant::now() >= deadline => {
                 let at = replica.content().revision();
-                return WatchEnd::Behind { seen, at, patience };
+                return WatchEnd::Behind { seen, at, timeout };
             }
-            Ok(Taken::Behind(_)) => {}
+            Ok(ItemEffect::Behind(_)) => {}
             Err(end) => return end,
         }
-        // Applying never waits, so that without this a flood of changes would
-        // keep the answers on this thread waiting.
+        // Applying never awaits, so a flood of changes would starve this thread's queries.
         tokio::task::yield_now().await;
     }
 }
 
 struct StagedSnapshot {
     content: Content,
-    /// When it began: it is as of then, or a little later.
+    /// When the snapshot began to arrive. Its content is from about that time.
     since: Instant,
 }
 
-/// How long ago it was so that the item says, by this process's clock, which
-/// items carry times of. Nothing where no time is known.
+/// The age of an item: this process's clock minus the store's timestamp. Zero if the item has no
+/// timestamp.
 fn delay(item: &WatchItem) -> Duration {
     let at_ms = match item {
         WatchItem::Deltas { applied_at_ms, .. } => *applied_at_ms,
@@ -163,38 +169,40 @@ fn delay(item: &WatchItem) -> Duration {
         .saturating_sub(Duration::from_millis(at_ms))
 }
 
-/// Takes one item. `aside` is the snapshot in the making.
-fn take(
+/// Applies one item. `staged` is the snapshot that is being received.
+fn apply_item(
     replica: &Replica,
-    aside: &mut Option<StagedSnapshot>,
+    staged: &mut Option<StagedSnapshot>,
     item: WatchItem,
-) -> Result<Taken, WatchEnd> {
+) -> Result<ItemEffect, WatchEnd> {
     let delay = delay(&item);
-    let taken = match (item, aside.take()) {
+    let effect = match (item, staged.take()) {
         (WatchItem::SnapshotBegin, _) => {
-            *aside = Some(StagedSnapshot {
-                content: replica.aside(),
+            *staged = Some(StagedSnapshot {
+                content: replica.empty_content(),
                 since: Instant::now(),
             });
-            Taken::Aside
+            ItemEffect::Staged
         }
-        (WatchItem::Snapshot(deltas), Some(making)) => {
-            let change = || making.content.apply(&deltas);
-            replica.memory.within(making.content.index(), change);
-            *aside = Some(making);
-            Taken::Aside
+        (WatchItem::Snapshot(deltas), Some(snapshot)) => {
+            let change = || snapshot.content.apply(&deltas);
+            replica.memory.within(snapshot.content.index(), change);
+            *staged = Some(snapshot);
+            ItemEffect::Staged
         }
-        (WatchItem::SnapshotEnd(revision), Some(making)) => {
-            take_over(replica, making.content, revision)?;
-            replica.freshness.heard_snapshot(making.since.elapsed());
-            return Ok(Taken::Led);
+        (WatchItem::SnapshotEnd(revision), Some(snapshot)) => {
+            install_snapshot(replica, snapshot.content, revision)?;
+            replica
+                .freshness
+                .snapshot_received(snapshot.since.elapsed());
+            return Ok(ItemEffect::Progress);
         }
-        (WatchItem::Snapshot(_), None) => return Err(WatchEnd::OutOfPlace("snapshot piece")),
-        (WatchItem::SnapshotEnd(_), None) => return Err(WatchEnd::OutOfPlace("snapshot end")),
-        (WatchItem::Deltas { .. }, Some(_)) => return Err(WatchEnd::OutOfPlace("change")),
-        (WatchItem::Heartbeat { .. }, Some(making)) => {
-            *aside = Some(making);
-            Taken::Aside
+        (WatchItem::Snapshot(_), None) => return Err(WatchEnd::Unexpected("snapshot piece")),
+        (WatchItem::SnapshotEnd(_), None) => return Err(WatchEnd::Unexpected("snapshot end")),
+        (WatchItem::Deltas { .. }, Some(_)) => return Err(WatchEnd::Unexpected("change")),
+        (WatchItem::Heartbeat { .. }, Some(snapshot)) => {
+            *staged = Some(snapshot);
+            ItemEffect::Staged
         }
         (
             WatchItem::Deltas {
@@ -204,13 +212,13 @@ fn take(
         ) => advance(replica, revision, |content| content.apply(&deltas)),
         (WatchItem::Heartbeat { revision, .. }, None) => advance(replica, revision, |_| ()),
     };
-    if taken == Taken::Led {
-        replica.freshness.heard(delay);
+    if effect == ItemEffect::Progress {
+        replica.freshness.up_to_date(delay);
     }
-    Ok(taken)
+    Ok(effect)
 }
 
-fn take_over(
+fn install_snapshot(
     replica: &Replica,
     content: Content,
     revision: Revision,
@@ -218,7 +226,7 @@ fn take_over(
     content.reached(revision);
     let memberships = content.index().stats().memberships;
     let old = replica.install(content)?;
-    // To give back millions of blocks takes longer than an answer may wait.
+    // Freeing millions of blocks would block this thread's queries for too long.
     tokio::task::spawn_blocking(move || drop(old));
     info!(
         store = replica.name(),
@@ -229,8 +237,8 @@ fn take_over(
     Ok(())
 }
 
-/// Applies what leads to `revision`, then says so; what was seen is left out.
-fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) -> Taken {
+/// Applies the changes up to `revision` and then publishes it. Skips revisions already applied.
+fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) -> ItemEffect {
     let content = replica.content();
     let at = content.revision();
     if revision > at {
@@ -240,7 +248,7 @@ fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) 
     }
     content.index().sweep(SWEEP_STEPS);
     match revision < at {
-        true => Taken::Behind(revision),
-        false => Taken::Led,
+        true => ItemEffect::Behind(revision),
+        false => ItemEffect::Progress,
     }
 }

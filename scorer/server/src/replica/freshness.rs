@@ -1,4 +1,4 @@
-//! As of when the index is, and whether the store is heard now.
+//! The replica's age, and whether it is connected to its store.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -7,23 +7,22 @@ use parking_lot::Mutex;
 use proto_model::Revision;
 use tokio::sync::watch;
 
-/// Written by the follower, read by answers; never waits.
+/// Written by the follower and read by queries, which never wait for it.
 #[derive(Debug)]
 pub(super) struct Freshness {
     start: Instant,
-    /// When it was last so that nothing was missing, in milliseconds after
-    /// `start`; [`NEVER`] before anything was heard.
+    /// When the replica was last up to date, in milliseconds after `start`; [`NEVER`] before the
+    /// store's first message.
     as_of_ms: AtomicI64,
-    /// Whether that is guessed from a snapshot, which carries no time.
+    /// Whether `as_of_ms` is guessed from a snapshot, which carries no timestamp.
     guessed: AtomicBool,
-    /// Why it was last lost.
-    trouble: Mutex<Option<String>>,
+    /// Why the last watch ended.
+    last_error: Mutex<Option<String>>,
     connected: AtomicBool,
     pub(super) resets: AtomicU64,
     pub(super) reconnects: AtomicU64,
     pub(super) refusals: AtomicU64,
     pub(super) refusals_in_a_row: AtomicU64,
-    /// The revision reached, for those who wait for one.
     reached: watch::Sender<Option<Revision>>,
 }
 
@@ -35,7 +34,7 @@ impl Freshness {
             start: Instant::now(),
             as_of_ms: AtomicI64::new(NEVER),
             guessed: AtomicBool::new(false),
-            trouble: Mutex::new(None),
+            last_error: Mutex::new(None),
             connected: AtomicBool::new(false),
             resets: AtomicU64::new(0),
             reconnects: AtomicU64::new(0),
@@ -45,35 +44,33 @@ impl Freshness {
         }
     }
 
-    /// The store led further, or said that there is nothing further: as things
-    /// were `delay` ago.
-    pub(super) fn heard(&self, delay: Duration) {
-        self.heard_at(self.now_ms(), delay);
-        self.led();
+    /// The replica was up to date `delay` ago.
+    pub(super) fn up_to_date(&self, delay: Duration) {
+        self.up_to_date_at(self.now_ms(), delay);
+        self.mark_connected();
     }
 
-    /// A snapshot was taken over that began to come `since` ago. The first item
-    /// after it says how late it was.
-    pub(super) fn heard_snapshot(&self, since: Duration) {
-        self.heard_at(self.now_ms(), since);
+    /// A snapshot that began to arrive `since` ago was installed. The next item corrects the age.
+    pub(super) fn snapshot_received(&self, since: Duration) {
+        self.up_to_date_at(self.now_ms(), since);
         self.guessed.store(true, Ordering::Relaxed);
-        self.led();
+        self.mark_connected();
     }
 
-    fn led(&self) {
+    fn mark_connected(&self) {
         self.connected.store(true, Ordering::Relaxed);
         self.refusals_in_a_row.store(0, Ordering::Relaxed);
     }
 
-    /// The store offered an older history; how many times in a row by now.
+    /// Counts an older snapshot, and returns how many have come in a row.
     pub(super) fn refused(&self) -> u64 {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         self.refusals_in_a_row.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(super) fn lost(&self, reason: String) {
+    pub(super) fn disconnected(&self, reason: String) {
         self.connected.store(false, Ordering::Relaxed);
-        *self.trouble.lock() = Some(reason);
+        *self.last_error.lock() = Some(reason);
         self.reconnects.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -91,7 +88,7 @@ impl Freshness {
 
     pub(super) async fn wait_for(&self, revision: Revision) {
         let mut reached = self.reached.subscribe();
-        // The sender lives as long as this, so waiting cannot fail.
+        // `self` owns the sender, so waiting cannot fail.
         let _ = reached.wait_for(|reached| *reached >= Some(revision)).await;
     }
 
@@ -103,22 +100,21 @@ impl Freshness {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// Why the store was lost, while it is.
-    pub(super) fn trouble(&self) -> Option<String> {
-        let trouble = || self.trouble.lock().clone();
-        (!self.connected()).then(trouble).flatten()
+    /// Why the last watch ended; `None` while connected.
+    pub(super) fn last_error(&self) -> Option<String> {
+        let last_error = || self.last_error.lock().clone();
+        (!self.connected()).then(last_error).flatten()
     }
 
-    /// Milliseconds since the last moment that nothing is missing of. Before
-    /// anything was heard, since the start.
+    /// Milliseconds since the replica was last up to date, or else since the start.
     pub(super) fn age_ms(&self) -> u64 {
         self.age_at(self.now_ms())
     }
 
-    /// What came late does not undo what is known of a later moment.
-    fn heard_at(&self, now_ms: i64, delay: Duration) {
+    /// A delayed item does not move `as_of_ms` back, unless that was a guess.
+    fn up_to_date_at(&self, now_ms: i64, delay: Duration) {
         let as_of = now_ms.saturating_sub(milliseconds(delay));
-        // One follower writes.
+        // Only the follower writes, so these two steps do not race.
         if self.guessed.swap(false, Ordering::Relaxed) {
             self.as_of_ms.store(as_of, Ordering::Relaxed);
         } else {
@@ -151,22 +147,22 @@ mod tests {
     fn age_is_the_time_since_receipt_and_the_delay_before_it() {
         let freshness = Freshness::new();
         assert_eq!(freshness.age_at(700), 700, "since the start");
-        freshness.heard_at(1000, Duration::from_secs(3));
+        freshness.up_to_date_at(1000, Duration::from_secs(3));
         assert_eq!(freshness.age_at(1000), 3000, "older than this process");
         assert_eq!(freshness.age_at(1500), 3500);
-        freshness.heard_at(2000, Duration::from_millis(20));
+        freshness.up_to_date_at(2000, Duration::from_millis(20));
         assert_eq!(freshness.age_at(2001), 21);
-        freshness.heard_at(2500, Duration::from_secs(9));
+        freshness.up_to_date_at(2500, Duration::from_secs(9));
         assert_eq!(freshness.age_at(2501), 521, "a later moment is known");
     }
 
     #[test]
     fn what_follows_a_snapshot_says_how_old_it_is() {
         let freshness = Freshness::new();
-        freshness.heard_snapshot(Duration::from_secs(2));
+        freshness.snapshot_received(Duration::from_secs(2));
         let now = freshness.now_ms();
         assert!(freshness.age_at(now) >= 2000);
-        freshness.heard_at(now, Duration::from_secs(9));
+        freshness.up_to_date_at(now, Duration::from_secs(9));
         assert_eq!(freshness.age_at(now), 9000);
     }
 }

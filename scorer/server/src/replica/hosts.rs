@@ -1,5 +1,5 @@
-//! Publishers by address: a question about some of them must not cost more because
-//! there are others, which anybody who records routes can make up.
+//! Publishers by address. The cost of a query with candidates must not grow with the number of
+//! other publishers, which any client that records routes can create.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -37,7 +37,7 @@ impl Hosts {
         }
     }
 
-    /// Those at the address: a port is compared only if both sides have one.
+    /// The publishers at the address. A port is compared only if both sides have one.
     pub(super) fn at(&self, address: &str) -> impl Iterator<Item = &Key> {
         let (host, port) = host_and_port(address);
         let ports = self.0.get(host);

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use scorer_index::{IndexLimits, PrefixIndex};
 
-/// One index's part of a bound on all of them.
+/// One index's share of a memory limit for all indexes.
 ///
-/// Half of the memory is set aside in equal parts, so that a small cluster has
-/// room however large another one grows; the other half goes to whoever needs
-/// it. Followers look at each other before every change, so the bound is kept to
-/// within one change of each.
+/// Half of the memory is reserved in equal parts, so that a small cluster has room however large
+/// another one grows. Any index may borrow from the other half. A follower reads the others' usage
+/// before every change, so the limit is exceeded by at most one change per index.
 #[derive(Debug, Clone)]
 pub(super) struct MemoryShare {
     max_bytes: usize,
@@ -28,7 +27,7 @@ impl MemoryShare {
         }
     }
 
-    /// Equal rights to the memory for `count` indexes.
+    /// Equal shares for `count` indexes.
     pub(super) fn of(limits: IndexLimits, count: usize) -> impl Iterator<Item = Self> {
         let used: Arc<[AtomicUsize]> = (0..count).map(|_| AtomicUsize::new(0)).collect();
         (0..count).map(move |number| Self {
@@ -41,19 +40,20 @@ impl MemoryShare {
     pub(super) fn limits(&self) -> IndexLimits {
         let others = self.used.iter().enumerate();
         let others = others.filter(|(number, _)| *number != self.number);
-        let aside = self.max_bytes / (2 * self.used.len());
-        let borrowed =
-            |(_, used): (usize, &AtomicUsize)| used.load(Ordering::Relaxed).saturating_sub(aside);
-        let for_all = self.max_bytes - aside * self.used.len();
+        let reserved = self.max_bytes / (2 * self.used.len());
+        let borrowed = |(_, used): (usize, &AtomicUsize)| {
+            used.load(Ordering::Relaxed).saturating_sub(reserved)
+        };
+        let shared = self.max_bytes - reserved * self.used.len();
         let left = others
             .map(borrowed)
-            .fold(for_all, |left, used| left.saturating_sub(used));
+            .fold(shared, |left, used| left.saturating_sub(used));
         IndexLimits {
-            max_bytes: aside + left,
+            max_bytes: reserved + left,
         }
     }
 
-    /// Runs a change of the index within what it may take now.
+    /// Runs `change` under the index's current limit, and publishes the new usage.
     pub(super) fn within(&self, index: &PrefixIndex, change: impl FnOnce()) {
         if self.used.len() == 1 {
             return change();

@@ -15,7 +15,7 @@ use super::{FollowSettings, Replica};
 /// How long a new scorer waits for stores that cannot be reached.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One replica per store, in the configured order. Clones are the same replicas.
+/// One replica per store, in the configured order. Clones share the replicas.
 #[derive(Debug, Clone)]
 pub struct Replicas {
     all: Arc<[Arc<Replica>]>,
@@ -36,15 +36,15 @@ pub enum ReplicasError {
     SameName { name: String },
 }
 
-/// Where answers from all replicas together stand.
+/// The combined freshness of all replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoreFreshness {
-    /// The only store's; 0 of several, which have nothing to do with one another.
+    /// The only store's revision. 0 with several stores, whose revisions are unrelated.
     pub(crate) revision: Revision,
     pub(crate) age_ms: u64,
-    /// The only store's; of several, stale unless all are live.
+    /// With several stores: stale unless all are live.
     pub(crate) state: ReplicaState,
-    /// Each of several; empty for one.
+    /// Empty with a single store.
     pub(crate) stores: Vec<StoreStanding>,
 }
 
@@ -57,9 +57,8 @@ impl From<Arc<Replica>> for Replicas {
 }
 
 impl Replicas {
-    /// Empty replicas, one per label: the cluster that a store's endpoints are
-    /// listed under, in the place of the one in their names. Without a label
-    /// names are as they are. All indexes together stay within `limits`.
+    /// Empty replicas, one per entry of `labels`. A label replaces the cluster in the names of that
+    /// store's endpoints. `limits` applies to all indexes together.
     pub fn new(
         labels: &[Option<String>],
         limits: IndexLimits,
@@ -105,21 +104,21 @@ impl Replicas {
         self.are_several() || self.all[0].label().is_some()
     }
 
-    /// Whether there are answers at all: one store is known.
+    /// Whether any store is loaded, so that queries can be answered.
     pub(crate) fn any_complete(&self) -> bool {
         self.iter().any(|replica| replica.is_complete())
     }
 
-    /// Returns once every store's first snapshot has been taken over. A store that goes away
-    /// later changes nothing, as answers stay right as of their revision.
+    /// Waits for the first snapshot of every store. Losing a store later does not undo this,
+    /// because answers stay correct as of their revision.
     pub async fn complete(&self) {
         for replica in self.iter() {
             replica.reached(Revision(0)).await;
         }
     }
 
-    /// Returns once there is enough to answer from: a first snapshot of every store, or after
-    /// 10 s of any. One cluster's lost store must not keep new scorers from the others.
+    /// Waits for the first snapshot of every store, or after 10 s of any store. One cluster's lost
+    /// store must not keep new scorers from serving the other clusters.
     pub async fn ready(&self) {
         let complete = tokio::time::timeout(STORE_TIMEOUT, self.complete());
         if complete.await.is_err() {
@@ -128,8 +127,7 @@ impl Replicas {
         }
     }
 
-    /// Where all stand together, given the revision of each. Taken before
-    /// anything is looked up.
+    /// The combined freshness, given each replica's revision. Call it before the lookup.
     pub(crate) fn freshness(
         &self,
         revisions: impl IntoIterator<Item = Revision>,

@@ -20,7 +20,7 @@ use crate::replica::{Content, Directory, KnownPublisher};
 pub struct Outcome {
     /// Best first.
     pub rows: Vec<Row>,
-    /// Everything else; its endpoints are still to be made from the rows.
+    /// The rest of the answer. Its `endpoints` are empty until they are made from `rows`.
     pub answer: ScoreAnswer,
 }
 
@@ -38,10 +38,10 @@ impl Outcome {
 pub struct Row {
     pub publisher: Arc<Publisher>,
     pub(crate) held: MatchedBlocks,
-    /// As far as its events have been applied; `None` until the store has said, and where
-    /// only routing decisions are looked up.
+    /// The publisher's position in its events. `None` until the store has reported it, and in
+    /// estimates.
     pub(crate) cursor: Option<Cursor>,
-    /// How its blocks are cut; those of its match, if there is one.
+    /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
     pub(crate) score: f64,
 }
@@ -64,7 +64,7 @@ impl From<&KeySpace> for BlockFormat {
 }
 
 impl BlockFormat {
-    /// The one that all spaces have, if they agree.
+    /// The format that all spaces share, if any.
     pub(crate) fn of_all<'a>(spaces: impl Iterator<Item = &'a KeySpace>) -> Option<Self> {
         let mut formats = spaces.map(Self::from);
         let first = formats.next()?;
@@ -73,8 +73,8 @@ impl BlockFormat {
 }
 
 impl Row {
-    /// Tokens per block; 0 if it has never stored any of this model, and others
-    /// do not agree on one.
+    /// Tokens per block. 0 if the endpoint has never stored a block of this model and the other
+    /// endpoints do not agree on a size.
     pub fn block_size(&self) -> u32 {
         self.format.map_or(0, |format| format.block_size)
     }
@@ -93,7 +93,7 @@ impl Row {
             reusable_tokens: self.reusable_tokens(),
             by_medium: self.held.reusable_on.map(tokens),
             score: self.score,
-            // Nothing is known of it yet, which is less than any trust.
+            // Without a cursor, no event of the publisher is known.
             trust: self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust),
             incarnation: self
                 .cursor
@@ -107,12 +107,11 @@ impl Row {
         }
     }
 
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear_match(&mut self) {
         self.held = MatchedBlocks::default();
         self.score = 0.0;
     }
 
-    /// Believes the row's publisher no more than `most`.
     pub(crate) fn cap_trust(&mut self, most: Trust) {
         if let Some(cursor) = &mut self.cursor {
             cursor.trust = cursor.trust.min(most);
@@ -129,30 +128,30 @@ impl Row {
         }
     }
 
-    /// A row of guesses from the prompt's text.
+    /// A row estimated from the prompt's text.
     pub(crate) fn of_text(
         known: &KnownPublisher,
         format: BlockFormat,
         blocks: u32,
-        of: u32,
+        prompt_blocks: u32,
     ) -> Self {
         Self {
             publisher: Arc::clone(&known.name),
             held: MatchedBlocks::of_text(blocks),
             cursor: None,
             format: Some(format),
-            score: (f64::from(blocks) / f64::from(of.max(1))).clamp(0.0, 1.0),
+            score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
         }
     }
 }
 
-/// What a score is computed from, beside the matched blocks.
+/// The inputs of a score besides the matched blocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ScoreBasis<'a> {
     pub(crate) weights: &'a Weights,
     /// Tokens of the whole prompt, if known.
     pub(crate) prompt_tokens: Option<u32>,
-    /// Keys that were given instead.
+    /// The number of keys, if the caller sent keys instead of tokens.
     pub(crate) keys: u32,
 }
 
@@ -170,9 +169,10 @@ impl ScoreBasis<'_> {
     }
 }
 
-/// The rows of everybody who matched, each once. A holder that the directory does not know
-/// has ended since the lookup and is left out, and so are estimates. `one_plan` says that no
-/// holder can have been found twice.
+/// One row per publisher that matched. `one_plan` says that no holder can occur twice in `found`.
+///
+/// Estimated holders are left out. So are holders that the directory does not know, which have
+/// ended since the lookup.
 pub(crate) fn matched_rows(
     directory: &Directory,
     found: &[HolderMatch],
@@ -220,8 +220,8 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// Adds one store's rows. `unmatched` gives the row of an endpoint that holds nothing, if
-    /// the query is about it.
+    /// Adds one store's rows. `unmatched` makes the row of an endpoint that holds nothing, or
+    /// returns `None` if the query is not about that endpoint.
     pub(crate) fn add(
         &mut self,
         content: &Content,
@@ -245,7 +245,7 @@ impl<'a> Listing<'a> {
                 }
             }
         }
-        if content.is_short() {
+        if content.has_overflowed() {
             let text = "the index has reached its memory limit; matches may be short";
             self.warnings.push(text);
             rows.iter_mut()
@@ -255,12 +255,12 @@ impl<'a> Listing<'a> {
     }
 
     fn mark(&mut self, publisher: &Publisher) {
-        for index in self.candidates.naming(publisher) {
+        for index in self.candidates.matching(publisher) {
             self.seen[index] = true;
         }
     }
 
-    /// The answer, but for what it says of the model and the prompt.
+    /// The outcome, without the fields about the model and the prompt.
     pub(crate) fn into_outcome(
         mut self,
         scoring: &Scoring,
@@ -268,7 +268,7 @@ impl<'a> Listing<'a> {
         view: View,
     ) -> Outcome {
         if scoring.replicas().may_share_names() {
-            shared_names::settle(&view.directories(), &mut self.rows, &mut self.warnings);
+            shared_names::deduplicate(&view.directories(), &mut self.rows, &mut self.warnings);
         }
         sort(&mut self.rows);
         let limit = query.limit.unwrap_or(limits::ENDPOINTS);
@@ -301,10 +301,10 @@ pub(crate) fn serves(known: &KnownPublisher, model: &str) -> bool {
     known.model() == model || known.spaces.iter().any(|space| space.model == model)
 }
 
-/// Best first; equals by name, so that answers do not depend on chance.
+/// Best first. Ties are ordered by name, so that answers are deterministic.
 pub(crate) fn sort(rows: &mut [Row]) {
     let tokens = |row: &Row| u64::from(row.held.matched) * u64::from(row.block_size());
-    // Those who hold nothing come in order already, which a stable sort finds.
+    // Unmatched rows are already in order, which the stable sort exploits.
     rows.sort_by(|a, b| {
         let score = b.score.partial_cmp(&a.score).unwrap_or(Ordering::Equal);
         score
@@ -324,8 +324,8 @@ pub struct Weights {
 }
 
 impl Default for Weights {
-    /// GPU 1.0 and host memory 0.8 are llm-d's defaults; disk 0.5 and remote 0.3
-    /// are ours: loading from there still beats computing anew, by less.
+    /// GPU 1.0 and host memory 0.8 are llm-d's defaults. Disk 0.5 and remote 0.3 are ours: loading
+    /// from there still beats recomputing, but by less.
     fn default() -> Self {
         Self {
             gpu: 1.0,
@@ -346,7 +346,7 @@ impl Weights {
         }
     }
 
-    /// These, with a request's own in their place where it has any.
+    /// These weights, with those that a request sets replaced.
     pub fn overridden(&self, by: &MediumWeights) -> Self {
         let weight = |medium| by.get(medium).unwrap_or_else(|| self.get(medium));
         Self {

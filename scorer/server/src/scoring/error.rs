@@ -6,8 +6,8 @@ use proto_api::{Failure, FailureKind, InvalidQuery, limits};
 
 use crate::tokenize::PromptsError;
 
-/// Known models that a message lists at most.
-const LISTED: usize = 20;
+/// The most model names in one message.
+const MAX_LISTED_MODELS: usize = 20;
 
 /// Why a query has no answer. Never carries prompt text.
 #[derive(Debug, thiserror::Error)]
@@ -93,14 +93,9 @@ fn list(names: &[String]) -> String {
     if names.is_empty() {
         return "none yet".to_owned();
     }
-    let mut text = names
-        .iter()
-        .take(LISTED)
-        .cloned()
-        .collect::<Vec<_>>()
-        .join(", ");
-    if names.len() > LISTED {
-        text.push_str(&format!(" and {} more", names.len() - LISTED));
+    let mut text = names[..names.len().min(MAX_LISTED_MODELS)].join(", ");
+    if names.len() > MAX_LISTED_MODELS {
+        text.push_str(&format!(" and {} more", names.len() - MAX_LISTED_MODELS));
     }
     text
 }

@@ -1,11 +1,10 @@
-//! Guesses from recorded routes alone: no tokens, no template, no events.
+//! Estimates from recorded routes alone: no tokens, no template, no events.
 //!
 //! ```text
 //!  body ─▶ plain bytes ─▶ text keys ─▶ lookup among estimated holders ─▶ rows
 //! ```
-//! Everybody who asks and records must come to the same keys, so a model's name
-//! is resolved by the configuration alone: what endpoints have announced differs
-//! from moment to moment.
+//! All scorers must compute the same keys for a prompt. A model's name is therefore resolved by the
+//! configuration alone: the names that endpoints have announced change over time.
 
 use std::borrow::Cow;
 
@@ -49,8 +48,8 @@ impl Scoring {
         Ok(outcome)
     }
 
-    /// The base model and the adapter that a name stands for, as configured. No name
-    /// stands for the only model, or for itself.
+    /// The base model and adapter that the configuration gives for a name. An empty name means the
+    /// only configured model, if there is exactly one. An unknown name is returned unchanged.
     fn configured_name<'a>(
         &'a self,
         name: &'a str,
@@ -99,7 +98,7 @@ impl Scoring {
         }
         let mut outcome = listing.into_outcome(self, query, view);
         if keys.is_empty() {
-            // Shorter than a block: there is nothing that anybody could hold.
+            // The prompt is shorter than a block, so nothing can match.
             outcome.rows.clear();
         }
         if query.include_route_keys {

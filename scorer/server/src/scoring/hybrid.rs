@@ -1,5 +1,5 @@
-//! Hybrid models: an engine reuses a prefix only where every KV-cache group holds
-//! what it needs to go on after it.
+//! Hybrid models: an engine reuses a prefix only if every KV-cache group holds the blocks that it
+//! needs to continue from there.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use scorer_index::Scratch;
 
 use crate::replica::{Content, Directory, KnownPublisher};
 
-/// A group's number, and how many blocks up to a prefix's last it must hold.
+/// A group's number, and how many of a prefix's last blocks the group must hold.
 type Need = (u16, u32);
 
 /// Holders by what their groups need, and by the length of their prefixes.
 type ByNeeds = HashMap<Vec<Need>, BTreeMap<usize, Vec<Holder>>>;
 
-/// For every holder of a hybrid model the longest prefix that all groups agree on,
-/// of at most the blocks that are given with it.
-pub(super) fn agree(
+/// For every holder of a hybrid model, the longest prefix that all its groups can continue from.
+/// `held` gives each holder's upper bound, in blocks.
+pub(super) fn reusable_prefixes(
     content: &Content,
     space: &KeySpace,
     keys: &[BlockKey],
@@ -43,7 +43,7 @@ pub(super) fn agree(
                 holders.retain(|holder| {
                     let held = held.get(holder).copied().unwrap_or(0);
                     if held < needed {
-                        // No prefix that needs the missing block will do.
+                        // Try next the longest prefix that ends before the missing block.
                         let shorter = by_length.entry(length - held - 1).or_default();
                         shorter.push(*holder);
                     }
@@ -56,8 +56,8 @@ pub(super) fn agree(
     agreed
 }
 
-/// Whose groups must be asked. Where requests were sent says nothing of what groups
-/// will hold: of hybrid models such blocks are `agreed` to be worth nothing.
+/// The holders whose groups must be looked up. A route says nothing about what groups will hold, so
+/// routed holders of hybrid models get 0 blocks in `agreed`.
 fn by_needs(
     directory: &Directory,
     space: &KeySpace,
@@ -72,7 +72,7 @@ fn by_needs(
         let Some((known, source)) = directory.holder(holder) else {
             continue;
         };
-        // Of an engine that was not heard yet the others of its model tell.
+        // An engine without events counts as hybrid, like the other engines of its model.
         let is_hybrid = !known.groups.is_empty() || known.is_routed_only();
         if source != Source::Confirmed && is_hybrid {
             agreed.insert(holder, 0);
@@ -87,16 +87,15 @@ fn by_needs(
     by_needs
 }
 
-/// Whether the publisher may reuse less than is known here: it has a group whose needs, or
-/// whose blocks, are not those of the space, or it has not announced a group that another
-/// publisher of the model has.
+/// Whether the publisher may reuse less than the index shows. That is so if one of its groups has
+/// unknown needs or another block size, or if it has not announced a group that another publisher
+/// of the model has.
 pub(super) fn is_doubtful(directory: &Directory, known: &KnownPublisher, space: &KeySpace) -> bool {
     needs(known, space).any(|need| need.is_none())
         || (!known.is_routed_only() && directory.lacks_group(known, &space.model))
 }
 
-/// What the publisher's groups need of the space's prompts; `None` of a group for
-/// which that cannot be told.
+/// The need of each of the publisher's groups in this space; `None` where it is unknown.
 fn needs<'a>(
     known: &'a KnownPublisher,
     space: &'a KeySpace,

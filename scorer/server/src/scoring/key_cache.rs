@@ -1,14 +1,13 @@
-//! Engine hashes that were computed before.
+//! A cache of engine hashes.
 //!
-//! An engine's hash of a block is a function of the parent's digest and the block's
-//! tokens, and costs a digest. A conversation's next turn brings the same blocks
-//! again, so they are remembered in chunks of some blocks: under the digest before
-//! the chunk and *all* of the chunk's tokens, which are compared, so that a chunk is
-//! found exactly where computing would give the same. Prompts with a salt, an
-//! adapter or media items, and engines that look ahead, are computed.
+//! An engine's block hash is a digest of the parent's digest and the block's tokens, which is slow
+//! to compute. A conversation's next turn repeats the same blocks, so hashes are cached in chunks
+//! of several blocks. A hit compares the preceding digest and *all* tokens of the chunk, so it
+//! always equals the computed result. Prompts with a salt, an adapter or media items bypass the
+//! cache, as do engines that look ahead.
 //!
-//! Keys of profile `content` are not remembered: comparing and copying takes about
-//! as long as computing them.
+//! Keys of profile `content` are not cached: comparing and copying takes about as long as computing
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +17,7 @@ use proto_model::{BlockKey, EngineHash, KeySpace, LocalHash, TokenId};
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 
-/// Tokens of a chunk, about: a conversation that grows by less than a chunk is
-/// computed again only to its last chunk's beginning.
+/// Approximate tokens per chunk. Tokens after a prompt's last whole chunk are always hashed.
 const CHUNK_TOKENS: usize = 512;
 
 /// Bytes of a chunk with blocks of 16 tokens, from which the cache derives how many
@@ -30,7 +28,7 @@ const CHUNK_BYTES: usize = 2_560;
 /// cache, and what the allocator adds.
 const CHUNK_OVERHEAD_BYTES: usize = 256;
 
-/// Remembers hashes of prompts' chunks, within a bound. Shared by all threads.
+/// A bounded cache of the engine hashes of prompt chunks. Shared by all threads.
 #[derive(Debug)]
 pub struct KeyCache {
     chunks: Cache<u64, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
@@ -43,9 +41,9 @@ pub struct KeyCache {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KeyCacheStats {
     pub chunks: u64,
-    /// Their memory, bookkeeping included.
+    /// Memory of the chunks, overhead included.
     pub bytes: u64,
-    /// The bound on it; 0: nothing is remembered.
+    /// 0 if the cache is disabled.
     pub capacity_bytes: u64,
     pub hits: u64,
     pub misses: u64,
@@ -94,7 +92,7 @@ impl Lifecycle<u64, Arc<HashedChunk>> for Evictions {
 }
 
 impl KeyCache {
-    /// A cache that holds at most so many bytes; 0 remembers nothing.
+    /// A capacity of 0 disables the cache.
     pub fn new(capacity_bytes: usize) -> Self {
         let evictions = Evictions::default();
         Self {
@@ -123,7 +121,7 @@ impl KeyCache {
         }
     }
 
-    /// Whether it remembers anything for this hasher's prompts.
+    /// Whether the cache can be used with this hasher.
     pub(crate) fn serves(&self, hasher: &EngineHasher) -> bool {
         self.capacity_bytes > 0 && hasher.lookahead_tokens() == 0
     }
@@ -193,7 +191,7 @@ impl HashedChunk {
     }
 }
 
-/// The hashes of blocks after the one with this digest, and the last one's digest.
+/// The hashes of the blocks that follow `parent`, and the last block's digest.
 fn hashes<'t>(
     hasher: &EngineHasher,
     parent: EngineDigest,

@@ -1,4 +1,4 @@
-//! A prepared prompt's block keys, in every space that they can lie in.
+//! A prepared prompt's block keys, in every key space of its model.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use proto_model::{
 use super::{KeyCache, ScoreError, Target, Warnings};
 use crate::tokenize::{Prepared, TokenPrompt};
 
-/// One way to key the prompt: each gives keys of its own.
+/// One way to compute the prompt's keys.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyPlan {
     pub(crate) space: Arc<KeySpace>,
@@ -42,7 +42,7 @@ fn token_plans(
     let plain = prompt.items.is_empty() && prompt.salt.is_none();
     let forms = match form {
         Some(form) => vec![form],
-        // A wrong form matches nothing, so trying both cannot mislead.
+        // A wrong form matches nothing, so trying both is safe.
         None if !prompt.items.is_empty() => vec![ItemForm::IdentifierOffset, ItemForm::Identifier],
         None => vec![ItemForm::default()],
     };
@@ -183,13 +183,13 @@ fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<BlockKey>) {
     }
 }
 
-/// One list for each way in which endpoints cut prompts into blocks.
+/// The prompt's keys for recording a route: one list per block format.
 #[derive(Debug, Default)]
 pub(crate) struct RouteKeyLists(Vec<RouteKeys>);
 
 impl RouteKeyLists {
-    /// Adds keys, unless there is a list of their kind. A prompt without a whole block has
-    /// nothing to record, and no record holds more keys than are kept here.
+    /// Adds a list unless one of this format exists or `keys` is empty. Truncates it to the most
+    /// keys that a route may have.
     pub(crate) fn add(&mut self, profile: KeyProfile, block_size: u32, keys: &[BlockKey]) {
         let same = |list: &RouteKeys| list.profile == profile && list.block_size == block_size;
         let full = self.0.len() >= limits::ROUTE_KEY_LISTS;

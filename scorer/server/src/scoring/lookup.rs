@@ -11,7 +11,7 @@ use super::keys::{KeyPlan, KeySource, RouteKeyLists};
 use super::{CandidateSet, View, Warnings, hybrid};
 use crate::replica::{Content, KnownPublisher};
 
-/// Keys that a thread's working memory keeps room for between queries.
+/// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;
 
 thread_local! {
@@ -38,7 +38,7 @@ pub(crate) struct HolderMatch {
     pub(crate) holder: Holder,
     /// The space in which it matched.
     pub(crate) space: Arc<KeySpace>,
-    /// All matched blocks, the prompt's last among them.
+    /// All matched blocks, including the prompt's last one.
     pub(crate) full: Match,
     /// The matched blocks that the engine will reuse; `None` if there are none.
     pub(crate) reusable: Option<Match>,
@@ -50,15 +50,14 @@ impl HolderMatch {
         self.reusable.map_or(0, |reusable| reusable.blocks)
     }
 
-    /// What it is worth; the more the better.
-    pub(super) fn worth(&self) -> (u64, u64) {
+    /// Reusable and matched tokens, by which matches are compared.
+    pub(super) fn tokens(&self) -> (u64, u64) {
         let tokens = |blocks: u32| u64::from(blocks) * u64::from(self.space.block_size);
         (tokens(self.reusable_blocks()), tokens(self.full.blocks))
     }
 }
 
-/// A lookup in one store's index. `filter` has the holders that the request asks about;
-/// `None`: all.
+/// A lookup in one store's index, among the holders in `filter`; `None` means all.
 #[derive(Debug)]
 pub(crate) struct IndexQuery<'a> {
     pub(crate) content: &'a Content,
@@ -66,7 +65,7 @@ pub(crate) struct IndexQuery<'a> {
 }
 
 impl<'a> IndexQuery<'a> {
-    /// A lookup in every store's index, among the holders of the candidates that `holders` gives.
+    /// One query per store. `holders` selects which holders of each candidate are looked up.
     pub(crate) fn of_all<I: IntoIterator<Item = Option<Holder>>>(
         view: &'a View,
         candidates: &CandidateSet<'_>,
@@ -85,10 +84,8 @@ impl<'a> IndexQuery<'a> {
     }
 }
 
-/// Looks the prompt up under every plan in every index; its keys are computed
-/// once, and given to `route_keys` where they are asked for. A holder that
-/// matches under several plans is listed as often. Answers in the order of the
-/// indexes.
+/// The matches of the prompt under every plan, as one list per query. A holder occurs once for each
+/// plan under which it matches. Each plan's keys are computed once, and also added to `route_keys`.
 pub(crate) fn lookup(
     queries: &[IndexQuery<'_>],
     plans: &[KeyPlan],
@@ -105,8 +102,8 @@ pub(crate) fn lookup(
                 lists.add(profile, size, &workspace.keys);
             }
             for (query, found) in queries.iter().zip(&mut found) {
-                let reuse = Reuse::of(source, plan, &workspace.keys);
-                look(query, plan, &reuse, workspace, found);
+                let reuse = ReuseLimits::of(source, plan, &workspace.keys);
+                add_matches(query, plan, &reuse, workspace, found);
             }
         }
         workspace.shrink();
@@ -114,7 +111,7 @@ pub(crate) fn lookup(
     })
 }
 
-/// Whether anybody holds the last whole block of what is known of the prompt.
+/// Whether any holder has the last whole block that has been tokenised.
 pub(crate) fn holds_last(
     queries: &[IndexQuery<'_>],
     plans: &[KeyPlan],
@@ -134,7 +131,7 @@ pub(crate) fn holds_last(
     })
 }
 
-/// Looks ready-made keys up in every index. Answers in the order of the indexes.
+/// The matches of ready-made keys, as one list per query.
 pub(crate) fn lookup_keys(queries: &[IndexQuery<'_>], keys: &[BlockKey]) -> Vec<Vec<Match>> {
     WORKSPACE.with_borrow_mut(|workspace| {
         let mut look = |query: &IndexQuery<'_>| {
@@ -146,39 +143,39 @@ pub(crate) fn lookup_keys(queries: &[IndexQuery<'_>], keys: &[BlockKey]) -> Vec<
     })
 }
 
-/// How much of what it holds an engine reuses, whatever its model.
+/// The limits on an engine's reuse of cached blocks that apply to all models.
 #[derive(Debug, Clone, Copy)]
-struct Reuse {
-    /// The most blocks: it always computes the prompt's last token.
-    most: usize,
-    /// Whether it computes the last matched block again. vLLM does that for its
-    /// draft model, unless the block's hash says that the next token is the same.
+struct ReuseLimits {
+    /// The engine always computes the prompt's last token, so not every block may be reusable.
+    max_blocks: usize,
+    /// Whether the engine recomputes the last matched block. vLLM does that for its draft model,
+    /// unless the block's hash says that the next token is the same.
     drops_last: bool,
 }
 
-impl Reuse {
+impl ReuseLimits {
     fn of(source: &KeySource<'_>, plan: &KeyPlan, keys: &[BlockKey]) -> Self {
-        let most = match source.prepared.reusable_tokens() {
+        let max_blocks = match source.prepared.reusable_tokens() {
             Some(tokens) => (tokens / plan.space.block_size.max(1)) as usize,
             None => keys.len(),
         };
         let eagle = source.target.configured.is_some_and(|model| model.eagle);
         Self {
-            most,
+            max_blocks,
             drops_last: eagle && plan.space.lookahead() == 0,
         }
     }
 
-    /// Where the reuse of those holders ends who hold more than that.
+    /// The number of reusable blocks of each holder that reuses fewer than it matches.
     fn ends(
         &self,
         index: &PrefixIndex,
         keys: &[BlockKey],
         found: &[HolderMatch],
     ) -> HashMap<Holder, usize> {
-        // The blocks cover the whole prompt: that is rare. If an offload tier has the
-        // last one it is loaded, although its last token is computed all the same.
-        let last = keys.last().filter(|_| keys.len() > self.most);
+        // Rarely, the blocks cover the whole prompt. The engine then loads the last block if an
+        // offload tier has it, although it still computes the last token.
+        let last = keys.last().filter(|_| keys.len() > self.max_blocks);
         let last = last.map(|last| index.holders(*last));
         let offloaded: HashSet<Holder> = last
             .into_iter()
@@ -189,19 +186,19 @@ impl Reuse {
         let end = |found: &HolderMatch| {
             let held = found.full.blocks as usize;
             let loads = held == keys.len() && offloaded.contains(&found.holder);
-            let most = if loads { held } else { held.min(self.most) };
-            let end = most.saturating_sub(usize::from(self.drops_last));
+            let limit = if loads { held } else { self.max_blocks };
+            let end = held.min(limit).saturating_sub(usize::from(self.drops_last));
             (end < held).then_some((found.holder, end))
         };
         found.iter().filter_map(end).collect()
     }
 }
 
-/// One plan's matches, each as far as the engine can go on from it.
-fn look(
+/// Appends one plan's matches to `found`, each with the part that the engine can reuse.
+fn add_matches(
     query: &IndexQuery<'_>,
     plan: &KeyPlan,
-    reuse: &Reuse,
+    reuse: &ReuseLimits,
     workspace: &mut Workspace,
     found: &mut Vec<HolderMatch>,
 ) {
@@ -218,7 +215,7 @@ fn look(
         });
     }
     let mut ends = HashMap::new();
-    if keys.len() > reuse.most || reuse.drops_last {
+    if keys.len() > reuse.max_blocks || reuse.drops_last {
         ends = reuse.ends(index, keys, &found[first..]);
     }
     let reused = |found: &HolderMatch| {
@@ -226,12 +223,12 @@ fn look(
         (found.holder, end.unwrap_or(found.full.blocks as usize))
     };
     let reused = found[first..].iter().map(reused);
-    let agreed = hybrid::agree(query.content, &plan.space, keys, reused, scratch);
+    let agreed = hybrid::reusable_prefixes(query.content, &plan.space, keys, reused, scratch);
     ends.extend(&agreed);
     if ends.is_empty() {
         return;
     }
-    // Which media a shorter prefix lies on follows from a lookup of its own.
+    // The media of a shorter prefix need another lookup.
     let mut shorter: HashMap<usize, HashMap<Holder, Match>> = HashMap::new();
     for found in &mut found[first..] {
         let Some(end) = ends.get(&found.holder).copied() else {
@@ -244,7 +241,7 @@ fn look(
         found.reusable = matches.get(&found.holder).copied();
     }
     if !agreed.is_empty() {
-        // Blocks that a hybrid model cannot go on from are worth nothing.
+        // For a hybrid model, only blocks that it can continue from count as matched.
         let cut = |found: HolderMatch| match (agreed.contains_key(&found.holder), found.reusable) {
             (true, reusable) => reusable.map(|full| HolderMatch { full, ..found }),
             (false, _) => Some(found),

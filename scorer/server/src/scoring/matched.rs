@@ -1,8 +1,8 @@
-//! From what holders hold to what endpoints hold.
+//! From the matches of holders to the matches of endpoints.
 //!
-//! One endpoint may have several holders, and match in several key spaces. Within a space,
-//! the blocks that events have confirmed and those that a routing decision lets expect make
-//! one figure. Of several spaces the one that saves most tokens counts.
+//! One endpoint may have several holders, and may match in several key spaces. Within a space,
+//! confirmed and speculative blocks are combined. Among spaces, the one that saves the most tokens
+//! counts.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ const MEDIA: usize = Medium::ALL.len();
 /// What an endpoint holds of a prompt, in blocks from the first one on.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MatchedBlocks {
-    /// Blocks, the prompt's last among them.
+    /// Matched blocks, including the prompt's last one.
     pub(crate) matched: u32,
     /// Those blocks by their fastest medium.
     pub(crate) on: [u32; MEDIA],
@@ -27,23 +27,22 @@ pub(crate) struct MatchedBlocks {
     pub(crate) reusable: u32,
     /// The reusable blocks by their fastest medium.
     pub(crate) reusable_on: [u32; MEDIA],
-    /// The part of the reusable blocks that only a routing decision lets expect.
+    /// The reusable blocks that are known only from a speculative route.
     pub(crate) speculative: u32,
 }
 
 impl MatchedBlocks {
-    /// What events have told, if they have, and what a routing decision lets
-    /// expect: the longer of the two counts. What the decision adds will be
-    /// computed into the GPU's cache.
+    /// Combines a confirmed and a speculative match; the longer one counts. Blocks that only the
+    /// route adds count as on the GPU, where the engine will compute them.
     pub(crate) fn of(confirmed: Option<&HolderMatch>, speculative: Option<&HolderMatch>) -> Self {
         let mut held = confirmed.map(Self::confirmed).unwrap_or_default();
         if let Some(routed) = speculative {
-            held.expect(routed.full.blocks, routed.reusable_blocks());
+            held.add_speculative(routed.full.blocks, routed.reusable_blocks());
         }
         held
     }
 
-    /// Blocks of text, of which nothing but their number is known.
+    /// A match of text blocks, whose media are unknown.
     pub(crate) fn of_text(blocks: u32) -> Self {
         Self {
             matched: blocks,
@@ -63,7 +62,7 @@ impl MatchedBlocks {
         }
     }
 
-    fn expect(&mut self, matched: u32, reusable: u32) {
+    fn add_speculative(&mut self, matched: u32, reusable: u32) {
         let gpu = Medium::Gpu as usize;
         if let Some(more) = matched.checked_sub(self.matched) {
             for within in &mut self.within {
@@ -81,14 +80,14 @@ impl MatchedBlocks {
         }
     }
 
-    /// What it is worth where blocks have so many tokens; the more the better.
-    pub(crate) fn worth(&self, block_size: u32) -> (u64, u64) {
+    /// Reusable and matched tokens, by which matches are compared.
+    pub(crate) fn tokens(&self, block_size: u32) -> (u64, u64) {
         let tokens = |blocks: u32| u64::from(blocks) * u64::from(block_size);
         (tokens(self.reusable), tokens(self.matched))
     }
 }
 
-/// What an endpoint holds in the space where that is worth most.
+/// An endpoint's match in its best key space.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EndpointMatch<'a> {
     pub(super) known: &'a KnownPublisher,
@@ -97,17 +96,20 @@ pub(super) struct EndpointMatch<'a> {
 }
 
 impl EndpointMatch<'_> {
-    /// Of matches of one endpoint the greatest counts, whatever their order.
+    /// Orders the matches of one endpoint. The scope breaks ties deterministically.
     fn rank(&self) -> ((u64, u64), u64) {
-        (self.held.worth(self.space.block_size), self.space.scope().0)
+        (
+            self.held.tokens(self.space.block_size),
+            self.space.scope().0,
+        )
     }
 }
 
-/// A match, whose it is, and where the memberships are known from.
+/// A match with its publisher and the source of its holder.
 type KnownMatch<'a> = (&'a HolderMatch, &'a KnownPublisher, Source);
 
-/// What each endpoint holds, in no order.
-/// `one_plan` says that no holder can have been found twice.
+/// The best match of each endpoint, in no particular order. `one_plan` says that no holder can
+/// occur twice in `found`.
 pub(super) fn best_of_each<'a>(
     directory: &'a Directory,
     found: &'a [HolderMatch],
@@ -118,26 +120,26 @@ pub(super) fn best_of_each<'a>(
         (source != Source::Estimated).then_some((found, known, source))
     });
     let mut known: Vec<KnownMatch<'a>> = known.collect();
-    let place =
+    let group =
         |(found, known, _): &KnownMatch<'a>| (Arc::as_ptr(&known.name), Arc::as_ptr(&found.space));
-    // Nearly always there is one space and nothing but events: each endpoint is there once.
+    // Usually there is one space and only confirmed matches, so each endpoint occurs once.
     let is_confirmed = |(_, _, source): &KnownMatch<'a>| *source == Source::Confirmed;
     if !one_plan || !known.iter().all(is_confirmed) {
-        known.sort_by_key(place);
+        known.sort_by_key(group);
     }
     let mut best: Vec<EndpointMatch<'a>> = Vec::with_capacity(known.len());
-    for same in known.chunk_by(|a, b| place(a) == place(b)) {
-        let most = |wanted: Source| {
+    for same in known.chunk_by(|a, b| group(a) == group(b)) {
+        let longest = |wanted: Source| {
             let found = same.iter().filter(|(_, _, source)| *source == wanted);
             found
                 .map(|(found, ..)| *found)
-                .max_by_key(|found| found.worth())
+                .max_by_key(|found| found.tokens())
         };
         let (found, known, _) = same[0];
         let next = EndpointMatch {
             known,
             space: &found.space,
-            held: MatchedBlocks::of(most(Source::Confirmed), most(Source::Speculative)),
+            held: MatchedBlocks::of(longest(Source::Confirmed), longest(Source::Speculative)),
         };
         let last = best.last_mut();
         match last.filter(|last| Arc::ptr_eq(&last.known.name, &known.name)) {
@@ -168,7 +170,7 @@ mod tests {
     #[test]
     fn a_longer_expectation_adds_what_it_has_more() {
         let mut held = confirmed();
-        held.expect(5, 4);
+        held.add_speculative(5, 4);
         assert_eq!((held.matched, held.reusable, held.speculative), (5, 4, 1));
         assert_eq!(held.on, [4, 1, 0, 0]);
         assert_eq!(held.reusable_on, [3, 1, 0, 0]);
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn a_shorter_expectation_changes_nothing() {
         let mut held = confirmed();
-        held.expect(2, 2);
+        held.add_speculative(2, 2);
         assert_eq!((held.matched, held.reusable, held.speculative), (3, 3, 0));
         assert_eq!((held.on, held.within), ([2, 1, 0, 0], [2, 3, 3, 3]));
     }
@@ -187,7 +189,7 @@ mod tests {
     #[test]
     fn an_expectation_alone_is_on_the_gpu() {
         let mut held = MatchedBlocks::default();
-        held.expect(4, 3);
+        held.add_speculative(4, 3);
         assert_eq!((held.matched, held.reusable, held.speculative), (4, 3, 3));
         assert_eq!((held.on, held.within), ([4, 0, 0, 0], [4; 4]));
         assert_eq!(held.reusable_on, [3, 0, 0, 0]);

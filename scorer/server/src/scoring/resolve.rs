@@ -1,4 +1,4 @@
-//! What the names in a request stand for: its model, and its candidates.
+//! Resolves the names in a request: its model and its candidates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use crate::replica::{Directory, KnownPublisher};
 #[derive(Debug)]
 pub(crate) struct Target<'a> {
     pub(crate) model: String,
-    /// The adapter, with what the configuration adds to its name.
+    /// The adapter, with its configured id and path.
     pub(crate) lora: Option<Lora>,
     pub(crate) configured: Option<&'a ModelSettings>,
 }
 
 impl<'a> Target<'a> {
-    /// Resolves aliases and adapters, by configuration first and by what
-    /// endpoints have announced second. No name stands for the only model.
+    /// Resolves aliases and adapters, first by the configuration and then by what endpoints have
+    /// announced. An empty name means the only known model.
     pub(crate) fn resolve(
         catalog: &'a ModelCatalog,
         directories: &Directories<'_>,
@@ -39,7 +39,7 @@ impl<'a> Target<'a> {
                 .ok_or_else(|| unknown(catalog, directories, model))?,
         };
         let configured = catalog.find(&model).map(|(found, _)| found);
-        let lora = lora.map(bare).or(named).map(|lora| {
+        let lora = lora.map(adapter_named).or(named).map(|lora| {
             configured
                 .and_then(|found| found.adapter(&lora.name))
                 .cloned()
@@ -62,8 +62,8 @@ impl<'a> Target<'a> {
             .collect()
     }
 
-    /// The space that endpoints will store the query's blocks in as soon as they
-    /// store any, if the configuration says how long blocks are.
+    /// The space in which endpoints will store the query's blocks, if the configuration gives a
+    /// block size.
     pub(crate) fn configured_space(&self) -> Option<Arc<KeySpace>> {
         let config = self.configured?;
         Some(Arc::new(KeySpace {
@@ -75,7 +75,7 @@ impl<'a> Target<'a> {
         }))
     }
 
-    /// Says what in the spaces is not as the configuration has it.
+    /// Warns if there is no space, or if a block size differs from the configured one.
     pub(crate) fn warn(&self, spaces: &[Arc<KeySpace>], warnings: &mut Warnings) {
         if spaces.is_empty() {
             warnings.push(match &self.lora {
@@ -102,8 +102,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Whether blocks of the query's adapter lie in the space. Events of some
-    /// versions carry the adapter's number only, which stands there as `#id`.
+    /// Whether the space is that of the query's adapter. Some engine versions send only the
+    /// adapter's number, which the space has as `#id`.
     fn fits(&self, space: &KeySpace) -> bool {
         match (&self.lora, &space.lora) {
             (None, None) => true,
@@ -115,7 +115,7 @@ impl<'a> Target<'a> {
     }
 }
 
-/// A name that only endpoints have announced: a base model, or an adapter.
+/// Resolves a name that is not configured to an announced base model or adapter.
 fn announced(
     directories: &Directories<'_>,
     name: &str,
@@ -126,11 +126,11 @@ fn announced(
     let mut models = directories.models_with_adapter(name).into_iter();
     match (models.next(), models.next()) {
         (Some(_), Some(_)) => Err(ambiguous(directories, name)),
-        (base, _) => Ok(base.map(|base| (base.to_owned(), Some(bare(name))))),
+        (base, _) => Ok(base.map(|base| (base.to_owned(), Some(adapter_named(name))))),
     }
 }
 
-fn bare(name: &str) -> Lora {
+fn adapter_named(name: &str) -> Lora {
     Lora {
         name: name.to_owned(),
         id: None,
@@ -159,21 +159,22 @@ fn known<'a>(catalog: &'a ModelCatalog, directories: &'a Directories<'_>) -> BTr
     directories.models().into_iter().chain(configured).collect()
 }
 
-/// The name if there is one only.
+/// The name, if there is exactly one.
 pub(super) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut names = names.into_iter();
     names.next().filter(|_| names.next().is_none())
 }
 
-/// Publishers per candidate from which on looking each up beats a walk.
-const WALKED: usize = 4;
+/// Up to this many publishers per candidate, scanning all publishers is faster than looking up each
+/// candidate.
+const SCAN_RATIO: usize = 4;
 
 /// A query's candidates, found by host: comparing each with each publisher would take longer
 /// than the lookup itself.
 #[derive(Debug)]
 pub(crate) struct CandidateSet<'a> {
     candidates: &'a [Candidate],
-    /// Port and index of each candidate, by port: one host may have hundreds.
+    /// Port and index of each candidate, sorted by port: one host may have hundreds.
     by_host: HashMap<&'a str, Vec<(Option<&'a str>, usize)>>,
 }
 
@@ -196,8 +197,8 @@ impl<'a> CandidateSet<'a> {
         self.candidates.is_empty()
     }
 
-    /// The candidates that name the publisher, by index.
-    pub(crate) fn naming(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
+    /// The indexes of the candidates that match the publisher.
+    pub(crate) fn matching(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(publisher.endpoint.address());
         let at_host = self.by_host.get(host).map_or(&[][..], Vec::as_slice);
         let first = at_host.partition_point(|(own, _)| *own < port);
@@ -209,14 +210,14 @@ impl<'a> CandidateSet<'a> {
         indexes.filter(|index| self.candidates[*index].matches_cluster_and_rank(publisher))
     }
 
-    /// The publishers that are asked about, each once. Takes time in proportion to
-    /// the candidates, if there are any.
+    /// The publishers that match a candidate, each once; all publishers if there are no candidates.
+    /// With candidates, the time is proportional to their number.
     pub(crate) fn known<'d>(&self, directory: &'d Directory) -> Vec<&'d KnownPublisher> {
         if self.is_all() {
             return directory.publishers().collect();
         }
-        let named = |known: &&KnownPublisher| self.naming(&known.name).next().is_some();
-        if directory.len() <= WALKED * self.len() {
+        let named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
+        if directory.len() <= SCAN_RATIO * self.len() {
             return directory.publishers().filter(named).collect();
         }
         let mut listed = HashSet::new();
@@ -250,13 +251,13 @@ mod tests {
         let names = ["h:81", "h", "g:80", "h:80", "c/h:80#0", "h:80#1", "h:8"];
         let candidates = names.map(|name| name.parse().unwrap());
         let set = CandidateSet::new(&candidates);
-        let naming = |endpoint: &str| {
+        let matching = |endpoint: &str| {
             let (endpoint, rank) = (endpoint.parse().unwrap(), Rank(0));
             let publisher = Publisher { endpoint, rank };
-            set.naming(&publisher).collect::<BTreeSet<_>>()
+            set.matching(&publisher).collect::<BTreeSet<_>>()
         };
-        assert_eq!(naming("c/h:80"), [1, 3, 4].into());
-        assert_eq!(naming("c/h:82"), [1].into());
-        assert_eq!(naming("c/h"), [0, 1, 3, 4, 6].into());
+        assert_eq!(matching("c/h:80"), [1, 3, 4].into());
+        assert_eq!(matching("c/h:82"), [1].into());
+        assert_eq!(matching("c/h"), [0, 1, 3, 4, 6].into());
     }
 }

@@ -1,13 +1,13 @@
-//! Names and addresses that several endpoints have.
+//! Names and addresses that several endpoints share.
 //!
-//! Private addresses repeat from cluster to cluster, so two stores, or two
-//! clusters under one label, can list different engines by one name; or two
-//! stores the same engine. Nobody can tell which. What one of them holds is never
-//! added to what another one holds: the least of them is told, as `suspect`.
+//! Private addresses repeat from cluster to cluster. Two stores, or two clusters under one label,
+//! can therefore list different engines by one name. Two stores can also list the same engine, and
+//! a scorer cannot tell these cases apart. So it never adds up their matches, and reports the
+//! smallest one as `suspect`.
 //!
-//! Where at most one of the name is known by its events, the others are what
-//! routes were recorded under before any event told the engine's own cluster: the
-//! same engine, so the most of them is told.
+//! If at most one publisher of the name has sent events, the others come from routes that were
+//! recorded before the engine's own cluster was known. All are then the same engine, and the
+//! largest match is reported.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -18,17 +18,21 @@ use proto_model::{Endpoint, Publisher, Trust};
 
 use super::Warnings;
 use super::answer::Row;
-use super::view::{Directories, Listed};
+use super::view::{Directories, NameCount};
 use crate::replica::Directory;
 
-/// Leaves one row of every name.
-pub(crate) fn settle(directories: &Directories<'_>, rows: &mut Vec<Row>, warnings: &mut Warnings) {
-    let mut shared: BTreeMap<Arc<Publisher>, Listed> = BTreeMap::new();
+/// Leaves one row per name.
+pub(crate) fn deduplicate(
+    directories: &Directories<'_>,
+    rows: &mut Vec<Row>,
+    warnings: &mut Warnings,
+) {
+    let mut shared: BTreeMap<Arc<Publisher>, NameCount> = BTreeMap::new();
     for row in &*rows {
         if shared.contains_key(&row.publisher) {
             continue;
         }
-        let listed = directories.listed(&row.publisher);
+        let listed = directories.count_named(&row.publisher);
         if listed.all > 1 {
             shared.insert(Arc::clone(&row.publisher), listed);
         }
@@ -46,8 +50,8 @@ pub(crate) fn settle(directories: &Directories<'_>, rows: &mut Vec<Row>, warning
     for same in of_shared.chunk_by(|a, b| a.publisher == b.publisher) {
         let listed = shared.get(&same[0].publisher).copied().unwrap_or_default();
         others.extend(match listed.by_events {
-            0 | 1 => most(same),
-            by_events => least(same, by_events),
+            0 | 1 => best(same),
+            by_events => worst(same, by_events),
         });
     }
     *rows = others;
@@ -60,40 +64,35 @@ pub(crate) fn settle(directories: &Directories<'_>, rows: &mut Vec<Row>, warning
     }
 }
 
-/// What tells rows of one name apart.
-fn worth(row: &Row) -> (f64, u32, u32) {
-    (row.score, row.reusable_tokens(), row.held.matched)
+fn by_score(a: &&Row, b: &&Row) -> Ordering {
+    let key = |row: &Row| (row.score, row.reusable_tokens(), row.held.matched);
+    key(a).partial_cmp(&key(b)).unwrap_or(Ordering::Equal)
 }
 
-fn by_worth(a: &&Row, b: &&Row) -> Ordering {
-    worth(a).partial_cmp(&worth(b)).unwrap_or(Ordering::Equal)
-}
-
-/// The most of the rows of one name, all of which are one engine's. Its cursor is that of
-/// its events, if there are any.
-fn most(same: &[Row]) -> Option<Row> {
-    let mut row = same.iter().max_by(by_worth)?.clone();
+/// The best of one engine's rows, with the cursor of its events if it has one.
+fn best(same: &[Row]) -> Option<Row> {
+    let mut row = same.iter().max_by(by_score)?.clone();
     row.cursor = same.iter().find_map(|row| row.cursor);
     Some(row)
 }
 
-/// The least of the rows of one name, which `listed` publishers have.
-fn least(same: &[Row], listed: usize) -> Option<Row> {
-    let mut row = same.iter().min_by(by_worth)?.clone();
+/// The worst of the rows of a name that `listed` publishers share. A publisher without a row holds
+/// nothing.
+fn worst(same: &[Row], listed: usize) -> Option<Row> {
+    let mut row = same.iter().min_by(by_score)?.clone();
     if same.len() < listed {
-        row.forget();
+        row.clear_match();
     }
     row.cap_trust(Trust::Suspect);
     Some(row)
 }
 
-/// Where a reply has room for an address only, an endpoint with one of these is
-/// named with its cluster: what two engines hold must not be told as one's.
+/// Addresses that occur in several clusters. Replies that name endpoints by address add the cluster
+/// to these, so that two engines do not appear as one.
 #[derive(Debug, Default)]
 pub(crate) struct SharedAddresses(BTreeSet<String>);
 
 impl SharedAddresses {
-    /// Of those among the endpoints.
     pub(crate) fn among<'a>(
         directories: &Directories<'_>,
         endpoints: impl Iterator<Item = &'a Endpoint>,
@@ -118,7 +117,7 @@ impl SharedAddresses {
         )
     }
 
-    /// The endpoint's address, if that says which endpoint it is.
+    /// The endpoint's address, or its full name if the address is shared.
     pub(crate) fn name<'a>(&self, endpoint: &'a Endpoint) -> Cow<'a, str> {
         match self.0.contains(endpoint.address()) {
             true => Cow::Owned(endpoint.to_string()),
@@ -127,8 +126,7 @@ impl SharedAddresses {
     }
 }
 
-/// Whether all endpoints that are known are of one cluster, as they nearly always
-/// are: nothing needs to be looked up then.
+/// Whether all known endpoints are in one cluster, which is the usual case.
 fn in_one_cluster(directories: &Directories<'_>) -> bool {
     let filled = directories.iter().filter(|directory| !directory.is_empty());
     let mut clusters = filled.map(Directory::only_cluster);

@@ -1,4 +1,4 @@
-//! What one answer is taken from: every store's content, at one moment each.
+//! The data that one answer is computed from: the content of every store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use proto_model::{KeySpace, Publisher};
 
 use crate::replica::{Content, Directory, Replicas, StoreFreshness};
 
-/// The contents, in the order of the stores, and where they stood before anything
-/// was looked up in them: an answer may know more than that, never less.
+/// The contents in the order of the stores, and their freshness before the first lookup. An answer
+/// may be newer than it reports, never older.
 #[derive(Debug)]
 pub(crate) struct View {
     contents: Vec<Arc<Content>>,
     freshness: StoreFreshness,
 }
 
-/// All stores' directories, as one. Hold it for a moment only.
+/// Read locks on the directories of all stores. Hold them briefly: followers wait for them.
 pub(crate) struct Directories<'a> {
     each: Vec<RwLockReadGuard<'a, Directory>>,
 }
@@ -44,8 +44,8 @@ impl View {
         }
     }
 
-    /// Names the stores that cannot be heard now. Of a single store the answer's
-    /// state says it.
+    /// Warns of stores that are stale or not loaded. With a single store, the answer's `state` says
+    /// that instead.
     pub(crate) fn warn(&self, warnings: &mut Warnings) {
         let named = |state: ReplicaState| {
             let stores = self.freshness.stores.iter();
@@ -75,9 +75,9 @@ impl View {
 
 /// How many publishers have one name.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Listed {
+pub(crate) struct NameCount {
     pub(crate) all: usize,
-    /// Of whom more is known than where requests were sent.
+    /// Those that are known from events, not only from routes.
     pub(crate) by_events: usize,
 }
 
@@ -111,28 +111,26 @@ impl Directories<'_> {
             .collect()
     }
 
-    /// How many publishers are listed by this name: in all, and by their events.
-    pub(crate) fn listed(&self, name: &Publisher) -> Listed {
-        let mut listed = Listed::default();
+    pub(crate) fn count_named(&self, name: &Publisher) -> NameCount {
+        let mut count = NameCount::default();
         for directory in self.iter() {
             let from = directory.publishers_from(Some(name));
             for known in from.take_while(|known| *known.name == *name) {
-                listed.all += 1;
-                listed.by_events += usize::from(!known.is_routed_only());
+                count.all += 1;
+                count.by_events += usize::from(!known.is_routed_only());
             }
         }
-        listed
+        count
     }
 }
 
-/// What an answer tells its caller besides numbers: a bounded list without repetitions.
+/// An answer's warnings: a bounded list without duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     texts: Vec<String>,
 }
 
 impl Warnings {
-    /// Adds a warning, unless it is there or there is no more room.
     pub(crate) fn push(&mut self, text: impl Into<String>) {
         let text = text.into();
         if self.texts.len() < limits::WARNINGS && !self.texts.contains(&text) {

@@ -208,7 +208,7 @@ async fn health_waits_for_every_store_and_outlives_them() {
         .into_inner()
         .status();
     assert_eq!(status, ServingStatus::Serving, "answers stay right");
-    several.scorer.turn_away();
+    several.scorer.start_draining();
     while next().await != ServingStatus::NotServing {}
 }
 

@@ -26,17 +26,16 @@ use tokio::sync::mpsc;
 use crate::config::{Backend, Config, SourceSection};
 use crate::wiring::{self, stores};
 
-/// Between two attempts.
 const REDIS_RETRY: Duration = Duration::from_secs(1);
 
-/// A store in use. Clones are the same one.
+/// An open store. Clones share it.
 #[derive(Clone)]
 pub(crate) struct OpenStore {
-    /// The cluster that its endpoints are listed under; `None`: as they are named.
+    /// The label that replaces the cluster in its endpoints' names, if any.
     pub(crate) cluster: Option<String>,
     pub(crate) writer: Arc<dyn IndexWriter>,
     pub(crate) watch: Arc<dyn IndexWatch>,
-    /// If it is in this process, which no other can use.
+    /// Set if the store is in this process. No other process can use it then.
     embedded: Option<Arc<EmbeddedStore>>,
 }
 
@@ -50,7 +49,7 @@ impl OpenStore {
         }
     }
 
-    /// Opens the embedded store, in memory or on a disk. `progress` counts what it reads.
+    /// Opens the embedded store, in memory or on disk. `progress` counts the bytes loaded.
     pub(crate) async fn embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
         let options = wiring::store(config);
         let store = match config.store.data.clone() {
@@ -82,8 +81,7 @@ impl OpenStore {
         })
     }
 
-    /// Connects to a store in other processes. That they cannot be reached yet
-    /// is no error.
+    /// Connects to a store in other processes. Succeeds even if the store is not reachable yet.
     pub(crate) async fn remote(source: &SourceSection, metrics: &Metrics) -> Result<Self> {
         let cluster = source.cluster.clone();
         match source.backend {
@@ -105,7 +103,7 @@ impl OpenStore {
                     watch_certificate(certificate);
                 }
                 let (metrics, label) = (metrics.clone(), cluster.clone());
-                let store = LateRedis::connect(stores::redis(source)?, move |store| {
+                let store = LazyRedis::connect(stores::redis(source)?, move |store| {
                     metrics
                         .register(|registry| store.register(labelled(registry, label.as_deref())));
                 });
@@ -114,8 +112,7 @@ impl OpenStore {
         }
     }
 
-    /// Whether only this process uses it.
-    pub(crate) fn is_own(&self) -> bool {
+    pub(crate) fn is_embedded(&self) -> bool {
         self.embedded.is_some()
     }
 
@@ -125,12 +122,12 @@ impl OpenStore {
         embedded.map_or_else(Router::new, |store| backup_route(move || store.backup()))
     }
 
-    /// Why a store of this process takes nothing any more.
+    /// Why the embedded store has stopped accepting batches, if it has.
     pub(crate) fn failed(&self) -> Option<String> {
         self.embedded.as_ref()?.closed()
     }
 
-    /// Ends its use: what was appended is where it belongs.
+    /// Closes the embedded store, which flushes all appended batches.
     pub(crate) async fn close(&self) {
         if let Some(store) = &self.embedded {
             store.close().await;
@@ -138,10 +135,10 @@ impl OpenStore {
     }
 }
 
-/// Pieces of a backup made ahead of the client. A piece is about a megabyte.
+/// Pieces of a backup that are buffered ahead of the client, about a megabyte each.
 const BACKUP_PIECES_AHEAD: usize = 4;
 
-/// Answers with a copy of the index, as the one file that a standalone's directory needs.
+/// Serves a copy of the index, as the single file that a standalone's data directory needs.
 pub(super) fn backup_route(take: impl Fn() -> Backup + Clone + Send + Sync + 'static) -> Router {
     let answer = move || {
         let backup = take();
@@ -163,7 +160,7 @@ pub(super) fn backup_route(take: impl Fn() -> Backup + Clone + Send + Sync + 'st
     Router::new().route("/v1/store/backup", get(answer))
 }
 
-/// Where a store's metrics go: under its cluster, where it has a name.
+/// The registry for a store's metrics, with the label `cluster` if the store has one.
 fn labelled<'a>(registry: &'a mut Registry, cluster: Option<&str>) -> &'a mut Registry {
     match cluster.map(str::to_owned) {
         Some(cluster) => registry.sub_registry_with_label(("cluster".into(), cluster.into())),
@@ -172,80 +169,77 @@ fn labelled<'a>(registry: &'a mut Registry, cluster: Option<&str>) -> &'a mut Re
 }
 
 /// An index in Redis, unavailable until Redis has been reached once.
-struct LateRedis {
+struct LazyRedis {
     store: OnceLock<Arc<RedisStore>>,
-    /// Why it is not there.
-    away: Mutex<String>,
+    /// The last connection error.
+    last_error: Mutex<String>,
 }
 
-impl LateRedis {
-    /// Tries once, and goes on trying if Redis cannot be reached; calls `there`
-    /// once it was.
-    ///
-    /// # Errors
-    /// What trying again would not mend.
+impl LazyRedis {
+    /// Connects, and retries in the background if Redis is unreachable. Calls `on_connect` once it
+    /// has connected. Fails only with errors that a retry cannot fix.
     async fn connect(
         options: RedisSettings,
-        there: impl FnOnce(&RedisStore) + Send + 'static,
+        on_connect: impl FnOnce(&RedisStore) + Send + 'static,
     ) -> Result<Arc<Self>, ConnectError> {
-        let late = Arc::new(Self {
+        let lazy = Arc::new(Self {
             store: OnceLock::new(),
-            away: Mutex::default(),
+            last_error: Mutex::default(),
         });
         match RedisStore::connect(options.clone()).await {
-            Ok(store) => late.arrived(store, there),
+            Ok(store) => lazy.connected(store, on_connect),
             Err(error) if error.retryable() => {
                 tracing::warn!(%error, "tried again until it is there");
-                *late.away.lock() = error.to_string();
-                tokio::spawn(Arc::clone(&late).keep_trying(options, there));
+                *lazy.last_error.lock() = error.to_string();
+                tokio::spawn(Arc::clone(&lazy).keep_trying(options, on_connect));
             }
             Err(error) => return Err(error),
         }
-        Ok(late)
+        Ok(lazy)
     }
 
     async fn keep_trying(
         self: Arc<Self>,
         options: RedisSettings,
-        there: impl FnOnce(&RedisStore) + Send,
+        on_connect: impl FnOnce(&RedisStore) + Send,
     ) {
         loop {
             tokio::time::sleep(REDIS_RETRY).await;
             match RedisStore::connect(options.clone()).await {
                 Ok(store) => {
                     tracing::info!("Redis is there");
-                    return self.arrived(store, there);
+                    return self.connected(store, on_connect);
                 }
-                Err(error) => *self.away.lock() = error.to_string(),
+                Err(error) => *self.last_error.lock() = error.to_string(),
             }
         }
     }
 
-    fn arrived(&self, store: Arc<RedisStore>, there: impl FnOnce(&RedisStore)) {
-        there(&store);
-        // Only one task ever comes here.
+    fn connected(&self, store: Arc<RedisStore>, on_connect: impl FnOnce(&RedisStore)) {
+        on_connect(&store);
+        // Only one task ever sets it.
         let _ = self.store.set(store);
     }
 }
 
 #[async_trait]
-impl IndexWriter for LateRedis {
+impl IndexWriter for LazyRedis {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         match self.store.get() {
             Some(store) => store.append(batch).await,
             None => Err(AppendError::Unavailable {
-                reason: self.away.lock().clone(),
+                reason: self.last_error.lock().clone(),
             }),
         }
     }
 }
 
-impl IndexWatch for LateRedis {
+impl IndexWatch for LazyRedis {
     fn watch(&self, after: Option<Revision>) -> WatchStream {
         match self.store.get() {
             Some(store) => store.watch(after),
             None => {
-                let reason = self.away.lock().clone();
+                let reason = self.last_error.lock().clone();
                 futures::stream::iter([Err(WatchError::Unavailable { reason })]).boxed()
             }
         }

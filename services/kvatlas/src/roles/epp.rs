@@ -28,7 +28,7 @@ pub(crate) use self::picker::{Picker, scorers_settings};
 pub(crate) use self::pool::Pool;
 pub(crate) use self::prompts_file::prompts_file;
 use super::port::{bind_http, local_url};
-use super::{Process, dialled};
+use super::{Process, local_address};
 use crate::config::Config;
 use crate::dashboard;
 
@@ -81,16 +81,15 @@ impl EppRole {
         self.picker.routes()
     }
 
-    /// Where gateways reach ext_proc on this machine, and probes gRPC health.
+    /// The local addresses of ext_proc and of gRPC health.
     pub(crate) fn addresses(&self) -> Result<(String, String)> {
         Ok((
-            dialled(self.grpc.local_addr()?),
-            dialled(self.health.local_addr()?),
+            local_address(self.grpc.local_addr()?),
+            local_address(self.health.local_addr()?),
         ))
     }
 
-    /// Starts everything. Once the process drains, streams are finished; when none is left, the
-    /// rest of the process ends.
+    /// Starts everything. When the process drains, open streams finish before the other roles stop.
     pub(crate) fn spawn(self, process: &mut Process) {
         let listeners = Listeners {
             ext_proc: self.grpc,

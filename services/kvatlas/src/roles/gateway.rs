@@ -1,4 +1,4 @@
-//! The gateway as a role: a picker, and the proxy that sends requests where it says.
+//! The gateway as a role: a picker, and the proxy that forwards requests to the picked engine.
 //!
 //! ```text
 //!  clients ⇄ proxy ⇄ engines
@@ -32,17 +32,17 @@ use super::port::{bind_http, local_url};
 use crate::config::{Config, EppSection};
 use crate::{dashboard, standalone};
 
-/// Engines that a request may be sent to, one after the other.
+/// The most engines that are tried for one request.
 const CHOICES: usize = 16;
 
-/// How often loading tokenizers are looked at.
+/// How often loading tokenizers are polled.
 const LOADING_TICK: Duration = Duration::from_millis(10);
 
 /// How long the first requests may wait for engines and tokenizers. Until these are known,
 /// requests are compared as text, and conversations may leave their engines.
-const PREPARATION: Duration = Duration::from_secs(2);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `kvatlas gateway`. Without scorers elsewhere this process has one, and all that it needs.
+/// `kvatlas gateway`. Without configured scorers, it also runs a scorer, store and ingestor.
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     if config.epp.scorers.is_empty() {
         return standalone::start_gateway(config, process).await;
@@ -92,7 +92,8 @@ impl GatewayRole {
         let engines = Engines::new(picker.views(), Arc::clone(&keys), settings.clone());
         let source = section.certificates.as_deref();
         let source = source.map_or(TlsSource::Plaintext, TlsSource::directory);
-        // Clients of the API have keys; section `access` is about those of the index.
+        // API clients authenticate with keys. Section `access` applies only to clients of the
+        // index.
         let access = AllowedClients::default();
         let port = BoundPort::bind(&section.http, &PROTOCOLS, &source, access).await?;
         Ok(Self {
@@ -116,8 +117,8 @@ impl GatewayRole {
         Ok(format!("{url}{}/v1", self.settings.path_prefix))
     }
 
-    /// Starts everything. Once the process drains, answers are finished; then the rest of it
-    /// ends.
+    /// Starts everything. When the process drains, open responses finish before the other roles
+    /// stop.
     pub(crate) fn spawn(self, process: &mut Process) {
         let (engines, keys) = (Arc::clone(&self.engines), Arc::clone(&self.keys));
         let (gate, mut known) = (self.gate, self.engines.are_known());
@@ -151,15 +152,16 @@ impl GatewayRole {
             let collector = Box::new(GatewayCollector(gateway.stats()));
             metrics.register(|registry| registry.register_collector(collector));
             async move {
-                // Clients wait at the port, which is bound.
-                let _ = timeout(PREPARATION, until_prepared.cancelled()).await;
+                // Meanwhile clients wait in the port's backlog.
+                let _ = timeout(STARTUP_TIMEOUT, until_prepared.cancelled()).await;
                 router_gateway::serve(port, Arc::new(gateway), shutdown).await
             }
         });
     }
 }
 
-/// Load balancers need some time to notice the end. Nobody else is behind a terminal's Ctrl-C.
+/// Completes `delay` after the drain begins, so that load balancers notice it first. Ctrl-C skips
+/// the delay, since a process in a terminal has no load balancer.
 async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
     let delayed = async {
         draining.cancelled().await;
@@ -169,7 +171,7 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
         () = delayed => {}
         Ok(()) = ctrl_c() => {}
     }
-    // The signal handler may cancel it later than this.
+    // The signal handler may cancel `draining` only after `ctrl_c` has returned.
     draining.cancelled().await;
 }
 
@@ -177,7 +179,7 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
 /// not routed by load.
 struct Tokenizers {
     library: Arc<ModelLibrary>,
-    /// Models that were tried, and other names of configured models, which have no tokenizer
+    /// Models that were already tried, and configured aliases and adapters, which have no tokenizer
     /// of their own.
     skipped: HashSet<String>,
 }
@@ -194,18 +196,18 @@ impl Tokenizers {
         }
     }
 
-    /// Ends when each has been loaded, or has failed. The library logs the reason.
+    /// Waits until each model has loaded or failed. The library logs the reason of a failure.
     async fn load(&mut self, models: &[String]) {
         for model in models {
             if !self.skipped.insert(model.clone()) {
                 continue;
             }
-            // Begins to load it.
-            let _ = self.library.at_hand(model);
+            // Starts the load.
+            let _ = self.library.try_get(model);
             while self.library.is_loading(model) {
                 tokio::time::sleep(LOADING_TICK).await;
             }
-            if self.library.at_hand(model).is_err() {
+            if self.library.try_get(model).is_err() {
                 tracing::warn!(
                     model,
                     "no tokenizer: prompts are compared as text; \
@@ -216,7 +218,7 @@ impl Tokenizers {
     }
 }
 
-/// The gateway's numbers, read when somebody asks for them.
+/// The gateway's metrics, read at each scrape.
 #[derive(Debug)]
 struct GatewayCollector(Arc<GatewayStats>);
 

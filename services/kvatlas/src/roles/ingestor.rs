@@ -18,25 +18,24 @@ use tokio_util::sync::CancellationToken;
 use self::expiry::Expiry;
 use super::Process;
 use super::backend::OpenStore;
+use super::monitored_writer::MonitoredWriter;
 use super::port::{bind_http, local_url};
-use super::reach::Reach;
 use crate::config::Config;
 use crate::wiring;
 
-/// How often readiness is looked at.
 const READINESS_TICK: Duration = Duration::from_millis(100);
-/// How often publishers that are gone, and a quiet store, are looked for.
+/// How often absent publishers are expired and a quiet store is is_remote.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
-/// A store that has not been heard for so long is asked.
-const QUIET: Duration = Duration::from_secs(5);
+/// A store that has not answered for this long is is_remote.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
 
-/// Why the role ended before it was asked to, or without its work done.
+/// Why the role ended early, or with its work unfinished.
 #[derive(Debug, thiserror::Error)]
 enum IngestorError {
-    /// The ingestor's own task is gone: the index would stand still and look whole.
+    /// The ingestor's task has ended. The index would stop changing but look complete.
     #[error("the ingestor has ended by itself; the log says where")]
     Broken,
-    /// Its disk failed. What the disk holds is known only after a new start.
+    /// The store's disk failed. Its content is known only after a restart.
     #[error("the store has ended: {0}; make room if the disk is full, and start again")]
     StoreFailed(String),
     /// Messages were dropped at the end.
@@ -54,24 +53,24 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let events = role.events();
     process.serve_http(http, role.routes());
     role.spawn(config, &mut process.roles);
-    process.spawn_between(std::future::ready(()));
+    process.stop_after_drain(std::future::ready(()));
     tracing::info!(events, http = http_url, "ingestor is up");
     Ok(())
 }
 
-/// A started ingestor with what belongs to it.
 pub(crate) struct IngestorRole {
     ingestor: Ingestor,
     store: OpenStore,
-    reach: Arc<Reach>,
+    writer: Arc<MonitoredWriter>,
     replica: Option<Arc<Replica>>,
     gate: ReadyGate,
 }
 
 impl IngestorRole {
-    /// Binds the sockets and starts taking messages in. With a replica of a store
-    /// that nobody else writes to, everybody whom it knows and who has no
-    /// connection counts as gone in time; otherwise only who was heard here.
+    /// Binds the sockets and starts receiving messages.
+    ///
+    /// Pass `replica` if no other process writes to the store. Every publisher in it then expires
+    /// without a connection. Otherwise only publishers that this ingestor has seen expire.
     pub(crate) async fn start(
         config: IngestSettings,
         store: OpenStore,
@@ -79,16 +78,16 @@ impl IngestorRole {
         metrics: &Metrics,
         gate: ReadyGate,
     ) -> Result<Self> {
-        let reach = Reach::new(Arc::clone(&store.writer), store.is_own());
+        let writer = MonitoredWriter::new(Arc::clone(&store.writer), store.is_embedded());
         let mut registry = prometheus_client::registry::Registry::default();
-        let ingestor = Ingestor::start(config, Arc::clone(&reach) as _, &mut registry)
+        let ingestor = Ingestor::start(config, Arc::clone(&writer) as _, &mut registry)
             .await
             .context("ingestor")?;
         metrics.attach(registry);
         Ok(Self {
             ingestor,
             store,
-            reach,
+            writer,
             replica,
             gate,
         })
@@ -105,22 +104,23 @@ impl IngestorRole {
     }
 
     pub(crate) fn routes(&self) -> Router {
-        routes::router(self.monitor(), Arc::clone(&self.reach) as _)
+        routes::router(self.monitor(), Arc::clone(&self.writer) as _)
     }
 
-    /// Runs. It ends first, then the store, so that what was read is appended and
-    /// what was appended is where it belongs.
+    /// At shutdown the ingestor stops before the store, so that received messages are appended and
+    /// appended batches are flushed.
     pub(crate) fn spawn(self, config: &Config, roles: &mut Roles) {
         let (drain, stop) = (config.drain_timeout.duration(), roles.stop());
         let forget_after = config.ingest.forget_after.duration();
         let expiry = Expiry::new(forget_after, self.replica.clone());
-        let (monitor, reach) = (self.ingestor.monitor(), Arc::clone(&self.reach));
-        let upkeep = upkeep(monitor, reach, !self.store.is_own(), expiry, stop.clone());
+        let (monitor, writer) = (self.ingestor.monitor(), Arc::clone(&self.writer));
+        let is_remote = !self.store.is_embedded();
+        let upkeep = upkeep(monitor, writer, is_remote, expiry, stop.clone());
         roles.spawn("ingestor's upkeep", upkeep);
         roles.spawn("ingestor", self.run(drain, stop));
     }
 
-    /// Keeps readiness up to date until the end; then drains.
+    /// Reports readiness until `stop`, then drains.
     async fn run(self, drain: Duration, stop: CancellationToken) -> Result<(), IngestorError> {
         let mut tick = tokio::time::interval(READINESS_TICK);
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
@@ -130,7 +130,7 @@ impl IngestorRole {
             if let Some(reason) = self.store.failed() {
                 return Err(IngestorError::StoreFailed(reason));
             }
-            match self.reach.awaited() {
+            match self.writer.unavailable_reason() {
                 Some(reason) => self.gate.not_ready(reason),
                 None if !self.ingestor.ready() => self.gate.not_ready("the store takes no batches"),
                 None => self.gate.ready(),
@@ -145,12 +145,12 @@ impl IngestorRole {
     }
 }
 
-/// Asks a quiet store whether it is there, and forgets who is gone. Both may wait
-/// for the store; readiness does not.
+/// Probes a quiet store and expires absent publishers. Both may wait for the store, so they run
+/// apart from the readiness loop.
 async fn upkeep(
     monitor: Monitor,
-    reach: Arc<Reach>,
-    probed: bool,
+    writer: Arc<MonitoredWriter>,
+    is_remote: bool,
     mut expiry: Expiry,
     stop: CancellationToken,
 ) {
@@ -159,10 +159,10 @@ async fn upkeep(
     let work = async {
         loop {
             tick.tick().await;
-            if probed {
-                reach.probe(QUIET).await;
+            if is_remote {
+                writer.probe(PROBE_AFTER).await;
             }
-            expiry.look(&monitor, &*reach).await;
+            expiry.remove_expired(&monitor, &*writer).await;
         }
     };
     let _: Option<()> = stop.run_until_cancelled(work).await;

@@ -16,7 +16,7 @@ use services_edge::listener::BoundPort;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use super::dialled;
+use super::local_address;
 use crate::config::Config;
 use crate::dashboard;
 
@@ -43,7 +43,7 @@ pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
     }
 }
 
-/// Asks Kubernetes, and connects to it when the first token has to be reviewed.
+/// Reviews tokens with Kubernetes. Connects at the first review.
 fn account_of_token() -> AccountOfToken {
     let reviewer = Arc::new(OnceCell::new());
     Arc::new(move |token| {
@@ -65,7 +65,7 @@ fn account_of_token() -> AccountOfToken {
 /// The port's URL on this machine.
 pub(crate) fn local_url(port: &BoundPort) -> Result<String> {
     let scheme = if port.is_encrypted() { "https" } else { "http" };
-    Ok(format!("{scheme}://{}", dialled(port.address()?)))
+    Ok(format!("{scheme}://{}", local_address(port.address()?)))
 }
 
 pub(crate) fn answer_http(
@@ -78,10 +78,10 @@ pub(crate) fn answer_http(
     services_edge::http::serve(listener, router, Default::default())
 }
 
-/// The right that a request needs, over HTTP and gRPC. Probes bring nothing with them, so they are
-/// answered for everybody. The page for operators asks for a token itself.
+/// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
+/// The operator page's files need none either: the page asks for a token itself.
 fn needed_right(method: &Method, path: &str) -> Option<Right> {
-    const QUESTIONS: [&str; 9] = [
+    const READS: [&str; 9] = [
         "/v1/score",
         "/query",
         "/query_by_hash",
@@ -101,12 +101,12 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
     let is_one_of = |paths: &[&str]| paths.iter().any(|known| path.starts_with(known));
     if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || dashboard::is_file(path) {
         None
-    } else if method == Method::GET || method == Method::HEAD || is_one_of(&QUESTIONS) {
+    } else if method == Method::GET || method == Method::HEAD || is_one_of(&READS) {
         Some(Right::Ask)
     } else if is_one_of(&WRITES) {
         Some(Right::Write)
     } else {
-        // Endpoints forgotten, the pool, the store's members, and what its nodes tell each other.
+        // Removing endpoints, changing the pool or the store's members, and Raft's own calls.
         Some(Right::Administer)
     }
 }

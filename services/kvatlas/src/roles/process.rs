@@ -1,4 +1,4 @@
-//! What surrounds the roles of a process: configuration, telemetry, signals, the exit code.
+//! The process around the roles: configuration, telemetry, signals, the exit code.
 
 use std::future::Future;
 use std::pin::pin;
@@ -32,11 +32,11 @@ pub(crate) static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// How often it is said how much of a store is read.
+/// How often the progress of loading a store is reported.
 const PROGRESS_TICK: Duration = Duration::from_millis(200);
 
-/// Waits until a store is read. Meanwhile `probes` are answered at `http`, and the gate says how
-/// far it is. The port stays open: it is returned with the store.
+/// Waits for `opening`. Meanwhile serves `probes` on `http`, and reports the progress through
+/// `gate`. Returns the port, which stays open, with the store.
 pub(crate) async fn load<T>(
     http: BoundPort,
     probes: Router,
@@ -59,8 +59,8 @@ pub(crate) async fn load<T>(
     Ok((http, opened))
 }
 
-/// Runs what `start` starts, with telemetry on, until a signal or a part's failure.
-/// `start` binds all ports.
+/// Runs the roles that `start` spawns until a signal arrives or a role fails. `start` binds all
+/// ports.
 pub(crate) async fn run(
     role: Role,
     source: &ConfigArgs,
@@ -84,7 +84,7 @@ pub(crate) async fn run(
     Ok(exit_code(served))
 }
 
-/// Most systems start with 1,024 open files, which 500 streams use up.
+/// Most systems default to 1,024 open files, which 500 streams use up.
 fn raise_file_limit() {
     let mut files = getrlimit(Resource::Nofile);
     let limit = std::mem::replace(&mut files.current, files.maximum);
@@ -107,14 +107,14 @@ fn exit_code(served: Result<(), ServeError>) -> ExitCode {
     }
 }
 
-/// What the parts of a process share. It ends in two steps: it turns away new work, then its
-/// parts end.
+/// The state that the roles of a process share. Shutdown has two steps: the process drains, and
+/// then its roles stop.
 pub(crate) struct Process {
-    /// Cancelled by the signal: not ready from here on.
+    /// Cancelled by a signal. The process is not ready from then on.
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Metrics,
     pub(crate) readiness: Readiness,
-    /// The parts, and the token that asks them to end.
+    /// The running roles, and the token that stops them.
     pub(crate) roles: Roles,
 }
 
@@ -134,15 +134,15 @@ impl Process {
         admin::router(self.metrics.clone(), self.readiness.clone())
     }
 
-    /// Serves metrics, probes and `more` until the parts' end.
+    /// Serves metrics, probes and `more` until the roles stop.
     pub(crate) fn serve_http(&mut self, port: BoundPort, more: Router) {
         let served = answer_http(port, self.routes().merge(more), self.roles.stop());
         self.roles.spawn("HTTP", served);
     }
 
-    /// Does `between` between the steps. If a part ends by itself, `draining` is cancelled too, and
-    /// nothing is done between.
-    pub(crate) fn spawn_between(&self, between: impl Future<Output = ()> + Send + 'static) {
+    /// Once draining begins, runs `drain` and then stops the roles. If the roles stop first,
+    /// cancels `draining` and skips `drain`.
+    pub(crate) fn stop_after_drain(&self, drain: impl Future<Output = ()> + Send + 'static) {
         let (draining, stop) = (self.draining.clone(), self.roles.stop());
         tokio::spawn(async move {
             let ended = tokio::select! {
@@ -152,7 +152,7 @@ impl Process {
             if ended {
                 draining.cancel();
             } else {
-                let _ = stop.run_until_cancelled(between).await;
+                let _ = stop.run_until_cancelled(drain).await;
                 stop.cancel();
             }
         });
@@ -198,7 +198,7 @@ mod tests {
     async fn the_parts_end_only_after_what_lies_between() {
         let process = Process::new();
         let (done, wait) = tokio::sync::oneshot::channel::<()>();
-        process.spawn_between(async {
+        process.stop_after_drain(async {
             let _ = wait.await;
         });
         process.draining.cancel();
@@ -211,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_part_that_ends_ends_all() {
         let process = Process::new();
-        process.spawn_between(pending());
+        process.stop_after_drain(pending());
         process.roles.stop().cancel();
         process.draining.cancelled().await;
     }

@@ -28,13 +28,12 @@ use super::store_nodes::examine_store;
 use crate::config::{Config, SourceSection};
 use crate::{dashboard, doctor, wiring};
 
-/// How often readiness is looked at.
 const READINESS_TICK: Duration = Duration::from_millis(100);
 
-/// How often a new scorer looks whether its models are loaded.
+/// How often a new scorer polls whether its models are loaded.
 const LOADING_TICK: Duration = Duration::from_millis(10);
 
-/// How long a new scorer may be kept from its work by models that load.
+/// How long loading models may delay a new scorer's readiness.
 const MODELS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
@@ -49,8 +48,8 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorer = Arc::clone(&role.scorer);
     let delay = config.scorer.drain_delay.duration();
     role.spawn(process, dashboard::routes(config));
-    process.spawn_between(async move {
-        scorer.turn_away();
+    process.stop_after_drain(async move {
+        scorer.start_draining();
         tracing::info!(?delay, "not ready; still answering");
         tokio::time::sleep(delay).await;
     });
@@ -75,17 +74,17 @@ pub(crate) struct ScorerRole {
     gates: Vec<ReadyGate>,
     models_gate: ReadyGate,
     instances: InstanceNames,
-    /// Threads of gRPC and HTTP.
-    answering: ScoringRuntime,
+    /// Runs the gRPC and HTTP servers.
+    runtime: ScoringRuntime,
     routes: Arc<Routes>,
-    /// What records routes; none where they are refused.
+    /// Appends routes to the stores; `None` if routes are refused.
     writing: Option<RouteWriting>,
     grpc: BoundPort,
     http: BoundPort,
 }
 
 impl ScorerRole {
-    /// Checks the configuration to the end, and binds the port of gRPC.
+    /// Finishes validating the configuration, and binds the gRPC port.
     pub(crate) async fn build(
         config: &Config,
         stores: Vec<OpenStore>,
@@ -131,7 +130,7 @@ impl ScorerRole {
             gates,
             models_gate: readiness.gate("models"),
             instances,
-            answering: ScoringRuntime::new().context("start threads that answer")?,
+            runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
             http,
         })
@@ -142,17 +141,15 @@ impl ScorerRole {
         Ok((local_url(&self.grpc)?, local_url(&self.http)?))
     }
 
-    /// The indexes that questions are answered from.
     pub(crate) fn replicas(&self) -> &Replicas {
         self.scorer.scoring().replicas()
     }
 
-    /// Tokenizers, loaded and to be loaded.
     pub(crate) fn library(&self) -> Arc<ModelLibrary> {
         Arc::clone(self.scorer.scoring().library())
     }
 
-    /// What a picker in this process asks.
+    /// The scorer's interface for a picker in this process.
     pub(crate) fn in_process(&self) -> Arc<dyn ScorerApi> {
         Arc::new(InProcess {
             scorer: Arc::clone(&self.scorer),
@@ -170,15 +167,16 @@ impl ScorerRole {
         for ((replica, watch), gate) in followed {
             let follow = Arc::clone(replica).follow(Arc::clone(watch), stop.clone());
             roles.spawn(format!("replica of {}", replica.name()), follow);
-            let kept = keep(gate, replicas.clone(), Arc::clone(replica), stop.clone());
-            roles.spawn(format!("readiness of {}", replica.name()), kept);
+            let readiness =
+                report_readiness(gate, replicas.clone(), Arc::clone(replica), stop.clone());
+            roles.spawn(format!("readiness of {}", replica.name()), readiness);
         }
         let models = load_models(self.models_gate, library, stop.clone());
         roles.spawn("models", models);
         if let Some(writing) = self.writing {
             roles.spawn("routes", writing.run(stop.clone()));
         }
-        let answering = Arc::new(self.answering);
+        let runtime = Arc::new(self.runtime);
         let grpc = scorer_server::serve_grpc(
             self.grpc,
             Arc::clone(&self.scorer),
@@ -187,7 +185,7 @@ impl ScorerRole {
             Default::default(),
             stop.clone(),
         );
-        let threads = Arc::clone(&answering);
+        let threads = Arc::clone(&runtime);
         let grpc = Box::pin(grpc);
         roles.spawn("gRPC", async move { threads.run(grpc).await });
         let findings = doctor::routes(Arc::clone(&self.scorer));
@@ -196,11 +194,11 @@ impl ScorerRole {
             .merge(findings)
             .merge(more);
         let http = answer_http(self.http, router, stop);
-        roles.spawn("HTTP", async move { answering.run(http).await });
+        roles.spawn("HTTP", async move { runtime.run(http).await });
     }
 }
 
-/// The gRPC services' answers, without gRPC.
+/// The methods of the gRPC services, as direct calls.
 struct InProcess {
     scorer: Arc<Scorer>,
     routes: Arc<Routes>,
@@ -252,7 +250,6 @@ impl ScorerApi for InProcess {
     }
 }
 
-/// Everything that answers, on the given replicas.
 fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     if let Some(note) = config.scorer.without_effect() {
         tracing::warn!("{note}");
@@ -271,24 +268,29 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
         .with_engines(config.scorer.engines.clone()))
 }
 
-/// Loads the configured models. One that cannot be loaded, or not in time, leaves
-/// the scorer ready: the others are scored.
+/// Loads the configured models. The scorer becomes ready even if one fails or is slow, so that the
+/// other models are served.
 async fn load_models(gate: ReadyGate, library: Arc<ModelLibrary>, stop: CancellationToken) {
-    library.begin_all();
+    library.preload();
     let loaded = async {
         while library.is_loading_any() {
             tokio::time::sleep(LOADING_TICK).await;
         }
     };
-    // Late or not, requests may come.
+    // The scorer is ready after a timeout too.
     let _ = tokio::time::timeout(MODELS_TIMEOUT, loaded).await;
     gate.ready();
     stop.cancelled().await;
 }
 
-/// Keeps a store's condition up to date until the end. Once loaded, it holds: a
-/// store that goes away makes answers old, which they say, and not wrong.
-async fn keep(gate: ReadyGate, replicas: Replicas, replica: Arc<Replica>, stop: CancellationToken) {
+/// Reports a replica's readiness until `stop`. Losing the store later does not affect it: answers
+/// are then stale and say so, but are not wrong.
+async fn report_readiness(
+    gate: ReadyGate,
+    replicas: Replicas,
+    replica: Arc<Replica>,
+    stop: CancellationToken,
+) {
     gate.not_ready("its first snapshot is not complete");
     tokio::select! {
         () = replica.reached(Revision(0)) => {}

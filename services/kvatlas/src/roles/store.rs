@@ -1,7 +1,7 @@
 //! A node of the replicated store as a role.
 //!
 //! ```text
-//!  :7400 gRPC  ◀─ ingestors, scorers (the store's seams)
+//!  :7400 gRPC  ◀─ ingestors (append), scorers (watch)
 //!              ◀─ other nodes (Raft), operators (membership)
 //!  :7401 HTTP  ◀─ metrics, probes
 //! ```
@@ -32,20 +32,18 @@ use super::{Process, load};
 use crate::config::Config;
 use crate::wiring::stores;
 
-/// How often readiness is looked at.
 const READINESS_TICK: Duration = Duration::from_millis(100);
-/// What is still open so long after the end is closed.
-const LAST_ANSWERS: Duration = Duration::from_secs(3);
-/// Between two attempts, while others are not there yet.
+/// Connections that are still open this long after the stop are closed.
+const CLOSE_AFTER: Duration = Duration::from_secs(3);
+/// The interval between attempts to create the cluster while peers are unreachable.
 const BOOTSTRAP_RETRY: Duration = Duration::from_secs(1);
 
-/// Why a node ended before it was asked to.
+/// Why a node ended before the stop.
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
-    /// Its disk failed, or Raft found something that must not be.
+    /// The disk failed, or Raft detected a broken invariant.
     #[error("the node cannot go on: {0}")]
     Failed(String),
-    /// The listener broke down.
     #[error("gRPC server failed")]
     Transport(#[from] tonic::transport::Error),
 }
@@ -74,9 +72,12 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     process.serve_http(http, status_route(&node).merge(backup));
     let roles = &mut process.roles;
     let stop = roles.stop();
-    roles.spawn("readiness", keep(gate, Arc::clone(&node), stop.clone()));
+    roles.spawn(
+        "readiness",
+        report_readiness(gate, Arc::clone(&node), stop.clone()),
+    );
     let connections = ListenerSettings {
-        // As many as the system allows: every scorer and ingestor keeps some.
+        // No limit of our own: every scorer and ingestor keeps connections open.
         connections_max: usize::MAX,
         ..Default::default()
     };
@@ -87,10 +88,10 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     roles.spawn("findings", async move {
         until.run_until_cancelled(examined).await;
     });
-    roles.spawn("node", follow(Arc::clone(&node), stop));
+    roles.spawn("node", supervise(Arc::clone(&node), stop));
     spawn_bootstrap(config, &options, &node, roles);
     let limit = config.drain_timeout.duration() / 2;
-    process.spawn_between(async move {
+    process.stop_after_drain(async move {
         node.drain(limit).await;
         service.drain();
     });
@@ -111,22 +112,22 @@ async fn open(options: &RaftSettings) -> Result<Arc<RaftStore>> {
 /// `GET /v1/store`: the node as it sees itself, and where the leader is.
 fn status_route(node: &Arc<RaftStore>) -> Router {
     #[derive(serde::Serialize)]
-    struct Said {
+    struct Status {
         leader: Option<String>,
         node: NodeStatus,
     }
-    let say = |extract::State(node): extract::State<Arc<RaftStore>>| async move {
-        Json(Said {
+    let status = |extract::State(node): extract::State<Arc<RaftStore>>| async move {
+        Json(Status {
             leader: node.leader(),
             node: node.status(),
         })
     };
     Router::new()
-        .route("/v1/store", get(say))
+        .route("/v1/store", get(status))
         .with_state(Arc::clone(node))
 }
 
-/// Serves nodes, operators, ingestors and scorers until the end.
+/// Serves nodes, operators, ingestors and scorers until `stop`.
 async fn serve(
     listener: Listener,
     access: AllowedClients,
@@ -140,13 +141,13 @@ async fn serve(
             node.services()
                 .add_service(TraceRequests.named_layer(service)),
         )
-        .serve_with_incoming_shutdown(listener.grpc(LAST_ANSWERS), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(listener.grpc(CLOSE_AFTER), stop.cancelled_owned())
         .await?;
     Ok(())
 }
 
-/// Ends the node with the process, or the process with the node.
-async fn follow(node: Arc<RaftStore>, stop: CancellationToken) -> Result<(), NodeError> {
+/// Shuts the node down at `stop`. If the node fails first, the error ends the process.
+async fn supervise(node: Arc<RaftStore>, stop: CancellationToken) -> Result<(), NodeError> {
     tokio::select! {
         reason = node.failed() => return Err(NodeError::Failed(reason)),
         () = stop.cancelled() => {}
@@ -155,9 +156,9 @@ async fn follow(node: Arc<RaftStore>, stop: CancellationToken) -> Result<(), Nod
     Ok(())
 }
 
-/// Keeps readiness up to date: a node is ready when it has everything that the cluster has, and
-/// knows the leader. Logs changes of the leader.
-async fn keep(gate: ReadyGate, node: Arc<RaftStore>, stop: CancellationToken) {
+/// Reports readiness: a node is ready when it has caught up with the cluster and knows the leader.
+/// Logs changes of the leader.
+async fn report_readiness(gate: ReadyGate, node: Arc<RaftStore>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(READINESS_TICK);
     let mut known = None;
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
@@ -177,9 +178,10 @@ async fn keep(gate: ReadyGate, node: Arc<RaftStore>, stop: CancellationToken) {
     }
 }
 
-/// Makes the first cluster at the lowest-numbered peer, if it has no cluster yet. Nobody makes
-/// a second one: a node that is in a cluster refuses, and so does a new one while
-/// any of the others is away or in a cluster.
+/// Creates the cluster from the peer with the lowest id, if that peer has none yet.
+///
+/// A second cluster cannot arise. A node that is in a cluster refuses, and a new node refuses while
+/// any peer is unreachable or in a cluster.
 fn spawn_bootstrap(
     config: &Config,
     options: &RaftSettings,
@@ -196,13 +198,13 @@ fn spawn_bootstrap(
     roles.spawn("bootstrap", async move {
         stop.run_until_cancelled(make_cluster(client, &node, &peers))
             .await;
-        // A role ends only when it is asked to.
+        // A role must run until `stop`.
         stop.cancelled().await;
     });
 }
 
 async fn make_cluster(client: AdminClient, node: &RaftStore, peers: &[(u64, String)]) {
-    let mut said = None;
+    let mut logged = None;
     while node.status().last_log.is_none() {
         match client.init(peers).await {
             Ok(()) => tracing::info!(?peers, "made a new store of these nodes"),
@@ -215,9 +217,9 @@ async fn make_cluster(client: AdminClient, node: &RaftStore, peers: &[(u64, Stri
             }
             Err(error) => {
                 let error = error.to_string();
-                if said.as_ref() != Some(&error) {
+                if logged.as_ref() != Some(&error) {
                     tracing::info!(error, "no store is made yet");
-                    said = Some(error);
+                    logged = Some(error);
                 }
                 tokio::time::sleep(BOOTSTRAP_RETRY).await;
             }

@@ -1,5 +1,5 @@
-//! What is wrong with the nodes of a Raft store. The nodes examine each other, and scorers the
-//! store that they follow: `kvatlas doctor` asks scorers.
+//! Findings about the nodes of a Raft store. The nodes check each other. Scorers check the store
+//! that they follow, because `kvatlas doctor` asks scorers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,21 +13,21 @@ use tokio::time::{sleep, timeout};
 use crate::config::{Backend, SourceSection};
 use crate::wiring::stores::client_tls;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node that hangs must not keep the others from being asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Examines all nodes from one of them, for ever.
+/// Periodically checks all nodes from one of them. Never returns.
 pub(crate) async fn examine_peers(node: Arc<RaftStore>) {
     let mut found = NodeFindings::default();
     loop {
-        sleep(LOOK_INTERVAL).await;
-        found.look(&node.cluster_status().await);
+        sleep(CHECK_INTERVAL).await;
+        found.update(&node.cluster_status().await);
     }
 }
 
-/// Examines a store's nodes from another process, for as long as that runs. Only Raft has nodes.
+/// Periodically checks a store's nodes from another process. Does nothing unless the store is Raft.
 pub(crate) fn examine_store(source: &SourceSection) -> Result<()> {
     if source.backend != Backend::Raft {
         return Ok(());
@@ -39,17 +39,18 @@ pub(crate) fn examine_store(source: &SourceSection) -> Result<()> {
     tokio::spawn(async move {
         let mut found = NodeFindings::default();
         loop {
-            sleep(LOOK_INTERVAL).await;
-            // Without an answer nothing new is known. The replica says that its store is away.
+            sleep(CHECK_INTERVAL).await;
+            // Without an answer the findings stay. The replica reports an unreachable store.
             if let Some(status) = ask(&clients).await {
-                found.look(&status);
+                found.update(&status);
             }
         }
     });
     Ok(())
 }
 
-/// What a node says that knows the leader; otherwise any. A node may be cut off from the others.
+/// The status from a node that knows the leader, or else from any node. A single node may be
+/// partitioned from the others.
 async fn ask(clients: &[AdminClient]) -> Option<ClusterStatus> {
     let mut last = None;
     for client in clients {
@@ -66,38 +67,38 @@ async fn ask(clients: &[AdminClient]) -> Option<ClusterStatus> {
 #[derive(Default)]
 struct NodeFindings {
     diagnoses: Diagnoses,
-    /// Subjects of the last look.
+    /// The subjects of the previous check.
     before: BTreeSet<String>,
 }
 
 impl NodeFindings {
-    fn look(&mut self, status: &ClusterStatus) {
-        let mut found = examined(status);
+    fn update(&mut self, status: &ClusterStatus) {
+        let mut found = diagnose(status);
         let subjects = found.iter().map(|found| found.subject.clone());
         let before = std::mem::replace(&mut self.before, subjects.collect());
-        // A node that restarts is away for one look.
+        // Report only what two checks in a row found: a restarting node misses one.
         found.retain(|found| before.contains(&found.subject));
         self.diagnoses.set(found);
     }
 }
 
-fn examined(status: &ClusterStatus) -> Vec<Diagnosis> {
+fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
     let mut answered = status.nodes.iter().flat_map(|member| &member.node);
     if answered.any(|node| node.role == Role::Removed) {
-        // It was asked itself, and does not know the members of now.
+        // The answering node was removed, so it does not know the current members.
         return Vec::new();
     }
     let members = status.nodes.iter();
-    let away = members.filter_map(|member| Some((member, absence(status, member)?)));
-    let away: Vec<_> = away.collect();
-    let is_led = status.leader_id.is_some() || status.nodes.is_empty();
-    let lost = (!is_led).then(|| without_majority(status, &away));
-    let each = away.iter().map(|(member, reason)| Diagnosis {
+    let absent = members.filter_map(|member| Some((member, absence(status, member)?)));
+    let absent: Vec<_> = absent.collect();
+    let has_leader = status.leader_id.is_some() || status.nodes.is_empty();
+    let lost = (!has_leader).then(|| without_majority(status, &absent));
+    let each = absent.iter().map(|(member, reason)| Diagnosis {
         level: Level::Warning,
         subject: name(member),
         seen: reason.clone(),
         expected: "all nodes of the store: with fewer, it may stop at the next loss".to_owned(),
-        advice: match is_led {
+        advice: match has_leader {
             true => format!(
                 "start it again; if it is lost for good: kvatlas store remove {}",
                 member.node_id
@@ -108,7 +109,7 @@ fn examined(status: &ClusterStatus) -> Vec<Diagnosis> {
     lost.into_iter().chain(each).collect()
 }
 
-/// Why a member takes no part.
+/// Why a member does not take part in the cluster, if it does not.
 fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
     let Some(node) = &member.node else {
         let reason = member.unreachable.as_deref().unwrap_or_default();
@@ -121,9 +122,9 @@ fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
     (node.node_id != member.node_id).then(|| format!("node {} is there", node.node_id))
 }
 
-fn without_majority(status: &ClusterStatus, away: &[(&MemberStatus, String)]) -> Diagnosis {
+fn without_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> Diagnosis {
     let members: Vec<_> = status.nodes.iter().map(|member| &*member.address).collect();
-    let reasons = away
+    let reasons = absent
         .iter()
         .map(|(member, reason)| format!("; {}: {reason}", name(member)));
     let left = status
@@ -199,7 +200,7 @@ mod tests {
             (one_away, true),
             (whole, false),
         ] {
-            found.look(&status(Some(1), reasons));
+            found.update(&status(Some(1), reasons));
             let mut current = services_edge::diagnosis::current().into_iter();
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);
@@ -208,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_lost_majority_has_the_reasons_and_the_command_that_goes_on() {
-        let found = examined(&status(None, ["refused", "", "timed out"]));
+        let found = diagnose(&status(None, ["refused", "", "timed out"]));
         assert_eq!(found.len(), 3, "{found:?}");
         for reason in ["answer: refused", "answer: timed out"] {
             assert!(found[0].seen.contains(reason), "{}", found[0].seen);
@@ -224,7 +225,7 @@ mod tests {
             let node = member.node.as_mut().unwrap();
             (node.node_id, node.cluster) = (9, Some(format!("{cluster:016x}")));
         }
-        let found = examined(&other);
+        let found = diagnose(&other);
         let seen: Vec<_> = found.iter().map(|found| &*found.seen).collect();
         assert_eq!(
             seen,
@@ -239,6 +240,6 @@ mod tests {
             leader_id: None,
             nodes: Vec::new(),
         };
-        assert_eq!(examined(&status), []);
+        assert_eq!(diagnose(&status), []);
     }
 }

@@ -6,17 +6,18 @@ use super::super::BodyError;
 use super::super::fields::{Path, within};
 use crate::limits::RequestLimits;
 
-/// What a client's own search for tools is called.
+/// The function name of a client-side tool search.
 pub(super) const SEARCH: &str = "tool_search";
 /// The one argument of a custom tool.
 pub(super) const CUSTOM_INPUT: &str = "input";
 
-/// What the model is told of them.
-const CUSTOM: &str = r#"{"type": "object", "properties": {"input": {"type": "string", "description": "The freeform text payload for this tool."}}, "required": ["input"], "additionalProperties": false}"#;
-const SEARCHES: &str = "Search for tools that are not loaded yet and load the matching ones.";
-const QUERY: &str = r#"{"type": "object", "properties": {"query": {"type": "string", "description": "What to search the available tools for."}}, "required": ["query"]}"#;
+/// The schemas and the description that the model is shown for custom tools and tool search.
+const CUSTOM_SCHEMA: &str = r#"{"type": "object", "properties": {"input": {"type": "string", "description": "The freeform text payload for this tool."}}, "required": ["input"], "additionalProperties": false}"#;
+const SEARCH_DESCRIPTION: &str =
+    "Search for tools that are not loaded yet and load the matching ones.";
+const SEARCH_SCHEMA: &str = r#"{"type": "object", "properties": {"query": {"type": "string", "description": "What to search the available tools for."}}, "required": ["query"]}"#;
 
-/// What a function has here and in a chat.
+/// The fields that a function has in both interfaces.
 const FIELDS: [&str; 5] = [
     "name",
     "description",
@@ -29,8 +30,8 @@ pub(super) fn name_within(namespace: &str, name: &str) -> String {
     format!("{namespace}__{name}")
 }
 
-/// Takes the items that declare tools out of the input and adds these to `tools`.
-/// The latest of a name counts, at the place of the first. The other items keep their index.
+/// Moves the tools that input items declare to `tools`. A later tool replaces an earlier one of the
+/// same name, and keeps its position. Returns the other items with their indexes.
 pub(super) fn hoist(
     items: Vec<Value>,
     tools: &mut Vec<Value>,
@@ -78,7 +79,7 @@ fn merge(tools: &mut Vec<Value>, added: Vec<Value>) {
     }
 }
 
-/// The tools in the form of a chat; those that no model is shown are left out.
+/// The tools as chat functions. Tools that the model is never shown are left out.
 pub(super) fn functions(tools: Vec<Value>) -> Value {
     let mut functions = Vec::with_capacity(tools.len());
     for mut tool in tools {
@@ -87,7 +88,7 @@ pub(super) fn functions(tools: Vec<Value>) -> Value {
             Some("custom") => functions.push(function(json!({
                 "name": tool["name"].take(),
                 "description": tool["description"].take(),
-                "parameters": schema(CUSTOM),
+                "parameters": schema(CUSTOM_SCHEMA),
             }))),
             Some("tool_search") if tool["execution"] == "client" => functions.push(search(tool)),
             Some("namespace") => {
@@ -125,8 +126,9 @@ fn function(mut tool: Value) -> Value {
 
 fn search(mut tool: Value) -> Value {
     let given = |value: Value| Some(value).filter(|value| !value.is_null());
-    let description = given(tool["description"].take()).unwrap_or_else(|| SEARCHES.into());
-    let parameters = given(tool["parameters"].take()).unwrap_or_else(|| schema(QUERY));
+    let description =
+        given(tool["description"].take()).unwrap_or_else(|| SEARCH_DESCRIPTION.into());
+    let parameters = given(tool["parameters"].take()).unwrap_or_else(|| schema(SEARCH_SCHEMA));
     function(json!({ "name": SEARCH, "description": description, "parameters": parameters }))
 }
 

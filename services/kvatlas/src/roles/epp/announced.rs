@@ -1,8 +1,7 @@
 //! Engines that publish their events to this process become endpoints of the pool.
 //!
-//! Anybody may connect and name any address, and an endpoint is sent prompts. So the
-//! connection must come from the address that it names, or the settings must say that
-//! both are trusted.
+//! Any client can connect and announce any address, and endpoints receive prompts. So the
+//! connection must come from the announced address, or both addresses must be in trusted networks.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +12,7 @@ use ipnet::IpNet;
 use router_discovery::PoolControl;
 use tokio_util::sync::CancellationToken;
 
-/// How often publishers are looked at.
+/// How often publishers are polled.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the pool's announced endpoints up to date until `stop`.
@@ -47,7 +46,7 @@ pub(crate) async fn follow_announced(
     }
 }
 
-/// Where a publisher takes requests, if it may be believed.
+/// The publisher's address for requests, if its announcement can be trusted.
 fn engine(view: &PublisherView, trusted: &[IpNet]) -> Result<SocketAddr, Description> {
     let named = view.publisher.endpoint.address();
     let Ok(address) = named.parse::<SocketAddr>() else {

@@ -1,4 +1,4 @@
-//! Endpoints that are gone for good: what they held is removed from the index.
+//! Removes the blocks of endpoints that have left the pool from the index.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,32 +12,31 @@ use router_discovery::{Departure, PoolView};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How long a removal is tried. What is not removed then is forgotten by the
-/// ingestors, which miss the endpoint too.
+/// How long a removal is retried. After that, the ingestors expire the endpoint, since they have
+/// lost its connection too.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who asks, and under which names.
 pub(super) struct Remover {
     pub(super) scorers: Arc<Scorers>,
     pub(super) views: watch::Receiver<Arc<PoolView>>,
     pub(super) cluster: Option<String>,
-    /// Knows which engines are connected. They keep their cache although the pool has lost
-    /// them, and are forgotten by the ingestor when they leave.
+    /// Knows which engines are connected. Those keep their blocks even outside the pool, and the
+    /// ingestor expires them after they disconnect.
     pub(super) ingestor: Option<Monitor>,
 }
 
 impl Remover {
-    /// Removes who departs, one after the other, until `stop`.
+    /// Removes departed endpoints one at a time, until `stop`.
     pub(super) async fn run(
         self,
         mut departures: mpsc::Receiver<Departure>,
         stop: CancellationToken,
     ) {
         let work = async {
-            while let Some(gone) = departures.recv().await {
-                self.remove(&gone).await;
+            while let Some(departure) = departures.recv().await {
+                self.remove(&departure).await;
             }
-            // The source has ended: nobody departs any more.
+            // The source has ended, but a role must run until `stop`.
             std::future::pending::<()>().await;
         };
         let _ = stop.run_until_cancelled(work).await;
@@ -55,18 +54,21 @@ impl Remover {
             .collect()
     }
 
-    async fn remove(&self, gone: &Departure) {
+    async fn remove(&self, departure: &Departure) {
         let connected = self.connected().await;
         // Engines often announce themselves without a port, all ranks as one.
-        let names = [gone.address.to_string(), gone.address.ip().to_string()];
+        let names = [
+            departure.address.to_string(),
+            departure.address.ip().to_string(),
+        ];
         if names.iter().any(|name| connected.contains(name)) {
-            tracing::info!(endpoint = %gone.address, "not in the pool, but connected: it keeps its blocks");
+            tracing::info!(endpoint = %departure.address, "not in the pool, but connected: it keeps its blocks");
             return;
         }
-        let here = |address: SocketAddr| address.ip() == gone.address.ip();
+        let same_host = |address: SocketAddr| address.ip() == departure.address.ip();
         let others = {
             let view = self.views.borrow();
-            if view.all_endpoints().any(|e| e.address == gone.address) {
+            if view.all_endpoints().any(|e| e.address == departure.address) {
                 // An operator lists it too.
                 return;
             }
@@ -74,9 +76,9 @@ impl Remover {
                 .iter()
                 .filter_map(|name| name.parse::<SocketAddr>().ok());
             let listed = view.all_endpoints().map(|endpoint| endpoint.address);
-            listed.chain(connected).any(here)
+            listed.chain(connected).any(same_host)
         };
-        // The address alone would mean the others, too.
+        // The IP address alone would also remove the other endpoints at that host.
         let names = names.into_iter().take(if others { 1 } else { 2 });
         for address in names {
             let request = RemoveEndpointRequest {
@@ -88,11 +90,11 @@ impl Remover {
             match self.scorers.remove_endpoint(request, deadline).await {
                 Ok(()) => tracing::info!(
                     endpoint = address,
-                    name = gone.name,
+                    name = departure.name,
                     "removed from the index"
                 ),
                 Err(error) => {
-                    tracing::warn!(endpoint = address, name = gone.name, %error, "not removed from the index");
+                    tracing::warn!(endpoint = address, name = departure.name, %error, "not removed from the index");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The picker's numbers, read when somebody asks for them.
+//! The picker's metrics, read at each scrape.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(super) struct EppCollector {
     pub(super) loads: Arc<Loads>,
     pub(super) scorers: Arc<Scorers>,
     pub(super) decisions: Arc<DecisionStats>,
-    /// Of ext_proc, where that asks.
+    /// Set if the front end is ext_proc.
     pub(super) streams: Option<Arc<StreamStats>>,
 }
 
@@ -32,7 +32,7 @@ impl std::fmt::Debug for EppCollector {
     }
 }
 
-/// Writes numbers below one prefix.
+/// Writes metrics under one prefix.
 pub(crate) struct MetricsEncoder<'a, 'e> {
     pub(crate) encoder: &'a mut DescriptorEncoder<'e>,
     pub(crate) prefix: &'static str,

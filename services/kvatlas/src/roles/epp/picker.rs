@@ -1,4 +1,4 @@
-//! What picks endpoints, whichever front end asks: pool, loads, scorers, decisions.
+//! The parts of a picker that all front ends share: pool, loads, scorers, decisions.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use super::pool_routes;
 use crate::config::{Config, EppSection};
 use crate::roles::Process;
 
-/// Said whenever the pool turns empty: every request gets 503 from then on.
+/// Logged whenever the pool becomes empty.
 const NO_ENDPOINTS: &str = "the pool has no ready endpoint, so every request is refused with 503: \
     list endpoints (--endpoint HOST:PORT, or a KVAtlasEndpoints or Pod object in the manifests), \
     or, in Kubernetes, see that pods which the InferencePool selects are Ready";
 
-/// Said once: whoever runs scorers expects them to be asked.
+/// Logged once, because an operator who runs scorers expects them to be used.
 const BY_LOAD: &str = "requests are routed by load alone, and scorers are not asked: epp.strategy is \
     load, or the pool's annotation routing-strategy is DEFAULT";
 
@@ -42,7 +42,7 @@ pub(crate) struct Picker {
 }
 
 impl Picker {
-    /// `streams` are those of ext_proc, where that asks.
+    /// `streams` is set if the front end is ext_proc.
     pub(crate) fn build(
         section: &EppSection,
         pool: Pool,
@@ -97,8 +97,8 @@ impl Picker {
         pool_routes::router(control, requests, loads, self.operators.clone())
     }
 
-    /// Starts everything, and the front end that `serve` makes. It drains itself once the
-    /// process does; when it has ended, the rest of the process ends.
+    /// Starts everything, including the front end that `serve` makes. The front end drains when the
+    /// process does, and the other roles stop after it has ended.
     pub(crate) fn spawn<F>(
         self,
         process: &mut Process,
@@ -108,7 +108,7 @@ impl Picker {
         F: Future<Output: RoleEnd> + Send + 'static,
     {
         // The process ends when the front end has ended, or when a part fails.
-        process.spawn_between(std::future::pending());
+        process.stop_after_drain(std::future::pending());
         let (draining, roles) = (process.draining.clone(), &mut process.roles);
         let stop = roles.stop();
         let Pool {
@@ -131,8 +131,8 @@ impl Picker {
         let (views, until) = (discovery.views(), stop.clone());
         let gate = self.gate;
         roles.spawn("readiness of the pool", async move {
-            keep(&gate, &ready, views, until).await;
-            // Read for as long as the process runs.
+            report_readiness(&gate, &ready, views, until).await;
+            // Dropping it earlier would stop the pool's updates.
             drop(discovery);
         });
         if let Some(file) = prompts_file {
@@ -153,28 +153,28 @@ impl Picker {
     }
 }
 
-/// Keeps probes and gateways up to date: ready once the pool has been read.
-async fn keep(
+/// Reports readiness to probes and gateways: ready once the pool has synced.
+async fn report_readiness(
     gate: &ReadyGate,
     ready: &watch::Sender<bool>,
     mut views: watch::Receiver<Arc<PoolView>>,
     stop: CancellationToken,
 ) {
-    let (mut had_none, mut said_by_load) = (false, false);
+    let (mut was_empty, mut warned_by_load) = (false, false);
     loop {
-        let (synced, none, by_load) = {
+        let (synced, is_empty, by_load) = {
             let view = views.borrow_and_update();
             let by_load = view.strategy == Strategy::LoadOnly;
             (view.synced, view.endpoints.is_empty(), by_load)
         };
-        if synced && by_load && !said_by_load {
+        if synced && by_load && !warned_by_load {
             tracing::warn!("{BY_LOAD}");
-            said_by_load = true;
+            warned_by_load = true;
         }
-        if synced && none && !had_none {
+        if synced && is_empty && !was_empty {
             tracing::warn!("{NO_ENDPOINTS}");
         }
-        had_none = synced && none;
+        was_empty = synced && is_empty;
         if synced {
             gate.ready();
         } else {
@@ -203,7 +203,7 @@ pub(crate) fn scorers_settings(config: &Config) -> ScorersSettings {
     }
 }
 
-/// The pod's name in Kubernetes; empty where the system does not have it there.
+/// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
 fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.map_or_else(|_| String::new(), |name| name.trim().to_owned())

@@ -14,14 +14,14 @@ use tokio::sync::mpsc;
 
 use crate::config::{EppSection, StrategyKind};
 
-/// What a pool without manifests is called.
+/// The name of a pool without manifests.
 const FIXED: &str = "default/fixed";
 
 /// A pool that has been read once.
 pub(crate) struct Pool {
     /// Its endpoints and rules, as they change.
     pub(crate) discovery: Discovery,
-    /// Endpoints that have left for good; `None` where the source reports none.
+    /// Endpoints that have left permanently; `None` if the source reports no departures.
     pub(super) departures: Option<mpsc::Receiver<Departure>>,
     /// Adds, drains and removes endpoints.
     pub(crate) control: PoolControl,
@@ -32,7 +32,7 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// Reads it. Manifests with mistakes are an error that lists all of them.
+    /// Reads the pool. If manifests are invalid, the error lists all their mistakes.
     pub(crate) async fn open(section: &EppSection) -> Result<Self> {
         let named = section.named_endpoints().collect::<Result<_, _>>();
         let named = named.context("epp.endpoints")?;
@@ -81,12 +81,12 @@ impl Pool {
         })
     }
 
-    /// The pool once everything has been read, or as it is after `patience`.
-    pub(crate) async fn view_within(&self, patience: Duration) -> Arc<PoolView> {
+    /// The pool once it has synced, or as it is after `timeout`.
+    pub(crate) async fn view_within(&self, timeout: Duration) -> Arc<PoolView> {
         let mut views = self.discovery.views();
         let synced = views.wait_for(|view| view.synced);
-        // What is there is as good as it gets, in time or not.
-        let _ = tokio::time::timeout(patience, synced).await.map(drop);
+        // After a timeout, the incomplete view is used.
+        let _ = tokio::time::timeout(timeout, synced).await.map(drop);
         Arc::clone(&views.borrow())
     }
 }

@@ -21,11 +21,11 @@ struct PoolRoutes {
     pool: PoolControl,
     requests: Box<dyn Fn(SocketAddr) -> u32 + Send + Sync>,
     loads: Arc<Loads>,
-    /// From where changes are taken.
+    /// The networks from which the pool may be changed.
     operators: Vec<IpNet>,
 }
 
-/// `requests` counts what an endpoint is working on.
+/// `requests` gives the number of in-flight requests of an endpoint.
 pub(super) fn router(
     pool: PoolControl,
     requests: impl Fn(SocketAddr) -> u32 + Send + Sync + 'static,
@@ -57,7 +57,7 @@ struct PoolEdit {
     endpoint: String,
 }
 
-/// Answers with the endpoints that were changed, and what they are working on.
+/// Answers with the changed endpoints and their in-flight requests.
 async fn change(
     State(routes): State<Arc<PoolRoutes>>,
     Path(change): Path<String>,
@@ -65,7 +65,7 @@ async fn change(
     Json(PoolEdit { endpoint }): Json<PoolEdit>,
 ) -> Result<Json<Pool>, HttpError> {
     if !caller.is_administrator() {
-        check(caller.address(), &routes.operators)?;
+        check_operator(caller.address(), &routes.operators)?;
     }
     let changed = match change.as_str() {
         "add" => routes.pool.add(&endpoint).await,
@@ -84,8 +84,8 @@ async fn change(
     }))
 }
 
-/// Whoever adds an endpoint is sent prompts.
-fn check(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), HttpError> {
+/// Only operators may change the pool, because an added endpoint receives prompts.
+fn check_operator(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), HttpError> {
     let ip = client.map(|client| client.ip().to_canonical());
     let is_operator = |ip: IpAddr| operators.iter().any(|network| network.contains(&ip));
     if ip.is_some_and(|ip| ip.is_loopback() || is_operator(ip)) {
@@ -102,11 +102,11 @@ fn check(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), HttpErro
 impl PoolRoutes {
     fn described(&self, listed: Vec<ListedEndpoint>) -> Vec<Listed> {
         let load = |address| {
-            let said = self.loads.get(&address)?.load;
+            let load = self.loads.get(&address)?.load;
             Some(ListedLoad {
-                waiting: said.waiting,
-                running: said.running,
-                kv_usage: said.kv_usage,
+                waiting: load.waiting,
+                running: load.running,
+                kv_usage: load.kv_usage,
             })
         };
         let described = listed.into_iter().map(|listed| Listed {
@@ -139,10 +139,10 @@ mod tests {
     #[test]
     fn only_operators_change_the_pool() {
         let operators = ["10.0.0.0/8".parse().unwrap()];
-        let may = |client: &str| check(Some(client.parse().unwrap()), &operators).is_ok();
+        let may = |client: &str| check_operator(Some(client.parse().unwrap()), &operators).is_ok();
         assert!(may("127.0.0.1:1") && may("[::1]:1") && may("[::ffff:10.1.2.3]:1"));
         assert!(!may("192.168.0.1:1"));
-        let (status, reason) = check(None, &operators).unwrap_err();
+        let (status, reason) = check_operator(None, &operators).unwrap_err();
         assert!(status == StatusCode::FORBIDDEN && reason.contains("epp.operator_networks"));
     }
 }

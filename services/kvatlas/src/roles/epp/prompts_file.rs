@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Files that have not been written for so long are deleted.
+/// Files that have not been written for this long are deleted.
 const UNUSED_AGE: Duration = Duration::from_secs(3600);
 
 /// The file of the process that listens at `port`; `None`, and a warning, if there is no safe
@@ -26,7 +26,8 @@ pub(crate) fn prompts_file(port: u16) -> Option<PathBuf> {
     Some(folder.join(format!("prompts-{port}")))
 }
 
-/// Makes the folder, and checks that it is private: others can make any name in `/tmp`.
+/// Creates the folder and checks that it is private, since any user can create names in `/tmp`.
+/// Deletes old files.
 fn prepare(folder: &Path, user: u32) -> io::Result<()> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(0o700).create(folder)?;

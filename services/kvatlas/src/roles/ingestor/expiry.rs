@@ -1,11 +1,11 @@
-//! Forgetting endpoints that are gone.
+//! Expires the endpoints of engines that have stopped.
 //!
-//! Of an engine that ends, only this can be seen: no connection delivers its messages any more.
-//! After `ingest.forget_after` its entries are removed from the store. Should it come back, its
-//! replay or its next events build them anew.
+//! The only sign of a stopped engine is that no connection delivers its messages. After
+//! `ingest.forget_after` its entries are removed from the store. If the engine returns, its replay
+//! or its next events rebuild them.
 //!
-//! Other ingestors may write to the same store and still hear the engine. So an ingestor removes
-//! only publishers that it has heard itself, and only if their position in the store has not moved
+//! Another ingestor of the same store may still be connected to the engine. So an ingestor removes
+//! only publishers that it has seen itself, and only if their position in the store has not moved
 //! meanwhile.
 
 use std::collections::BTreeMap;
@@ -22,14 +22,14 @@ type KnownPosition = Option<(Incarnation, u64)>;
 
 struct Absence {
     since: Instant,
-    /// When it was last looked up.
+    /// The position at the last check.
     position: KnownPosition,
 }
 
-/// Publishers without a connection, and when they are forgotten.
+/// Tracks how long publishers have been without a connection.
 pub(super) struct Expiry {
-    /// Of a store that nobody else writes to: then everybody whom it knows may be removed. Else only
-    /// publishers that this ingestor has heard.
+    /// Set if no other process writes to the store. All its publishers may then be removed, not
+    /// only those that this ingestor has seen.
     replica: Option<Arc<Replica>>,
     after: Duration,
     absent: BTreeMap<Publisher, Absence>,
@@ -44,8 +44,8 @@ impl Expiry {
         }
     }
 
-    /// Forgets whoever has been without a connection for long enough.
-    pub(super) async fn look(&mut self, monitor: &Monitor, store: &dyn IndexWriter) {
+    /// Removes the publishers that have been without a connection for long enough.
+    pub(super) async fn remove_expired(&mut self, monitor: &Monitor, store: &dyn IndexWriter) {
         let mut absent = BTreeMap::new();
         if let Some(replica) = &self.replica {
             absent.extend(known_to(replica).into_iter().map(|known| (known, None)));
@@ -67,7 +67,7 @@ impl Expiry {
         }
     }
 
-    /// Publishers that have been absent for long enough. Their time begins anew.
+    /// The publishers that have been absent for long enough. Restarts their timers.
     fn due(&mut self, absent: BTreeMap<Publisher, KnownPosition>, now: Instant) -> Vec<Publisher> {
         self.absent.retain(|known, _| absent.contains_key(known));
         for (publisher, position) in absent {
@@ -85,7 +85,7 @@ impl Expiry {
         .collect()
     }
 
-    /// False if another ingestor hears the publisher.
+    /// Returns `false` if another ingestor still receives the publisher's messages.
     async fn forget(
         &mut self,
         publisher: &Publisher,
@@ -113,7 +113,7 @@ impl Expiry {
     }
 }
 
-/// Publishers that are known by routes only send no events, and so have no connection to miss.
+/// The replica's publishers, except those known only from routes, which never have a connection.
 fn known_to(replica: &Replica) -> Vec<Publisher> {
     let content = replica.content();
     let directory = content.directory();
@@ -127,7 +127,7 @@ fn position(cursor: Cursor) -> (Incarnation, u64) {
     (cursor.incarnation, cursor.next)
 }
 
-/// Each publisher's cursor in the store, asked for by commands that change nothing.
+/// Reads the publishers' cursors in the store by appending empty commands.
 pub(super) async fn cursors(
     publishers: Vec<Publisher>,
     store: &dyn IndexWriter,

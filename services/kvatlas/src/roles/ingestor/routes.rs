@@ -1,4 +1,4 @@
-//! What operators may ask of the ingestor and tell the store, over HTTP.
+//! The ingestor's HTTP routes for operators: its report, and the removal of endpoints.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use services_edge::audit::Caller;
 use super::expiry::cursors;
 use crate::doctor::{IngestReport, ReportedFinding, ReportedPublisher};
 
-/// Ranks that the store is asked about where none is named.
+/// The number of ranks to look up in the store if the request names none.
 const RANKS: u32 = 256;
-/// Endpoints named in the answer where one is not known.
-const NAMED: usize = 20;
+/// The most endpoints that a 404 response lists.
+const MAX_LISTED: usize = 20;
 
 /// `GET /v1/ingest`, and `DELETE /v1/endpoints?endpoint=CLUSTER/ADDRESS[&rank=N]`.
 pub(super) fn router(monitor: Monitor, store: Arc<dyn IndexWriter>) -> Router {
@@ -64,7 +64,6 @@ fn reported(view: &PublisherView) -> ReportedPublisher {
     }
 }
 
-/// Which endpoint is to be forgotten.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Removal {
@@ -94,60 +93,62 @@ async fn remove(
 /// Removes the endpoint, or one rank of it, from the store.
 ///
 /// # Errors
-/// 404 if neither this ingestor nor the store knows it, naming endpoints that were heard here; 503
-/// if the store takes no batch now.
+/// 404, with a list of this ingestor's endpoints, if neither it nor the store knows the endpoint.
+/// 503 if the store does not accept the batch.
 async fn remove_endpoint(
     endpoint: Endpoint,
     rank: Option<Rank>,
     monitor: &Monitor,
     store: &dyn IndexWriter,
 ) -> Result<(), (StatusCode, String)> {
-    let away = |error: AppendError| (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
-    let heard: BTreeSet<Publisher> = monitor
+    let unavailable = |error: AppendError| (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
+    let seen: BTreeSet<Publisher> = monitor
         .publishers()
         .await
         .into_iter()
         .map(|view| view.publisher)
         .collect();
-    let is_meant = |heard: &&Publisher| {
-        heard.endpoint == endpoint && rank.is_none_or(|rank| heard.rank == rank)
-    };
-    let here: Vec<Publisher> = heard.iter().filter(is_meant).cloned().collect();
+    let is_meant =
+        |seen: &&Publisher| seen.endpoint == endpoint && rank.is_none_or(|rank| seen.rank == rank);
+    let here: Vec<Publisher> = seen.iter().filter(is_meant).cloned().collect();
     if here.is_empty() {
         let ranks = rank.map_or(0..RANKS, |rank| rank.0..rank.0.saturating_add(1));
         let named = ranks.map(|rank| Publisher {
             endpoint: endpoint.clone(),
             rank: Rank(rank),
         });
-        let cursors = cursors(named.collect(), store).await.map_err(away)?;
+        let cursors = cursors(named.collect(), store).await.map_err(unavailable)?;
         if cursors.iter().all(Option::is_none) {
-            return Err((StatusCode::NOT_FOUND, unknown(&endpoint, rank, &heard)));
+            return Err((StatusCode::NOT_FOUND, unknown(&endpoint, rank, &seen)));
         }
     }
     let commands = vec![Command::EndpointRemoved { endpoint, rank }];
-    store.append(&Batch { commands }).await.map_err(away)?;
+    store
+        .append(&Batch { commands })
+        .await
+        .map_err(unavailable)?;
     for publisher in here {
         monitor.forget(publisher).await;
     }
     Ok(())
 }
 
-fn unknown(endpoint: &Endpoint, rank: Option<Rank>, heard: &BTreeSet<Publisher>) -> String {
+fn unknown(endpoint: &Endpoint, rank: Option<Rank>, seen: &BTreeSet<Publisher>) -> String {
     let what = rank.map_or_else(String::new, |rank| format!(" rank {} of", rank.0));
-    let known: BTreeSet<String> = heard
+    let known: BTreeSet<String> = seen
         .iter()
         .map(|publisher| publisher.endpoint.to_string())
         .collect();
-    let mut said: Vec<&str> = known.iter().take(NAMED).map(String::as_str).collect();
-    if known.len() > NAMED {
-        said.push("...");
+    let mut text: Vec<&str> = known.iter().take(MAX_LISTED).map(String::as_str).collect();
+    if known.len() > MAX_LISTED {
+        text.push("...");
     }
-    let said = match said.is_empty() {
+    let text = match text.is_empty() {
         true => "none".to_owned(),
-        false => said.join(", "),
+        false => text.join(", "),
     };
     format!(
-        "the store does not know{what} {endpoint}; heard here: {said}. A scorer with scorer.stores \
+        "the store does not know{what} {endpoint}; heard here: {text}. A scorer with scorer.stores \
          lists endpoints under the store's label; here the cluster of their own name is meant\n"
     )
 }
@@ -159,15 +160,15 @@ mod tests {
     #[test]
     fn what_is_known_is_named() {
         let endpoint = |address: &str| Endpoint::new("default", address).unwrap();
-        let heard = |address: &str, rank| Publisher {
+        let seen = |address: &str, rank| Publisher {
             endpoint: endpoint(address),
             rank: Rank(rank),
         };
-        let known = BTreeSet::from([heard("10.0.0.1:8000", 0), heard("10.0.0.1:8000", 1)]);
-        let said = unknown(&endpoint("10.0.0.2:8000"), Some(Rank(3)), &known);
-        assert!(said.contains("rank 3 of default/10.0.0.2:8000"), "{said}");
-        assert_eq!(said.matches("10.0.0.1:8000").count(), 1, "{said}");
-        let said = unknown(&endpoint("10.0.0.2:8000"), None, &BTreeSet::new());
-        assert!(said.contains("heard here: none"), "{said}");
+        let known = BTreeSet::from([seen("10.0.0.1:8000", 0), seen("10.0.0.1:8000", 1)]);
+        let text = unknown(&endpoint("10.0.0.2:8000"), Some(Rank(3)), &known);
+        assert!(text.contains("rank 3 of default/10.0.0.2:8000"), "{text}");
+        assert_eq!(text.matches("10.0.0.1:8000").count(), 1, "{text}");
+        let text = unknown(&endpoint("10.0.0.2:8000"), None, &BTreeSet::new());
+        assert!(text.contains("heard here: none"), "{text}");
     }
 }

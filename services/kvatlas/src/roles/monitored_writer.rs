@@ -1,4 +1,4 @@
-//! Whether the store takes batches, known also while there are none.
+//! Tracks whether the store accepts batches, even while there are none to append.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,32 +10,31 @@ use proto_model::Batch;
 use services_edge::telemetry::SPANS;
 use tracing::{Instrument, info_span};
 
-/// A writer that remembers how its store answered last.
-pub(crate) struct Reach {
+/// A writer that remembers the result of its last append.
+pub(crate) struct MonitoredWriter {
     writer: Arc<dyn IndexWriter>,
-    last: Mutex<Last>,
+    last: Mutex<AppendStatus>,
 }
 
-struct Last {
+struct AppendStatus {
     /// When the store last answered.
     answered: Option<Instant>,
-    /// Why it does not answer.
-    away: Option<String>,
-    /// Since when an append has been under way.
-    asked: Option<Instant>,
+    /// The error of the last append.
+    error: Option<String>,
+    /// When the pending append began.
+    pending_since: Option<Instant>,
 }
 
-/// An append that takes longer makes the store count as away.
-const SLOW: Duration = Duration::from_secs(5);
+/// The store counts as unavailable while an append takes longer than this.
+const SLOW_APPEND: Duration = Duration::from_secs(5);
 
-impl Reach {
-    /// Remembers what becomes of the writer's appends. A store in this process is
-    /// there from the beginning.
-    pub(crate) fn new(writer: Arc<dyn IndexWriter>, own: bool) -> Arc<Self> {
-        let last = Last {
-            answered: own.then(Instant::now),
-            away: None,
-            asked: None,
+impl MonitoredWriter {
+    /// An embedded store counts as available from the start.
+    pub(crate) fn new(writer: Arc<dyn IndexWriter>, is_embedded: bool) -> Arc<Self> {
+        let last = AppendStatus {
+            answered: is_embedded.then(Instant::now),
+            error: None,
+            pending_since: None,
         };
         Arc::new(Self {
             writer,
@@ -43,53 +42,56 @@ impl Reach {
         })
     }
 
-    /// `None` if the store takes batches; otherwise what is awaited.
-    pub(crate) fn awaited(&self) -> Option<String> {
+    /// Why the store counts as unavailable; `None` if it accepts batches.
+    pub(crate) fn unavailable_reason(&self) -> Option<String> {
         let last = self.last.lock();
-        let slow = last.asked.map(|asked| asked.elapsed());
-        match (&last.away, last.answered) {
+        let slow = last.pending_since.map(|since| since.elapsed());
+        match (&last.error, last.answered) {
             (Some(reason), _) => Some(reason.clone()),
-            (None, Some(_)) if slow.is_some_and(|slow| slow > SLOW) => {
-                Some(format!("the store has not answered within {SLOW:?}"))
+            (None, Some(_)) if slow.is_some_and(|slow| slow > SLOW_APPEND) => {
+                Some(format!("the store has not answered within {SLOW_APPEND:?}"))
             }
             (None, None) => Some("the store has not answered yet".to_owned()),
             (None, Some(_)) => None,
         }
     }
 
-    /// Appends an empty batch if the store has not answered for `quiet`, and
-    /// whenever it is away.
+    /// Appends an empty batch if the store has not answered for `quiet`, or if the last append
+    /// failed.
     pub(crate) async fn probe(&self, quiet: Duration) {
         let known = {
             let last = self.last.lock();
-            last.away.is_none() && last.answered.is_some_and(|at| at.elapsed() < quiet)
+            last.error.is_none() && last.answered.is_some_and(|at| at.elapsed() < quiet)
         };
         if !known {
-            // What it says is remembered by `append`.
+            // `append` records the result.
             let _ = self.append(&Batch::default()).await;
         }
     }
 
-    fn heard<T>(&self, result: &Result<T, AppendError>) {
+    fn record<T>(&self, result: &Result<T, AppendError>) {
         let mut last = self.last.lock();
-        last.asked = None;
+        last.pending_since = None;
         match result {
             Ok(_) | Err(AppendError::TooLarge { .. }) => {
                 last.answered = Some(Instant::now());
-                last.away = None;
+                last.error = None;
             }
-            Err(error) => last.away = Some(error.to_string()),
+            Err(error) => last.error = Some(error.to_string()),
         }
     }
 }
 
 #[async_trait]
-impl IndexWriter for Reach {
+impl IndexWriter for MonitoredWriter {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        self.last.lock().asked.get_or_insert_with(Instant::now);
+        self.last
+            .lock()
+            .pending_since
+            .get_or_insert_with(Instant::now);
         let span = info_span!(target: SPANS, "append", commands = batch.commands.len());
         let result = self.writer.append(batch).instrument(span).await;
-        self.heard(&result);
+        self.record(&result);
         result
     }
 }
@@ -124,19 +126,23 @@ mod tests {
     #[tokio::test]
     async fn a_store_is_asked_when_it_is_quiet_or_away() {
         let store = Arc::new(Switched::default());
-        let reach = Reach::new(Arc::clone(&store) as _, false);
-        assert!(reach.awaited().is_some());
-        reach.probe(Duration::MAX).await;
-        assert_eq!(reach.awaited(), None);
-        reach.probe(Duration::MAX).await;
+        let writer = MonitoredWriter::new(Arc::clone(&store) as _, false);
+        assert!(writer.unavailable_reason().is_some());
+        writer.probe(Duration::MAX).await;
+        assert_eq!(writer.unavailable_reason(), None);
+        writer.probe(Duration::MAX).await;
         assert_eq!(store.asked.load(Ordering::Relaxed), 1);
         store.away.store(true, Ordering::Relaxed);
-        reach.probe(Duration::ZERO).await;
-        assert!(reach.awaited().is_some_and(|why| why.contains("fishing")));
+        writer.probe(Duration::ZERO).await;
+        assert!(
+            writer
+                .unavailable_reason()
+                .is_some_and(|why| why.contains("fishing"))
+        );
         // Away: asked however short ago it was.
         store.away.store(false, Ordering::Relaxed);
-        reach.probe(Duration::MAX).await;
-        assert_eq!(reach.awaited(), None);
+        writer.probe(Duration::MAX).await;
+        assert_eq!(writer.unavailable_reason(), None);
         assert_eq!(store.asked.load(Ordering::Relaxed), 3);
     }
 }
