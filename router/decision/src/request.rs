@@ -181,8 +181,7 @@ pub fn plain_path(path: &str) -> Cow<'_, str> {
     if is_plain && !["%", "//", "/."].iter().any(|part| path.contains(part)) {
         return Cow::Borrowed(path);
     }
-    let decoded = percent_decoded(path.as_bytes());
-    let decoded = String::from_utf8_lossy(&decoded);
+    let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let mut segments = Vec::new();
     for segment in decoded.split('/') {
         match segment {
@@ -194,22 +193,6 @@ pub fn plain_path(path: &str) -> Cow<'_, str> {
         }
     }
     Cow::Owned(format!("/{}", segments.join("/")))
-}
-
-/// An invalid escape stays as it is.
-fn percent_decoded(text: &[u8]) -> Vec<u8> {
-    let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut at = 0;
-    while at < text.len() {
-        let escaped = (text[at] == b'%')
-            .then(|| digit(at + 1)?.checked_mul(16)?.checked_add(digit(at + 2)?))
-            .flatten()
-            .and_then(|byte| u8::try_from(byte).ok());
-        bytes.push(escaped.unwrap_or(text[at]));
-        at += if escaped.is_some() { 3 } else { 1 };
-    }
-    bytes
 }
 
 #[cfg(test)]

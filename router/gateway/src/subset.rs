@@ -125,9 +125,8 @@ fn continued(body: &[u8]) -> Option<Cow<'_, str>> {
 
 /// A model that is not named where decisions look for it.
 fn model_of(request: &EngineRequest) -> Option<String> {
-    let mut pairs = request.path.query().unwrap_or_default().split('&');
-    if let Some(model) = pairs.find_map(|pair| pair.strip_prefix("model=")) {
-        return Some(model.replace("%2F", "/").replace("%2f", "/"));
+    if let Some(model) = request.path.query().and_then(in_query) {
+        return Some(model);
     }
     let kind = request.headers.get(CONTENT_TYPE)?.to_str().ok()?;
     if kind.starts_with("multipart/form-data") {
@@ -135,6 +134,11 @@ fn model_of(request: &EngineRequest) -> Option<String> {
     }
     let named: Named<'_> = serde_json::from_slice(&request.body).ok()?;
     named.model.map(Cow::into_owned)
+}
+
+fn in_query(query: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    pairs.find_map(|(name, value)| (name == "model").then(|| value.into_owned()))
 }
 
 /// The value of a form's field `model`, which may come after a file.
@@ -150,6 +154,12 @@ fn in_form(body: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_querys_model_is_decoded() {
+        let model = in_query("intent=x&model=meta%2Fllama%3A8b");
+        assert_eq!(model.as_deref(), Some("meta/llama:8b"));
+    }
 
     #[test]
     fn a_forms_model_may_stand_behind_the_file() {
