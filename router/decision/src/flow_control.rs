@@ -148,8 +148,9 @@ impl FlowControl {
         while queue.requests() >= self.settings.requests
             || queue.bytes() + arrival.bytes > self.settings.bytes
         {
-            // A displaced request is refused.
-            if queue.displace(arrival.priority, arrival.tenant).is_none() {
+            // A displaced request is refused, so none makes room for one that can never fit.
+            let can_fit = arrival.bytes <= self.settings.bytes;
+            if !can_fit || queue.displace(arrival.priority, arrival.tenant).is_none() {
                 self.stats.queue.entered(arrival.bytes);
                 self.stats
                     .queue

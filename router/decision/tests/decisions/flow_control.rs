@@ -208,6 +208,23 @@ async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_body_that_can_never_wait_displaces_no_other() {
+    let bytes = 3 * r#"{"model":"m","messages":[]}"#.len();
+    let (_fleet, picker) = busy(FlowControlSettings { bytes, ..enabled() }).await;
+    let long = format!(r#"{{"model":"m","messages":["{}"]}}"#, "x".repeat(bytes));
+    let long = RouteRequest {
+        body: Some(long.into()),
+        ..of("b")
+    };
+    let began = tokio::time::Instant::now();
+    let refused = [of("a"), of("a"), of("a"), long].map(|request| async {
+        picker.decider.decide(request).await.err().expect("refused");
+        began.elapsed().as_secs()
+    });
+    assert_eq!(join_all(refused).await, [60, 60, 60, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_is_bounded_in_number_bytes_and_time() {
     let bounds = [
         (2, 1 << 20, 3),
