@@ -57,6 +57,8 @@ pub(crate) async fn tracking(
     let manifests = Manifests::new(engines, Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
     setup.scorers = vec![scorer];
+    // As by default: the tests' level costs a second line per request.
+    setup.settings.push("telemetry.log_level=info".to_owned());
     let gateway = Gateway::start(programs, &setup).await?;
     decides_by(&gateway, "tracking").await?;
     Ok(gateway)
