@@ -51,7 +51,7 @@ enum WatchEnd {
     },
     #[error("the watch ended without a word")]
     Finished,
-    #[error("a {0} came outside a snapshot")]
+    #[error("the watch is out of order: {0}")]
     Unexpected(&'static str),
     #[error(transparent)]
     WentBack(#[from] RevisionWentBack),
@@ -197,9 +197,15 @@ fn apply_item(
                 .snapshot_received(snapshot.since.elapsed());
             return Ok(ItemEffect::Progress);
         }
-        (WatchItem::Snapshot(_), None) => return Err(WatchEnd::Unexpected("snapshot piece")),
-        (WatchItem::SnapshotEnd(_), None) => return Err(WatchEnd::Unexpected("snapshot end")),
-        (WatchItem::Deltas { .. }, Some(_)) => return Err(WatchEnd::Unexpected("change")),
+        (WatchItem::Snapshot(_), None) => {
+            return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
+        }
+        (WatchItem::SnapshotEnd(_), None) => {
+            return Err(WatchEnd::Unexpected("an end outside a snapshot"));
+        }
+        (WatchItem::Deltas { .. }, Some(_)) => {
+            return Err(WatchEnd::Unexpected("a change inside a snapshot"));
+        }
         (WatchItem::Heartbeat { .. }, Some(snapshot)) => {
             *staged = Some(snapshot);
             ItemEffect::Staged

@@ -22,7 +22,7 @@ pub(crate) struct AdminArgs {
     /// A node of the store. It may be any: the leader is found through it.
     #[arg(long, env = "KVATLAS_STORE", value_name = "HOST:PORT")]
     pub(crate) at: Vec<String>,
-    /// Only store.tls of it is looked at.
+    /// Only store.tls and store.addresses of it are read.
     #[command(flatten)]
     pub(crate) source: ConfigArgs,
     /// Print JSON instead of text.

@@ -4,7 +4,7 @@ use router_picker::{CostSettings, Policy, Saturation};
 use serde::{Deserialize, Serialize};
 use services_edge::config::Mistakes;
 
-/// The picker's parameters. `docs/picker.md` explains them.
+/// The picker's parameters. `docs/picking.md` explains them.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct PolicySection {
