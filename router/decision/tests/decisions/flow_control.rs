@@ -1,5 +1,5 @@
-//! Requests wait while every engine is saturated. Time is virtual: the engines here take so
-//! many requests at a time, and compute them in the order of arrival.
+//! Requests wait while every engine is saturated. Time is virtual. The engines here run a fixed
+//! number of requests at a time, in order of arrival.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -205,6 +205,23 @@ async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
     sleep(Duration::from_millis(50)).await;
     assert_eq!(picker.decider.stats().queue.waiting(), (0, 0));
     (fleet, picker)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_body_that_can_never_wait_displaces_no_other() {
+    let bytes = 3 * r#"{"model":"m","messages":[]}"#.len();
+    let (_fleet, picker) = busy(FlowControlSettings { bytes, ..enabled() }).await;
+    let long = format!(r#"{{"model":"m","messages":["{}"]}}"#, "x".repeat(bytes));
+    let long = RouteRequest {
+        body: Some(long.into()),
+        ..of("b")
+    };
+    let began = tokio::time::Instant::now();
+    let refused = [of("a"), of("a"), of("a"), long].map(|request| async {
+        picker.decider.decide(request).await.err().expect("refused");
+        began.elapsed().as_secs()
+    });
+    assert_eq!(join_all(refused).await, [60, 60, 60, 0]);
 }
 
 #[tokio::test(start_paused = true)]
