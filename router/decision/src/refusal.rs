@@ -59,7 +59,7 @@ pub enum RefusedKind {
 type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
-    /// Every kind, in the order of their numbers.
+    /// Every kind, in the order of the declaration: counters are indexed by it.
     pub const ALL: [Self; 14] = [
         Self::BadRequest,
         Self::TooLarge,

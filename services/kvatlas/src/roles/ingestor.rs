@@ -24,9 +24,9 @@ use crate::config::Config;
 use crate::wiring;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
-/// How often absent publishers are expired and a quiet store is is_remote.
+/// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
-/// A store that has not answered for this long is is_remote.
+/// A store that has not answered for this long is probed.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
 /// Why the role ended early, or with its work unfinished.
