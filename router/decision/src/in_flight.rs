@@ -4,7 +4,7 @@
 //! first request, and a conversation's next turn could go anywhere. Records are kept by address, so
 //! they survive when an endpoint leaves the pool and returns.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use router_picker::InFlight;
 use tokio::sync::mpsc;
 
 use crate::SampledLoads;
+use crate::prefills::{PrefillId, Prefills};
 use crate::saved_prompts::ComputedPrompt;
 use crate::sent_prompts::{PROMPT_TTL, PrefixHash, SentPrompts};
 
@@ -23,11 +24,6 @@ const IDLE_ENDPOINTS_MAX: usize = 8192;
 /// Limits of the timestamps per endpoint. No usable load sample is older.
 const TIMESTAMPS_MAX: usize = 1024;
 const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
-
-/// The longest time for which one prompt token counts as pending: 2,000 tokens per second, slower
-/// than engines compute. The first token normally ends the prefill. An unstreamed response shows it
-/// only at its end, and the endpoint would look overloaded while it decodes.
-const PREFILL_TIME_PER_TOKEN: Duration = Duration::from_micros(500);
 
 /// Hashes of computed prompts that are remembered for all endpoints together: some 20,000
 /// prompts of 10 KB, in 40 MB at most.
@@ -58,12 +54,7 @@ struct EndpointRecord {
     requests: u32,
     sent: Timestamps,
     ended: Timestamps,
-    /// Tokens of each pending prefill, by deadline. The number distinguishes equal deadlines.
-    prefills: BTreeMap<(Instant, u64), u64>,
-    prefill_tokens: u64,
-    /// When the first pending prefill started.
-    prefill_since: Option<Instant>,
-    prefill_number: u64,
+    prefills: Prefills,
     prompts: SentPrompts,
 }
 
@@ -71,7 +62,7 @@ struct EndpointRecord {
 pub(crate) struct InFlightGuard {
     tracker: Arc<InFlightTracker>,
     pub(crate) endpoint: SocketAddr,
-    prefill: (Instant, u64),
+    prefill: PrefillId,
     prefill_tokens: u64,
     prompt: Vec<u64>,
     /// Its first token has not been seen.
@@ -131,12 +122,10 @@ impl LockedRecords<'_> {
             return InFlight::default();
         };
         let at_scrape = sampled_at.map_or(0, |at| record.requests_at(at));
-        let prefill_tokens = record.pending_prefill(self.now);
-        let since = record.prefill_since.filter(|_| prefill_tokens > 0);
         InFlight {
             requests: record.requests,
-            prefill_tokens,
-            prefill_time: since.map_or(Duration::ZERO, |at| self.now.duration_since(at)),
+            prefill_tokens: record.prefills.pending_tokens(self.now),
+            prefill_time: record.prefills.running_for(self.now),
             at_scrape,
         }
     }
@@ -190,7 +179,7 @@ impl LockedRecords<'_> {
         InFlightGuard {
             tracker: Arc::clone(self.tracker),
             endpoint,
-            prefill: record.begin_prefill(prefill_tokens, self.now),
+            prefill: record.prefills.begin(prefill_tokens, self.now),
             prefill_tokens,
             prompt,
             is_prefilling: true,
@@ -220,38 +209,6 @@ impl EndpointRecord {
         let with_ended = self.requests.saturating_add(self.ended.since(moment));
         with_ended.saturating_sub(self.sent.since(moment))
     }
-
-    /// Adds a prefill, which the endpoint computes after the pending ones.
-    fn begin_prefill(&mut self, tokens: u64, now: Instant) -> (Instant, u64) {
-        let before = self.pending_prefill(now);
-        if before == 0 {
-            self.prefill_since = Some(now);
-        }
-        let work = u32::try_from(before.saturating_add(tokens)).unwrap_or(u32::MAX);
-        let until = now
-            .checked_add(PREFILL_TIME_PER_TOKEN * work)
-            .unwrap_or(now);
-        self.prefill_number += 1;
-        self.prefills.insert((until, self.prefill_number), tokens);
-        self.prefill_tokens = self.prefill_tokens.saturating_add(tokens);
-        (until, self.prefill_number)
-    }
-
-    /// Drops expired prefills and returns the tokens of the others.
-    fn pending_prefill(&mut self, now: Instant) -> u64 {
-        while let Some(first) = self.prefills.first_entry()
-            && first.key().0 <= now
-        {
-            self.prefill_tokens = self.prefill_tokens.saturating_sub(first.remove());
-        }
-        self.prefill_tokens
-    }
-
-    fn end_prefill(&mut self, prefill: &(Instant, u64)) {
-        let tokens = self.prefills.remove(prefill).unwrap_or(0);
-        self.prefill_tokens = self.prefill_tokens.saturating_sub(tokens);
-        self.prefill_since = Some(Instant::now());
-    }
 }
 
 impl InFlightGuard {
@@ -265,7 +222,7 @@ impl InFlightGuard {
     pub(crate) fn prefilled_elsewhere(&mut self) {
         self.prefill_tokens = 0;
         if let Some(record) = self.tracker.endpoints().get_mut(&self.endpoint) {
-            record.end_prefill(&self.prefill);
+            record.prefills.end(self.prefill);
         }
     }
 
@@ -290,7 +247,7 @@ impl InFlightGuard {
         let Some(record) = endpoints.get_mut(&self.endpoint) else {
             return;
         };
-        record.end_prefill(&self.prefill);
+        record.prefills.end(self.prefill);
         if !computed || prompt.is_empty() {
             return record.prompts.refused(&prompt);
         }
@@ -344,25 +301,6 @@ mod tests {
         drop(first);
         assert_eq!(at(1), InFlight::default());
         assert_eq!(at(2), InFlight::default());
-    }
-
-    #[test]
-    fn a_prompt_without_a_first_token_counts_for_a_bounded_time() {
-        let now = Instant::now();
-        let after = |millis| now + Duration::from_millis(millis);
-        let mut record = EndpointRecord::default();
-        let first = record.begin_prefill(6_000, now);
-        let second = record.begin_prefill(2_000, now);
-        assert_eq!(record.pending_prefill(after(2_999)), 8_000);
-        assert_eq!(record.pending_prefill(after(3_000)), 2_000);
-        // The second is computed after the first.
-        assert_eq!(record.pending_prefill(after(3_999)), 2_000);
-        record.end_prefill(&first);
-        assert_eq!(record.pending_prefill(after(3_999)), 2_000);
-        assert_eq!(record.pending_prefill(after(4_000)), 0);
-        record.end_prefill(&second);
-        assert_eq!(record.pending_prefill(after(4_000)), 0);
-        assert!(record.prefills.is_empty());
     }
 
     #[test]

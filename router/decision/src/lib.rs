@@ -3,7 +3,8 @@
 //! ```text
 //!  RouteRequest ─ request ─ flow_control ─ eligible ─ ask ─ pick ─ record ─ report ─▶ Routed
 //!                 encoding  request_queue             │     in_flight                 outcome
-//!                 body, model                      scorers  sent_prompts              usage
+//!                 body, model                      scorers  prefills                  usage
+//!                                                         sent_prompts, saved_prompts
 //! ```
 
 mod ask;
@@ -20,6 +21,7 @@ mod model_name;
 mod multimodal;
 mod outcome;
 mod pick;
+mod prefills;
 mod record;
 mod refusal;
 mod report;
