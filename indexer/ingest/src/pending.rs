@@ -102,9 +102,15 @@ pub(crate) fn events_command(
         }
         let mut message = next.message.clone();
         for change in &mut message.changes {
-            if let Change::Stored { space, .. } | Change::StoredByHash { space, .. } = change {
-                let renamed = indexes.get(usize::from(*space));
-                *space = renamed.copied().unwrap_or(u16::MAX);
+            match change {
+                Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
+                    let renamed = indexes.get(usize::from(*space));
+                    *space = renamed.copied().unwrap_or(u16::MAX);
+                }
+                Change::Removed { .. }
+                | Change::Cleared { .. }
+                | Change::GroupExcluded { .. }
+                | Change::Unreadable => {}
             }
         }
         messages.push(message);

@@ -83,6 +83,9 @@ pub(crate) fn spaces_fit(
             Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
                 usize::from(*space) < named
             }
-            _ => true,
+            Change::Removed { .. }
+            | Change::Cleared { .. }
+            | Change::GroupExcluded { .. }
+            | Change::Unreadable => true,
         })
 }

@@ -21,6 +21,7 @@ use proto_model::{
 
 use crate::deltas::{DeltaWriter, HolderNumbers, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
+use crate::table::PREFETCHED;
 pub(crate) use table::RouteTable;
 use table::{RouteTables, RoutedOnly};
 
@@ -230,9 +231,8 @@ impl RecordedRoutes {
         };
         let dropped: Vec<u64> = deltas[from..]
             .iter()
-            .flat_map(removed_keys)
-            .map(|key| key.0)
-            .filter(|key| known.keys.contains(*key))
+            .flat_map(|delta| removed_keys(delta).chunks(PREFETCHED))
+            .flat_map(|keys| known.keys.among(keys))
             .collect();
         if dropped.is_empty() {
             return;

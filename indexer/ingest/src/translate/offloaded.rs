@@ -103,7 +103,7 @@ impl OffloadedBlocks {
                     let is_kept = |tier: &Tier| medium.is_some_and(|medium| medium != tier.medium);
                     self.tiers.retain(is_kept);
                 }
-                _ => {}
+                Change::Removed { .. } | Change::GroupExcluded { .. } | Change::Unreadable => {}
             }
         }
     }

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use proto_model::BlockKey;
 use smallvec::SmallVec;
 
 use crate::slot_index::SlotIndex;
@@ -83,8 +84,11 @@ impl RouteKeys {
             + self.len() * size_of::<u32>()
     }
 
-    pub(crate) fn contains(&self, key: u64) -> bool {
-        self.find(key).is_some()
+    /// Those of a few keys that are here.
+    pub(crate) fn among(&self, keys: &[BlockKey]) -> impl Iterator<Item = u64> {
+        keys.iter().for_each(|key| self.by_key.prefetch(key.0));
+        let keys = keys.iter().map(|key| key.0);
+        keys.filter(|key| self.find(*key).is_some())
     }
 
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = u64> {
