@@ -222,7 +222,7 @@ impl Decider {
         self.check_block_size(&scored, &view.strategy);
         let id = &route.request_id;
         report::log(id, &request, &scored, &choice, took, queued);
-        let report = || report::decision(id, &request, &scored, &choice, took);
+        let report = || report::decision(id, &request, &scored, &choice, took, queued);
         let report = self.scorers.report(report);
         let address = choice.endpoint.address;
         let rank = self.local_rank(&scored, address);

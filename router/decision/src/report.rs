@@ -21,13 +21,14 @@ const LOGGED_BYTES: usize = 256;
 /// The most labels that are logged of one endpoint.
 const LABELS_MAX: usize = 32;
 
-/// `took` is the time of the whole decision.
+/// `took` is the time of the whole decision, without the time `queued`.
 pub(crate) fn decision(
     request_id: &str,
     request: &ReadRequest<'_>,
     scored: &ScoredPrompt,
     choice: &Choice<'_>,
     took: Duration,
+    queued: Duration,
 ) -> v1::Decision {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     v1::Decision {
@@ -40,6 +41,8 @@ pub(crate) fn decision(
         prompt_tokens: scored.prompt_tokens,
         decision_us: took.as_micros() as u64,
         scoring_us: scored.scoring.map(|took| took.as_micros() as u64),
+        queue_us: (!queued.is_zero()).then_some(queued.as_micros() as u64),
+        prefill: choice.prefill.as_ref().map(|at| at.endpoint.to_string()),
         eligible: choice.eligible as u32,
         endpoints: choice.considered.iter().map(Considered::report).collect(),
         ..Default::default()

@@ -7,7 +7,7 @@
 //! ```
 //! Times are milliseconds since 1970, `ENGINE_START` is 0 if unknown, and the hashes are those of
 //! [`prefix_hashes`](crate::sent_prompts::prefix_hashes) in hexadecimal. The file is only a hint.
-//! It is never synced, and lines that cannot be read are skipped.
+//! It is never synced, and lines that cannot be read are skipped with a warning.
 
 use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
@@ -49,7 +49,14 @@ impl Decider {
         file: PathBuf,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let restored = read(&file, Clock::now());
+        let (restored, damaged_lines) = read(&file, Clock::now());
+        if damaged_lines > 0 {
+            tracing::warn!(
+                file = %file.display(),
+                damaged_lines,
+                "saved conversations cannot be read, and may leave their engines once"
+            );
+        }
         let prompts = restored.len();
         tracing::info!(file = %file.display(), prompts, "conversations of the last minutes are kept");
         let (unsaved, queue) = mpsc::channel(UNSAVED_MAX);
@@ -102,29 +109,37 @@ fn append(file: &Path, prompts: &[ComputedPrompt], clock: Clock) -> io::Result<(
     Ok(())
 }
 
-/// The unexpired prompts, oldest first.
-fn read(file: &Path, clock: Clock) -> Vec<ComputedPrompt> {
-    let mut prompts = Vec::new();
+/// The unexpired prompts, oldest first, and the number of damaged lines.
+fn read(file: &Path, clock: Clock) -> (Vec<ComputedPrompt>, usize) {
+    let (mut prompts, mut damaged_lines) = (Vec::new(), 0);
     for file in [&older(file), file] {
         let bytes = fs::read(file).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
-        prompts.extend(text.lines().filter_map(|line| parse(line, clock)));
+        for line in text.lines().filter(|line| !line.is_empty()) {
+            match parse(line, clock) {
+                Some(unexpired) => prompts.extend(unexpired),
+                None => damaged_lines += 1,
+            }
+        }
     }
-    prompts
+    (prompts, damaged_lines)
 }
 
-fn parse(line: &str, clock: Clock) -> Option<ComputedPrompt> {
+/// The line's prompt unless it has expired; `None` if the line is damaged.
+fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = ComputedPrompt>> {
     let mut words = line.split(' ');
-    let at = clock.recent(words.next()?.parse().ok()?)?;
+    let at = clock.recent(words.next()?.parse().ok()?);
     let endpoint = words.next()?.parse().ok()?;
     let start: u64 = words.next()?.parse().ok()?;
     let hashes = words.map(|hash| u64::from_str_radix(hash, 16).ok());
-    Some(ComputedPrompt {
+    let hashes = hashes.collect::<Option<_>>()?;
+    let prompt = at.map(|at| ComputedPrompt {
         at,
         endpoint,
         process_start_ms: (start > 0).then_some(start),
-        hashes: hashes.collect::<Option<_>>()?,
-    })
+        hashes,
+    });
+    Some(prompt.into_iter())
 }
 
 fn older(file: &Path) -> PathBuf {
@@ -188,9 +203,10 @@ mod tests {
         append(&file, &saved, now).unwrap();
         let line = b"\n1000000 [fd00::1]:8000 7 ab ffffffffffffffff";
         assert!(fs::read(&file).unwrap().ends_with(line));
-        assert_eq!(read(&file, now), saved);
-        let counts = [999, 1_600, 1_601].map(|unix| read(&file, clock(unix)).len());
-        assert_eq!(counts, [0, 1, 0]);
+        assert_eq!(read(&file, now), (saved.to_vec(), 1));
+        let found = [999, 1_600, 1_601].map(|unix| read(&file, clock(unix)));
+        let counts = found.map(|(prompts, damaged_lines)| (prompts.len(), damaged_lines));
+        assert_eq!(counts, [(0, 1), (1, 1), (0, 1)]);
     }
 
     #[test]
@@ -202,7 +218,7 @@ mod tests {
         for number in 0..5 {
             append(&file, &[prompt(now, vec![u64::MAX - number; hashes])], now).unwrap();
         }
-        let kept = read(&file, now).into_iter();
+        let kept = read(&file, now).0.into_iter();
         let kept: Vec<_> = kept.map(|prompt| u64::MAX - prompt.hashes[0]).collect();
         assert_eq!(kept, [2, 3, 4]);
     }

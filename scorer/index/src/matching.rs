@@ -35,7 +35,7 @@ impl Match {
     }
 
     /// The longest prefix of which every block lies on `medium` or a faster one:
-    /// `Gpu` gives the prefix that is on the GPU alone, `Remote` all blocks.
+    /// `Gpu` gives the prefix that is on the GPU alone, the slowest medium all blocks.
     pub fn prefix_within(&self, medium: Medium) -> u32 {
         self.within
             .get(medium as usize)

@@ -159,6 +159,12 @@ fn explained(decision: &Decision) -> String {
         decision.eligible,
         escaped(reason),
     );
+    if let Some(micros) = decision.queue_us {
+        text += &format!("it waited {:.3} s in the queue\n", micros as f64 / 1e6);
+    }
+    if let Some(prefill) = &decision.prefill {
+        text += &format!("its prompt was left to {}\n", escaped(prefill));
+    }
     if let Some(fallback) = &decision.fallback {
         text += &format!(
             "the prompt's tokens were not compared: {}\n",
@@ -218,6 +224,18 @@ mod tests {
         assert!(!found.has_ended());
         found.decisions[0].result = Some(Default::default());
         assert!(found.has_ended());
+    }
+
+    #[test]
+    fn the_queue_and_the_prefill_endpoint_are_named_if_there_were_any() {
+        let lines = "it waited 7.310 s in the queue\nits prompt was left to 10.0.0.3:8000\n";
+        let text = explained(&Decision {
+            queue_us: Some(7_309_782),
+            prefill: Some("10.0.0.3:8000".to_owned()),
+            ..Default::default()
+        });
+        assert_eq!(text.matches(lines).count(), 1, "{text}");
+        assert_eq!(text.replace(lines, ""), explained(&Decision::default()));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use router_decision::{DeciderSettings, End, Headers, NoLoads, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 
+use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 
@@ -50,8 +51,11 @@ fn prefill(routed: &Routed) -> Option<&str> {
 #[tokio::test]
 async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
     let held = [(DECODE[1], 10), (PREFILL[1], 30)];
-    let (picker, _scorer) = picker(&held, 500).await;
+    let (picker, scorer) = picker(&held, 500).await;
     let routed = routed(&picker).await;
+    eventually("a report", || scorer.last_decision().is_some()).await;
+    let reported = scorer.last_decision().expect("a decision");
+    assert_eq!(reported.prefill.as_deref(), Some(PREFILL[1]));
     assert_eq!(routed.endpoints[0].to_string(), DECODE[1]);
     assert_eq!(prefill(&routed), Some(PREFILL[1]));
     assert_eq!(picker.decider.stats().prefills.get(), 1);

@@ -290,10 +290,11 @@ fn choose<'r>(
     let reason = match found[..] {
         [pool] => return Some(pool),
         [] if !all_pools_read => return None,
-        [] => {
-            let name = choice.name.as_deref().unwrap_or("any name");
-            format!("no InferencePool of {name} is in the manifests; there are: {available}")
-        }
+        [] => format!(
+            "no InferencePool of {} is in the manifests; there are: {available}. Endpoints in \
+             files need a pool too: add one, or check --pool-name and --pool-namespace",
+            choice.name.as_deref().unwrap_or("any name")
+        ),
         _ => format!(
             "several InferencePools, and a picker serves one: choose it with --pool-name and \
              --pool-namespace: {available}"

@@ -166,10 +166,12 @@ function explain(row) {
       `Cached tokens: ${predictedOf(row)} predicted, ${result.cached_tokens ?? 'not'} reported.`
     : 'Its answer has not ended, or nobody saw it end.';
   const fallback = row.fallback ? ` The prompt's tokens were not compared: ${plain(row.fallback)}.` : '';
+  const queue = row.queue_us ? ` It waited ${(row.queue_us / 1e6).toFixed(3)} s in the queue.` : '';
+  const prefill = row.prefill ? ` Its prompt was left to ${plain(row.prefill)}.` : '';
   find('#why h2').textContent = `Request ${plain(row.request_id, 300)}`;
   find('#why p').textContent =
     `Sent to ${plain(choiceOf(row))}, one of ${count(row.eligible)}: ${reasons[row.reason] ?? plain(row.reason)}. ` +
-    `Decided in ${(row.decision_us / 1e3).toFixed(1)} ms.${fallback} ${ended}`;
+    `Decided in ${(row.decision_us / 1e3).toFixed(1)} ms.${queue}${prefill}${fallback} ${ended}`;
   candidates.show(row.endpoints);
   find('#why').showModal();
 }
