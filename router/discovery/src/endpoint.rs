@@ -1,22 +1,15 @@
 //! Endpoints: as operators name them, and as requests reach them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::Uri;
-use http::uri::{Authority, Scheme};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use tokio_util::either::Either;
+use services_edge::engine::{BaseUrl, EngineLocation};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most characters of an invalid endpoint that an error quotes.
@@ -48,88 +41,17 @@ impl PoolEndpoint {
         }
     }
 
-    /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it. The certificate's
-    /// authority must be trusted by this machine, or be in the file that `SSL_CERT_FILE` names.
-    pub async fn connect(&self) -> io::Result<EngineStream> {
-        let stream = TcpStream::connect(self.address).await?;
-        stream.set_nodelay(true)?;
-        if !self.url.is_https() {
-            return Ok(Either::Left(stream));
+    #[must_use]
+    pub fn location(&self) -> EngineLocation {
+        EngineLocation {
+            address: self.address,
+            url: self.url.clone(),
         }
-        let name = ServerName::try_from(self.url.host().to_owned()).map_err(io::Error::other)?;
-        let stream = TLS.connect(name, stream).await?;
-        Ok(Either::Right(Box::new(stream)))
     }
 
     /// Whether `id` is this endpoint's name, address or URL.
     pub(crate) fn matches_id(&self, id: &str) -> bool {
         self.name == id || id.parse() == Ok(self.address) || self.url.matches_text(id)
-    }
-}
-
-/// A connection to an engine.
-pub type EngineStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
-
-static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let mut trusted = RootCertStore::empty();
-    trusted.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let mut config = ClientConfig::builder()
-        .with_root_certificates(trusted)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    TlsConnector::from(Arc::new(config))
-});
-
-/// The prefix of the URL of every request to an engine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BaseUrl {
-    /// `http` or `https`.
-    pub scheme: Scheme,
-    /// The `Host` header: `host` or `host:port`.
-    pub authority: Authority,
-    /// Goes before every request's path: empty, or such as `/prefix`.
-    pub path_prefix: String,
-}
-
-impl BaseUrl {
-    fn of(address: SocketAddr) -> Self {
-        // A zone has no meaning in a URL.
-        let address = SocketAddr::new(address.ip(), address.port());
-        let authority = Authority::try_from(address.to_string());
-        Self {
-            scheme: Scheme::HTTP,
-            authority: authority.unwrap_or_else(|_| Authority::from_static("engine")),
-            path_prefix: String::new(),
-        }
-    }
-
-    /// The name or IP address that the engine's certificate must be for.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        let host = self.authority.host();
-        let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-        bare.unwrap_or(host)
-    }
-
-    #[must_use]
-    pub fn is_https(&self) -> bool {
-        self.scheme == Scheme::HTTPS
-    }
-
-    /// Whether `text` is this URL, with or without the scheme.
-    fn matches_text(&self, text: &str) -> bool {
-        let url = self.to_string();
-        url == text || url.split_once("://").is_some_and(|(_, rest)| rest == text)
-    }
-}
-
-impl fmt::Display for BaseUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}://{}{}",
-            self.scheme, self.authority, self.path_prefix
-        )
     }
 }
 

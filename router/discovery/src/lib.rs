@@ -12,9 +12,7 @@ mod view;
 
 pub use control::{ListedBy, ListedEndpoint, PoolControl, PoolControlError};
 pub use departures::Departure;
-pub use endpoint::{
-    BaseUrl, EndpointError, EngineStream, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver,
-};
+pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
 pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
     AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,

@@ -18,10 +18,9 @@ use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use router_discovery::{EngineStream, PoolEndpoint};
-use services_edge::listener::prepare;
+use router_discovery::PoolEndpoint;
+use services_edge::engine::EngineStream;
 use tokio::time::{Instant, timeout};
-use tokio_util::either::Either;
 
 use self::availability::Availability;
 use crate::engines::ModelList;
@@ -170,12 +169,7 @@ impl Engine {
 
     /// Opens the TCP or TLS stream.
     async fn open(&self, within: Duration) -> io::Result<EngineStream> {
-        let stream = timeout(within, self.endpoint.connect()).await??;
-        prepare(match &stream {
-            Either::Left(tcp) => tcp,
-            Either::Right(tls) => tls.get_ref().0,
-        })?;
-        Ok(stream)
+        timeout(within, self.endpoint.location().connect()).await?
     }
 
     fn idle_connection(&self) -> Option<Box<EngineConnection>> {

@@ -28,7 +28,7 @@ use self::clients::Clients;
 pub use self::layer::{AccessLayer, GuardedService};
 pub use self::reviews::AccountOfToken;
 use self::reviews::Reviews;
-pub use self::token::{TokenFile, bearer_token, digest};
+pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;
 

@@ -1,5 +1,5 @@
 //! Shared by all KVAtlas servers: listeners, TLS, limits on clients, telemetry, configuration,
-//! findings, and graceful shutdown.
+//! findings, graceful shutdown, and the client for engines.
 //!
 //! This crate imports no other crate of the workspace, so all of them can use it.
 
@@ -10,6 +10,7 @@ pub mod backoff;
 pub mod config;
 pub mod diagnosis;
 pub mod drain;
+pub mod engine;
 pub mod guard;
 pub mod http;
 pub mod listener;

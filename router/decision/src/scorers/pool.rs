@@ -61,7 +61,7 @@ impl ScorerPool {
             token: settings
                 .token_file
                 .clone()
-                .map(|path| Arc::new(TokenFile::new(path))),
+                .map(|path| Arc::new(TokenFile::new("access.token_file", path))),
         };
         let known = settings.addresses.iter().filter_map(|text| {
             let (address, host) = split(text);

@@ -89,7 +89,11 @@ async fn connect(endpoint: &PoolEndpoint) -> Result<SendRequest<Empty<Bytes>>, L
     if matches!(endpoint.address, SocketAddr::V6(address) if address.scope_id() != 0) {
         return Err(LoadMistake::Address);
     }
-    let stream = endpoint.connect().await.map_err(LoadMistake::Connect)?;
+    let stream = endpoint
+        .location()
+        .connect()
+        .await
+        .map_err(LoadMistake::Connect)?;
     let (requests, connection) = http1::Builder::new()
         .max_buf_size(BUFFER_BYTES)
         .handshake(TokioIo::new(stream))

@@ -17,8 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::fetch::Fetcher;
 use super::loads::{LoadSlot, Loads};
 use super::{EngineLoad, LoadMistake, ScrapeMistake, ScrapeSettings};
-use crate::endpoint::BaseUrl;
 use crate::{PoolEndpoint, PoolView};
+use services_edge::engine::BaseUrl;
 
 /// A failure is logged after this many in a row. Earlier ones are only counted.
 const LOGGED_AFTER: u32 = 3;

@@ -17,7 +17,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use router_discovery::EngineStream;
+use services_edge::engine::EngineStream;
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Bearer tokens of incoming and outgoing requests.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use axum::http::header::AUTHORIZATION;
@@ -9,10 +9,13 @@ use axum::http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
+use crate::config::read_bounded;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
-/// Kubernetes rotates tokens long before they expire, so this is often enough.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest file of keys: room for a million of them.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The token of `Authorization: Bearer TOKEN`.
 #[must_use]
@@ -28,9 +31,36 @@ pub fn digest(secret: &[u8]) -> [u8; 32] {
     Sha256::digest(secret.trim_ascii()).into()
 }
 
-/// The token that this process sends. Its file is read again every 10 s.
+/// The keys in a file, one on each line. A word that begins with `#` opens a comment. A file without
+/// a key is an error.
+pub fn read_keys(path: &Path) -> io::Result<Vec<String>> {
+    let text = read_bounded(path, FILE_BYTES_MAX)?;
+    let text = text.trim_start_matches('\u{feff}').replace('\t', " ");
+    let lines = text.split(['\n', '\r']);
+    let lines = lines.map(|line| line.split_once(" #").map_or(line, |(key, _)| key).trim());
+    let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let keys: Vec<_> = keys.map(str::to_owned).collect();
+    if keys.is_empty() {
+        return Err(io::Error::other(
+            "the file has no key: it is empty, or all comments",
+        ));
+    }
+    Ok(keys)
+}
+
+/// `Bearer KEY`, as a header's value that is never logged.
+pub fn bearer_header(key: &str) -> io::Result<HeaderValue> {
+    let header = HeaderValue::try_from(format!("Bearer {}", key.trim()));
+    let mut header = header.map_err(io::Error::other)?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+/// A token that this process sends: the first key of a file, which is read again every 2 s.
 #[derive(Debug)]
 pub struct TokenFile {
+    /// The setting or flag that names the file.
+    setting: &'static str,
     path: PathBuf,
     last: Mutex<LastToken>,
     unreadable: Diagnoses,
@@ -44,8 +74,9 @@ struct LastToken {
 
 impl TokenFile {
     #[must_use]
-    pub fn new(path: PathBuf) -> Self {
+    pub fn new(setting: &'static str, path: PathBuf) -> Self {
         Self {
+            setting,
             path,
             last: Mutex::default(),
             unreadable: Diagnoses::default(),
@@ -65,9 +96,9 @@ impl TokenFile {
                 }
                 Err(error) => self.unreadable.set(vec![Diagnosis {
                     level: Level::Error,
-                    subject: format!("access.token_file {}", self.path.display()),
+                    subject: format!("{} {}", self.setting, self.path.display()),
                     seen: error.to_string(),
-                    expected: "a file with the token that is shown to scorers".to_owned(),
+                    expected: "a file with a key on its first line".to_owned(),
                     advice:
                         "repair the file; it is read again by itself. Until then the token from \
                              before is sent"
@@ -78,15 +109,9 @@ impl TokenFile {
         last.header.clone()
     }
 
-    fn read(&self) -> io::Result<HeaderValue> {
-        let token = std::fs::read_to_string(&self.path)?;
-        if token.trim().is_empty() {
-            return Err(io::Error::other("it is empty"));
-        }
-        let header = HeaderValue::try_from(format!("Bearer {}", token.trim()));
-        let mut header = header.map_err(io::Error::other)?;
-        header.set_sensitive(true);
-        Ok(header)
+    /// Reads the file at once, and says why it cannot be used.
+    pub fn read(&self) -> io::Result<HeaderValue> {
+        bearer_header(&read_keys(&self.path)?[0])
     }
 }
 
@@ -99,13 +124,14 @@ mod tests {
     fn the_last_token_is_sent_while_its_file_is_broken() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
-        let token = TokenFile::new(path.clone());
+        let token = TokenFile::new("access.token_file", path.clone());
         let subject = format!("access.token_file {}", path.display());
         for (text, sent, is_broken) in [
             ("", None, true),
             ("one\n", Some("Bearer one"), false),
             ("\n", Some("Bearer one"), true),
             ("two\n", Some("Bearer two"), false),
+            ("\u{feff}# May\r\n3 # new\r\n", Some("Bearer 3"), false),
         ] {
             std::fs::write(&path, text).unwrap();
             token.last.lock().read_at = None;

@@ -81,6 +81,12 @@ impl Pool {
         })
     }
 
+    /// What the engines say about themselves.
+    #[allow(dead_code)]
+    pub(crate) fn descriptions(&self) -> services_edge::engine::Descriptions {
+        tokio::sync::watch::channel(Arc::default()).1
+    }
+
     /// The pool once it has synced, or as it is after `timeout`.
     pub(crate) async fn view_within(&self, timeout: Duration) -> Arc<PoolView> {
         let mut views = self.discovery.views();

@@ -1,0 +1,171 @@
+//! What differs between kinds of engines, as one row for each kind.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EngineKind {
+    Vllm,
+    Sglang,
+    TensorrtLlm,
+    LlamaServer,
+    Ollama,
+    /// Any other server of OpenAI's API.
+    #[default]
+    Unknown,
+}
+
+#[derive(Debug)]
+pub struct KindTraits {
+    pub name: &'static str,
+    /// `owned_by` in its list of models.
+    pub owner: Option<&'static str>,
+    /// A cheap route that answers 5xx while the engine takes no work.
+    pub health: Option<&'static str>,
+    /// Whether 503 at `health` is a pause or a shutdown, and no failure.
+    pub unhealthy_is_paused: bool,
+    /// A route that answers `{"is_paused": ...}`.
+    pub paused: Option<&'static str>,
+    /// Routes that tell the version, newest first, and the field that has it.
+    pub version: (&'static [&'static str], &'static str),
+    pub metrics: Option<MetricNames>,
+}
+
+/// The metrics that are read. Names lack the prefix; an empty name is a metric that does not exist.
+#[derive(Debug)]
+pub struct MetricNames {
+    pub path: &'static str,
+    pub prefix: &'static str,
+    pub waiting: &'static str,
+    pub running: &'static str,
+    /// The share of the KV cache in use, newest name first.
+    pub usage: [&'static str; 2],
+    /// Numbers that change while the engine computes, beside `usage`.
+    pub work: &'static [&'static str],
+    /// Whether one of them changes with every few tokens, and not only when a request ends.
+    pub counts_tokens: bool,
+}
+
+const UNKNOWN: KindTraits = KindTraits {
+    name: "unknown",
+    owner: None,
+    health: Some("/health"),
+    unhealthy_is_paused: false,
+    paused: None,
+    version: (&[], ""),
+    metrics: None,
+};
+
+const VLLM: KindTraits = KindTraits {
+    name: "vllm",
+    owner: Some("vllm"),
+    paused: Some("/is_paused"),
+    version: (&["/version"], "version"),
+    metrics: Some(MetricNames {
+        path: "/metrics",
+        prefix: "vllm:",
+        waiting: "num_requests_waiting",
+        running: "num_requests_running",
+        usage: ["kv_cache_usage_perc", "gpu_cache_usage_perc"],
+        work: &[
+            "generation_tokens_total",
+            "prompt_tokens_total",
+            "iteration_tokens_total_count",
+        ],
+        counts_tokens: true,
+    }),
+    ..UNKNOWN
+};
+
+/// Its `/health` generates a token.
+const SGLANG: KindTraits = KindTraits {
+    name: "sglang",
+    owner: Some("sglang"),
+    health: Some("/ready"),
+    unhealthy_is_paused: true,
+    paused: None,
+    version: (&["/server_info", "/get_server_info"], "version"),
+    metrics: Some(MetricNames {
+        path: "/metrics",
+        prefix: "sglang:",
+        waiting: "num_queue_reqs",
+        running: "num_running_reqs",
+        usage: ["token_usage", ""],
+        work: &[
+            "generation_tokens_total",
+            "prompt_tokens_total",
+            "realtime_tokens_total",
+        ],
+        counts_tokens: true,
+    }),
+};
+
+const TENSORRT_LLM: KindTraits = KindTraits {
+    name: "tensorrt-llm",
+    owner: Some("tensorrt_llm"),
+    version: (&["/version"], "version"),
+    metrics: Some(MetricNames {
+        path: "/prometheus/metrics",
+        prefix: "trtllm_",
+        waiting: "num_requests_waiting",
+        running: "num_requests_running",
+        usage: ["kv_cache_utilization", ""],
+        work: &["request_success_total"],
+        counts_tokens: false,
+    }),
+    ..UNKNOWN
+};
+
+const LLAMA_SERVER: KindTraits = KindTraits {
+    name: "llama-server",
+    owner: Some("llamacpp"),
+    version: (&["/props"], "build_info"),
+    metrics: Some(MetricNames {
+        path: "/metrics",
+        prefix: "llamacpp:",
+        waiting: "requests_deferred",
+        running: "requests_processing",
+        usage: ["kv_cache_usage_ratio", ""],
+        work: &["n_decode_total", "tokens_predicted_total"],
+        counts_tokens: false,
+    }),
+    ..UNKNOWN
+};
+
+const OLLAMA: KindTraits = KindTraits {
+    name: "ollama",
+    owner: Some("library"),
+    health: None,
+    version: (&["/api/version"], "version"),
+    ..UNKNOWN
+};
+
+impl EngineKind {
+    pub const KNOWN: [Self; 5] = [
+        Self::Vllm,
+        Self::Sglang,
+        Self::TensorrtLlm,
+        Self::LlamaServer,
+        Self::Ollama,
+    ];
+
+    #[must_use]
+    pub fn traits(self) -> &'static KindTraits {
+        match self {
+            Self::Vllm => &VLLM,
+            Self::Sglang => &SGLANG,
+            Self::TensorrtLlm => &TENSORRT_LLM,
+            Self::LlamaServer => &LLAMA_SERVER,
+            Self::Ollama => &OLLAMA,
+            Self::Unknown => &UNKNOWN,
+        }
+    }
+}
+
+impl fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.traits().name)
+    }
+}
