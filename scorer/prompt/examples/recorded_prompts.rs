@@ -191,6 +191,6 @@ fn prompts(model: &Model, path: &str, body: &[u8]) -> Result<Vec<Vec<u32>>, Box<
         "/v1/messages" => ChatInterface::Messages,
         _ => return Err("no such path".into()),
     };
-    let chat = ChatBody::read(interface, body, &limits)?.into_chat()?;
+    let chat = model.read_chat(ChatBody::read(interface, body, &limits)?)?;
     Ok(vec![model.chat(chat)?.token_ids])
 }

@@ -131,9 +131,9 @@ impl Conversation {
     }
 }
 
-/// Joins the system texts of `/v1/messages` as the engine does: within each message, or, with
+/// Joins the system texts of `/v1/messages` as vLLM does: within each message, or, with
 /// `all`, into one message at the front.
-fn with_joined_system(mut messages: Vec<Message>, separator: &str, all: bool) -> Vec<Message> {
+fn with_joined_system(mut messages: Vec<Message>, all: bool) -> Vec<Message> {
     let is_system = |message: &Message| message.role == "system";
     if all {
         // The sort is stable, so system messages and the others each keep their order.
@@ -146,7 +146,7 @@ fn with_joined_system(mut messages: Vec<Message>, separator: &str, all: bool) ->
             if let Some(first) = joined.pop_if(|first| all && is_system(first)) {
                 texts.splice(..0, first.content.into_texts());
             }
-            message.content = Content::Text(texts.join(separator));
+            message.content = Content::Text(texts.concat());
         }
         joined.push(message);
     }

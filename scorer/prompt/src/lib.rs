@@ -32,7 +32,7 @@ pub use model::{LoadError, Model, ModelFiles, PromptText, ServingSettings};
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
-    PlainPrompt, TokenizeOptions, Truncate,
+    PlainPrompt, PromptLogprobs, TokenizeOptions, Truncate,
 };
 pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};
 

@@ -23,7 +23,10 @@ use crate::conversation::harmony;
 use crate::engine::Engine;
 use crate::limits::{RenderLimits, RequestLimits};
 use crate::prompt::{PromptError, TokenizedPrompt};
-use crate::read::{ChatRequest, CompletionPrompt, CompletionRequest, TokenizeOptions, Truncate};
+use crate::read::{
+    BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
+    TokenizeOptions, Truncate,
+};
 use crate::render::{Clock, ContentFormat, Rendered, Template, TemplateError};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
@@ -123,6 +126,12 @@ impl Model {
         self.options.engine
     }
 
+    /// Converts a body of any interface to a chat, as the model's engine does.
+    pub fn read_chat(&self, body: ChatBody) -> Result<ChatRequest, BodyError> {
+        let template = self.templates.pick(false).filter(|_| self.is_sglang());
+        body.into_chat_by(template.map(|template| template.sglang_rules(self.engine())))
+    }
+
     pub fn chat(&self, request: ChatRequest) -> Result<TokenizedPrompt, PromptError> {
         let (model, salt) = (request.common.model.clone(), request.common.salt.clone());
         let mut prompt = self.begin_chat(request, salt.as_ref())?;
@@ -138,9 +147,21 @@ impl Model {
     /// Renders a chat request without tokenising it; see [`begin`](Self::begin).
     pub fn begin_chat(
         &self,
-        request: ChatRequest,
+        mut request: ChatRequest,
         salt: Option<&CacheSalt>,
     ) -> Result<PromptText, PromptError> {
+        if self.is_sglang() {
+            if let Some(ids) = request.parts.sglang.input_ids.take() {
+                return Ok(PromptText::of_ids(ids));
+            }
+            // The engine salts such a prompt with its media, so no other request shares its start.
+            if request.parts.sglang.has_session
+                && request.has_media()
+                && self.engine().since(1, 0, 0)
+            {
+                return Ok(PromptText::of_ids(Vec::new()).before_media());
+            }
+        }
         let mut options = request.common.tokenize;
         if self.harmony.is_some() || self.is_sglang() {
             (options.truncate, options.add_special_tokens) = (None, false);
@@ -175,8 +196,8 @@ impl Model {
     /// tests whether `none` renders differently from the other efforts, and uses `low` if not.
     fn effort_without_thinking(&self) -> Option<&'static str> {
         let engine = self.options.engine;
-        if self.is_sglang() || !engine.since(0, 33, 0) {
-            return (self.is_sglang() || engine.since(0, 31, 0)).then_some("none");
+        if !engine.since(0, 33, 0) {
+            return engine.since(0, 31, 0).then_some("none");
         }
         let prompt = |effort: &str| {
             let messages = json!([{ "role": "user", "content": "Hi" }]);
@@ -208,6 +229,17 @@ impl Model {
         }
         if let Some(template) = &self.harmony {
             return harmony::render(template, parts, &self.options).map_err(PromptError::Render);
+        }
+        // SGLang uses the template of gpt-oss for its other interfaces only.
+        if parts.interface == ChatInterface::Responses
+            && self.is_sglang()
+            && self.tokenizer.is_added_token("<|channel|>")
+        {
+            return Err(PromptError::OwnRenderer {
+                model: self.name.clone(),
+                kind: "gpt-oss, responses".to_owned(),
+                engine: self.engine(),
+            });
         }
         if let Some(source) = template.filter(|_| !self.is_sglang()) {
             let template = self.compile(&source.map_err(PromptError::Body)?)?;

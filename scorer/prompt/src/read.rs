@@ -11,6 +11,7 @@ mod message;
 mod messages;
 mod plain;
 mod responses;
+mod sglang;
 mod tools;
 
 pub use body::{ChatBody, ChatInterface};
@@ -19,10 +20,12 @@ pub use chat::ChatRequest;
 pub use completion::{CompletionPrompt, CompletionRequest};
 pub(crate) use message::{Content, Message, Part, without_billing_line};
 pub use plain::PlainPrompt;
+pub(crate) use sglang::SglangRules;
 pub(crate) use tools::{Tool, ToolCall, ToolChoice};
 
 use proto_model::CacheSalt;
 
+use crate::engine::Engine;
 use crate::json::JsonError;
 
 /// How the prompt's text becomes token ids.
@@ -52,6 +55,25 @@ pub(crate) struct Common {
     pub(crate) model: Option<String>,
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) tokenize: TokenizeOptions,
+    pub(crate) lora_path: Option<String>,
+    pub(crate) prompt_logprobs: PromptLogprobs,
+}
+
+/// Whether a request asks for the log probabilities of its prompt's tokens, as each engine reads it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PromptLogprobs {
+    vllm: bool,
+    sglang: bool,
+}
+
+impl PromptLogprobs {
+    /// Whether the engine computes the whole prompt for them, whatever its cache holds.
+    pub fn bypass_cache_of(self, engine: Engine) -> bool {
+        match engine {
+            Engine::Vllm(_) => self.vllm,
+            Engine::Sglang(_) => self.sglang,
+        }
+    }
 }
 
 /// Why a request body is refused. The text names the path in the body, what was found there and

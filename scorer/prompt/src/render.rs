@@ -6,6 +6,7 @@ mod environment;
 mod error;
 mod filters;
 mod methods;
+mod operators;
 mod python;
 mod shape;
 mod source;
@@ -22,9 +23,10 @@ use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
 use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, Ending, Media};
+use crate::engine::Engine;
 use crate::limits::RenderLimits;
 use crate::model::ServingSettings;
-use crate::read::{ChatInterface, ChatParts};
+use crate::read::{ChatInterface, ChatParts, SglangRules};
 
 const NAME: &str = "chat_template";
 
@@ -46,6 +48,8 @@ pub struct Template {
     mentions_content: bool,
     /// Whether the template mentions the role `developer`.
     knows_developer: bool,
+    reads_reasoning: bool,
+    thinking_switch: &'static str,
     takes_late_system: OnceLock<bool>,
     limits: RenderLimits,
 }
@@ -56,12 +60,17 @@ impl Template {
         limits: RenderLimits,
         options: &ServingSettings,
     ) -> Result<Self, TemplateError> {
-        let source = source::prepare(source);
-        shape::check(&source)?;
-        shape::with_stack(shape::COMPILE, || {
-            Self::compile_shallow(source, limits, options)
+        let prepared = source::prepare(source);
+        shape::check(&prepared)?;
+        let mut template = shape::with_stack(shape::COMPILE, || {
+            Self::compile_shallow(prepared, limits, options)
         })
-        .map_err(|reason| TemplateError { line: 0, reason })?
+        .map_err(|reason| TemplateError { line: 0, reason })??;
+        // SGLang's test runs in a Jinja that lacks this tag, and so fails.
+        if matches!(options.engine, Engine::Sglang(_)) && source.contains("endgeneration") {
+            template.takes_late_system = false.into();
+        }
+        Ok(template)
     }
 
     fn compile_shallow(
@@ -75,13 +84,19 @@ impl Template {
         let knows_developer = source.contains("'developer'") || source.contains("\"developer\"");
         let mut environment = environment::new(limits, options.clock.clone());
         environment
-            .add_template_owned(NAME, source::split_sums(&source))
+            .add_template_owned(NAME, source::split_sums(&operators::rewrite(&source)))
             .map_err(|error| TemplateError::new(&error))?;
         Ok(Self {
             environment,
             format,
             mentions_content,
             knows_developer,
+            reads_reasoning: source.contains("reasoning_content"),
+            thinking_switch: if source.contains("enable_thinking") {
+                "enable_thinking"
+            } else {
+                "thinking"
+            },
             takes_late_system: OnceLock::new(),
             limits,
         })
@@ -89,6 +104,15 @@ impl Template {
 
     pub fn content_format(&self) -> ContentFormat {
         self.format
+    }
+
+    pub(crate) fn sglang_rules(&self, engine: Engine) -> SglangRules {
+        SglangRules {
+            engine,
+            late_system: self.takes_late_system(engine),
+            reads_reasoning: self.reads_reasoning,
+            thinking_switch: self.thinking_switch,
+        }
     }
 
     /// Renders a conversation as the engine does, with the model's special tokens as
@@ -127,7 +151,8 @@ impl Template {
             format: self.format,
             knows_developer: self.knows_developer,
             media,
-            late_system: parts.interface != ChatInterface::Messages || self.takes_late_system(),
+            late_system: parts.interface != ChatInterface::Messages
+                || self.takes_late_system(options.engine),
         };
         let mut conversation = Conversation::new(parts, rules);
         if let Ending::LastMessage(text) = &conversation.ending {
@@ -160,8 +185,24 @@ impl Template {
         given.push(("documents".to_owned(), none()));
         given.extend(variables.into_iter().map(json));
         given.push(("messages".to_owned(), messages));
-        given.push(("tools".to_owned(), tools.unwrap_or_else(none)));
-        let rendered = self.run(Value::from_pairs(given), expected)?;
+        let run = |tools: Value| {
+            let given = given.iter().cloned().chain([("tools".to_owned(), tools)]);
+            self.run(Value::from_pairs(given), expected)
+        };
+        let rendered = match (
+            run(tools.clone().unwrap_or_else(none)),
+            tools,
+            options.engine,
+        ) {
+            // SGLang tries again with the bare functions.
+            (Err(_), Some(tools), Engine::Sglang(_)) => {
+                let tools = tools.try_iter().into_iter().flatten();
+                run(tools
+                    .filter_map(|tool| tool.get_attr("function").ok())
+                    .collect())?
+            }
+            (result, ..) => result?,
+        };
         match ending {
             Ending::Template => Ok((rendered, None)),
             Ending::LastMessage(text) => {
@@ -174,17 +215,25 @@ impl Template {
         }
     }
 
-    /// Whether the template accepts system messages after other messages. Like vLLM, this renders a
-    /// test conversation with almost no other variables.
-    fn takes_late_system(&self) -> bool {
+    /// Whether the template accepts system messages after other messages. Like the engines, this
+    /// renders a test conversation with almost no other variables. SGLang also looks for the text.
+    fn takes_late_system(&self, engine: Engine) -> bool {
+        const LATE: &str = "a late system message";
         *self.takes_late_system.get_or_init(|| {
-            let turn = |role| Value::from_pairs([("role", role), ("content", "t")]);
-            let turns = ["system", "user", "system", "user"].map(turn);
+            let turn = |(role, text)| Value::from_pairs([("role", role), ("content", text)]);
+            let turns = [
+                ("system", "t"),
+                ("user", "t"),
+                ("system", LATE),
+                ("user", "t"),
+            ]
+            .map(turn);
             let given = Value::from_pairs([("messages", Value::from(turns.to_vec()))]);
             let mut environment = self.environment.clone();
             environment.remove_global("strftime_now");
             let template = environment.get_template(NAME);
-            template.is_ok_and(|template| template.render(given).is_ok())
+            let text = template.and_then(|template| template.render(given));
+            text.is_ok_and(|text| matches!(engine, Engine::Vllm(_)) || text.contains(LATE))
         })
     }
 

@@ -11,6 +11,8 @@ use serde_json::Value;
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm");
 
+const SGLANG_PROMPTS: &str = "../sglang/prompts";
+
 /// The lines of a folder's recordings, with their files' names.
 fn records(folder: &str, ending: &str) -> Vec<(String, Vec<Value>)> {
     let entries = fs::read_dir(Path::new(RECORDINGS).join(folder)).unwrap();
@@ -26,10 +28,10 @@ fn records(folder: &str, ending: &str) -> Vec<(String, Vec<Value>)> {
 }
 
 /// A model as the engine of a recording served it, in December 2026.
-fn model(recording: &str, files: ModelFiles) -> Model {
+fn model(engine: &str, recording: &str, files: ModelFiles) -> Model {
     let version = recording.trim_start_matches('v').split('-').next().unwrap();
     let options = ServingSettings {
-        engine: format!("vllm {version}").parse().unwrap(),
+        engine: format!("{engine} {version}").parse().unwrap(),
         clock: Clock::from_fn(|| 1_797_552_000),
         ..ServingSettings::default()
     };
@@ -55,7 +57,7 @@ fn chat(path: &str, body: &Value) -> Option<ChatBody> {
 fn every_recorded_prompt_has_the_engines_token_ids() {
     let mut checked = 0;
     for (name, requests) in records("traces", ".requests.jsonl") {
-        let model = model(&name, recorded_files());
+        let model = model("vllm", &name, recorded_files());
         for request in requests {
             let (path, body) = (request["kind"].as_str().unwrap(), &request["body"]);
             let prompt = match chat(path, body) {
@@ -84,7 +86,18 @@ fn every_recorded_prompt_has_the_engines_token_ids() {
 
 #[test]
 fn published_models_prompts_have_the_engines_text() {
-    for (name, requests) in records("prompts", ".jsonl") {
+    compare_texts("vllm", "prompts");
+}
+
+#[test]
+fn prompts_have_the_text_of_sglang() {
+    compare_texts("sglang", SGLANG_PROMPTS);
+}
+
+fn compare_texts(engine: &str, folder: &str) {
+    let recordings = records(folder, ".jsonl");
+    assert!(!recordings.is_empty());
+    for (name, requests) in recordings {
         let (_, published) = name.trim_end_matches(".jsonl").split_once('-').unwrap();
         let folder = Path::new(RECORDINGS).join("prompts").join(published);
         let files = ModelFiles {
@@ -92,10 +105,19 @@ fn published_models_prompts_have_the_engines_text() {
             config: fs::read(folder.join("config.json")).ok(),
             ..recorded_files()
         };
-        let model = model(&name, files);
+        let model = model(engine, &name, files);
         for request in requests {
             let chat = chat(request["path"].as_str().unwrap(), &request["body"]).unwrap();
-            let text = model.render(chat.into_chat().unwrap()).unwrap();
+            let chat = model.read_chat(chat).unwrap();
+            if let Some(ids) = request["body"].get("input_ids") {
+                assert_eq!(&Value::from(model.chat(chat).unwrap().token_ids), ids);
+                continue;
+            }
+            let mut text = model.render(chat).unwrap();
+            if engine == "sglang" {
+                // These texts are decoded token ids, and Qwen's tokenizer composes accents.
+                text = text.replace("e\u{301}", "\u{e9}");
+            }
             let case = &request["case"];
             assert_eq!(text, request["text"].as_str().unwrap(), "{name}, {case}");
         }
@@ -124,7 +146,7 @@ fn deepseek_v4_is_told_what_follows_the_answer() {
         config: Some(config),
         ..recorded_files()
     };
-    let model = model("v0.35.0", files);
+    let model = model("vllm", "v0.35.0", files);
     let ids = |body: &str| {
         let request = CompletionRequest::parse(body.as_bytes(), &RequestLimits::default());
         model.completion(request.unwrap()).unwrap().remove(0)

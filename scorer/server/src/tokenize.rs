@@ -45,6 +45,8 @@ pub(crate) struct TokenPrompt {
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) items: Vec<MediaItem>,
     extent: PromptExtent,
+    /// Whether the engine computes the whole prompt, whatever its cache holds.
+    bypasses_cache: bool,
 }
 
 impl TokenPrompt {
@@ -83,6 +85,10 @@ impl Prepared {
             Self::Tokens(prompt) => prompt.text.is_complete(),
             Self::Keys(_) => true,
         }
+    }
+
+    pub(crate) fn bypasses_cache(&self) -> bool {
+        matches!(self, Self::Tokens(prompt) if prompt.bypasses_cache)
     }
 
     /// Tokens that an engine may reuse, if their number is known: all but the prompt's
@@ -189,7 +195,7 @@ impl Prompts {
         items: Vec<MediaItem>,
     ) -> Result<Prepared, PromptsError> {
         let failed = |field| move |error| PromptsError::Prompt { field, error };
-        let mut extent = PromptExtent::Whole;
+        let (mut extent, mut bypasses_cache) = (PromptExtent::Whole, false);
         let (text, tokenizer) = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
             Parsed::Tokens(ids) => (PromptText::of_ids(ids), None),
@@ -204,9 +210,15 @@ impl Prompts {
                 (text.map_err(failed("text"))?, Some((model, "text")))
             }
             Parsed::Chat(field, body) => {
-                let chat = body.into_chat();
+                // A fault of the body is reported before a missing tokenizer.
+                let model = self.model(model);
+                let chat = match &model {
+                    Ok(model) => model.read_chat(*body),
+                    Err(_) => body.into_chat(),
+                };
                 let chat = chat.map_err(|error| PromptsError::Body { field, error })?;
-                let model = self.model(model)?;
+                let model = model?;
+                bypasses_cache = chat.prompt_logprobs().bypass_cache_of(model.engine());
                 let text = model.begin_chat(chat, salt.as_ref());
                 let text = text.map_err(failed(field))?;
                 if text.until_media() {
@@ -216,6 +228,10 @@ impl Prompts {
             }
             Parsed::Completion(request) => {
                 extent = extent_of(&request);
+                let engine = self.library.loaded(model).map(|model| model.engine());
+                bypasses_cache = request
+                    .prompt_logprobs()
+                    .bypass_cache_of(engine.unwrap_or_default());
                 let options = request.tokenize_options();
                 let field = "completion";
                 let (prompt, suffix) = request.into_first_prompt();
@@ -245,6 +261,7 @@ impl Prompts {
             salt,
             items,
             extent,
+            bypasses_cache,
         }))
     }
 

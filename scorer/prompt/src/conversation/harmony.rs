@@ -20,13 +20,16 @@ pub(crate) fn render(
     parts: ChatParts,
     options: &ServingSettings,
 ) -> Result<Rendered, RenderError> {
-    let since_31 = options.engine.since(0, 31, 0);
+    // OpenAI's library names the recipient after the channel, as installed with vLLM 0.28 and later.
+    // From 0.31 on, vLLM moves a call's recipient back before the channel.
+    let result_channel_first = options.engine.since(0, 28, 0);
+    let call_channel_first = result_channel_first && !options.engine.since(0, 31, 0);
     let effort = parts.reasoning_effort.as_deref().unwrap_or("medium");
     let excluded = options.exclude_unused_tools && parts.tool_choice == ToolChoice::None;
     let tools = parts.tools.filter(|_| !excluded).unwrap_or_default();
     let tools: Json = tools.into_iter().map(|tool| tool.function).collect();
     let messages = match parts.interface {
-        ChatInterface::Messages => with_joined_system(parts.messages, "", true),
+        ChatInterface::Messages => with_joined_system(parts.messages, true),
         _ => parts.messages,
     };
     let (mut turns, mut called) = (Vec::with_capacity(messages.len()), Map::new());
@@ -53,7 +56,9 @@ pub(crate) fn render(
         from_json(json!({
             "effort": options.reasoning_efforts.get(effort).map_or(effort, |known| known),
             "tools": serde_json::from_str::<Json>(&escape_special(&tools.to_string())).unwrap_or_default(),
-            "messages": turns, "called": called, "cut": format!("{MARK}|"), "since_31": since_31,
+            "messages": turns, "called": called, "cut": format!("{MARK}|"),
+            "result_channel_first": result_channel_first, "call_channel_first": call_channel_first,
+            "keeps_empty_reasoning": options.engine.since(0, 35, 0),
             "items": parts.interface == ChatInterface::Responses,
         })),
         0,

@@ -4,28 +4,18 @@ use serde_json::{Map, Value as Json, json};
 
 use super::{
     ChatRules, Conversation, Ending, Turn, TurnContent, field, text_part, tool_reference_part,
-    with_joined_system,
 };
 use crate::engine::Engine;
+use crate::model::ServingSettings;
 use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
 use crate::render::ContentFormat;
 
-pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
+pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let engine = rules.options.engine;
-    let mut messages = match parts.interface {
-        ChatInterface::Messages => with_joined_system(parts.messages, "\n", !rules.late_system),
-        _ => parts.messages,
-    };
-    if parts.interface != ChatInterface::Completions {
-        for message in &mut messages {
-            let summary = message.reasoning_content.take();
-            let summary = summary.filter(|summary| summary != "");
-            message.reasoning_content = summary.or_else(|| message.reasoning.take());
-        }
-    }
-    let turns = messages.into_iter();
+    let variables = variables(&mut parts, rules.options);
+    let turns = parts.messages.into_iter();
     let mut turns: Vec<_> = turns.map(|message| turn(message, rules)).collect();
-    let ending = end(&mut turns, parts.continue_final_message);
+    let ending = end(&mut turns, parts.continue_final_message, engine);
     let mut tools = parts.tools.unwrap_or_default();
     match parts.tool_choice {
         ToolChoice::Any => {}
@@ -41,38 +31,72 @@ pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversati
     Conversation {
         turns,
         tools: (!tools.is_empty()).then_some(tools),
-        variables: variables(parts.variables, parts.reasoning_effort, engine),
+        variables,
         ending,
     }
 }
 
-/// Variables that the request sets take precedence over those derived from its reasoning effort.
-fn variables(
-    mut variables: Map<String, Json>,
-    effort: Option<String>,
-    engine: Engine,
-) -> Map<String, Json> {
+/// Variables that the request sets take precedence over those derived from its other fields.
+fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Json> {
+    let (effort, thinking) = effort_and_thinking(parts, options.engine);
+    let mut variables = std::mem::take(&mut parts.variables);
     variables.insert("add_generation_prompt".to_owned(), Json::Bool(true));
-    if let Some(effort) = effort {
-        let thinking = effort != "none";
-        if engine.since(0, 5, 18) || (!thinking && engine.since(0, 5, 10)) {
-            for name in ["thinking", "enable_thinking"] {
-                variables.entry(name).or_insert(Json::Bool(thinking));
-            }
+    if let Some(thinking) = thinking {
+        for name in ["thinking", "enable_thinking"] {
+            variables.entry(name).or_insert(Json::Bool(thinking));
         }
-        variables
-            .entry("reasoning_effort")
-            .or_insert(Json::String(effort));
+    }
+    // The engine's default variables take precedence over the request's effort too.
+    if !options.template_variables.contains_key("reasoning_effort")
+        && let Some(effort) = effort
+    {
+        variables.entry("reasoning_effort").or_insert(effort);
     }
     variables
 }
 
+/// The reasoning effort, and whether thinking is switched on or off.
+fn effort_and_thinking(parts: &ChatParts, engine: Engine) -> (Option<Json>, Option<bool>) {
+    let mut effort = parts.reasoning_effort.clone().map(Json::String);
+    if parts.interface == ChatInterface::Messages {
+        return (effort, None);
+    }
+    let reasoning = &parts.sglang.reasoning;
+    let config =
+        Some(&parts.sglang.thinking).filter(|one| one.is_object() && engine.since(1, 0, 0));
+    let config_field = |name: &str| config?.get(name).filter(|value| !value.is_null());
+    let nested = [&reasoning["effort"], &reasoning["reasoning_effort"]];
+    let nested = config_field("effort").or_else(|| nested.into_iter().find(|one| !one.is_null()));
+    if let Some(nested) = nested {
+        effort = Some(if nested == "off" {
+            "none".into()
+        } else {
+            nested.clone()
+        });
+    }
+    let by_effort = effort.as_ref().map(|effort| effort != "none");
+    let by_effort =
+        by_effort.filter(|on| engine.since(0, 5, 18) || (!on && engine.since(0, 5, 10)));
+    let enabled = reasoning["enabled"] == true || reasoning["enable"] == true || config.is_some();
+    let by_type = config_field("type").map(|kind| kind != "disabled");
+    (
+        effort,
+        by_type.or(by_effort).or_else(|| enabled.then_some(true)),
+    )
+}
+
 /// Handles a final text message of the assistant. It is removed if the prompt is to continue it,
-/// and otherwise becomes a user message.
-fn end(turns: &mut Vec<Turn>, continue_final_message: bool) -> Ending {
-    let Some(last) = turns
-        .pop_if(|turn| turn.role == "assistant" && matches!(turn.content, TurnContent::Text(_)))
-    else {
+/// and otherwise becomes a user message. From 1.0 on, a message with reasoning stays as it is.
+fn end(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> Ending {
+    let Some(last) = turns.pop_if(|turn| {
+        let has_reasoning = turn
+            .fields
+            .iter()
+            .any(|(name, _)| *name == "reasoning_content");
+        turn.role == "assistant"
+            && matches!(turn.content, TurnContent::Text(_))
+            && (continue_final_message || !has_reasoning || !engine.since(1, 0, 0))
+    }) else {
         return Ending::Template;
     };
     match last.content {
@@ -88,7 +112,24 @@ fn end(turns: &mut Vec<Turn>, continue_final_message: bool) -> Ending {
     }
 }
 
-fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
+/// The text of a message's thinking parts, if it has any.
+fn thinking_of(content: &Content) -> Option<Json> {
+    let Content::Parts(parts) = content else {
+        return None;
+    };
+    let texts = parts.iter().filter_map(|part| match part {
+        Part::ThinkingOrRefusal(text) => Some(text.as_str()),
+        _ => None,
+    });
+    let texts: Vec<_> = texts.collect();
+    (!texts.is_empty()).then(|| texts.concat().into())
+}
+
+fn turn(mut message: Message, rules: ChatRules<'_>) -> Turn {
+    if message.reasoning_content.is_none() && rules.options.engine.since(1, 0, 0) {
+        let named = message.reasoning.take();
+        message.reasoning_content = named.or_else(|| thinking_of(&message.content));
+    }
     let fields = if message.role == "user" {
         Vec::new()
     } else {
@@ -96,6 +137,7 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
         let fields = [
             field("tool_call_id", message.tool_call_id),
             field("name", message.name.map(Json::String)),
+            field("phase", message.phase.map(Json::String)),
             field("reasoning_content", message.reasoning_content),
             field(
                 "tool_calls",
@@ -181,7 +223,9 @@ fn definition(tool: Tool, engine: Engine) -> Json {
             known.entry("defer_loading").or_insert(inner);
         }
         fields.insert("function".to_owned(), Json::Object(known));
-        fields.insert("defer_loading".to_owned(), deferred);
+        if !deferred.is_null() || !engine.since(1, 0, 0) {
+            fields.insert("defer_loading".to_owned(), deferred);
+        }
     } else {
         fields.insert("function".to_owned(), Json::Object(known));
     }

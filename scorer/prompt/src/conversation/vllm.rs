@@ -22,7 +22,7 @@ pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversati
     let messages = match parts.interface {
         ChatInterface::Messages => {
             let all_first = !rules.late_system || !engine.since(0, 24, 0);
-            with_joined_system(parts.messages, "", all_first)
+            with_joined_system(parts.messages, all_first)
         }
         _ => parts.messages,
     };

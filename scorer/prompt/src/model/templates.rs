@@ -142,7 +142,13 @@ const VLLM_OWN_RENDERERS: [&str; 7] = [
     "Inkling",
     "MoonshotKimia",
 ];
-const SGLANG_OWN_RENDERERS: [&str; 3] = ["DeepseekV4", "KimiK3", "Inkling"];
+const SGLANG_OWN_RENDERERS: [&str; 5] = [
+    "DeepseekV4",
+    "KimiK3",
+    "Inkling",
+    "ErgoForCausalLM",
+    "Ernie5_5",
+];
 
 /// The kind of model, if the engine has a renderer of its own for it.
 pub(super) fn own_renderer(

@@ -6,7 +6,7 @@ use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::fields::{ObjectFields, Path};
-use super::{BodyError, ChatRequest, PlainPrompt, messages, responses};
+use super::{BodyError, ChatRequest, PlainPrompt, SglangRules, messages, responses, sglang};
 use crate::limits::RequestLimits;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,9 +58,24 @@ impl ChatBody {
         self.salt.as_ref()
     }
 
+    /// The adapter that SGLang's field `lora_path` names. Only chat completions have the field.
+    pub fn lora_path(&self) -> Option<&str> {
+        let name = self.rest.lora_path();
+        name.filter(|_| self.interface == ChatInterface::Completions)
+    }
+
+    /// The chat as vLLM converts it. For a prompt use [`Model::read_chat`](crate::Model::read_chat),
+    /// which converts as the model's engine does.
     pub fn into_chat(self) -> Result<ChatRequest, BodyError> {
+        self.into_chat_by(None)
+    }
+
+    pub(crate) fn into_chat_by(
+        self,
+        sglang: Option<SglangRules>,
+    ) -> Result<ChatRequest, BodyError> {
         let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
-        let (fields, paths) = self.into_fields()?;
+        let (fields, paths) = self.into_fields(sglang)?;
         let mut chat = ChatRequest::from_fields(fields, &paths, &limits)?;
         chat.common.model = model;
         chat.common.salt = salt;
@@ -70,25 +85,32 @@ impl ChatBody {
     /// The first `max_bytes` of the chat as plain bytes.
     pub fn into_plain(self, max_bytes: usize) -> Result<PlainPrompt, BodyError> {
         let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
-        let (fields, paths) = self.into_fields()?;
+        let (fields, paths) = self.into_fields(None)?;
         PlainPrompt::of_chat(fields, &paths, (model, salt), &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that gives the same prompt, without the model's
     /// name and the salt.
     pub fn into_completions_body(self) -> Result<Map<String, Value>, BodyError> {
-        let mut fields = self.into_fields()?.0.into_rest();
+        let mut fields = self.into_fields(None)?.0.into_rest();
         fields.retain(|_, value| !value.is_null());
         Ok(fields)
     }
 
     /// The fields of the equivalent `/v1/chat/completions` body, and their paths in the client's
     /// body.
-    fn into_fields(self) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
-        let (fields, messages) = match self.interface {
-            ChatInterface::Completions => (self.rest, Vec::new()),
-            ChatInterface::Responses => responses::to_chat(self.rest, &self.limits)?,
-            ChatInterface::Messages => messages::to_chat(self.rest, &self.limits)?,
+    fn into_fields(
+        self,
+        rules: Option<SglangRules>,
+    ) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
+        use ChatInterface::{Completions, Messages, Responses};
+        let (body, limits) = (self.rest, &self.limits);
+        let (fields, messages) = match (self.interface, rules) {
+            (Completions, _) => (body, Vec::new()),
+            (Responses, None) => responses::to_chat(body, limits)?,
+            (Messages, None) => messages::to_chat(body, limits)?,
+            (Responses, Some(rules)) => sglang::responses::to_chat(body, rules, limits)?,
+            (Messages, Some(rules)) => sglang::messages::to_chat(body, rules, limits)?,
         };
         let interface = self.interface;
         Ok((

@@ -4,7 +4,7 @@ use super::body::BodyPaths;
 use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
-use super::{BodyError, ChatInterface, Common};
+use super::{BodyError, ChatInterface, Common, PromptLogprobs};
 use crate::limits::RequestLimits;
 
 /// A `/v1/chat/completions` body, as far as it decides the prompt.
@@ -30,6 +30,29 @@ pub(crate) struct ChatParts {
     /// Whether a `/v1/messages` body asks for no thinking.
     pub(crate) thinking_off: bool,
     pub(crate) variables: Map<String, Value>,
+    pub(crate) sglang: SglangFields,
+}
+
+/// The fields of a chat that only SGLang reads. Other engines ignore them, so no value is refused.
+#[derive(Debug, Clone)]
+pub(crate) struct SglangFields {
+    pub(crate) thinking: Value,
+    pub(crate) reasoning: Value,
+    /// The prompt, in place of the messages.
+    pub(crate) input_ids: Option<Vec<u32>>,
+    pub(crate) has_session: bool,
+}
+
+impl SglangFields {
+    fn parse(fields: &mut ObjectFields<'_>) -> Self {
+        let ids = fields.take("input_ids");
+        Self {
+            thinking: fields.take("thinking").unwrap_or_default(),
+            reasoning: fields.take("reasoning").unwrap_or_default(),
+            input_ids: ids.and_then(|ids| serde_json::from_value(ids).ok()),
+            has_session: fields.has("session_id"),
+        }
+    }
 }
 
 impl ChatParts {
@@ -68,9 +91,14 @@ impl ChatRequest {
                 documents: parse_documents(&mut fields, limits)?,
                 reasoning_effort: parse_reasoning_effort(&mut fields, paths)?,
                 variables: parse_variables(&mut fields)?,
+                sglang: SglangFields::parse(&mut fields),
             },
             template,
         })
+    }
+
+    pub fn prompt_logprobs(&self) -> PromptLogprobs {
+        self.common.prompt_logprobs
     }
 
     pub fn has_media(&self) -> bool {

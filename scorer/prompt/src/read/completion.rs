@@ -1,7 +1,7 @@
 use serde_json::Value;
 
 use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
-use super::{BodyError, Common, TokenizeOptions};
+use super::{BodyError, Common, PromptLogprobs, TokenizeOptions};
 use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
 
@@ -47,6 +47,15 @@ impl CompletionRequest {
 
     pub fn cache_salt(&self) -> Option<&CacheSalt> {
         self.common.salt.as_ref()
+    }
+
+    /// The adapter that SGLang's field `lora_path` names for the first prompt.
+    pub fn lora_path(&self) -> Option<&str> {
+        self.common.lora_path.as_deref()
+    }
+
+    pub fn prompt_logprobs(&self) -> PromptLogprobs {
+        self.common.prompt_logprobs
     }
 
     pub fn prompts(&self) -> &[CompletionPrompt] {

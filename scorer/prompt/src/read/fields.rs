@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::{BodyError, Common, TokenizeOptions, Truncate};
+use super::{BodyError, Common, PromptLogprobs, TokenizeOptions, Truncate};
 use crate::json;
 use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
@@ -122,12 +122,39 @@ impl<'a> ObjectFields<'a> {
         Ok(Common {
             model: self.string("model")?,
             salt: self.salt()?,
+            lora_path: self.lora_path().map(str::to_owned),
+            prompt_logprobs: self.prompt_logprobs(is_completion),
             tokenize: TokenizeOptions {
                 add_special_tokens: self.bool("add_special_tokens")?.unwrap_or(is_completion),
                 truncate: self.truncate(is_completion)?,
                 truncate_right: self.truncate_right()?,
             },
         })
+    }
+
+    /// SGLang's field for an adapter's name. A list has a name for each prompt.
+    pub(super) fn lora_path(&self) -> Option<&str> {
+        let given = self.map.get("lora_path")?;
+        let name = given.get(0).unwrap_or(given).as_str();
+        name.filter(|name| !name.is_empty())
+    }
+
+    fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobs {
+        let echo = self.bool("echo") == Ok(Some(true));
+        let count = match self.map.get(if is_completion {
+            "logprobs"
+        } else {
+            "top_logprobs"
+        }) {
+            Some(count) => integer(count),
+            // vLLM's default for chats is 0, which counts as asking.
+            None => (!is_completion).then_some(0),
+        };
+        let count = count.filter(|_| echo);
+        PromptLogprobs {
+            vllm: count.is_some() || self.has("prompt_logprobs"),
+            sglang: is_completion && count.is_some_and(|count| count != 0),
+        }
     }
 
     pub(super) fn salt(&mut self) -> Result<Option<CacheSalt>, BodyError> {

@@ -24,6 +24,7 @@ pub(crate) struct Message {
     pub(crate) tool_call_id: Option<Value>,
     pub(crate) name: Option<String>,
     pub(crate) task: Option<String>,
+    pub(crate) phase: Option<String>,
     /// Only on developer messages.
     pub(crate) tools: Option<Value>,
 }
@@ -107,6 +108,7 @@ impl Message {
             tool_call_id: only(role == "tool", "tool_call_id"),
             name: text_or_nothing(only(true, "name")),
             task: text_or_nothing(only(true, "task")),
+            phase: text_or_nothing(only(true, "phase")),
             tools: only(role == "developer", "tools"),
             role,
         })

@@ -142,14 +142,14 @@ fn push_turn(
 }
 
 /// A lone text is the content itself.
-fn content_of(mut parts: Vec<Value>) -> Value {
+pub(super) fn content_of(mut parts: Vec<Value>) -> Value {
     match parts.as_mut_slice() {
         [part] if part["type"] == "text" => part["text"].take(),
         _ => Value::Array(parts),
     }
 }
 
-fn image(mut block: Value) -> Value {
+pub(super) fn image(mut block: Value) -> Value {
     let source = block.get_mut("source").map(Value::take).unwrap_or_default();
     let field = if source["type"] == "url" {
         "url"
@@ -159,7 +159,7 @@ fn image(mut block: Value) -> Value {
     json!({ "type": "image_url", "image_url": { "url": text_of(source, field) } })
 }
 
-fn call(mut block: Value) -> Value {
+pub(super) fn call(mut block: Value) -> Value {
     let mut take = |name| block.get_mut(name).map(Value::take).unwrap_or_default();
     json!({
         "id": take("id"),

@@ -8,6 +8,8 @@ use crate::limits::RequestLimits;
 
 mod tools;
 
+pub(super) use tools::custom_schema;
+
 /// The message field for a reasoning summary, which substitutes for the full reasoning.
 const SUMMARY: &str = "reasoning_content";
 
@@ -17,17 +19,8 @@ pub(super) fn to_chat(
     mut body: ObjectFields<'static>,
     limits: &RequestLimits,
 ) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
-    if body.has("previous_response_id") {
-        return Err(BodyError::EarlierTurnsElsewhere);
-    }
+    let items = input_items(&mut body, limits)?;
     let mut tools = body.array("tools", limits.items)?.unwrap_or_default();
-    let path = Path::Root.field("input");
-    let items = match body.take("input") {
-        Some(Value::Array(items)) => within(path, items, limits.messages)?,
-        Some(text @ Value::String(_)) => vec![json!({ "role": "user", "content": text })],
-        Some(other) => return Err(wrong_type(path, &other, "a string, or an array of items")),
-        None => return Err(body.missing("input", "a string, or an array of items")),
-    };
     let items = tools::hoist(items, &mut tools, limits)?;
     let mut chat = Map::new();
     if items.last().is_some_and(|(_, item)| is_unfinished(item)) {
@@ -61,6 +54,22 @@ pub(super) fn to_chat(
     // Unlike for chats, the engine lets the tokenizer add its special tokens.
     chat.insert("add_special_tokens".to_owned(), true.into());
     Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, origins))
+}
+
+pub(super) fn input_items(
+    body: &mut ObjectFields<'_>,
+    limits: &RequestLimits,
+) -> Result<Vec<Value>, BodyError> {
+    if body.has("previous_response_id") {
+        return Err(BodyError::EarlierTurnsElsewhere);
+    }
+    let path = Path::Root.field("input");
+    match body.take("input") {
+        Some(Value::Array(items)) => within(path, items, limits.messages),
+        Some(text @ Value::String(_)) => Ok(vec![json!({ "role": "user", "content": text })]),
+        Some(other) => Err(wrong_type(path, &other, "a string, or an array of items")),
+        None => Err(body.missing("input", "a string, or an array of items")),
+    }
 }
 
 /// Whether the model continues this last item instead of beginning a new turn.
@@ -119,7 +128,7 @@ fn push(messages: &mut Vec<Value>, mut item: Value) {
 }
 
 /// Name and arguments of the function that a call is shown as.
-fn called(kind: &str, mut take: impl FnMut(&'static str) -> Value) -> Value {
+pub(super) fn called(kind: &str, mut take: impl FnMut(&'static str) -> Value) -> Value {
     match kind {
         "custom_tool_call" => json!({
             "name": take("name"),

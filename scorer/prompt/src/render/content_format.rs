@@ -206,16 +206,22 @@ impl<'a> Syntax<'a> {
 
 /// All nodes of a kind below `tree`, in source order. `tag` is `stmt` or `expr`.
 fn nodes<'a>(tree: &'a Json, tag: &str, kind: &str) -> Vec<&'a Json> {
+    let found = tagged(tree, tag, kind).into_iter();
+    found.map(|node| &node["inner"][0]).collect()
+}
+
+/// Like [`nodes`], but each with its tag and its span.
+pub(super) fn tagged<'a>(tree: &'a Json, tag: &str, kind: &str) -> Vec<&'a Json> {
     let mut found = Vec::new();
     if tree.get(tag).and_then(Json::as_str) == Some(kind) {
-        found.push(&tree["inner"][0]);
+        found.push(tree);
     }
     match tree {
         Json::Array(values) => {
-            found.extend(values.iter().flat_map(|value| nodes(value, tag, kind)))
+            found.extend(values.iter().flat_map(|value| tagged(value, tag, kind)))
         }
         Json::Object(fields) => {
-            found.extend(fields.values().flat_map(|value| nodes(value, tag, kind)))
+            found.extend(fields.values().flat_map(|value| tagged(value, tag, kind)))
         }
         _ => {}
     }

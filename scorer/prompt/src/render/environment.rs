@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, fmt::strtime};
@@ -19,16 +18,9 @@ use crate::limits::RenderLimits;
 pub struct Clock(Arc<dyn Fn() -> i64 + Send + Sync>);
 
 impl Clock {
-    /// The system's clock in UTC plus `offset_seconds`, the engines' time zone.
-    pub fn system(offset_seconds: i32) -> Self {
-        Self::from_fn(move || {
-            let since_epoch = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
-            i64::try_from(since_epoch.as_secs())
-                .unwrap_or(i64::MAX)
-                .saturating_add(i64::from(offset_seconds))
-        })
+    /// The system's clock in the process's time zone (`TZ`, or else `/etc/localtime`), as in Python.
+    pub fn system() -> Self {
+        Self::from_fn(|| chrono::Local::now().naive_local().and_utc().timestamp())
     }
 
     /// Any clock: local seconds since 1970-01-01T00:00.
@@ -43,7 +35,7 @@ impl Clock {
 
 impl Default for Clock {
     fn default() -> Self {
-        Self::system(0)
+        Self::system()
     }
 }
 

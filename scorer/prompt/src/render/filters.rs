@@ -5,11 +5,20 @@ use minijinja::{Environment, Error, Value};
 
 use super::error::invalid;
 use super::python::{self, argument};
-use super::{bounds, tojson};
+use super::{bounds, operators, tojson};
 
 pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("tojson", tojson::tojson);
-    environment.add_filter("string", python::str_of);
+    environment.add_filter("string", |value: &Value| map_text(value, |text| text));
+    environment.add_filter("upper", |value: &Value| {
+        map_text(value, |text| text.to_uppercase())
+    });
+    environment.add_filter("lower", |value: &Value| {
+        map_text(value, |text| text.to_lowercase())
+    });
+    environment.add_filter("safe", |value: &Value| {
+        python::str_of(value).map(Value::from_safe_string)
+    });
     environment.add_filter("trim", trim);
     environment.add_filter("default", default);
     environment.add_filter("d", default);
@@ -32,6 +41,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         value.is_undefined() || (!value.is_none() && value.try_iter().is_ok())
     });
     bounds::install(environment);
+    operators::install(environment);
     // Python's line breaking is not reproduced, and an error is better than a wrong prompt.
     environment.remove_filter("pprint");
 }
@@ -48,14 +58,23 @@ fn only_text(value: Value) -> Result<Value, Error> {
     Err(invalid(reason))
 }
 
+/// Changes a value's text. A safe text stays safe.
+fn map_text(value: &Value, change: impl FnOnce(String) -> String) -> Result<Value, Error> {
+    let text = change(python::str_of(value)?);
+    Ok(if value.is_safe() {
+        Value::from_safe_string(text)
+    } else {
+        Value::from(text)
+    })
+}
+
 fn trim(value: &Value, chars: Option<&str>, named: Kwargs) -> Result<Value, Error> {
     let given = argument(chars.map(str::to_owned), &named, "chars")?;
     named.assert_all_used()?;
-    let text = python::str_of(value)?;
-    Ok(Value::from(match given {
-        Some(chars) => text.trim_matches(|c| chars.contains(c)),
-        None => python::strip(&text),
-    }))
+    map_text(value, |text| match given {
+        Some(chars) => text.trim_matches(|c| chars.contains(c)).to_owned(),
+        None => python::strip(&text).to_owned(),
+    })
 }
 
 fn default(
@@ -112,14 +131,21 @@ fn float(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, 
     let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0.0));
     named.assert_all_used()?;
     Ok(match value.kind() {
-        ValueKind::Bool => Value::from(f64::from(u8::from(value.is_true()))),
-        ValueKind::Number => Value::from(f64::try_from(value.clone())?),
+        ValueKind::Bool | ValueKind::Number => Value::from(float_of(value)?),
         ValueKind::String => {
             let parsed = python::strip(value.as_str().unwrap_or_default()).parse::<f64>();
             parsed.map_or(default, Value::from)
         }
         _ => default,
     })
+}
+
+/// A number or a boolean as a float.
+pub(super) fn float_of(value: &Value) -> Result<f64, Error> {
+    match value.kind() {
+        ValueKind::Bool => Ok(f64::from(u8::from(value.is_true()))),
+        _ => f64::try_from(value.clone()),
+    }
 }
 
 fn length(value: &Value) -> Result<usize, Error> {
@@ -133,7 +159,10 @@ fn length(value: &Value) -> Result<usize, Error> {
     }
 }
 
-fn escape(value: &Value) -> Result<String, Error> {
+pub(super) fn escape(value: &Value) -> Result<Value, Error> {
+    if value.is_safe() {
+        return Ok(value.clone());
+    }
     let text = python::str_of(value)?;
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -146,5 +175,5 @@ fn escape(value: &Value) -> Result<String, Error> {
             c => escaped.push(c),
         }
     }
-    Ok(escaped)
+    Ok(Value::from_safe_string(escaped))
 }

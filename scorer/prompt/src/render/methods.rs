@@ -13,6 +13,11 @@ pub(super) fn call(
     method: &str,
     args: &[Value],
 ) -> Result<Value, Error> {
+    if value.is_safe() && matches!(method, "format" | "join" | "replace") {
+        return Err(invalid(format!(
+            "{method} of a text marked safe is not supported"
+        )));
+    }
     let found = match value.kind() {
         ValueKind::String => string_method(value.as_str().unwrap_or_default(), method, args)?,
         ValueKind::Seq if method == "index" => Some(index_of(value, args)?),
@@ -20,7 +25,10 @@ pub(super) fn call(
         _ => None,
     };
     match found {
-        Some(result) => Ok(result),
+        Some(result) => Ok(match result.as_str() {
+            Some(text) if value.is_safe() => Value::from_safe_string(text.to_owned()),
+            _ => result,
+        }),
         None => minijinja_contrib::pycompat::unknown_method_callback(state, value, method, args),
     }
 }

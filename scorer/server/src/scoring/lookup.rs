@@ -151,6 +151,7 @@ struct ReuseLimits {
     /// Whether the engine recomputes the last matched block. vLLM does that for its draft model,
     /// unless the block's hash says that the next token is the same.
     drops_last: bool,
+    bypasses_cache: bool,
 }
 
 impl ReuseLimits {
@@ -163,6 +164,7 @@ impl ReuseLimits {
         Self {
             max_blocks,
             drops_last: eagle && plan.space.lookahead() == 0,
+            bypasses_cache: source.prepared.bypasses_cache(),
         }
     }
 
@@ -188,6 +190,7 @@ impl ReuseLimits {
             let loads = held == keys.len() && offloaded.contains(&found.holder);
             let limit = if loads { held } else { self.max_blocks };
             let end = held.min(limit).saturating_sub(usize::from(self.drops_last));
+            let end = if self.bypasses_cache { 0 } else { end };
             (end < held).then_some((found.holder, end))
         };
         found.iter().filter_map(end).collect()
@@ -215,7 +218,7 @@ fn add_matches(
         });
     }
     let mut ends = HashMap::new();
-    if keys.len() > reuse.max_blocks || reuse.drops_last {
+    if keys.len() > reuse.max_blocks || reuse.drops_last || reuse.bypasses_cache {
         ends = reuse.ends(index, keys, &found[first..]);
     }
     let reused = |found: &HolderMatch| {

@@ -88,7 +88,7 @@ pub(super) fn functions(tools: Vec<Value>) -> Value {
             Some("custom") => functions.push(function(json!({
                 "name": tool["name"].take(),
                 "description": tool["description"].take(),
-                "parameters": schema(CUSTOM_SCHEMA),
+                "parameters": custom_schema(),
             }))),
             Some("tool_search") if tool["execution"] == "client" => functions.push(search(tool)),
             Some("namespace") => {
@@ -130,6 +130,10 @@ fn search(mut tool: Value) -> Value {
         given(tool["description"].take()).unwrap_or_else(|| SEARCH_DESCRIPTION.into());
     let parameters = given(tool["parameters"].take()).unwrap_or_else(|| schema(SEARCH_SCHEMA));
     function(json!({ "name": SEARCH, "description": description, "parameters": parameters }))
+}
+
+pub(in crate::read) fn custom_schema() -> Value {
+    schema(CUSTOM_SCHEMA)
 }
 
 fn schema(text: &str) -> Value {
