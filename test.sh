@@ -3,6 +3,7 @@
 #
 #   ./test.sh             everything
 #   ./test.sh --prepare   only what the tests need; prints the variables to set
+#   ./test.sh --scripts   only the lints of Python and shell files
 #   ./test.sh --alone     checks every crate by itself, with its own features only
 #
 # Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, missing
@@ -13,6 +14,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 
 requirements=services/kvatlas/tests/peers/requirements.txt
 peers="${CARGO_TARGET_DIR:-target}/peers"
+linters="${CARGO_TARGET_DIR:-target}/linters"
 # Debug information and incremental builds are of no use here, and take time and disk.
 export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-0}" CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 # Property tests try the same cases everywhere. Another number tries others.
@@ -35,6 +37,7 @@ missing_packages() {
   command -v "${REDIS_SERVER:-redis-server}" >/dev/null 2>&1 || echo redis-server
   command -v openssl >/dev/null 2>&1 || echo openssl
   command -v curl >/dev/null 2>&1 || echo curl
+  [ -z "$(scripts sh)" ] || command -v shellcheck >/dev/null 2>&1 || echo shellcheck
   # The page for operators is tested in a browser.
   command -v chromedriver >/dev/null 2>&1 || echo chromium-driver
   # Tests send signals with the program; the shell's own would hide that it is missing.
@@ -56,17 +59,41 @@ install_packages() {
     apt-get install -qq -y --no-install-recommends ca-certificates "${packages[@]}"
 }
 
+# Arguments: the folder, its requirements, and the modules that show that it works.
 # A finished environment keeps a copy of what it was made from.
-prepare_peers() {
-  if ! cmp -s "$requirements" "$peers/made-from.txt" || ! "$peers/bin/python" -c 'import zmq, grpc'; then
-    rm -rf "$peers"
-    python3 -m venv "$peers" || fail "no Python environment; install python3-venv"
-    "$peers/bin/python" -m pip install --quiet --disable-pip-version-check \
-      --requirement "$requirements" || fail "the Python packages could not be installed"
-    cp "$requirements" "$peers/made-from.txt"
+prepare_python() {
+  if ! cmp -s "$2" "$1/made-from.txt" || ! "$1/bin/python" -c "import $3"; then
+    rm -rf "$1"
+    python3 -m venv "$1" || fail "no Python environment; install python3-venv"
+    "$1/bin/python" -m pip install --quiet --disable-pip-version-check \
+      --requirement "$2" || fail "the Python packages could not be installed"
+    cp "$2" "$1/made-from.txt"
   fi
+}
+
+prepare_peers() {
+  prepare_python "$peers" "$requirements" 'zmq, grpc'
   KVATLAS_PYTHON="$(cd "$peers" && pwd)/bin/python"
   export KVATLAS_PYTHON
+}
+
+# Prints the files with this ending, except for those in lint/unchecked.txt.
+scripts() {
+  find . -type d \( -name target -o -name '.?*' -o -exec test -e '{}/CACHEDIR.TAG' -o -e '{}/pyvenv.cfg' \; \) -prune \
+    -o -name "*.$1" -print | cut -c3- | { grep -vxFf lint/unchecked.txt || true; } | sort
+}
+
+lint_scripts() {
+  local files folder
+  mapfile -t files < <(scripts py)
+  "$linters/bin/ruff" format --config lint/ruff.toml --no-cache --check "${files[@]}"
+  "$linters/bin/ruff" check --config lint/ruff.toml --no-cache "${files[@]}"
+  # Scripts import their neighbours by name, so each folder is a program of its own.
+  for folder in $(dirname "${files[@]}" | sort -u); do
+    printf '%s\n' "${files[@]}" | grep -x "$folder/[^/]*" |
+      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache/$folder"
+  done
+  scripts sh | xargs -r shellcheck
 }
 
 command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or newer, https://rustup.rs"
@@ -85,10 +112,17 @@ for component in fmt clippy; do
   cargo "$component" --version || fail "cargo $component is missing; add the component with rustup"
 done
 
-section "Peers in Python"
+section "Peers and linters in Python"
 prepare_peers
+prepare_python "$linters" lint/requirements.txt 'mypy, ruff'
 printf 'KVATLAS_PYTHON=%s\n' "$KVATLAS_PYTHON"
 if [ "${1:-}" = --prepare ]; then
+  exit 0
+fi
+
+section "Scripts"
+lint_scripts
+if [ "${1:-}" = --scripts ]; then
   exit 0
 fi
 

@@ -1,0 +1,54 @@
+"""Installs real vLLM and SGLang for processors, and compares the predictions of KVAtlas with their figures."""
+
+import argparse
+import os
+import signal
+import sys
+from pathlib import Path
+
+from engines import all_engines
+from install import REPOSITORY, Installation
+from processes import Failure
+
+
+def arguments() -> argparse.Namespace:
+    target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
+    parser = argparse.ArgumentParser(prog="python3 loadtest/live", description=__doc__)
+    parser.add_argument("scenarios", nargs="*", default=["*"], help="names or patterns, as in 'vllm-*'; default: all")
+    parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
+    parser.add_argument("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
+    parser.add_argument("--python", help="a Python 3.12 for the engines, if python3.12 is not on the path")
+    parser.add_argument("--keep", action="store_true", help="leave the engines running for the next run")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--install", action="store_true", help="only install")
+    only.add_argument("--stop", action="store_true", help="only stop the engines that --keep has left")
+    return parser.parse_args()
+
+
+def main() -> None:
+    args = arguments()
+    installation = Installation(args.folder.resolve())
+    if args.stop:
+        for engine in all_engines(installation).values() if installation.weights.exists() else []:
+            engine.stop()
+        return
+    if not args.install and not args.kvatlas.is_file():
+        sys.exit(f"no kvatlas at {args.kvatlas}. Run `cargo build --release --bin kvatlas`, or give --kvatlas.")
+    installation.complete(args.python)
+    if args.install:
+        return
+    # The SDKs are among vLLM's packages.
+    if Path(sys.prefix) != installation.python.parents[1]:
+        os.execv(installation.python, [str(installation.python), *sys.argv])
+    os.environ["no_proxy"] = "127.0.0.1,localhost"
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    from suite import play_all
+
+    try:
+        sys.exit(0 if play_all(installation, args.kvatlas.resolve(), args.scenarios, args.keep) else 1)
+    except Failure as failure:
+        sys.exit(str(failure))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,125 @@
+"""Servers as process groups that can outlive the suite, and plain HTTP."""
+
+import json
+import os
+import signal
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+# Python engines take minutes to start on a busy machine.
+START_SECONDS = 900
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+class Failure(Exception):
+    """A scenario cannot go on."""
+
+
+def call(address: str, path: str, body: object = None, timeout: float = 120, key: str | None = None) -> tuple[int, str]:
+    """GET, or POST if there is a body. The status is 0 if there was no answer."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{address}{path}", data, {"content-type": "application/json"})
+    if key:
+        request.add_header("authorization", f"Bearer {key}")
+    try:
+        with WITHOUT_PROXY.open(request, timeout=timeout) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as refusal:
+        return refusal.code, refusal.read().decode()
+    except OSError as error:
+        return 0, str(error)
+
+
+def ask(address: str, path: str, body: object = None, key: str | None = None) -> Any:
+    """The JSON of an answer that must have status 200. None if the answer is not JSON."""
+    status, text = call(address, path, body, key=key)
+    if status != 200:
+        raise Failure(f"{address}{path} answered {status}: {text[:300]}")
+    try:
+        return json.loads(text)
+    except ValueError:
+        return None
+
+
+def wait_for(what: str, find: Callable[[], T | None], seconds: float = 60, pause: float = 0.2) -> T:
+    deadline = time.monotonic() + seconds
+    while not (found := find()):
+        if time.monotonic() > deadline:
+            raise Failure(f"{what}: not within {seconds} s")
+        time.sleep(pause)
+    return found
+
+
+@dataclass
+class Server:
+    """A file in `folder` names the process, so that a later run of the suite finds it."""
+
+    name: str
+    folder: Path
+    address: str
+    ready_path: str
+    command: list[str]
+    environment: Mapping[str, str]
+
+    @property
+    def log(self) -> Path:
+        return self.folder / f"{self.name}.log"
+
+    def start(self) -> None:
+        """Does nothing if the server runs."""
+        if self._pid():
+            return
+        if call(self.address, self.ready_path, timeout=5)[0]:
+            raise Failure(f"{self.name} needs {self.address}, where another server answers. Stop that server.")
+        self.folder.mkdir(parents=True, exist_ok=True)
+        # Without byte code every start of an engine compiles thousands of modules.
+        environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", **self.environment}
+        with self.log.open("ab") as log:
+            process = subprocess.Popen(
+                self.command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+        self._pid_file.write_text(f"{process.pid} {started_at(process.pid)}")
+
+    def wait_until_ready(self) -> None:
+        def is_ready() -> bool:
+            if not self._pid():
+                raise Failure(f"{self.name} has ended. Its log is {self.log}")
+            return call(self.address, self.ready_path, timeout=30)[0] == 200
+
+        wait_for(f"the start of {self.name}", is_ready, START_SECONDS, pause=0.5)
+
+    def stop(self) -> None:
+        """Kills the server with all its processes."""
+        if pid := self._pid():
+            with suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
+            wait_for(f"the end of {self.name}", lambda: not self._pid())
+        self._pid_file.unlink(missing_ok=True)
+
+    @property
+    def _pid_file(self) -> Path:
+        return self.folder / f"{self.name}.pid"
+
+    def _pid(self) -> int | None:
+        if not self._pid_file.exists():
+            return None
+        pid, started = self._pid_file.read_text().split()
+        return int(pid) if started_at(int(pid)) == started else None
+
+
+def started_at(pid: int) -> str | None:
+    """Tells a process from a later one with the same id. None if the process has ended."""
+    try:
+        state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return None
+    return None if state == "Z" else fields[18]

@@ -1,0 +1,162 @@
+"""What is tried. Each scenario has a new front end. Its engines keep their caches from earlier scenarios."""
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from engines import ADMIN_KEY
+from front_end import FrontEnd
+from model import ADAPTER, ALIAS, MODEL, template_with_tools
+from processes import Server, ask, call, wait_for
+from traffic import Traffic, Turn
+
+SECONDS_TO_NOTICE_A_PAUSE = 5
+REQUESTS_TO_NOTICE_A_WRONG_TEMPLATE = 20
+
+
+@dataclass
+class Run:
+    engines: list[Server]
+    front_end: FrontEnd
+    traffic: Traffic
+    violations: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def expect(self, holds: object, otherwise: str) -> None:
+        if not holds:
+            self.violations.append(otherwise)
+
+    def expect_exact(self, when: str, turns: list[Turn]) -> None:
+        self.violations += [f"{when}: {turn}" for turn in turns if not turn.is_exact]
+
+    def expect_no_findings(self, when: str) -> None:
+        self.violations += [f"doctor, {when}: {finding}" for finding in self.front_end.findings()]
+
+    def expect_used(self, when: str, turns: list[Turn], engines: list[Server]) -> None:
+        used, expected = {turn.engine for turn in turns}, {engine.address for engine in engines}
+        self.expect(used == expected, f"{when}: requests went to {sorted(used)}, expected {sorted(expected)}")
+
+    def wait_until_up(self, engine: Server) -> None:
+        wait_for(f"{engine.name} is up in the pool", lambda: self.front_end.state(engine) == "up")
+
+
+def conversations(run: Run) -> None:
+    run.front_end.start()
+    run.expect_no_findings("before the first request")
+    turns = run.traffic.send(120, conversations=16)
+    run.expect_exact("conversations", turns)
+    run.expect_used("conversations", turns, run.engines)
+    run.expect(any(turn.missed_its_prefix for turn in turns), "no prefix was evicted, so evictions were not tried")
+    run.expect_no_findings("at the end")
+
+
+def gateway_restart(run: Run) -> None:
+    run.front_end.start()
+    run.expect_exact("before the restart", run.traffic.send(16))
+    run.front_end.stop()
+    run.front_end.start()
+    run.expect_exact("after the restart", run.traffic.send(24))
+    run.expect_no_findings("at the end")
+
+
+def engine_restart(run: Run) -> None:
+    restarted, *others = run.engines
+    run.front_end.start()
+    run.expect_exact("before the restart", run.traffic.send(16))
+    restarted.stop()
+    run.expect_exact("while the engine is down", run.traffic.send(4))
+    restarted.start()
+    restarted.wait_until_ready()
+    run.wait_until_up(restarted)
+    turns = run.traffic.send(30, conversations=12)
+    run.expect_exact("after the restart", turns)
+    run.expect_used("after the restart", turns, [restarted, *others])
+    run.expect_no_findings("at the end")
+
+
+def pause(run: Run, *, envoy: bool = False) -> None:
+    paused, *others = run.engines
+    routes = ("/pause", "/resume") if paused.name.startswith("vllm") else ("/pause_generation", "/continue_generation")
+    run.front_end.start(envoy=envoy)
+    run.expect_exact("before the pause", run.traffic.send(8))
+    ask(paused.address, routes[0], {}, key=ADMIN_KEY)
+    try:
+        time.sleep(SECONDS_TO_NOTICE_A_PAUSE)
+        state = run.front_end.state(paused)
+        run.expect(state == "asleep", f"the paused engine is {state} after {SECONDS_TO_NOTICE_A_PAUSE} s")
+        if state == "asleep":
+            turns = run.traffic.send(4)
+            run.expect_exact("during the pause", turns)
+            run.expect_used("during the pause", turns, others)
+    finally:
+        ask(paused.address, routes[1], {}, key=ADMIN_KEY)
+    run.wait_until_up(paused)
+    turns = run.traffic.send(16, conversations=16)
+    run.expect_exact("after the pause", turns)
+    run.expect_used("after the pause", turns, run.engines)
+
+
+def names(run: Run) -> None:
+    """A second name, an adapter of both engines, and an adapter that one engine loads while KVAtlas runs."""
+    run.front_end.start()
+    engine, late = run.engines[0], f"late-{time.time_ns()}"
+    path = next(card["root"] for card in ask(engine.address, "/v1/models")["data"] if card["id"] == ADAPTER)
+    ask(engine.address, "/v1/load_lora_adapter", {"lora_name": late, "lora_path": path})
+    try:
+        run.expect_exact("names", run.traffic.send(27, conversations=9, models=[ALIAS, ADAPTER, late]))
+    finally:
+        ask(engine.address, "/v1/unload_lora_adapter", {"lora_name": late})
+    run.expect_no_findings("at the end")
+
+
+def ranks(run: Run) -> None:
+    def prompt_tokens() -> list[float]:
+        page = call(run.engines[0].address, "/metrics")[1]
+        return [float(count) for count in re.findall(r"^vllm:prompt_tokens_total\{.*\} (\S+)$", page, re.MULTILINE)]
+
+    run.front_end.start()
+    before = prompt_tokens()
+    turns = run.traffic.send(40)
+    run.expect_exact("ranks", turns)
+    computed = [round(now - then) for now, then in zip(prompt_tokens(), before, strict=True)]
+    run.notes.append(f"prompt tokens of each rank: {computed}")
+    run.expect(len(computed) == 2 and min(computed) > 0, "a rank was not used")
+    run.expect_no_findings("at the end")
+
+
+def wrong_template(run: Run) -> None:
+    run.front_end.start(template=f"This line is not in the engines' template of {MODEL}.\n{template_with_tools()}")
+    found: list[str] = []
+    while not found and len(run.traffic.turns) < REQUESTS_TO_NOTICE_A_WRONG_TEMPLATE:
+        run.traffic.send(1, conversations=6)
+        found = [finding for finding in run.front_end.findings() if re.search("token|template", finding)]
+    run.expect(found, f"no finding within {REQUESTS_TO_NOTICE_A_WRONG_TEMPLATE} requests")
+    run.notes += [f"after {len(run.traffic.turns)} requests: {finding}" for finding in found]
+    run.traffic.send(30 - len(run.traffic.turns), conversations=6)
+    run.violations += [f"a conversation moved: {turn}" for turn in run.traffic.turns if turn.has_moved]
+
+
+@dataclass(frozen=True)
+class Scenario:
+    engines: tuple[str, ...]
+    play: Callable[[Run], None]
+
+
+def scenarios_of(kind: str, own: dict[str, Callable[[Run], None]]) -> dict[str, Scenario]:
+    common: dict[str, Callable[[Run], None]] = {
+        "conversations": conversations,
+        "gateway-restart": gateway_restart,
+        "engine-restart": engine_restart,
+        "pause": pause,
+        "envoy-pause": lambda run: pause(run, envoy=True),
+        "wrong-template": wrong_template,
+    }
+    return {f"{kind}-{name}": Scenario((f"{kind}-a", f"{kind}-b"), play) for name, play in (common | own).items()}
+
+
+SCENARIOS = {
+    **scenarios_of("vllm", {"names": names}),
+    "vllm-ranks": Scenario(("vllm-ranks",), ranks),
+    **scenarios_of("sglang", {}),
+}

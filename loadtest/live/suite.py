@@ -1,0 +1,78 @@
+"""Plays scenarios, and prints what they found."""
+
+import sys
+import time
+from fnmatch import fnmatch
+from pathlib import Path
+
+from conversations import SDK_ERRORS
+from engines import all_engines
+from front_end import FrontEnd
+from install import Installation
+from processes import Failure, Server
+from scenarios import SCENARIOS, Run
+from traffic import Traffic
+
+COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
+
+
+def play_all(installation: Installation, kvatlas: Path, patterns: list[str], keep: bool) -> bool:
+    """Returns whether everything held. With `keep` the last scenario's engines go on running."""
+    for pattern in patterns:
+        if not any(fnmatch(name, pattern) for name in SCENARIOS):
+            sys.exit(f"no scenario is called {pattern}. There are: {' '.join(SCENARIOS)}")
+    names = [name for name in SCENARIOS if any(fnmatch(name, pattern) for pattern in patterns)]
+    engines = all_engines(installation)
+    rows: list[tuple[object, ...]] = [COLUMNS, ("---",) * len(COLUMNS)]
+    has_held = True
+    try:
+        for name in names:
+            print(name, flush=True)
+            needed = run_only(engines, SCENARIOS[name].engines)
+            front_end = FrontEnd(installation, kvatlas, needed, installation.root / "run/scenarios" / name)
+            run, began = Run(needed, front_end, Traffic(front_end)), time.monotonic()
+            play(name, run)
+            rows.append((name, *figures(run), round(time.monotonic() - began)))
+            has_held &= not run.violations
+    finally:
+        if not keep:
+            run_only(engines, ())
+    for row in rows:
+        print("|", " | ".join(map(str, row)), "|")
+    print(f"The logs are in {installation.root / 'run'}")
+    return has_held
+
+
+def run_only(engines: dict[str, Server], names: tuple[str, ...]) -> list[Server]:
+    for name, engine in engines.items():
+        if name in names:
+            engine.start()
+        else:
+            engine.stop()
+    for name in names:
+        engines[name].wait_until_ready()
+    return [engines[name] for name in names]
+
+
+def play(name: str, run: Run) -> None:
+    try:
+        SCENARIOS[name].play(run)
+    except (Failure, *SDK_ERRORS) as error:
+        run.violations.append(f"ended after {len(run.traffic.turns)} requests: {error!r}")
+    finally:
+        run.front_end.stop()
+    for line in [*run.notes, *(f"NOT RIGHT: {violation}" for violation in run.violations)]:
+        print(f"  {line}", flush=True)
+
+
+def figures(run: Run) -> list[int]:
+    turns = run.traffic.turns
+    return [
+        len(turns),
+        sum(turn.is_exact for turn in turns),
+        sum(turn.has_tools for turn in turns),
+        sum(turn.is_hit for turn in turns),
+        sum(turn.missed_its_prefix for turn in turns),
+        sum(turn.has_moved for turn in turns),
+        len(run.violations),
+    ]

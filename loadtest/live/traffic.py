@@ -1,0 +1,92 @@
+"""Sends the turns of interleaved conversations one at a time, and keeps each prediction beside the engine's figure."""
+
+import itertools
+import random
+import time
+import uuid
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from conversations import APIS, Conversation, Usage
+from front_end import FrontEnd
+from model import MODEL
+
+# Longer than `epp.speculation`. Within that time a wrong rendering passes for a right one.
+SECONDS_BETWEEN_TURNS = 5.5
+TURNS = 5
+# The largest block of the engines. A turn reuses the turn before it up to the last full block.
+BLOCK_TOKENS = 32
+
+
+@dataclass(frozen=True)
+class Turn:
+    request_id: str
+    api: str
+    has_tools: bool
+    engine: str
+    predicted_tokens: int | None
+    usage: Usage
+    ended_at: float
+    previous: "Turn | None"
+
+    @property
+    def is_exact(self) -> bool:
+        return self.predicted_tokens == self.usage.cached_tokens
+
+    @property
+    def is_hit(self) -> bool:
+        return self.usage.cached_tokens >= BLOCK_TOKENS
+
+    @property
+    def has_moved(self) -> bool:
+        return self.previous is not None and self.previous.engine != self.engine
+
+    @property
+    def missed_its_prefix(self) -> bool:
+        """Whether the engine had lost blocks of the previous turn."""
+        if self.previous is None or self.has_moved:
+            return False
+        return self.usage.cached_tokens < self.previous.usage.prompt_tokens - BLOCK_TOKENS
+
+    def __str__(self) -> str:
+        return (
+            f"{self.request_id} ({self.api}{' with tools' if self.has_tools else ''}) at {self.engine}: predicted "
+            f"{self.predicted_tokens}, cached {self.usage.cached_tokens} of {self.usage.prompt_tokens}"
+        )
+
+
+class Traffic:
+    def __init__(self, front_end: FrontEnd) -> None:
+        self.turns: list[Turn] = []
+        self._front_end = front_end
+        self._open: list[tuple[Conversation, Turn | None]] = []
+        self._numbers = itertools.count()
+
+    def send(self, requests: int, conversations: int = 8, models: Sequence[str] = (MODEL,)) -> list[Turn]:
+        """Goes on with the conversations of earlier calls, and opens new ones up to this number."""
+        for _ in range(requests):
+            while len(self._open) < conversations:
+                self._open.append((self._new_conversation(models), None))
+            conversation, previous = self._take_due_conversation()
+            self.turns.append(self._send_turn(conversation, previous))
+            if conversation.turns < TURNS:
+                self._open.append((conversation, self.turns[-1]))
+        return self.turns[-requests:]
+
+    def _new_conversation(self, models: Sequence[str]) -> Conversation:
+        number = next(self._numbers)
+        api = APIS[number % len(APIS)]
+        return Conversation(api, models[number % len(models)], has_tools=api != "completions" and number % 3 != 2)
+
+    def _take_due_conversation(self) -> tuple[Conversation, Turn | None]:
+        """A random one. In a fixed order either all turns or none would find their prefix evicted."""
+        due_at = [turn.ended_at + SECONDS_BETWEEN_TURNS if turn else 0 for _, turn in self._open]
+        time.sleep(max(0, min(due_at) - time.monotonic()))
+        return self._open.pop(random.choice([index for index, at in enumerate(due_at) if at <= time.monotonic()]))
+
+    def _send_turn(self, conversation: Conversation, previous: Turn | None) -> Turn:
+        request_id = uuid.uuid4().hex[:12]
+        usage = conversation.send_next_turn(request_id)
+        ended_at, result = time.monotonic(), self._front_end.decision(request_id)["result"]
+        engine, predicted = result["served_by"], result.get("predicted_tokens")
+        return Turn(request_id, conversation.api, conversation.has_tools, engine, predicted, usage, ended_at, previous)
