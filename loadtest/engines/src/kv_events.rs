@@ -48,24 +48,23 @@ enum MapEvent<'a> {
     AllBlocksCleared,
 }
 
-/// The MessagePack payload of one message of rank 0. `timestamp` is in seconds since the Unix
-/// epoch.
+/// The MessagePack payload of one message. `timestamp` is in seconds since the Unix epoch.
 pub fn event_batch(
     generation: Generation,
     timestamp: f64,
+    rank: usize,
     block_size: usize,
     events: &[CacheEvent],
 ) -> Result<Vec<u8>> {
-    const RANK: u32 = 0;
     let events = events.iter();
     Ok(match generation {
         Generation::V0_10 => {
             let events: Vec<_> = events.map(|event| array(event, block_size)).collect();
-            rmp_serde::to_vec(&(timestamp, events, RANK))?
+            rmp_serde::to_vec(&(timestamp, events, rank))?
         }
         Generation::V0_32 => {
             let events: Vec<_> = events.map(|event| map(event, block_size)).collect();
-            rmp_serde::to_vec_named(&(timestamp, events, RANK))?
+            rmp_serde::to_vec_named(&(timestamp, events, rank))?
         }
     })
 }
@@ -123,7 +122,7 @@ fn extra_keys(stored: &Stored) -> Vec<Option<Vec<&str>>> {
 
 /// The payload of a message of an [`Engine`](crate::Engine): vLLM 0.32, [`BLOCK_SIZE`].
 pub fn payload(timestamp: f64, events: &[CacheEvent]) -> Result<Vec<u8>> {
-    event_batch(Generation::V0_32, timestamp, BLOCK_SIZE, events)
+    event_batch(Generation::V0_32, timestamp, 0, BLOCK_SIZE, events)
 }
 
 /// Overwrites a payload's timestamp, in seconds since the Unix epoch.

@@ -38,7 +38,7 @@ pub enum EventsEndpoint {
     Bind(SocketAddr),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct PublisherConfig {
     pub(crate) events: EventsEndpoint,
     pub(crate) replay: Option<SocketAddr>,

@@ -7,4 +7,4 @@
 pub mod engine;
 mod server;
 
-pub use server::{EngineSim, SimConfig, Stats, Tokenizer, Truth};
+pub use server::{Core, EngineSim, Faults, SimConfig, Stats, Tokenizer, Truth, port_above};

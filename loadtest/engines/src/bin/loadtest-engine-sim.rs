@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use loadtest_engines::EventsEndpoint;
 use loadtest_engines::sim::engine::{EngineConfig, Generation, Lora};
-use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
+use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer, port_above};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]
@@ -49,6 +49,15 @@ struct Args {
     /// several times: one engine each. Port 0 takes any.
     #[arg(long, default_value = "127.0.0.1:8000")]
     listen: Vec<SocketAddr>,
+    /// Data-parallel ranks of each engine. Each takes the next ports for events and replays.
+    #[arg(long, default_value_t = 1)]
+    ranks: u16,
+    /// Serves the routes that pause an engine and put it to sleep; needs `--like v0.32`.
+    #[arg(long)]
+    development: bool,
+    /// Messages have an empty topic.
+    #[arg(long)]
+    no_topic: bool,
     /// The model's name; given several times: its other names.
     #[arg(long, default_value = "Qwen3-32B")]
     model: Vec<String>,
@@ -117,17 +126,23 @@ impl Args {
         let loras = self.loras()?;
         let listen = self.listeners()?;
         let engine = |(number, listen): (usize, SocketAddr)| {
-            let step = u16::try_from(number)?;
+            let step = u16::try_from(number * usize::from(self.ranks))?;
             Ok(SimConfig {
                 name: format!("engine-{number}"),
                 listen,
                 models: self.model.clone(),
                 loras: loras.clone(),
                 engine: self.engine(),
+                ranks: self.ranks,
+                development: self.development,
+                has_topic: !self.no_topic,
                 tokenizer: Arc::clone(&tokenizer),
                 speed: self.speed,
                 events: self.events(step)?,
-                replay: self.replay.map(|first| port(first, step)).transpose()?,
+                replay: self
+                    .replay
+                    .map(|first| port_above(first, step))
+                    .transpose()?,
                 replay_steps: self.replay_steps,
                 reply_tokens: self.reply_tokens,
                 natural_tokens: self.natural_tokens,
@@ -154,7 +169,9 @@ impl Args {
 
     fn listeners(&self) -> Result<Vec<SocketAddr>> {
         match self.listen.as_slice() {
-            [first] => (0..self.engines).map(|step| port(*first, step)).collect(),
+            [first] => (0..self.engines)
+                .map(|step| port_above(*first, step))
+                .collect(),
             several => Ok(several.to_vec()),
         }
     }
@@ -169,7 +186,7 @@ impl Args {
                 let first = first
                     .parse()
                     .with_context(|| format!("--events bind={first}"))?;
-                EventsEndpoint::Bind(port(first, step)?)
+                EventsEndpoint::Bind(port_above(first, step)?)
             }
             _ => bail!("--events {events}: give connect=tcp://host:port or bind=ip:port"),
         }))
@@ -188,14 +205,4 @@ impl Args {
         };
         self.lora.iter().enumerate().map(lora).collect()
     }
-}
-
-/// The address `step` ports above `first`. Port 0 stays 0.
-fn port(first: SocketAddr, step: u16) -> Result<SocketAddr> {
-    let mut address = first;
-    if first.port() > 0 {
-        let port = first.port().checked_add(step);
-        address.set_port(port.with_context(|| format!("no port {step} above {first}"))?);
-    }
-    Ok(address)
 }

@@ -3,10 +3,12 @@
 mod answer;
 mod body;
 mod clock;
+mod development;
 mod driver;
 mod messages;
 mod metrics;
 mod ongoing;
+mod rank;
 mod render;
 mod responses;
 mod routes;
@@ -16,17 +18,18 @@ mod tokens;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-pub use shared::{Stats, Truth};
+pub use shared::{Core, Faults, Stats, Truth};
 pub use tokens::Tokenizer;
 
 use crate::publisher::{EventsEndpoint, Publisher, PublisherConfig};
 use crate::sim::engine::{Engine, EngineConfig, Generation, Lora};
 use driver::Driver;
+use rank::Rank;
 use shared::Shared;
 
 /// Capacity of the driver's queue. Further requests wait in their connections.
@@ -42,12 +45,19 @@ pub struct SimConfig {
     /// The model's names. Topics and metrics use the first.
     pub models: Vec<String>,
     pub loras: Vec<Lora>,
+    /// The cache and scheduler of each rank.
     pub engine: EngineConfig,
+    /// `--data-parallel-size`. Each rank binds the ports for events and replays plus its number.
+    pub ranks: u16,
+    /// `VLLM_SERVER_DEV_MODE`: the routes that pause the engine and put it to sleep.
+    pub development: bool,
     pub tokenizer: Arc<Tokenizer>,
     /// How much faster than the calibration time passes; 0: nothing is waited for.
     pub speed: f64,
     pub events: Option<EventsEndpoint>,
     pub replay: Option<SocketAddr>,
+    /// Whether messages have the topic `kv@ADDRESS@MODEL`, or an empty one.
+    pub has_topic: bool,
     /// Messages kept for replays.
     pub replay_steps: usize,
     /// The reply's length where the request does not limit it, in tokens.
@@ -66,10 +76,13 @@ impl Default for SimConfig {
             models: vec!["Qwen3-32B".to_owned()],
             loras: Vec::new(),
             engine: EngineConfig::default(),
+            ranks: 1,
+            development: false,
             tokenizer: Arc::new(Tokenizer::plain()),
             speed: 1.0,
             events: None,
             replay: None,
+            has_topic: true,
             replay_steps: 10_000,
             reply_tokens: 128,
             natural_tokens: None,
@@ -81,65 +94,66 @@ impl Default for SimConfig {
 /// A running engine. It stops when it is dropped; connections are cut.
 pub struct EngineSim {
     shared: Arc<Shared>,
-    events: Option<SocketAddr>,
-    replay: Option<SocketAddr>,
     tasks: JoinSet<()>,
 }
 
 impl EngineSim {
     pub async fn start(mut config: SimConfig) -> Result<Self> {
-        let engine = Engine::new(&config.engine)?;
+        let connects = matches!(config.events, Some(EventsEndpoint::Connect(_)));
+        ensure!(config.ranks > 0, "ranks is 0; give at least 1");
+        ensure!(
+            config.ranks == 1 || !connects,
+            "the events of several ranks need an endpoint that binds"
+        );
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
         config.listen = listener.local_addr()?;
-        let publisher = match publisher_config(&config) {
-            Some(config) => Some(Publisher::open(config).await?),
-            None => None,
-        };
-        let events = match publisher.as_ref().map(|publisher| &publisher.config.events) {
-            Some(EventsEndpoint::Bind(address)) => Some(*address),
-            _ => None,
-        };
-        let replay = publisher
-            .as_ref()
-            .and_then(|publisher| publisher.config.replay);
-        let subscribed = publisher
-            .as_ref()
-            .map(|publisher| publisher.subscribed.clone());
-        let (commands, queue) = mpsc::channel(COMMANDS);
-        let shared = Arc::new(Shared::new(
-            config,
-            commands,
-            subscribed.unwrap_or_default(),
-        ));
+        let (mut ranks, mut cores) = (Vec::new(), Vec::new());
+        for number in 0..config.ranks {
+            let engine = Engine::new(&config.engine)?;
+            let publisher = match publisher_config(&config, number)? {
+                Some(config) => Some(Publisher::open(config).await?),
+                None => None,
+            };
+            let (commands, queue) = mpsc::channel(COMMANDS);
+            ranks.push(Rank::new(commands, publisher.as_ref()));
+            cores.push((queue, engine, publisher));
+        }
+        let shared = Arc::new(Shared::new(config, ranks));
         let mut tasks = JoinSet::new();
         tasks.spawn(routes::serve(listener, Arc::clone(&shared)));
-        tasks.spawn(Driver::new(Arc::clone(&shared), queue, engine, publisher).run());
-        Ok(Self {
-            tasks,
-            shared,
-            events,
-            replay,
-        })
+        for (rank, (queue, engine, publisher)) in cores.into_iter().enumerate() {
+            tasks.spawn(Driver::new(Arc::clone(&shared), rank, queue, engine, publisher).run());
+        }
+        Ok(Self { shared, tasks })
     }
 
     pub fn address(&self) -> SocketAddr {
         self.shared.config.listen
     }
 
-    /// `None` unless the events socket binds.
+    /// Of rank 0. `None` unless the events socket binds.
     pub fn events_address(&self) -> Option<SocketAddr> {
-        self.events
+        match self.shared.ranks[0].sockets.as_ref()?.events {
+            EventsEndpoint::Bind(address) => Some(address),
+            EventsEndpoint::Connect(_) => None,
+        }
     }
 
+    /// Of rank 0.
     pub fn replay_address(&self) -> Option<SocketAddr> {
-        self.replay
+        self.shared.ranks[0].sockets.as_ref()?.replay
+    }
+
+    /// Replaces all faults, as `PUT /debug/faults` does.
+    pub fn set_faults(&self, faults: Faults) {
+        self.shared.faults.send_replace(faults);
     }
 
     /// Waits for the subscriber's subscription, after which no event is lost. Never returns for an
     /// engine that binds.
     pub async fn subscribed(&self) {
-        let mut subscribed = self.shared.subscribed.subscribe();
+        let mut subscribed = self.shared.ranks[0].subscribed.subscribe();
         // The sender lives as long as the engine, so waiting cannot fail.
         let _ = subscribed.wait_for(|now| *now).await;
     }
@@ -159,13 +173,34 @@ impl EngineSim {
     }
 }
 
-fn publisher_config(config: &SimConfig) -> Option<PublisherConfig> {
+fn publisher_config(config: &SimConfig, rank: u16) -> Result<Option<PublisherConfig>> {
+    let events = match &config.events {
+        None => return Ok(None),
+        Some(EventsEndpoint::Bind(first)) => EventsEndpoint::Bind(port_above(*first, rank)?),
+        Some(subscriber) => subscriber.clone(),
+    };
     let model = config.models.first().map_or("", String::as_str);
-    Some(PublisherConfig {
-        events: config.events.clone()?,
-        replay: config.replay,
+    let topic = config
+        .has_topic
+        .then(|| format!("kv@{}@{model}", config.listen));
+    Ok(Some(PublisherConfig {
+        events,
+        replay: config
+            .replay
+            .map(|first| port_above(first, rank))
+            .transpose()?,
         replay_steps: config.replay_steps,
-        topic: format!("kv@{}@{model}", config.listen).into(),
+        topic: topic.unwrap_or_default().into(),
         topic_in_replays: config.engine.generation == Generation::V0_32,
-    })
+    }))
+}
+
+/// The address `step` ports above `first`. Port 0 stays 0.
+pub fn port_above(first: SocketAddr, step: u16) -> Result<SocketAddr> {
+    let mut address = first;
+    if first.port() > 0 {
+        let port = first.port().checked_add(step);
+        address.set_port(port.with_context(|| format!("no port {step} above {first}"))?);
+    }
+    Ok(address)
 }

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use loadtest_engines::sim::engine::EngineConfig;
+use loadtest_engines::sim::engine::{EngineConfig, Generation};
 use loadtest_engines::sim::{EngineSim, SimConfig, Tokenizer};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -40,6 +40,14 @@ pub(crate) fn config() -> SimConfig {
     }
 }
 
+/// Like vLLM 0.32 in development mode.
+pub(crate) fn newest() -> SimConfig {
+    let mut config = config();
+    config.engine.generation = Generation::V0_32;
+    config.development = true;
+    config
+}
+
 pub(crate) async fn start() -> EngineSim {
     EngineSim::start(config()).await.unwrap()
 }
@@ -59,6 +67,16 @@ pub(crate) async fn send(
     path: &str,
     body: impl Into<Bytes>,
 ) -> Response<Incoming> {
+    send_with(address, method, path, ("x-request-id", "r-1"), body).await
+}
+
+pub(crate) async fn send_with(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    (name, value): (&str, &str),
+    body: impl Into<Bytes>,
+) -> Response<Incoming> {
     let stream = TcpStream::connect(address).await.unwrap();
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
@@ -67,7 +85,7 @@ pub(crate) async fn send(
         .uri(path)
         .header("host", "engine")
         .header("content-type", "application/json")
-        .header("x-request-id", "r-1")
+        .header(name, value)
         .body(Full::new(body.into()))
         .unwrap();
     let response = tokio::time::timeout(LIMIT, sender.send_request(request)).await;

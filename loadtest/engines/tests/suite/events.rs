@@ -48,7 +48,7 @@ async fn next(socket: &mut impl SocketRecv) -> (String, u64, Bytes) {
 }
 
 /// All that a replay from a sequence gives, before its end mark.
-async fn replay(address: SocketAddr, start: u64) -> Vec<(u64, Bytes)> {
+pub(crate) async fn replay(address: SocketAddr, start: u64) -> Vec<(u64, Bytes)> {
     let mut dealer = DealerSocket::new();
     dealer.connect(&format!("tcp://{address}")).await.unwrap();
     let mut request = ZmqMessage::from(Bytes::new());

@@ -119,7 +119,8 @@ impl Replica {
             self.now += outcome.duration;
             if !outcome.events.is_empty() {
                 // Times are compared nowhere.
-                let payload = event_batch(self.generation, 0.0, self.block_size, &outcome.events);
+                let payload =
+                    event_batch(self.generation, 0.0, 0, self.block_size, &outcome.events);
                 self.messages.push(payload.unwrap());
             }
             let [Generated { first, last, .. }] = outcome.tokens[..] else {

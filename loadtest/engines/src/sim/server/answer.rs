@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::Json;
@@ -9,11 +10,11 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::body::{self, Api, Params, Prompt};
 use super::driver::Command;
-use super::ongoing::{Cut, Ongoing, Outbox};
+use super::ongoing::{Broken, Ongoing, Outbox};
 use super::render;
 use super::shared::Shared;
 use super::tokens::Reply;
@@ -26,6 +27,8 @@ pub(crate) struct Refused {
     status: StatusCode,
     kind: &'static str,
     message: String,
+    /// vLLM has sent the head of a stream, with status 200, before it finds some errors.
+    is_in_stream: bool,
 }
 
 pub(crate) async fn answer(
@@ -48,11 +51,13 @@ async fn begin(
     body: Bytes,
 ) -> Result<Ongoing, Refused> {
     let began = Instant::now();
+    let number = shared.next_request();
+    check_faults(&shared, &body)?;
     let header = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
     let (params, prompt) = read(&shared, api, header("content-encoding"), body).await?;
-    let extras = check(&shared, &params, &prompt)?;
+    let rank = choose_rank(&shared, &params, header("x-data-parallel-rank"))?;
+    let extras = check(&shared, rank, &params, &prompt)?;
     let reply = Reply::new(&shared.config, &params, &prompt);
-    let number = shared.next_request();
     let id = match api {
         Api::Chat => format!("chatcmpl-{number}"),
         Api::Completion => format!("cmpl-{number}"),
@@ -60,7 +65,9 @@ async fn begin(
         Api::Responses => format!("resp_{number}"),
     };
     let outbox = Arc::new(Outbox::default());
+    shared.ranks[rank].in_flight.fetch_add(1, Ordering::Relaxed);
     let ongoing = Ongoing {
+        rank,
         request_id: header("x-request-id").unwrap_or_else(|| id.clone()),
         id,
         prompt_ids: (params.return_token_ids == Some(true)).then(|| prompt.clone()),
@@ -83,7 +90,7 @@ async fn begin(
         received: began,
         outbox,
     };
-    let sent = ongoing.shared.commands.send(command).await;
+    let sent = ongoing.shared.ranks[rank].commands.send(command).await;
     sent.map_err(|_| Refused::unavailable("the engine has stopped"))?;
     Ok(ongoing)
 }
@@ -112,16 +119,44 @@ async fn read(
     read.map_err(|error| Refused::bad_request(format!("{error:#}")))
 }
 
-fn check(shared: &Shared, params: &Params, prompt: &[u32]) -> Result<Extras, Refused> {
+fn check_faults(shared: &Shared, body: &[u8]) -> Result<(), Refused> {
+    if shared.is_core_dead() {
+        return Err(Refused::dead_core());
+    }
+    match &shared.faults.borrow().fail_containing {
+        Some(text) if String::from_utf8_lossy(body).contains(text) => {
+            Err(Refused::internal("the request could not be handled"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A header that is not a number is ignored, as in vLLM.
+fn choose_rank(shared: &Shared, params: &Params, named: Option<String>) -> Result<usize, Refused> {
+    let Some(named) = named.and_then(|named| named.parse::<i64>().ok()) else {
+        return Ok(shared.least_loaded_rank());
+    };
+    let count = shared.ranks.len();
+    let rank = usize::try_from(named).ok().filter(|rank| *rank < count);
+    rank.ok_or_else(|| Refused {
+        is_in_stream: params.stream == Some(true),
+        ..Refused::bad_request(format!(
+            "data_parallel_rank {named} is out of range [0, {count})."
+        ))
+    })
+}
+
+fn check(shared: &Shared, rank: usize, params: &Params, prompt: &[u32]) -> Result<Extras, Refused> {
     let config = &shared.config;
     let model = params.model.as_deref().unwrap_or_default();
     let lora = config.loras.iter().find(|lora| lora.name == model);
     if lora.is_none() && !model.is_empty() && !config.models.iter().any(|known| known == model) {
-        return Err(Refused {
-            status: StatusCode::NOT_FOUND,
-            kind: "NotFoundError",
-            message: format!("The model `{model}` does not exist."),
-        });
+        let message = format!("The model `{model}` does not exist.");
+        return Err(Refused::new(
+            StatusCode::NOT_FOUND,
+            "NotFoundError",
+            message,
+        ));
     }
     if prompt.is_empty() {
         return Err(Refused::bad_request("prompt: is empty".to_owned()));
@@ -136,7 +171,7 @@ fn check(shared: &Shared, params: &Params, prompt: &[u32]) -> Result<Extras, Ref
             prompt.len()
         )));
     }
-    if shared.state().load.waiting >= config.engine.max_waiting {
+    if shared.ranks[rank].state().load.waiting >= config.engine.max_waiting {
         return Err(Refused::unavailable("too many requests wait"));
     }
     Ok(Extras {
@@ -150,7 +185,8 @@ async fn whole(ongoing: Ongoing) -> Response {
     while ready < ongoing.reply.length() {
         match ongoing.wait_beyond(ready).await {
             Ok(more) => ready = more,
-            Err(Cut) => return truncated(&ongoing, ready),
+            Err(Broken::Cut) => return truncated(&ongoing, ready),
+            Err(Broken::DeadCore) => return Refused::dead_core().into_response(),
         }
     }
     Json(render::whole(&ongoing)).into_response()
@@ -167,19 +203,26 @@ fn truncated(ongoing: &Ongoing, ready: usize) -> Response {
 }
 
 fn streamed(ongoing: Ongoing) -> Response {
+    let opening = render::opening(&ongoing).map(|events| Ok(Bytes::from(events)));
     let events = stream::try_unfold(Some((ongoing, 0)), |state| async move {
         let Some((ongoing, sent)) = state else {
             return Ok::<_, io::Error>(None);
         };
-        let Ok(ready) = ongoing.wait_beyond(sent).await else {
-            return Err(cut().await);
+        let ready = match ongoing.wait_beyond(sent).await {
+            Ok(ready) => ready,
+            Err(Broken::Cut) => return Err(cut().await),
+            Err(Broken::DeadCore) => return Ok(Some((Refused::dead_core().events(), None))),
         };
         let chunk = render::chunks(&ongoing, sent..ready);
         let state = (ready < ongoing.reply.length()).then_some((ongoing, ready));
         Ok(Some((Bytes::from(chunk), state)))
     });
+    event_stream(Body::from_stream(stream::iter(opening).chain(events)))
+}
+
+fn event_stream(body: Body) -> Response {
     let kind = [(header::CONTENT_TYPE, "text/event-stream; charset=utf-8")];
-    (kind, Body::from_stream(events)).into_response()
+    (kind, body).into_response()
 }
 
 /// The error that cuts a connection. Without the pause the server would discard buffered bytes.
@@ -190,28 +233,48 @@ async fn cut() -> io::Error {
 
 impl Refused {
     pub(crate) fn bad_request(message: String) -> Self {
-        Self {
-            status: StatusCode::BAD_REQUEST,
-            kind: "BadRequestError",
-            message,
-        }
+        Self::new(StatusCode::BAD_REQUEST, "BadRequestError", message)
     }
 
     fn unavailable(message: &str) -> Self {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        Self::new(status, "ServiceUnavailableError", message.to_owned())
+    }
+
+    fn internal(message: &str) -> Self {
+        let status = StatusCode::INTERNAL_SERVER_ERROR;
+        Self::new(status, "InternalServerError", message.to_owned())
+    }
+
+    fn dead_core() -> Self {
+        Self::internal("the engine's core has died")
+    }
+
+    fn new(status: StatusCode, kind: &'static str, message: String) -> Self {
         Self {
-            status: StatusCode::SERVICE_UNAVAILABLE,
-            kind: "ServiceUnavailableError",
-            message: message.to_owned(),
+            status,
+            kind,
+            message,
+            is_in_stream: false,
         }
+    }
+
+    fn json(&self) -> Value {
+        let code = self.status.as_u16();
+        json!({"error": {"message": self.message, "type": self.kind, "param": null, "code": code}})
+    }
+
+    /// The end of a stream.
+    fn events(&self) -> Bytes {
+        format!("data: {}\n\ndata: [DONE]\n\n", self.json()).into()
     }
 }
 
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
-        let error = json!({
-            "message": self.message, "type": self.kind, "param": null,
-            "code": self.status.as_u16(),
-        });
-        (self.status, Json(json!({"error": error}))).into_response()
+        if self.is_in_stream {
+            return event_stream(self.events().into());
+        }
+        (self.status, Json(self.json())).into_response()
     }
 }

@@ -1,4 +1,4 @@
-//! Drives one engine by the wall clock: takes requests, runs steps, publishes events and tokens.
+//! Drives one rank by the wall clock: takes requests, runs steps, publishes events and tokens.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 
 use super::clock::Clock;
 use super::ongoing::{End, Outbox};
-use super::shared::Shared;
+use super::shared::{Activity, Shared};
 use crate::publisher::Publisher;
 use crate::sim::engine::{
     CacheEvent, Engine, Generation, Load, RequestId, StepOutcome, Submission,
@@ -25,12 +25,14 @@ pub(crate) enum Command {
     },
     /// Clears the prefix cache. Answers false if blocks are in use.
     Reset(oneshot::Sender<bool>),
-    /// Simulates a crash and a restart with an empty cache.
+    Ping(oneshot::Sender<()>),
+    /// Starts again with an empty cache.
     Restart(oneshot::Sender<Result<()>>),
 }
 
 pub(crate) struct Driver {
     shared: Arc<Shared>,
+    rank: usize,
     commands: mpsc::Receiver<Command>,
     engine: Engine,
     clock: Clock,
@@ -41,6 +43,7 @@ pub(crate) struct Driver {
 impl Driver {
     pub(crate) fn new(
         shared: Arc<Shared>,
+        rank: usize,
         commands: mpsc::Receiver<Command>,
         engine: Engine,
         publisher: Option<Publisher>,
@@ -48,6 +51,7 @@ impl Driver {
         Self {
             clock: Clock::new(shared.config.speed),
             shared,
+            rank,
             commands,
             engine,
             publisher,
@@ -61,8 +65,12 @@ impl Driver {
             while let Ok(command) = self.commands.try_recv() {
                 self.handle(command).await;
             }
+            self.shared.core_responds().await;
             self.abort_cancelled();
-            self.shared.thawed().await;
+            if *self.shared.activity.borrow() != Activity::Awake {
+                self.rest().await;
+                continue;
+            }
             let begin = self.clock.next_step(Instant::now());
             match self.engine.step(begin) {
                 Some(outcome) => self.complete_step(begin, outcome).await,
@@ -71,9 +79,23 @@ impl Driver {
         }
     }
 
+    /// Waits for a command, or for the end of a pause or of sleep.
+    async fn rest(&mut self) {
+        let mut activity = self.shared.activity.subscribe();
+        let awake = async { drop(activity.wait_for(|now| *now == Activity::Awake).await) };
+        let command = tokio::select! {
+            command = self.commands.recv() => command,
+            () = awake => None,
+        };
+        if let Some(command) = command {
+            self.handle(command).await;
+        }
+    }
+
     /// Waits for a command or for the next request to reach the scheduler.
     async fn idle(&mut self) {
         self.update_state(self.engine.load());
+        self.report(Load::default());
         let command = match self.engine.next_arrival() {
             None => self.commands.recv().await,
             Some(arrival) => {
@@ -107,11 +129,12 @@ impl Driver {
             // Keeps other tasks from starving when there is nothing to wait for.
             _ => tokio::task::yield_now().await,
         }
-        self.shared.thawed().await;
+        self.shared.core_responds().await;
         if !early {
             self.publish(&outcome.events).await;
         }
         self.update_state(self.engine.load());
+        self.report(self.engine.load());
         for token in &outcome.tokens {
             let Some(outbox) = self.outboxes.get(&token.id) else {
                 continue;
@@ -129,7 +152,13 @@ impl Driver {
         };
         let config = &self.shared.config.engine;
         let time = unix_time().as_secs_f64();
-        let payload = event_batch(config.generation, time, config.block_size, events);
+        let payload = event_batch(
+            config.generation,
+            time,
+            self.rank,
+            config.block_size,
+            events,
+        );
         let send = !self.shared.faults.borrow().silent;
         // Subscribers see a failed send as a lost message.
         if let Ok(payload) = payload {
@@ -155,17 +184,16 @@ impl Driver {
             Command::Reset(done) => {
                 let _ = done.send(self.engine.reset_prefix_cache());
             }
+            Command::Ping(done) => {
+                let _ = done.send(());
+            }
             Command::Restart(done) => {
                 let _ = done.send(self.restart().await);
             }
         }
     }
 
-    /// Connections are cut, the cache is empty, messages are numbered from 0.
     async fn restart(&mut self) -> Result<()> {
-        self.shared
-            .incarnation
-            .send_modify(|incarnation| *incarnation += 1);
         for (_, outbox) in self.outboxes.drain() {
             outbox.end(End::Cut);
         }
@@ -189,8 +217,12 @@ impl Driver {
         });
     }
 
+    fn report(&self, load: Load) {
+        self.shared.ranks[self.rank].state().reported = (load, self.engine.totals());
+    }
+
     fn update_state(&self, load: Load) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.ranks[self.rank].state();
         state.load = load;
         state.totals = self.engine.totals();
         let publisher = self.publisher.as_ref();

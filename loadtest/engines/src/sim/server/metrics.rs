@@ -1,6 +1,7 @@
 //! `/metrics` with vLLM's names, labels and buckets.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -10,7 +11,9 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use super::ongoing::End;
-use super::shared::{Shared, State};
+use super::rank::Rank;
+use super::shared::{Activity, Shared};
+use crate::sim::engine::Generation;
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [
@@ -65,11 +68,39 @@ impl RequestMetrics {
 
 /// The exposition text.
 pub(crate) fn render(shared: &Shared) -> String {
+    let mut registry = Registry::default();
+    let started_at = shared.incarnation.borrow().started_at.as_secs_f64();
+    registry.register(
+        "process_start_time_seconds",
+        "",
+        ConstGauge::new(started_at),
+    );
+    let model = shared.config.models.first().cloned().unwrap_or_default();
+    for (number, rank) in shared.ranks.iter().enumerate() {
+        let labels = [
+            label("engine", number.to_string()),
+            label("model_name", model.clone()),
+        ];
+        register(
+            registry.sub_registry_with_labels(labels.into_iter()),
+            shared,
+            rank,
+        );
+    }
+    let mut text = String::new();
+    // Writing to a string cannot fail.
+    let _ = encode_registry(&mut text, &registry);
+    // Prometheus accepts one description of each metric.
+    let mut comments = HashSet::new();
+    let lines = text.split_inclusive('\n');
+    lines
+        .filter(|line| !line.starts_with('#') || comments.insert(*line))
+        .collect()
+}
+
+fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
     let config = &shared.config;
-    let model = config.models.first().cloned().unwrap_or_default();
-    let labels = [label("engine", "0"), label("model_name", model)];
-    let mut registry = Registry::with_labels(labels.into_iter());
-    let State { load, totals, .. } = *shared.state();
+    let (load, totals) = rank.state().reported;
     for (name, value) in [
         ("num_requests_running", load.running as f64),
         ("num_requests_waiting", load.waiting as f64),
@@ -88,7 +119,7 @@ pub(crate) fn render(shared: &Shared) -> String {
     ] {
         registry.register(format!("vllm:{name}"), "", ConstCounter::new(value));
     }
-    let requests = &shared.request_metrics;
+    let requests = &rank.request_metrics;
     registry.register("vllm:request_success", "", requests.by_reason.clone());
     for (name, histogram) in [
         ("time_to_first_token_seconds", &requests.first_token),
@@ -97,18 +128,32 @@ pub(crate) fn render(shared: &Shared) -> String {
     ] {
         registry.register(format!("vllm:{name}"), "", histogram.clone());
     }
+    if config.engine.generation == Generation::V0_32 {
+        let is_asleep = *shared.activity.borrow() == Activity::Asleep;
+        let states = [
+            ("awake", !is_asleep),
+            ("weights_offloaded", is_asleep),
+            ("discard_all", false),
+        ];
+        for (state, holds) in states {
+            let registry = registry.sub_registry_with_label(label("sleep_state", state));
+            registry.register(
+                "vllm:engine_sleep_state",
+                "",
+                ConstGauge::new(u64::from(holds)),
+            );
+        }
+    }
+    // Each rank's line has the blocks of all ranks, as in vLLM.
+    let blocks = config.engine.blocks() * shared.ranks.len();
     let cache = [
         label("block_size", config.engine.block_size.to_string()),
         label("cache_dtype", "auto"),
         label("enable_prefix_caching", "True"),
-        label("num_gpu_blocks", config.engine.blocks().to_string()),
+        label("num_gpu_blocks", blocks.to_string()),
     ];
     let cache = registry.sub_registry_with_labels(cache.into_iter());
     cache.register("vllm:cache_config_info", "", ConstGauge::new(1_u64));
-    let mut text = String::new();
-    // Writing to a string cannot fail.
-    let _ = encode_registry(&mut text, &registry);
-    text
 }
 
 fn label(

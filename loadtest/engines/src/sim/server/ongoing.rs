@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use super::body::{Api, Params};
-use super::shared::{Faults, Shared, Truth};
+use super::shared::{Core, Faults, Shared, Truth};
 use super::tokens::Reply;
 use crate::sim::engine::{First, Generated};
 
 /// Dropping it cancels the request and records its metrics.
 pub(crate) struct Ongoing {
     pub(crate) shared: Arc<Shared>,
+    pub(crate) rank: usize,
     pub(crate) api: Api,
     pub(crate) params: Params,
     pub(crate) reply: Reply,
@@ -27,28 +28,35 @@ pub(crate) struct Ongoing {
     pub(crate) began: Instant,
 }
 
-/// The connection is to be cut.
+/// Why a response ends before its last token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Cut;
+pub(crate) enum Broken {
+    /// The connection is to be cut.
+    Cut,
+    /// The server lives, and reports the error.
+    DeadCore,
+}
 
 impl Ongoing {
     /// Waits for more than `sent` tokens, subject to the injected faults. Returns how many tokens
     /// may be sent in all.
-    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, Cut> {
+    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, Broken> {
         let faults = self.shared.faults.borrow().clone();
         if faults.die_after_tokens.is_some_and(|limit| sent >= limit) {
-            return Err(Cut);
+            return Err(Broken::Cut);
         }
         let is_released = |now: &Faults| now.hold_after_tokens.is_none_or(|limit| sent < limit);
-        // The sender lives as long as this request, so waiting cannot fail.
-        let _ = self.shared.faults.subscribe().wait_for(is_released).await;
-        let progress = self.outbox.wait_beyond(sent).await;
+        self.shared.until(is_released).await;
+        let progress = tokio::select! {
+            progress = self.outbox.wait_beyond(sent) => progress,
+            () = self.shared.until(|now| now.core == Core::Dead) => return Err(Broken::DeadCore),
+        };
         if sent == 0 {
             tokio::time::sleep(Duration::from_millis(faults.first_token_delay_ms)).await;
         }
         self.shared.thawed().await;
         if matches!(progress.end, Some(End::Cut | End::Refused)) {
-            return Err(Cut);
+            return Err(Broken::Cut);
         }
         let faults = self.shared.faults.borrow();
         let limits = [faults.die_after_tokens, faults.hold_after_tokens];
@@ -73,7 +81,9 @@ impl Drop for Ongoing {
     fn drop(&mut self) {
         self.outbox.cancelled.store(true, Ordering::Relaxed);
         let progress = self.outbox.progress();
-        let metrics = &self.shared.request_metrics;
+        let rank = &self.shared.ranks[self.rank];
+        rank.in_flight.fetch_sub(1, Ordering::Relaxed);
+        let metrics = &rank.request_metrics;
         metrics.ended(progress.end, self.reply.stops);
         if let Some(first) = progress.first {
             let took = self.began.elapsed().mul_f64(self.shared.config.speed);
@@ -87,6 +97,7 @@ impl Drop for Ongoing {
             self.shared.remember(Truth {
                 request_id: std::mem::take(&mut self.request_id),
                 engine: self.shared.config.name.clone(),
+                rank: self.rank,
                 prompt_tokens: self.prompt_tokens,
                 cached_tokens: self.cached_tokens(),
                 generated_tokens: progress.generated,

@@ -18,13 +18,18 @@ pub(crate) fn whole(ongoing: &Ongoing) -> Value {
     }
 }
 
-/// One server-sent event per token, plus the events that open and close the stream.
+/// The events that are sent before the prompt is computed.
+pub(crate) fn opening(ongoing: &Ongoing) -> Option<String> {
+    (ongoing.api == Api::Responses).then(|| named(&responses::opening(ongoing)))
+}
+
+/// One server-sent event per token, plus the events that come with the first and the last one.
 pub(crate) fn chunks(ongoing: &Ongoing, tokens: Range<usize>) -> String {
     type Events = fn(&Ongoing) -> Vec<Value>;
     let (first, delta, last): (Events, fn(&str) -> Value, Events) = match ongoing.api {
         Api::Chat | Api::Completion => return choices(ongoing, tokens),
         Api::Messages => (messages::first, messages::delta, messages::last),
-        Api::Responses => (responses::first, responses::delta, responses::last),
+        Api::Responses => (|_| Vec::new(), responses::delta, responses::last),
     };
     let mut events: Vec<Value> = Vec::new();
     if tokens.start == 0 {
@@ -35,11 +40,15 @@ pub(crate) fn chunks(ongoing: &Ongoing, tokens: Range<usize>) -> String {
     if tokens.end == ongoing.reply.length() {
         events.extend(last(ongoing));
     }
+    named(&events)
+}
+
+fn named(events: &[Value]) -> String {
     let mut out = String::new();
     for value in events {
         let name = value["type"].as_str().unwrap_or_default();
         out.extend(["event: ", name, "\n"]);
-        event(&mut out, &value);
+        event(&mut out, value);
     }
     out
 }

@@ -69,10 +69,11 @@ fn envelope(ongoing: &Ongoing, status: &str) -> Value {
     })
 }
 
-/// What comes before a stream's first token.
-pub(super) fn first(ongoing: &Ongoing) -> Vec<Value> {
+/// What a stream begins with, before the prompt is computed.
+pub(super) fn opening(ongoing: &Ongoing) -> [Value; 2] {
     let response = envelope(ongoing, "in_progress");
-    vec![json!({"type": "response.created", "response": response})]
+    ["response.created", "response.in_progress"]
+        .map(|kind| json!({"type": kind, "response": response}))
 }
 
 pub(super) fn delta(text: &str) -> Value {

@@ -16,16 +16,17 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use serde_json::json;
+use serde_json::{Map, json};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::answer::Refused;
 use super::body::Api;
-use super::driver::Command;
-use super::shared::{Faults, Shared};
-use super::{answer, metrics};
+use super::shared::{Faults, Incarnation, Shared};
+use super::{answer, development, metrics};
+use crate::publisher::EventsEndpoint;
+use crate::sim::engine::Generation;
 use crate::unix_time;
 
 type Engine = State<Arc<Shared>>;
@@ -50,7 +51,11 @@ pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
 
 /// Serves until the client closes or the engine restarts. Connections that used `/debug/` survive a
 /// restart, so that they get its result.
-async fn connection(stream: TcpStream, router: Router, mut incarnation: watch::Receiver<u64>) {
+async fn connection(
+    stream: TcpStream,
+    router: Router,
+    mut incarnation: watch::Receiver<Incarnation>,
+) {
     let _ = stream.set_nodelay(true);
     let operator = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&operator);
@@ -83,14 +88,21 @@ fn router(shared: &Arc<Shared>) -> Router {
         };
         post(handler)
     };
-    let openai = Router::new()
+    let mut newer = Router::new();
+    if shared.config.engine.generation == Generation::V0_32 {
+        newer = newer.route("/kv_event_sources", get(kv_event_sources));
+        if shared.config.development {
+            newer = newer.merge(development::routes());
+        }
+    }
+    let openai = newer
         .route("/v1/chat/completions", generate(Api::Chat))
         .route("/v1/completions", generate(Api::Completion))
         .route("/v1/messages", generate(Api::Messages))
         .route("/v1/responses", generate(Api::Responses))
         .route("/v1/models", get(models))
-        .route("/health", get(StatusCode::OK))
-        .route("/ping", get(StatusCode::OK))
+        .route("/health", get(health))
+        .route("/ping", get(health))
         .route("/version", get(version))
         .route("/reset_prefix_cache", post(reset_prefix_cache))
         .layer(middleware::from_fn_with_state(Arc::clone(shared), refuse));
@@ -111,15 +123,48 @@ fn router(shared: &Arc<Shared>) -> Router {
 
 async fn models(State(shared): Engine) -> Response {
     let config = &shared.config;
-    let loras = config.loras.iter().map(|lora| &lora.name);
-    let card = |name: &String| {
+    let base = config.models.first();
+    let card = |name: &str, root: Option<&String>, parent: Option<&String>| {
+        let context = parent.is_none().then_some(config.engine.max_model_len);
         json!({
             "id": name, "object": "model", "created": unix_time().as_secs(), "owned_by": "vllm",
-            "root": name, "parent": null, "max_model_len": config.engine.max_model_len,
+            "root": root, "parent": parent, "max_model_len": context,
         })
     };
-    let data: Vec<_> = config.models.iter().chain(loras).map(card).collect();
+    let names = config.models.iter().map(|name| card(name, base, None));
+    let loras = config.loras.iter();
+    let loras = loras.map(|lora| card(&lora.name, Some(&lora.path), base));
+    let data: Vec<_> = names.chain(loras).collect();
     Json(json!({"object": "list", "data": data})).into_response()
+}
+
+async fn health(State(shared): Engine) -> StatusCode {
+    if shared.is_core_dead() {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    }
+    StatusCode::OK
+}
+
+async fn kv_event_sources(State(shared): Engine) -> Response {
+    let url = |address| format!("tcp://{address}");
+    let sources = shared
+        .ranks
+        .iter()
+        .enumerate()
+        .filter_map(|(number, rank)| {
+            let sockets = rank.sockets.as_ref()?;
+            let endpoint = match &sockets.events {
+                EventsEndpoint::Bind(address) => url(*address),
+                EventsEndpoint::Connect(subscriber) => subscriber.clone(),
+            };
+            let source = json!({
+                "enable_kv_cache_events": true, "publisher": "zmq", "endpoint": endpoint,
+                "replay_endpoint": sockets.replay.map(url), "buffer_steps": sockets.replay_steps,
+                "topic": String::from_utf8_lossy(&sockets.topic),
+            });
+            Some((number.to_string(), source))
+        });
+    Json(Map::from_iter(sources)).into_response()
 }
 
 async fn version(State(shared): Engine) -> Response {
@@ -129,9 +174,7 @@ async fn version(State(shared): Engine) -> Response {
 
 /// vLLM answers 200 whether or not it could.
 async fn reset_prefix_cache(State(shared): Engine) -> Response {
-    let (done, answer) = oneshot::channel();
-    let _ = shared.commands.send(Command::Reset(done)).await;
-    let reset = answer.await.unwrap_or(false);
+    let reset = shared.reset_prefix_caches().await;
     Json(json!({"reset": reset})).into_response()
 }
 
@@ -160,12 +203,9 @@ async fn set_faults(State(shared): Engine, body: Bytes) -> Response {
 }
 
 async fn restart(State(shared): Engine) -> Response {
-    let (done, answer) = oneshot::channel();
-    let _ = shared.commands.send(Command::Restart(done)).await;
-    match answer.await {
-        Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
-        Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-        Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+    match shared.restart().await {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
