@@ -18,6 +18,7 @@ mod manifests;
 mod pick_in_turn;
 mod picker;
 mod programs;
+mod stack;
 mod steady;
 mod telemetry;
 
@@ -37,6 +38,7 @@ pub use manifests::{Manifests, Mode, Model};
 pub(crate) use pick_in_turn::{PickInTurnArgs, pick_in_turn};
 pub use picker::Picker;
 pub use programs::Programs;
+pub use stack::{FrontEnd, Outage, Stack};
 pub use steady::{MakeRequest, Observed, Steady};
 pub use telemetry::{Log, Metrics};
 

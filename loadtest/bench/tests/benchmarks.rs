@@ -69,7 +69,7 @@ fn a_gateway_holds_many_streams_in_little_memory() {
 
 #[test]
 fn requests_survive_engines_that_die_and_hang() {
-    let arguments = "gateway engine-faults --seconds 5 --connections 16";
+    let arguments = "gateway engine-faults --seconds 5 --connections 16 --outages --troubles";
     let row = &tables(arguments)[0]["rows"][0];
     assert!(row["killed"].as_u64() > Some(0), "{row}");
 }

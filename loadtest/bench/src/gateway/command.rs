@@ -5,11 +5,13 @@ mod burst;
 mod conversations;
 mod cost;
 mod engine_faults;
+mod engine_states;
 mod failures;
 mod flood;
 mod hostile;
 mod memory;
-mod world;
+mod ranks;
+pub(super) mod world;
 
 use std::path::{Path, PathBuf};
 
@@ -45,8 +47,10 @@ enum Command {
     Burst(burst::Args),
     /// What one tenant's flood does to another, with flow control and without.
     Flood,
-    /// `kvatlas gateway` before engines that are killed, started again and hung.
+    /// Engines that are killed, hung, broken, asleep, paused, stalled or only busy.
     EngineFaults(engine_faults::Args),
+    /// Ranks behind one address, compared with as many engines.
+    Ranks(ranks::Args),
     /// What many streams and a million requests take of the memory of `kvatlas gateway`.
     Memory(memory::Args),
 }
@@ -62,6 +66,7 @@ pub(crate) async fn run(args: &Args, kvatlas: Option<&Path>) -> Result<Vec<Repor
         Command::Burst(args) => Box::pin(burst::run(args, &programs)).await,
         Command::Flood => Box::pin(flood::run(&programs)).await,
         Command::EngineFaults(args) => Box::pin(engine_faults::run(args, &programs)).await,
+        Command::Ranks(args) => Box::pin(ranks::run(args, &programs)).await,
         Command::Memory(args) => Box::pin(memory::run(args, &programs)).await,
     }
 }

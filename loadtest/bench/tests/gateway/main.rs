@@ -5,7 +5,6 @@ mod agent;
 mod agents;
 mod bench;
 mod conversations;
-
 mod fallbacks;
 mod flow_control;
 mod plain;

@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::client::full;
+use crate::gateway::command::engine_states;
 use crate::gateway::command::world::{CHAT, HOST, said};
 use crate::gateway::echo::serve;
 use crate::gateway::{
@@ -36,12 +37,14 @@ pub(crate) struct Args {
     /// Connections, each with a request under way all the time.
     #[arg(long, default_value_t = 64)]
     connections: usize,
-    /// How long there are faults.
+    /// How long engines are killed and hung; 0 leaves this part out.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Decides which faults there are, and when.
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    #[command(flatten)]
+    states: engine_states::Args,
 }
 
 /// The gateway's limit on silence. Some engines hang for longer.
@@ -65,6 +68,15 @@ const EVENTS: usize = 3;
 const NOTICED_WITHIN: Duration = Duration::from_secs(7);
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
+    let mut reports = Vec::new();
+    if args.seconds > 0 {
+        reports.push(kill_and_hang(args, programs).await?);
+    }
+    reports.extend(engine_states::run(&args.states, programs).await?);
+    Ok(reports)
+}
+
+async fn kill_and_hang(args: &Args, programs: &Programs) -> Result<Report> {
     let computations = SharedComputations::default();
     let mut engines = Vec::new();
     for number in 0..args.engines {
@@ -109,7 +121,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     report.check(mistakes.len() <= FINDINGS_MAX, || {
         format!("{} in all", mistakes.len())
     });
-    Ok(vec![report])
+    Ok(report)
 }
 
 /// Kills and hangs engines, but never the last working one. Returns the numbers of kills and hangs,

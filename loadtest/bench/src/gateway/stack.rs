@@ -1,0 +1,180 @@
+//! Simulated engines behind a front end that is given their addresses and the tokenizer only.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use http::Request;
+use loadtest_engines::sim::engine::Generation;
+use loadtest_engines::sim::{Core, EngineSim, Faults, SimConfig, Tokenizer};
+use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::gateway::command::world::{CHAT, HOST, MODEL};
+use crate::gateway::index::TOKENIZER;
+use crate::gateway::programs::wait_for_ok;
+use crate::gateway::{
+    Body, Client, Envoy, GatewaySetup, LIMIT, Manifests, Mode, Pool, Programs, get, post,
+    post_bytes,
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum FrontEnd {
+    /// `kvatlas gateway`.
+    Gateway,
+    /// Envoy, which asks `kvatlas standalone`.
+    Envoy,
+}
+
+/// A way in which an engine stops serving while its HTTP server answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Outage {
+    /// `/health` answers 503, and requests get 500.
+    DeadCore,
+    /// `/health` answers 200, and requests get 500.
+    Failing,
+    Asleep,
+    Paused,
+    /// Requests wait, and the engine looks idle.
+    Stalled,
+}
+
+/// Everything ends when it is dropped.
+pub struct Stack {
+    pub engines: Vec<EngineSim>,
+    /// Where clients connect.
+    pub address: SocketAddr,
+    http: SocketAddr,
+    _processes: (Process, Option<Envoy>),
+    _folder: TempDir,
+}
+
+impl Stack {
+    /// The engines are like vLLM 0.32, publish without a topic on free ports, and answer without
+    /// delay unless `change` sets a speed. Returns when a request has been answered.
+    pub async fn start(
+        programs: &Programs,
+        front_end: FrontEnd,
+        engines: usize,
+        change: impl Fn(&mut SimConfig),
+    ) -> Result<Self> {
+        let engines = start_engines(engines, change).await?;
+        let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
+        let folder = tempfile::tempdir()?;
+        let [listen, http, grpc, events, health] = free_ports().await?.map(loopback);
+        let own = match front_end {
+            FrontEnd::Gateway => format!("gateway --listen={listen}"),
+            FrontEnd::Envoy => format!(
+                "standalone --health-checking --set=epp.grpc={listen} --set=epp.health={health}"
+            ),
+        };
+        let ports = format!("{own} --http={http} --grpc={grpc} --bind=tcp://{events}");
+        let mut args: Vec<_> = ports.split(' ').map(str::to_owned).collect();
+        args.push(format!("--model={MODEL}={TOKENIZER}"));
+        args.extend(
+            addresses
+                .iter()
+                .map(|engine| format!("--endpoint={engine}")),
+        );
+        let mut process =
+            Program::new(&programs.kvatlas, folder.path(), "kvatlas", args).start()?;
+        process.ready(http.port(), LIMIT).await?;
+        let mut envoy = None;
+        if front_end == FrontEnd::Envoy {
+            let manifests = Manifests::new(&addresses, Mode::Tracking);
+            let setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+            envoy = Some(Envoy::start(programs, &setup, listen.port(), folder.path()).await?);
+        }
+        let address = envoy.as_ref().map_or(listen, |envoy| envoy.inference);
+        wait_for_ok(&mut process, address, || Self::question("Hi")).await?;
+        Ok(Self {
+            engines,
+            address,
+            http,
+            _processes: (process, envoy),
+            _folder: folder,
+        })
+    }
+
+    /// A chat of one message, for a short answer in one piece.
+    pub fn question(text: &str) -> Request<Body> {
+        let messages = json!([{"role": "user", "content": text}]);
+        let body = json!({"model": MODEL, "max_tokens": 4, "messages": messages});
+        post(HOST, CHAT, &body)
+    }
+
+    /// The state that `/v1/pool` gives for an engine.
+    pub async fn state(&self, engine: &EngineSim) -> Result<String> {
+        let pool = Client::once(self.http, get(HOST, "/v1/pool")).await?;
+        let (pool, address) = (pool.json()?, json!(engine.address()));
+        let mut endpoints = pool["endpoints"].as_array().into_iter().flatten();
+        let endpoint = endpoints.find(|endpoint| endpoint["address"] == address);
+        let state = endpoint.map_or(&Value::Null, |endpoint| &endpoint["state"]);
+        let state = state.as_str().map(str::to_owned);
+        state.with_context(|| format!("no state of {address} in {pool}"))
+    }
+}
+
+async fn start_engines(count: usize, change: impl Fn(&mut SimConfig)) -> Result<Vec<EngineSim>> {
+    let tokenizer = Path::new(TOKENIZER).join("tokenizer.json");
+    let tokenizer = Arc::new(Tokenizer::from_file(&tokenizer)?);
+    let mut engines = Vec::new();
+    for number in 0..count {
+        let mut config = SimConfig {
+            name: format!("engine-{number}"),
+            models: vec![MODEL.to_owned()],
+            tokenizer: Arc::clone(&tokenizer),
+            speed: 0.0,
+            events: Some(EventsEndpoint::Bind(loopback(0))),
+            replay: Some(loopback(0)),
+            has_topic: false,
+            ..SimConfig::default()
+        };
+        config.engine.generation = Generation::V0_32;
+        change(&mut config);
+        engines.push(EngineSim::start(config).await?);
+    }
+    Ok(engines)
+}
+
+impl Outage {
+    /// Whether the engine needs [`SimConfig::development`].
+    pub fn needs_development(self) -> bool {
+        matches!(self, Self::Asleep | Self::Paused)
+    }
+
+    /// Whether the engine says that it is out, and that it is back, without being sent a request.
+    pub fn is_announced(self) -> bool {
+        !matches!(self, Self::Failing | Self::Stalled)
+    }
+
+    pub async fn begin(self, engine: &EngineSim) -> Result<()> {
+        let mut faults = Faults::default();
+        match self {
+            Self::DeadCore => faults.core = Core::Dead,
+            Self::Stalled => faults.core = Core::Stalled,
+            Self::Failing => faults.fail_containing = Some(String::new()),
+            Self::Asleep => administer(engine, "/sleep").await?,
+            Self::Paused => administer(engine, "/pause").await?,
+        }
+        engine.set_faults(faults);
+        Ok(())
+    }
+
+    pub async fn end(self, engine: &EngineSim) -> Result<()> {
+        engine.set_faults(Faults::default());
+        match self {
+            Self::Asleep => administer(engine, "/wake_up").await,
+            Self::Paused => administer(engine, "/resume").await,
+            Self::DeadCore | Self::Failing | Self::Stalled => Ok(()),
+        }
+    }
+}
+
+async fn administer(engine: &EngineSim, path: &str) -> Result<()> {
+    let answer = Client::once(engine.address(), post_bytes(HOST, path, "")).await?;
+    ensure!(answer.status == 200, "{path}: {}", answer.status);
+    Ok(())
+}
