@@ -28,6 +28,7 @@ mod value;
 pub use batch::{BatchSummary, Visit, decode_batch, payload_time};
 pub use error::{BatchError, EventError, EventProblem, FieldError};
 pub use event::{BlockRemoved, BlockStored, Chunk, ExtraKeys, SpecKind};
+pub(crate) use frame::replay_topic;
 pub use frame::{
     FrameError, LiveFrame, REPLAY_END, ReplayFrame, parse_live, parse_replay, replay_request,
 };

@@ -5,6 +5,7 @@
 //! sequencer. When too many bytes are pending, the driver stops reading the queue, and connections
 //! stop reading their sockets.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -36,6 +37,7 @@ const APPENDS: usize = 4;
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
     Publishers(oneshot::Sender<Vec<PublisherView>>),
+    SilentPeers(oneshot::Sender<Vec<IpAddr>>),
     Forget(Publisher),
 }
 
@@ -100,8 +102,9 @@ impl Driver {
                 () = sleep_until(due), if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if open && room => match inbound {
                     Some(Inbound::Opened { connection, stream }) => {
-                        self.publishers.opened(connection, &stream);
+                        self.publishers.opened(connection, stream.as_deref());
                     }
+                    Some(Inbound::Replaced(endpoint)) => self.publishers.replaced(&endpoint),
                     Some(Inbound::Live(live)) => self.publishers.live(*live),
                     Some(Inbound::Closed { connection }) => self.publishers.closed(connection),
                     None => open = false,
@@ -112,6 +115,9 @@ impl Driver {
                 Some(request) = inputs.monitor.recv() => match request {
                     MonitorRequest::Publishers(answer) => {
                         answer.send(self.publishers.views()).ok();
+                    }
+                    MonitorRequest::SilentPeers(answer) => {
+                        answer.send(self.publishers.silent_peers()).ok();
                     }
                     MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
                 },

@@ -44,6 +44,12 @@ pub enum FindingKind {
     NoReplay,
     /// No engine publishes at an address that the ingestor connects to.
     NotConnected,
+    /// Two engines have one socket for their events or replays.
+    SharedSocket,
+    /// Two connections deliver different messages under one name.
+    SharedName,
+    /// Only some of an engine's data-parallel ranks publish to this ingestor.
+    RanksUnheard,
 }
 
 impl FindingKind {
@@ -62,6 +68,9 @@ impl FindingKind {
             Self::EngineTooOld => "engine_too_old",
             Self::NoReplay => "no_replay",
             Self::NotConnected => "not_connected",
+            Self::SharedSocket => "shared_socket",
+            Self::SharedName => "shared_name",
+            Self::RanksUnheard => "ranks_unheard",
         }
     }
 }

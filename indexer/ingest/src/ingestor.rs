@@ -1,6 +1,6 @@
 //! Starting, watching and stopping an ingestor.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,19 +8,21 @@ use std::time::Duration;
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
 use proto_model::Publisher;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::append::StoreHealth;
+use crate::dial::{DialTarget, dial_engines};
 use crate::driver::{Driver, DriverInputs, MonitorRequest};
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
+use crate::pool::{FollowedPool, PoolEngine, PoolFollower};
 use crate::publisher::PublisherView;
 use crate::publishers::Publishers;
 use crate::queue::QueueSender;
-use crate::receive::{DialTarget, ReceiveContext, accept_engines, dial_engines};
+use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::source::Source;
@@ -50,6 +52,8 @@ pub enum StartError {
 pub struct Monitor {
     findings: Findings,
     requests: mpsc::Sender<MonitorRequest>,
+    engines: watch::Sender<Arc<[PoolEngine]>>,
+    followed: watch::Receiver<Arc<FollowedPool>>,
 }
 
 impl Monitor {
@@ -66,6 +70,26 @@ impl Monitor {
             return Vec::new();
         }
         views.await.unwrap_or_default()
+    }
+
+    /// The peer of each connection that has not named a publisher yet. An engine publishes nothing
+    /// before its first request.
+    pub async fn silent_peers(&self) -> Vec<IpAddr> {
+        let (answer, peers) = oneshot::channel();
+        let request = MonitorRequest::SilentPeers(answer);
+        self.requests.send(request).await.ok();
+        peers.await.unwrap_or_default()
+    }
+
+    /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
+    pub fn follow(&self, engines: Arc<[PoolEngine]>) {
+        self.engines.send_replace(engines);
+    }
+
+    /// The pool as far as the ingestor has acted on it.
+    #[must_use]
+    pub fn pool(&self) -> Arc<FollowedPool> {
+        Arc::clone(&self.followed.borrow())
     }
 
     /// Forgets a publisher that has no connection any more, and its findings. The store's entries
@@ -113,6 +137,7 @@ impl Ingestor {
             receiving: Budget::new(config.bounds.queue_bytes.get()),
             stop: stop.clone(),
             connections: AtomicU64::new(0),
+            configured: watch::Sender::default(),
         });
         let bound = listen(&config, &receive, &tasks).await?;
         dial(&config, &receive, &tasks)?;
@@ -134,16 +159,26 @@ impl Ingestor {
             metrics,
             Arc::clone(&health),
             stop.clone(),
-            Publishers::new(config, context, replayer),
+            Publishers::new(Arc::clone(&config), context, replayer),
         );
         let driver = tokio::spawn(driver.run(DriverInputs {
             inbound,
             replayed,
             monitor,
         }));
+        let (following, followed) = watch::channel(Arc::default());
+        let (engines, pool) = watch::channel(Arc::default());
+        let monitor = Monitor {
+            findings,
+            requests,
+            engines,
+            followed,
+        };
+        let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
+        tasks.spawn(follower.run(pool, following));
         Ok(Self {
             bound,
-            monitor: Monitor { findings, requests },
+            monitor,
             health,
             stop,
             driver,

@@ -4,6 +4,7 @@
 //! modules in this order:
 //!
 //! ```text
+//!  pool, dial  which engines to connect to
 //!  receive     one task per connection: ZMTP (zmtp), who publishes (source)
 //!  decode      frames and MessagePack to events
 //!  translate   blocks hashed in the connection's task ─┐
@@ -18,6 +19,7 @@
 mod address;
 mod append;
 pub mod decode;
+mod dial;
 mod driver;
 mod findings;
 mod ingestor;
@@ -25,6 +27,7 @@ mod metrics;
 mod models;
 mod order;
 mod pending;
+mod pool;
 mod publisher;
 mod publishers;
 mod queue;
@@ -41,6 +44,7 @@ mod zmtp;
 pub use address::{AddressError, TcpAddress};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use ingestor::{Ingestor, Monitor, StartError};
+pub use pool::{FollowedPool, PoolEngine, RankSockets};
 pub use publisher::PublisherView;
 pub use settings::{
     BatchingSettings, BindSettings, Bounds, ConnectSettings, EngineKind, Identity, IngestSettings,

@@ -44,10 +44,13 @@
 //! - No replay, a new connection, and its first message (not 0) is exactly the expected one: append
 //!   it, then an empty `Gap`.
 //! - The replay socket does not answer at all: continue as without one until it answers.
+//! - The engine is absent: an empty `Gap`. When it is back, replay from 0; if the engine still has
+//!   message 0, `Reset` and replay, which makes the publisher `exact` again.
 //! - Sequence 2^64-1: drop, count as rejected.
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
 
+mod engine;
 mod live_order;
 mod recovery;
 mod stale;
@@ -150,6 +153,8 @@ pub(crate) struct Sequencer {
     alone: bool,
     /// The incarnation that live messages of this connection were applied to.
     live_incarnation: Option<Incarnation>,
+    /// Whether the publisher was `exact` until its engine was absent.
+    doubted: bool,
     runs: u64,
     replay: Option<ReplayRequest>,
     pause: Option<u64>,
@@ -172,6 +177,7 @@ impl Sequencer {
             awaits_first_message: false,
             alone: true,
             live_incarnation: None,
+            doubted: false,
             runs: 0,
             replay: None,
             pause: None,
@@ -289,6 +295,7 @@ impl Sequencer {
             && old.incarnation != new.incarnation
         {
             self.failed_replay = None;
+            self.doubted = false;
         }
         self.cursor = Some(cursor);
     }

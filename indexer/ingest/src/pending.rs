@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proto_model::{Change, EventsCommand, Extras, KeySpace, Message, Publisher};
+use proto_model::{Change, EventsCommand, Extras, KeySpace, Message, Publisher, Timestamp};
 
 use crate::translate::ReceivedMessage;
 
@@ -27,11 +27,20 @@ pub(crate) struct PendingMessage {
 impl PendingMessage {
     /// Without changes.
     pub(crate) fn new(received: &ReceivedMessage, model: Arc<str>) -> Self {
+        let mut pending = Self::placeholder(model);
+        pending.message.sequence = received.sequence;
+        pending.message.timestamp = received.timestamp;
+        pending.message.stream = received.stream;
+        pending
+    }
+
+    /// Message 0, without a time and without changes.
+    pub(crate) fn placeholder(model: Arc<str>) -> Self {
         Self {
             message: Message {
-                sequence: received.sequence,
-                timestamp: received.timestamp,
-                stream: received.stream,
+                sequence: 0,
+                timestamp: Timestamp(0),
+                stream: None,
                 changes: Vec::new(),
             },
             spaces: Vec::new(),

@@ -73,6 +73,19 @@ pub(crate) struct TrackedPublisher {
     pub(crate) replay_task: Option<AbortHandle>,
     /// The task that probes an unresponsive replay socket.
     pub(crate) replay_watch: Option<AbortHandle>,
+    /// The task that waits for a publisher without a connection to be absent.
+    pub(crate) absence_watch: Option<AbortHandle>,
+    /// Its newest connection's [`Stream::topic`].
+    pub(crate) topic: Option<Arc<str>>,
+    /// Its newest connection's [`Stream::is_pooled`].
+    pub(crate) is_pooled: bool,
+    /// Whether another engine has the same replay address.
+    pub(crate) shares_replay: bool,
+    /// The connection and sequence of the newest message that was no duplicate, unless a
+    /// connection has come since.
+    pub(crate) speaker: Option<(ConnectionId, u64)>,
+    /// How often its connections have contradicted each other.
+    pub(crate) contradictions: u32,
     /// The newest live sequence, and when it came.
     pub(crate) heard: Option<(u64, Instant)>,
     /// Whether the store refused it when it was last asked.
@@ -83,7 +96,12 @@ pub(crate) struct TrackedPublisher {
 
 impl Drop for TrackedPublisher {
     fn drop(&mut self) {
-        for task in self.replay_task.iter().chain(&self.replay_watch) {
+        for task in self
+            .replay_task
+            .iter()
+            .chain(&self.replay_watch)
+            .chain(&self.absence_watch)
+        {
             task.abort();
         }
     }
@@ -107,11 +125,30 @@ impl TrackedPublisher {
             replay,
             replay_task: None,
             replay_watch: None,
+            absence_watch: None,
+            topic: None,
+            is_pooled: false,
+            shares_replay: false,
+            speaker: None,
+            contradictions: 0,
             heard: None,
             refused: false,
             restarts: 0,
             lost: 0,
         }
+    }
+
+    /// Whether two processes publish under its name. One contradiction is a restart.
+    pub(crate) fn has_two_voices(&self) -> bool {
+        self.contradictions > 1
+    }
+
+    /// Stops using the replay socket.
+    pub(crate) fn lose_replay(&mut self) {
+        self.replay = None;
+        let tasks = [self.replay_task.take(), self.replay_watch.take()];
+        tasks.into_iter().flatten().for_each(|task| task.abort());
+        self.sequencer.lose_replay(!self.connections.is_empty());
     }
 
     /// Counts and reports what the sequencer noticed.
@@ -125,7 +162,11 @@ impl TrackedPublisher {
             Note::GapGivenUp(count) => {
                 metrics.gaps.add("lost", count.max(1));
                 self.lost = self.lost.saturating_add(count);
+                if self.has_two_voices() {
+                    return;
+                }
                 let advice = match self.replay {
+                    None if self.is_pooled => "start the engine with a replay_endpoint",
                     Some(_) => {
                         "the engine's replay buffer no longer has them: raise its buffer_steps"
                     }

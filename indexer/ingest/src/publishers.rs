@@ -1,16 +1,20 @@
 //! The known publishers, the connections that deliver them, and those with something to append.
 
+mod clashes;
+mod connections;
+
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use proto_model::{Batch, Outcome, Publisher};
 use tokio::time::Instant;
 
+use crate::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::models::Models;
 use crate::order::{ReplayEnd, Sequencer, Work};
-use crate::publisher::{PublisherView, TrackedPublisher, check_port};
+use crate::publisher::{PublisherView, TrackedPublisher};
 use crate::queue::{ConnectionId, LiveMessage};
 use crate::replay::{ReplayNews, Replayed, Replayer};
 use crate::settings::IngestSettings;
@@ -35,6 +39,8 @@ pub(crate) struct Publishers {
     known: HashMap<Arc<Publisher>, TrackedPublisher>,
     /// The publishers that each connection has delivered.
     connections: HashMap<ConnectionId, Vec<Arc<Publisher>>>,
+    /// The publisher that last named each replay address.
+    replays: HashMap<TcpAddress, Arc<Publisher>>,
     /// Publishers without a connection.
     disconnected: BTreeSet<Arc<Publisher>>,
     /// Publishers with something to append, first in, first out.
@@ -66,6 +72,7 @@ impl Publishers {
             replayer,
             known: HashMap::new(),
             connections: HashMap::new(),
+            replays: HashMap::new(),
             disconnected: BTreeSet::new(),
             ready: VecDeque::new(),
             due: None,
@@ -96,30 +103,6 @@ impl Publishers {
         views
     }
 
-    /// A connection to a publisher whose name is configured came up.
-    pub(crate) fn opened(&mut self, connection: ConnectionId, stream: &Stream) {
-        if let Err(full) = self.admit(connection, stream) {
-            self.refuse(stream, &full);
-        }
-    }
-
-    pub(crate) fn closed(&mut self, connection: ConnectionId) {
-        for publisher in self.connections.remove(&connection).unwrap_or_default() {
-            if let Some(known) = self.known.get_mut(&publisher) {
-                known.connections.retain(|(other, _)| *other != connection);
-                if known.connections.is_empty() {
-                    if let Some(watch) = known.replay_watch.take() {
-                        watch.abort();
-                    }
-                    let subject = publisher.to_string();
-                    let findings = &self.context.findings;
-                    findings.clear(FindingKind::UnknownSource, &subject);
-                    self.disconnected.insert(publisher);
-                }
-            }
-        }
-    }
-
     pub(crate) fn live(&mut self, live: LiveMessage) {
         let LiveMessage {
             connection,
@@ -133,10 +116,12 @@ impl Publishers {
         };
         let room = self.held_bytes < HELD_BYTES;
         self.update(&publisher, |known, context| {
-            known.heard = Some((received.sequence, Instant::now()));
+            let sequence = received.sequence;
+            known.heard = Some((sequence, Instant::now()));
             let pending = known.translator.translate(received, context);
             let alone = known.connections.len() <= 1;
             known.sequencer.live(pending, alone, room);
+            clashes::check_voice(known, &publisher, (connection, sequence), &context.findings);
         });
         drop(permit);
     }
@@ -144,7 +129,11 @@ impl Publishers {
     pub(crate) fn replayed(&mut self, replayed: Replayed) {
         let run = replayed.run;
         self.update(&replayed.publisher, |known, context| match replayed.news {
-            ReplayNews::Message(received) => {
+            ReplayNews::Message(received, topic) => {
+                let (publisher, findings) = (&replayed.publisher, &context.findings);
+                if !clashes::check_replayed(known, publisher, topic.as_deref(), findings) {
+                    return;
+                }
                 context.metrics.replay_messages.inc();
                 let pending = known.translator.translate(*received, context);
                 known.sequencer.replayed(run, pending);
@@ -156,7 +145,12 @@ impl Publishers {
                     context.findings.clear(FindingKind::NoReplay, &subject);
                 }
                 known.sequencer.replay_ended(run, end);
+                if end == ReplayEnd::Complete && known.is_pooled {
+                    known.sequencer.introduce(&known.translator.model().name);
+                }
             }
+            ReplayNews::Absent if known.connections.is_empty() => known.sequencer.absent(),
+            ReplayNews::Absent => {}
             ReplayNews::Paused => known.sequencer.paused(run),
             ReplayNews::Answers => {
                 known.replay_watch = None;
@@ -253,17 +247,7 @@ impl Publishers {
             })?,
         };
         if !attached {
-            let delivered = self.connections.entry(connection).or_default();
-            delivered.push(Arc::clone(&publisher));
-            self.disconnected.remove(&publisher);
-            check_port(&publisher, stream, &self.context.findings);
-            self.update(&publisher, |known, _| {
-                known.connections.push((connection, stream.named_by));
-                if stream.replay.is_some() {
-                    known.replay.clone_from(&stream.replay);
-                }
-                known.sequencer.connected();
-            });
+            self.attach(&publisher, connection, stream);
         }
         Ok(publisher)
     }
@@ -312,6 +296,7 @@ impl Publishers {
     fn remove(&mut self, publisher: &Publisher) {
         self.disconnected.remove(publisher);
         self.known.remove(publisher);
+        self.replays.retain(|_, owner| **owner != *publisher);
         self.context.metrics.publishers.dec();
         self.context.findings.forget(&publisher.to_string());
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
+use proto_model::Endpoint;
 use tokio::sync::mpsc;
 
 use crate::metrics::IngestMetrics;
@@ -24,11 +25,13 @@ pub(crate) struct ConnectionId {
 /// What connections tell the driver.
 #[derive(Debug)]
 pub(crate) enum Inbound {
-    /// A connection to a publisher whose name is configured came up.
     Opened {
         connection: ConnectionId,
-        stream: Arc<Stream>,
+        /// `None` if only its messages tell who publishes.
+        stream: Option<Arc<Stream>>,
     },
+    /// The engine's process has restarted, or what was heard of it may be another engine's.
+    Replaced(Endpoint),
     Live(Box<LiveMessage>),
     Closed {
         connection: ConnectionId,

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::TcpAddress;
-use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request};
+use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, replay_topic};
 use crate::order::{ReplayEnd, ReplayRequest};
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
@@ -46,6 +46,12 @@ const OPEN_PER_HOST: usize = 8;
 /// The interval between probes of a replay socket that did not answer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How long a process that ends may take to close all its sockets.
+const CLOSING_TIME: Duration = Duration::from_millis(100);
+
+/// How long a running engine may be without a connection before its blocks are doubted.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+
 /// A request that every engine answers with nothing but the end mark.
 const PROBE: ReplayRequest = ReplayRequest {
     run: 0,
@@ -65,12 +71,15 @@ pub(crate) struct Replayed {
 
 #[derive(Debug)]
 pub(crate) enum ReplayNews {
-    Message(Box<ReceivedMessage>),
+    /// With its topic, if the engine sends one.
+    Message(Box<ReceivedMessage>, Option<Box<[u8]>>),
     Ended(ReplayEnd),
     /// The pause before a replay is over.
     Paused,
     /// The replay socket answers again.
     Answers,
+    /// The publisher has no connection, and is not about to be back.
+    Absent,
 }
 
 /// Why a replay failed.
@@ -207,6 +216,43 @@ impl Replayer {
         self.tasks.spawn(watch).abort_handle()
     }
 
+    /// Sends [`ReplayNews::Absent`] for a publisher that has lost its connection: soon if its
+    /// replay socket is closed too. Otherwise its engine may be running, and only an ingestor that
+    /// `is_alone` knows that nobody hears it.
+    pub(crate) fn await_absence(
+        &self,
+        publisher: &Arc<Publisher>,
+        address: TcpAddress,
+        is_alone: bool,
+    ) -> AbortHandle {
+        let (replayer, publisher) = (self.clone(), Arc::clone(publisher));
+        let stop = self.stop.clone();
+        let watch = async move {
+            let deadline = Instant::now() + RECONNECT_TIME;
+            tokio::time::sleep(CLOSING_TIME).await;
+            let connecting = TcpStream::connect((address.host(), address.port()));
+            let connected = tokio::time::timeout_at(deadline, connecting).await;
+            let failure = connected.ok().and_then(Result::err);
+            if failure.is_none_or(|error| error.kind() != std::io::ErrorKind::ConnectionRefused) {
+                if !is_alone {
+                    return;
+                }
+                tokio::time::sleep_until(deadline).await;
+            }
+            replayer
+                .send(&publisher, 0, ReplayNews::Absent, None)
+                .await
+                .ok();
+        };
+        self.tasks
+            .spawn(stop.run_until_cancelled_owned(watch))
+            .abort_handle()
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
     async fn run(self, publisher: Arc<Publisher>, address: TcpAddress, request: ReplayRequest) {
         if request.failures > 0 {
             tokio::time::sleep(self.backoff.delay(request.failures)).await;
@@ -300,7 +346,7 @@ impl Replayer {
             let room = self.queue.take(size).await;
             drop(received.room);
             let message = Box::new(payloads.read(sequence, stream, &payload));
-            let news = ReplayNews::Message(message);
+            let news = ReplayNews::Message(message, replay_topic(&frames).map(Box::from));
             self.send(publisher, request.run, news, room).await?;
         }
     }

@@ -20,6 +20,9 @@ pub struct IngestSettings {
     pub lifetimes: MediumLifetimes,
     /// Leave out key spaces that the first release cannot read.
     pub older_readers: bool,
+    /// Whether no other ingestor writes to the store. An engine that it does not hear is then
+    /// heard by nobody.
+    pub is_alone: bool,
     pub batching: BatchingSettings,
     pub bounds: Bounds,
     pub backoff: Backoff,
@@ -203,6 +206,7 @@ impl Default for IngestSettings {
             models: Vec::new(),
             lifetimes: MediumLifetimes::default(),
             older_readers: false,
+            is_alone: false,
             batching: BatchingSettings::default(),
             bounds: Bounds::default(),
             backoff: Backoff::default(),

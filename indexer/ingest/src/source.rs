@@ -21,6 +21,10 @@ pub(crate) struct Stream {
     pub(crate) replay: Option<TcpAddress>,
     /// The peer whose topic named the endpoint; `None` if the configuration named it.
     pub(crate) named_by: Option<IpAddr>,
+    /// The topic of its messages, where that is known before a replay.
+    pub(crate) topic: Option<Arc<str>>,
+    /// Whether the engine itself named its sockets. They then hold for this connection only.
+    pub(crate) is_pooled: bool,
 }
 
 /// What a socket's configuration says about its publishers.
@@ -33,6 +37,7 @@ pub(crate) struct Source {
     rank: u32,
     replay: ReplaySocket,
     require_source_address: bool,
+    is_pooled: bool,
     /// The topics to subscribe to.
     pub(crate) topic_prefix: String,
 }
@@ -89,6 +94,7 @@ impl Source {
                 .replay_port
                 .map_or(ReplaySocket::Absent, ReplaySocket::TopicPort),
             require_source_address: config.require_source_address,
+            is_pooled: false,
             topic_prefix: config.topic_prefix.clone(),
         })
     }
@@ -115,8 +121,32 @@ impl Source {
             rank,
             replay,
             require_source_address: false,
+            is_pooled: false,
             topic_prefix: config.topic_prefix.clone(),
         })
+    }
+
+    /// The socket of one rank of an engine in the pool.
+    pub(crate) fn pooled(
+        publisher: Publisher,
+        model: String,
+        topic: String,
+        replay: Option<TcpAddress>,
+    ) -> Self {
+        Self {
+            cluster: publisher.endpoint.cluster().to_owned(),
+            identity: Some((publisher.endpoint, model)),
+            identity_overrides: true,
+            rank: publisher.rank.0,
+            replay: replay.map_or(ReplaySocket::Absent, ReplaySocket::Address),
+            require_source_address: false,
+            is_pooled: true,
+            topic_prefix: topic,
+        }
+    }
+
+    pub(crate) fn is_pooled(&self) -> bool {
+        self.is_pooled
     }
 
     /// The stream that the configuration names, known before the first message.
@@ -138,7 +168,7 @@ impl Source {
         rank: Option<u32>,
         peer: IpAddr,
     ) -> Result<Stream, SourceError> {
-        let rank = rank.unwrap_or(self.rank);
+        let rank = rank.filter(|_| !self.is_pooled).unwrap_or(self.rank);
         if rank > RANK_MAX {
             return Err(SourceError::Rank { rank });
         }
@@ -153,6 +183,7 @@ impl Source {
                 self.check_peer(endpoint.address(), peer)?;
                 return Ok(Stream {
                     named_by: Some(peer.to_canonical()),
+                    topic: Some(topic.into()),
                     ..self.stream(endpoint, model.to_owned(), rank, peer)
                 });
             }
@@ -190,6 +221,8 @@ impl Source {
             model,
             replay,
             named_by: None,
+            topic: self.is_pooled.then(|| self.topic_prefix.as_str().into()),
+            is_pooled: self.is_pooled,
         }
     }
 }
@@ -252,122 +285,4 @@ impl StreamCache {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
-
-    fn bind() -> BindSettings {
-        BindSettings::new("tcp://*:5557".parse().unwrap())
-    }
-
-    #[test]
-    fn a_topic_names_endpoint_model_and_replay() {
-        let config = BindSettings {
-            replay_port: Some(5600),
-            ..bind()
-        };
-        let source = Source::bound(&config, "prod", 1).unwrap();
-        let stream = source
-            .resolve("kv@10.0.0.1:8000@a/b@c", None, PEER)
-            .unwrap();
-        assert_eq!(stream.publisher.to_string(), "prod/10.0.0.1:8000#1");
-        assert_eq!(stream.model, "a/b@c");
-        assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.1:5601");
-        let stream = source
-            .resolve("kv@[fd00::1]:8000@m", Some(0), PEER)
-            .unwrap();
-        assert_eq!(stream.replay.unwrap().to_string(), "tcp://[fd00::1]:5600");
-        assert!(source.configured(PEER).is_none());
-    }
-
-    #[test]
-    fn an_empty_topic_needs_an_identity() {
-        let source = Source::bound(&bind(), "c", 0).unwrap();
-        assert_eq!(source.resolve("", None, PEER), Err(SourceError::Unnamed));
-        let identity = Identity {
-            cluster: None,
-            address: "e".into(),
-            model: "m".into(),
-        };
-        let config = BindSettings {
-            identity: Some(identity),
-            ..bind()
-        };
-        let source = Source::bound(&config, "c", 0).unwrap();
-        assert_eq!(
-            source
-                .resolve("", Some(2), PEER)
-                .unwrap()
-                .publisher
-                .to_string(),
-            "c/e#2"
-        );
-        let other = source.resolve("kv@f@m", None, PEER).unwrap();
-        assert_eq!(
-            other.publisher.to_string(),
-            "c/f#0",
-            "a bound socket serves many"
-        );
-    }
-
-    #[test]
-    fn a_connected_identity_holds_against_any_topic() {
-        let identity = Identity {
-            cluster: Some("x".into()),
-            address: "e".into(),
-            model: "m".into(),
-        };
-        let mut config = ConnectSettings::new("tcp://h:1".parse().unwrap());
-        config.identity = Some(identity);
-        let source = Source::connected(&config, "c", 3, None).unwrap();
-        assert_eq!(
-            source
-                .resolve("kv@victim@m", None, PEER)
-                .unwrap()
-                .publisher
-                .to_string(),
-            "x/e#3"
-        );
-        let configured = source.configured(PEER).unwrap();
-        assert_eq!(configured.publisher.to_string(), "x/e#3");
-    }
-
-    #[test]
-    fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from() {
-        let config = ConnectSettings::new("tcp://engines:5557".parse().unwrap());
-        let replay = "tcp://engines:5558".parse().ok();
-        let source = Source::connected(&config, "c", 0, replay).unwrap();
-        let stream = source.resolve("kv@10.0.0.9:8000@m", None, PEER).unwrap();
-        assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.9:5558");
-    }
-
-    #[test]
-    fn a_foreign_address_can_be_refused() {
-        let config = BindSettings {
-            require_source_address: true,
-            ..bind()
-        };
-        let source = Source::bound(&config, "c", 0).unwrap();
-        assert!(source.resolve("kv@10.0.0.9:8000@m", None, PEER).is_ok());
-        let error = source.resolve("kv@10.0.0.8@m", None, PEER).unwrap_err();
-        assert_eq!(error.label(), "other_address");
-    }
-
-    #[test]
-    fn the_cache_follows_topic_and_rank() {
-        let source = Source::bound(&bind(), "c", 0).unwrap();
-        let mut cache = StreamCache::default();
-        let mut name = |topic: &str, rank| {
-            cache
-                .resolve(&source, topic, rank, PEER)
-                .unwrap()
-                .publisher
-                .to_string()
-        };
-        assert_eq!(name("kv@a@m", Some(Some(1))), "c/a#1");
-        assert_eq!(name("kv@a@m", None), "c/a#1", "unreadable payload");
-        assert_eq!(name("kv@a@m", Some(None)), "c/a#0");
-        assert_eq!(name("kv@b@m", None), "c/b#0");
-    }
-}
+mod tests;

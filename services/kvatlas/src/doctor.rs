@@ -19,15 +19,17 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::get;
+use indexer_ingest::Monitor;
 use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use scorer_server::{Scorer, index_listing};
 use services_edge::diagnosis::{Diagnosis, Level, current};
 
-pub(crate) use self::reports::{IngestReport, ReportedFinding, ReportedPublisher};
+pub(crate) use self::reports::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 use crate::cli::DoctorArgs;
 use crate::client::{self, status_error};
 use crate::progress::Progress;
+use crate::roles::ingestor::ingest_report;
 use crate::table::escaped;
 
 /// Seconds after which a silent publisher is worth a finding.
@@ -48,20 +50,29 @@ fn format_finding(diagnosis: &Diagnosis) -> String {
 }
 
 /// `GET /v1/findings`: the doctor's checks, run on this process's scorer.
-pub(crate) fn routes(scorer: Arc<Scorer>) -> Router {
+pub(crate) fn routes(scorer: Arc<Scorer>, ingestor: Option<Monitor>) -> Router {
     Router::new()
         .route("/v1/findings", get(findings))
-        .with_state(scorer)
+        .with_state((scorer, ingestor))
 }
 
 async fn findings(
-    State(scorer): State<Arc<Scorer>>,
+    State((scorer, ingestor)): State<(Arc<Scorer>, Option<Monitor>)>,
 ) -> Result<Json<serde_json::Value>, (StatusCode, String)> {
     let listing = index_listing(scorer.scoring());
     let (endpoints, stats) =
         listing.map_err(|failure| (StatusCode::INTERNAL_SERVER_ERROR, failure.message))?;
+    let mut reports = Vec::new();
+    if let Some(ingestor) = &ingestor {
+        // The ingestor's findings have a route of their own.
+        let report = ingest_report(ingestor).await;
+        reports.push(IngestReport {
+            findings: Vec::new(),
+            ..report
+        });
+    }
     // Only ingestors know which of the silent engines are idle.
-    let found = examine(&endpoints, &stats, &[], &current(), u64::MAX);
+    let found = examine(&endpoints, &stats, &reports, &current(), u64::MAX);
     Ok(Json(serde_json::json!({ "findings": found })))
 }
 

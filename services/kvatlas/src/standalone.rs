@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
-use indexer_ingest::Monitor;
 use indexer_store::LoadProgress;
 use proto_model::Revision;
 use router_decision::Scorers;
@@ -22,15 +21,12 @@ use crate::roles::Process;
 use crate::roles::backend::OpenStore;
 use crate::roles::epp::{EppRole, Pool, follow_announced, prompts_file, scorers_settings};
 use crate::roles::gateway::GatewayRole;
-use crate::roles::ingestor::IngestorRole;
+use crate::roles::ingestor::{IngestorRole, follow_engines, wait_for_replays};
 use crate::roles::scorer::ScorerRole;
 use crate::{dashboard, roles, wiring};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a gateway's first requests may wait for the engines' replays.
-const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses of the process, as seen from this machine.
 pub(crate) struct Addresses {
@@ -94,10 +90,11 @@ pub(crate) async fn start_all(
     let ingest = wiring::ingest(config)?;
     let ingestor_gate = process.readiness.gate("ingestor");
     let http = roles::bind_http(config, &config.scorer.http).await?;
+    let http_port = http.address()?.port();
     let source = config.store.source();
     let is_in_memory = source.backend == Backend::Embedded && config.store.data.is_none();
     if let Some(pool) = pool.as_mut().filter(|_| is_in_memory) {
-        pool.prompts_file = prompts_file(http.address()?.port());
+        pool.prompts_file = prompts_file(http_port);
     }
     let (http, store) = match source.backend {
         Backend::Embedded => {
@@ -118,7 +115,14 @@ pub(crate) async fn start_all(
     let ingestor = IngestorRole::start(ingest, store, known, metrics, gate).await?;
     if let Some(pool) = &mut pool {
         pool.ingestor = Some(ingestor.monitor());
+        let follow = follow_engines(
+            pool.descriptions(),
+            ingestor.monitor(),
+            process.roles.stop(),
+        );
+        process.roles.spawn("engines' event sources", follow);
     }
+    let pooled = pool.as_ref().map_or(0, |pool| pool.control.list().len());
     let events = ingestor.events();
     let (grpc_url, http_url) = scorer.urls()?;
     let announced = match &pool {
@@ -126,6 +130,7 @@ pub(crate) async fn start_all(
             ingestor.monitor(),
             pool.control.clone(),
             config.epp.announced_networks.clone(),
+            prompts_file(http_port).map(|file| file.with_extension("announced")),
             process.roles.stop(),
         )),
         _ => None,
@@ -163,7 +168,7 @@ pub(crate) async fn start_all(
     };
     let routes = ingestor.routes().merge(store_routes).merge(pool_routes);
     let routes = routes.merge(dashboard::routes(config));
-    scorer.spawn(process, routes);
+    scorer.spawn(process, routes, Some(ingestor.monitor()));
     if let Some(announced) = announced {
         process.roles.spawn("announced engines", announced);
     }
@@ -174,7 +179,7 @@ pub(crate) async fn start_all(
         let replayed = engines.iter().filter(|engine| engine.replay.is_some());
         process
             .draining
-            .run_until_cancelled(wait_for_replays(monitor, replayed.count()))
+            .run_until_cancelled(wait_for_replays(monitor, pooled, replayed.count()))
             .await;
     }
     match (epp, gateway) {
@@ -187,27 +192,6 @@ pub(crate) async fn start_all(
     let loaded = replica.reached(Revision(0));
     process.draining.run_until_cancelled(loaded).await;
     Ok(addresses)
-}
-
-/// Waits until `engines` publishers have finished their replays. An in-memory index is empty after
-/// a restart, so conversations would move to other engines. Meanwhile clients wait in the backlog
-/// of the gateway's port.
-async fn wait_for_replays(monitor: Monitor, engines: usize) {
-    let replayed = async {
-        loop {
-            let known = monitor.publishers().await;
-            if known.len() >= engines && !known.iter().any(|engine| engine.replaying) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    if tokio::time::timeout(REPLAY_TIMEOUT, replayed)
-        .await
-        .is_err()
-    {
-        tracing::info!("not all engines have replayed their events yet; serving begins");
-    }
 }
 
 /// The configuration, extended by the model that the pool's policy names.

@@ -43,6 +43,7 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
     let section = &config.ingest;
     let mut ingest = IngestSettings {
         cluster: config.cluster.clone(),
+        is_alone: config.store.backend == Backend::Embedded,
         ..Default::default()
     };
     for target in &section.bind {

@@ -128,6 +128,14 @@ pub fn parse_replay(frames: &[Bytes]) -> Result<ReplayFrame, FrameError> {
     }
 }
 
+/// The topic of a replayed message; `None` if the engine's version sends none.
+pub(crate) fn replay_topic(frames: &[Bytes]) -> Option<&[u8]> {
+    match frames {
+        [.., _delimiter, topic, _sequence, _payload] => Some(topic),
+        _ => None,
+    }
+}
+
 /// The frames that ask a replay socket for everything from `start` on, as a
 /// DEALER socket must send them: without the empty delimiter vLLM never answers.
 ///

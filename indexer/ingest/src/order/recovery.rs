@@ -69,7 +69,10 @@ impl Sequencer {
     /// Requests everything from one message before `expected`. The timestamp of that overlap shows
     /// whether the engine restarted behind the gap.
     fn start_replay(&mut self, expected: u64) {
-        let from = expected.saturating_sub(1);
+        let from = match self.doubted {
+            true => 0,
+            false => expected.saturating_sub(1),
+        };
         self.runs += 1;
         let number = self.runs;
         let failures = self.stale.repeated();
@@ -176,6 +179,15 @@ impl Sequencer {
             self.stale.reset_for(sequence);
             return self.reset();
         }
+        let is_known = |cursor: Cursor| message.timestamp <= cursor.timestamp;
+        if first
+            && std::mem::take(&mut self.doubted)
+            && sequence == 0
+            && known.is_some_and(is_known)
+        {
+            // The engine has its whole history, and only a new incarnation is `exact`.
+            return self.reset();
+        }
         current.last = Some((sequence, message.timestamp));
         pending.replayed = true;
         self.ready.push_back(AppendStep::Message(pending));
@@ -237,6 +249,11 @@ impl Sequencer {
     fn continue_without_replay(&mut self) {
         self.unanswered = true;
         self.notes.push(Note::ReplayUnanswered);
+        self.release_unverified();
+    }
+
+    /// Resumes the live stream, though no replay has shown that it continues the stored messages.
+    pub(super) fn release_unverified(&mut self) {
         let mut held = self.held.take();
         match held.front_mut() {
             Some(first) => first.unverified = first.message.sequence > 0,

@@ -80,7 +80,7 @@ async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
     let run = replayer.clone().run(publisher(), address, REQUEST);
     let ((), _stream) = tokio::join!(run, serve);
     let first = replayed.recv().await.unwrap();
-    assert!(matches!(first.news, ReplayNews::Message(_)));
+    assert!(matches!(first.news, ReplayNews::Message(..)));
     let last = replayed.recv().await.unwrap();
     assert!(matches!(last.news, ReplayNews::Ended(ReplayEnd::Complete)));
     for (_, task) in silent {

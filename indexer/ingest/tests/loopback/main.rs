@@ -7,5 +7,6 @@ mod engine;
 mod faults;
 mod many;
 mod order;
+mod pool;
 mod recordings;
 mod support;

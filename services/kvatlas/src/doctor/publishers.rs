@@ -1,6 +1,7 @@
 //! Checks of the publishers that the scorer lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use proto_api::Candidate;
 use proto_api::v1::{EndpointInfo, Trust};
@@ -14,8 +15,44 @@ pub(super) struct PublisherContext<'a> {
     pub(super) explained: BTreeSet<&'a str>,
     /// Publishers that are connected to an ingestor.
     pub(super) connected: BTreeSet<&'a str>,
+    /// Publishers that were connected to an ingestor, and are to none.
+    pub(super) disconnected: BTreeSet<&'a str>,
     /// The index is full, which makes every publisher suspect.
     pub(super) is_index_full: bool,
+    /// The engines of the pool, and whether their kind can publish events.
+    pub(super) engines: BTreeMap<SocketAddr, bool>,
+    /// The hosts from which a connection has published nothing yet.
+    pub(super) silent_peers: BTreeSet<IpAddr>,
+}
+
+impl PublisherContext<'_> {
+    /// Whether a silent connection comes from the host of this publisher or address. An engine
+    /// that has just started publishes nothing before its first request.
+    pub(super) fn may_be_idle(&self, name: &str) -> bool {
+        let host = Candidate::host_of(address_of(name)).parse();
+        host.is_ok_and(|host| self.silent_peers.contains(&host))
+    }
+
+    /// Whether it is in order that the engine at this address has published nothing.
+    fn excuses(&self, address: &str) -> bool {
+        let can_publish = address.parse().ok().and_then(|at| self.engines.get(&at));
+        can_publish == Some(&false)
+            || self.may_be_idle(address)
+            || self
+                .connected
+                .iter()
+                .any(|name| address_of(name) == address)
+    }
+}
+
+/// The address in `cluster/address#rank`.
+fn address_of(publisher: &str) -> &str {
+    let address = publisher
+        .split_once('/')
+        .map_or(publisher, |(_, rest)| rest);
+    address
+        .split_once('#')
+        .map_or(address, |(address, _)| address)
 }
 
 pub(super) fn endpoints(
@@ -28,6 +65,13 @@ pub(super) fn endpoints(
     let sends_events = |endpoint: &&EndpointInfo| endpoint.incarnation > 0;
     let (heard, unheard): (Vec<_>, Vec<_>) = endpoints.iter().partition(sends_events);
     if heard.is_empty() {
+        // A pool is routed without events too.
+        if !(known.engines.is_empty()
+            && known.silent_peers.is_empty()
+            && known.connected.is_empty())
+        {
+            return Vec::new();
+        }
         return vec![Diagnosis {
             level: Level::Error,
             subject: "endpoints".to_owned(),
@@ -39,14 +83,20 @@ pub(super) fn endpoints(
     let each = heard
         .iter()
         .flat_map(|endpoint| publisher(endpoint, now_s, silent_after_s, known));
-    each.chain(without_events(&heard, &unheard)).collect()
+    each.chain(without_events(&heard, &unheard, known))
+        .collect()
 }
 
 const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
-    true, publisher zmq, endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
+    true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
+    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
 
 /// Endpoints that get requests and send no events, where others do.
-fn without_events(heard: &[&EndpointInfo], unheard: &[&EndpointInfo]) -> Vec<Diagnosis> {
+fn without_events(
+    heard: &[&EndpointInfo],
+    unheard: &[&EndpointInfo],
+    known: &PublisherContext<'_>,
+) -> Vec<Diagnosis> {
     let addresses = |list: &[&EndpointInfo]| -> BTreeSet<String> {
         list.iter()
             .map(|endpoint| endpoint.address.clone())
@@ -61,6 +111,7 @@ fn without_events(heard: &[&EndpointInfo], unheard: &[&EndpointInfo]) -> Vec<Dia
                 .entry(host.to_owned())
                 .or_default()
                 .push(address.clone()),
+            false if known.excuses(address) => {}
             false => found.push(Diagnosis {
                 level: Level::Warning,
                 subject: address.clone(),
@@ -108,6 +159,8 @@ fn publisher(
     let is_explained = known.explained.contains(subject.as_str());
     match Trust::try_from(endpoint.trust) {
         _ if is_explained => {}
+        // The lost connection is the finding, unless the engine is back.
+        Ok(Trust::Suspect) if known.disconnected.contains(subject.as_str()) => {}
         Ok(Trust::Partial) => warn(
             "trust partial: its first messages were not seen".to_owned(),
             "trust exact, the whole incarnation seen",
@@ -142,6 +195,8 @@ fn publisher(
     if silent > silent_after_s
         && endpoint.last_event_us > 0
         && !known.connected.contains(subject.as_str())
+        && !known.disconnected.contains(subject.as_str())
+        && !known.may_be_idle(&subject)
     {
         warn(
             format!("silent for {silent} s"),
@@ -182,6 +237,29 @@ mod tests {
     #[test]
     fn a_healthy_fleet_has_no_findings() {
         assert_eq!(at(&[endpoint(Trust::Exact)], 1_010), []);
+    }
+
+    #[test]
+    fn engines_that_are_idle_or_have_no_events_are_in_order() {
+        let pool = |can_publish| PublisherContext {
+            engines: [("10.0.0.2:8000".parse().unwrap(), can_publish)].into(),
+            ..PublisherContext::default()
+        };
+        let idle = PublisherContext {
+            silent_peers: ["10.0.0.2".parse().unwrap()].into(),
+            ..PublisherContext::default()
+        };
+        let connected = PublisherContext {
+            connected: ["c/10.0.0.2:8000#0"].into(),
+            ..PublisherContext::default()
+        };
+        let mixed = [endpoint(Trust::Exact), routed("10.0.0.2:8000")];
+        for known in [pool(false), idle, connected] {
+            assert_eq!(endpoints(&[], 1_010, 300, &known), []);
+            assert_eq!(endpoints(&mixed, 1_010, 300, &known), []);
+        }
+        assert_eq!(endpoints(&mixed[1..], 1_010, 300, &pool(true)), []);
+        assert_eq!(endpoints(&mixed, 1_010, 300, &pool(true)).len(), 1);
     }
 
     #[test]
@@ -242,7 +320,7 @@ mod tests {
         let known = PublisherContext {
             explained: name.clone(),
             connected: name,
-            is_index_full: false,
+            ..PublisherContext::default()
         };
         assert_eq!(endpoints(&suspect, 2_000, 300, &known), []);
         assert!(at(&[], 0)[0].advice.contains("enable_kv_cache_events"));

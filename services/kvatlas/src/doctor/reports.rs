@@ -1,6 +1,7 @@
 //! Fetches and checks the reports that processes serve over HTTP.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,19 @@ pub(crate) struct IngestReport {
     pub(crate) findings: Vec<ReportedFinding>,
     /// Every publisher that the ingestor has seen.
     pub(crate) publishers: Vec<ReportedPublisher>,
+    /// The peer of each connection that has published nothing yet.
+    #[serde(default)]
+    pub(crate) silent_peers: Vec<IpAddr>,
+    /// The engines of the pool that the ingestor follows.
+    #[serde(default)]
+    pub(crate) engines: Vec<ReportedEngine>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReportedEngine {
+    pub(crate) address: SocketAddr,
+    /// Whether engines of its kind can publish events.
+    pub(crate) can_publish: bool,
 }
 
 /// One publisher as its ingestor sees it.
@@ -128,16 +142,32 @@ pub(super) fn known(reports: &[IngestReport], is_index_full: bool) -> PublisherC
     let explains = |kind: &str| {
         matches!(
             kind,
-            "lost" | "unreadable" | "clock_went_back" | "no_replay"
+            "lost"
+                | "unreadable"
+                | "clock_went_back"
+                | "no_replay"
+                | "shared_name"
+                | "shared_socket"
         )
     };
     let findings = reports.iter().flat_map(|report| &report.findings);
     let explained = findings.filter(|finding| explains(&finding.kind));
     let publishers = reports.iter().flat_map(|report| &report.publishers);
-    let connected = publishers.filter(|publisher| publisher.connections > 0);
+    let connected = publishers
+        .clone()
+        .filter(|publisher| publisher.connections > 0);
+    let connected: BTreeSet<_> = connected.map(|known| known.publisher.as_str()).collect();
+    let seen = publishers.map(|known| known.publisher.as_str());
+    let engines = reports.iter().flat_map(|report| &report.engines);
+    let silent = reports.iter().flat_map(|report| &report.silent_peers);
     PublisherContext {
+        engines: engines
+            .map(|engine| (engine.address, engine.can_publish))
+            .collect(),
+        silent_peers: silent.copied().collect(),
         explained: explained.map(|finding| finding.subject.as_str()).collect(),
-        connected: connected.map(|known| known.publisher.as_str()).collect(),
+        disconnected: seen.filter(|name| !connected.contains(name)).collect(),
+        connected,
         is_index_full,
     }
 }
@@ -158,12 +188,10 @@ pub(super) fn diagnose(reports: &[IngestReport]) -> Vec<Diagnosis> {
         expected: finding.expected.clone(),
         advice: finding.advice.clone(),
     });
-    let mut connections: BTreeMap<&str, usize> = BTreeMap::new();
-    for publisher in reports.iter().flat_map(|report| &report.publishers) {
-        *connections.entry(&publisher.publisher).or_default() += publisher.connections;
-    }
-    let gone = connections.into_iter().filter(|(_, count)| *count == 0);
-    let gone = gone.map(|(publisher, _)| Diagnosis {
+    let known = known(reports, false);
+    let gone = known.disconnected.iter().copied();
+    let gone = gone.filter(|publisher| !known.may_be_idle(publisher));
+    let gone = gone.map(|publisher| Diagnosis {
         level: Level::Warning,
         subject: publisher.to_owned(),
         seen: "no connection delivers its messages any more".to_owned(),
@@ -191,8 +219,8 @@ mod tests {
                 lag: 0,
             });
         IngestReport {
-            findings: Vec::new(),
             publishers: publishers.collect(),
+            ..IngestReport::default()
         }
     }
 
@@ -208,7 +236,7 @@ mod tests {
         };
         let reports = [lost(), lost()].map(|finding| IngestReport {
             findings: vec![finding],
-            publishers: Vec::new(),
+            ..IngestReport::default()
         });
         assert_eq!(diagnose(&reports).len(), 1);
         assert_eq!(known(&reports, false).explained, BTreeSet::from(["a"]));

@@ -1,6 +1,7 @@
 //! The ingestor as a role: start, readiness, upkeep, drain.
 
 mod expiry;
+mod pool;
 mod routes;
 
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use services_edge::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
 use self::expiry::Expiry;
+pub(crate) use self::pool::{follow_engines, wait_for_replays};
+pub(crate) use self::routes::ingest_report;
 use super::Process;
 use super::backend::OpenStore;
 use super::monitored_writer::MonitoredWriter;
@@ -52,6 +55,10 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let role = IngestorRole::start(ingest, store, None, &process.metrics, gate).await?;
     let events = role.events();
     process.serve_http(http, role.routes());
+    if config.epp.is_used() {
+        let follow = pool::follow_pool(config.epp.clone(), role.monitor(), process.roles.stop());
+        process.roles.spawn("engines' event sources", follow);
+    }
     role.spawn(config, &mut process.roles);
     process.stop_after_drain(std::future::ready(()));
     tracing::info!(events, http = http_url, "ingestor is up");

@@ -47,7 +47,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let (grpc, http) = role.urls()?;
     let scorer = Arc::clone(&role.scorer);
     let delay = config.scorer.drain_delay.duration();
-    role.spawn(process, dashboard::routes(config));
+    role.spawn(process, dashboard::routes(config), None);
     process.stop_after_drain(async move {
         scorer.start_draining();
         tracing::info!(?delay, "not ready; still answering");
@@ -158,7 +158,12 @@ impl ScorerRole {
     }
 
     /// Starts following and serving; `more` is answered on the HTTP port too.
-    pub(crate) fn spawn(self, process: &mut Process, more: Router) {
+    pub(crate) fn spawn(
+        self,
+        process: &mut Process,
+        more: Router,
+        ingestor: Option<indexer_ingest::Monitor>,
+    ) {
         let (routes, library) = (process.routes(), self.library());
         let roles = &mut process.roles;
         let stop = roles.stop();
@@ -188,7 +193,7 @@ impl ScorerRole {
         let threads = Arc::clone(&runtime);
         let grpc = Box::pin(grpc);
         roles.spawn("gRPC", async move { threads.run(grpc).await });
-        let findings = doctor::routes(Arc::clone(&self.scorer));
+        let findings = doctor::routes(Arc::clone(&self.scorer), ingestor);
         let router = scorer_server::http_routes(self.scorer, self.instances)
             .merge(routes)
             .merge(findings)

@@ -3,34 +3,47 @@
 //! Any client can connect and announce any address, and endpoints receive prompts. So the
 //! connection must come from the announced address, or both addresses must be in trusted networks.
 
+mod remembered;
+
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use indexer_ingest::{Description, FindingKind, Monitor, PublisherView};
 use ipnet::IpNet;
 use router_discovery::PoolControl;
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio_util::sync::CancellationToken;
+
+use self::remembered::Remembered;
 
 /// How often publishers are polled.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the pool's announced endpoints up to date until `stop`.
+/// Keeps the pool's announced endpoints up to date until `stop`. They are saved in `file`.
 pub(crate) async fn follow_announced(
     monitor: Monitor,
     pool: PoolControl,
     trusted: Vec<IpNet>,
+    file: Option<PathBuf>,
     stop: CancellationToken,
 ) {
     let mut tick = tokio::time::interval(INTERVAL);
     let mut refused = BTreeSet::new();
+    let mut remembered = Remembered::load(file, &trusted).await;
+    let diagnoses = Diagnoses::default();
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
+        let silent = monitor.silent_peers().await;
         let publishers = monitor.publishers().await;
         let mut engines = Vec::new();
         let mut refused_now = BTreeSet::new();
         for view in publishers.iter().filter(|view| view.connections > 0) {
             match engine(view, &trusted) {
-                Ok(engine) => engines.push(engine),
+                Ok(engine) => {
+                    remembered.hear(engine, &view.named_by, &trusted, Instant::now());
+                    engines.push(engine);
+                }
                 Err(reason) => {
                     let publisher = view.publisher.to_string();
                     if !refused.contains(&publisher) {
@@ -42,8 +55,44 @@ pub(crate) async fn follow_announced(
             }
         }
         refused = refused_now;
+        engines.extend(remembered.behind(&silent, Instant::now()));
         pool.announce(engines);
+        let listed: BTreeSet<_> = pool
+            .list()
+            .iter()
+            .map(|it| it.endpoint.address.ip())
+            .collect();
+        let is_waiting = |peer: &&IpAddr| !listed.contains(peer) && !remembered.has_peer(**peer);
+        let waiting: Vec<_> = silent.iter().filter(is_waiting).collect();
+        diagnoses.set(
+            waiting
+                .first()
+                .map(|peer| unannounced(waiting.len(), peer))
+                .into_iter()
+                .collect(),
+        );
+        remembered.save().await;
     }
+}
+
+fn unannounced(count: usize, first: &IpAddr) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: "announced endpoints".to_owned(),
+        seen: format!(
+            "{count} engines are connected and silent, one from {first}; they get no requests"
+        ),
+        expected: "an event, whose topic has the engine's address".to_owned(),
+        advice: "send each engine a prompt of a block or more directly, or name it with --endpoint"
+            .to_owned(),
+    }
+}
+
+/// Whether a connection from `peer` may announce an engine at `ip`.
+fn may_announce(peer: IpAddr, ip: IpAddr, trusted: &[IpNet]) -> bool {
+    let is_trusted = |ip| trusted.iter().any(|network| network.contains(&ip));
+    let ip = ip.to_canonical();
+    peer == ip || is_trusted(peer) && is_trusted(ip)
 }
 
 /// The publisher's address for requests, if its announcement can be trusted.
@@ -58,9 +107,7 @@ fn engine(view: &PublisherView, trusted: &[IpNet]) -> Result<SocketAddr, Descrip
         });
     };
     let ip = address.ip().to_canonical();
-    let is_trusted = |ip| trusted.iter().any(|network| network.contains(&ip));
-    let may_name =
-        |by: &Option<_>| by.is_none_or(|by| by == ip || is_trusted(by) && is_trusted(ip));
+    let may_name = |by: &Option<_>| by.is_none_or(|by| may_announce(by, ip, trusted));
     if view.named_by.iter().any(may_name) {
         return Ok(address);
     }
@@ -78,8 +125,6 @@ fn engine(view: &PublisherView, trusted: &[IpNet]) -> Result<SocketAddr, Descrip
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use proto_model::{Endpoint, Publisher, Rank};
 
     use super::*;

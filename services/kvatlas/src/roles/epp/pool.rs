@@ -22,7 +22,7 @@ pub(crate) struct Pool {
     /// Its endpoints and rules, as they change.
     pub(crate) discovery: Discovery,
     /// Endpoints that have left permanently; `None` if the source reports no departures.
-    pub(super) departures: Option<mpsc::Receiver<Departure>>,
+    pub(crate) departures: Option<mpsc::Receiver<Departure>>,
     /// Adds, drains and removes endpoints.
     pub(crate) control: PoolControl,
     /// The ingestor of this process, if it has one.

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use services_edge::audit::Caller;
 
 use super::expiry::cursors;
-use crate::doctor::{IngestReport, ReportedFinding, ReportedPublisher};
+use crate::doctor::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 
 /// The number of ranks to look up in the store if the request names none.
 const RANKS: u32 = 256;
@@ -34,6 +34,10 @@ pub(super) fn router(monitor: Monitor, store: Arc<dyn IndexWriter>) -> Router {
 }
 
 async fn report(State(monitor): State<Monitor>) -> Json<IngestReport> {
+    Json(ingest_report(&monitor).await)
+}
+
+pub(crate) async fn ingest_report(monitor: &Monitor) -> IngestReport {
     let findings = monitor
         .findings()
         .list()
@@ -47,10 +51,17 @@ async fn report(State(monitor): State<Monitor>) -> Json<IngestReport> {
             count: finding.count,
         });
     let publishers = monitor.publishers().await;
-    Json(IngestReport {
+    let pool = monitor.pool();
+    let engines = pool.engines.iter().map(|engine| ReportedEngine {
+        address: engine.address,
+        can_publish: engine.can_publish,
+    });
+    IngestReport {
+        engines: engines.collect(),
+        silent_peers: monitor.silent_peers().await,
         findings: findings.collect(),
         publishers: publishers.iter().map(reported).collect(),
-    })
+    }
 }
 
 fn reported(view: &PublisherView) -> ReportedPublisher {

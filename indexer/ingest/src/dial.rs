@@ -1,0 +1,212 @@
+//! Connections that the ingestor opens, and opens again when they end.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use indexer_store::Backoff;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::TcpAddress;
+use crate::findings::{Description, FindingKind};
+use crate::receive::{HANDSHAKE_TIMEOUT, ReceiveContext};
+use crate::source::Source;
+use crate::zmtp::ZmtpError;
+
+/// How often names are looked up again.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// An address to connect to. A name may resolve to many engines.
+#[derive(Debug)]
+pub(crate) struct DialTarget {
+    pub(crate) address: TcpAddress,
+    pub(crate) source: Source,
+    pub(crate) backoff: Backoff,
+}
+
+/// The addresses of one engine, which may have one of each family.
+type EngineAddresses = Vec<SocketAddr>;
+
+/// Keeps connections to all engines at an address until the ingestor stops, and resolves the name
+/// again periodically.
+pub(crate) async fn dial_engines(
+    context: Arc<ReceiveContext>,
+    target: DialTarget,
+    tasks: TaskTracker,
+) {
+    let (subject, target) = (target.address.to_string(), Arc::new(target));
+    let mut is_resolved = true;
+    let (listing, _) = watch::channel(Vec::new());
+    let mut dialled: HashMap<EngineAddresses, JoinHandle<()>> = HashMap::new();
+    loop {
+        let looking_up = tokio::time::timeout(HANDSHAKE_TIMEOUT, target.address.resolve());
+        let Some(found) = context.stop.run_until_cancelled(looking_up).await else {
+            return;
+        };
+        match found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(found) => {
+                if !std::mem::replace(&mut is_resolved, true) {
+                    context.findings.clear(FindingKind::NotConnected, &subject);
+                }
+                let is_one_engine = target.source.names_one_engine();
+                if is_one_engine && engines_at(found.clone(), false).len() > 1 {
+                    context.report_many_addresses(&subject, &found);
+                }
+                let engines = engines_at(found, is_one_engine);
+                listing.send_replace(engines.clone());
+                dialled.retain(|_, dialling| !dialling.is_finished());
+                for engine in engines {
+                    dialled.entry(engine.clone()).or_insert_with(|| {
+                        let (context, target) = (Arc::clone(&context), Arc::clone(&target));
+                        tasks.spawn(dial_engine(context, target, engine, listing.subscribe()))
+                    });
+                }
+            }
+            // Connections to the engines found earlier stay open.
+            Err(error) => {
+                is_resolved = false;
+                context.report_not_connected(&subject, &target.source, &error);
+            }
+        }
+        let pause = tokio::time::sleep(LOOKUP_INTERVAL);
+        if context.stop.run_until_cancelled(pause).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Groups addresses by engine. One IPv4 and one IPv6 address count as one dual-stack engine. With
+/// more, each address is an engine, and IPv4 is preferred.
+fn engines_at(mut found: Vec<SocketAddr>, is_one_engine: bool) -> Vec<EngineAddresses> {
+    found.sort_unstable();
+    found.dedup();
+    let (v4, v6): (Vec<_>, Vec<_>) = found.iter().copied().partition(SocketAddr::is_ipv4);
+    if is_one_engine || v4.len() <= 1 && v6.len() <= 1 {
+        return vec![found];
+    }
+    let engines = if v4.is_empty() { v6 } else { v4 };
+    engines.into_iter().map(|address| vec![address]).collect()
+}
+
+/// Keeps a connection to an engine until the ingestor stops. An engine that is no longer `listed`
+/// is dropped only when its connection ends, because DNS may omit running engines.
+async fn dial_engine(
+    context: Arc<ReceiveContext>,
+    target: Arc<DialTarget>,
+    engine: EngineAddresses,
+    listed: watch::Receiver<Vec<EngineAddresses>>,
+) {
+    context.configured.send_modify(|all| all.extend(&engine));
+    let is_listed = || listed.borrow().contains(&engine);
+    let (source, stop) = (&target.source, &context.stop);
+    stay_connected(&context, source, &engine, target.backoff, stop, is_listed).await;
+    context
+        .configured
+        .send_modify(|all| all.retain(|address| !engine.contains(address)));
+}
+
+/// Connects to an engine again and again while it `is_wanted`. `stop` also ends an open connection.
+pub(crate) async fn stay_connected(
+    context: &ReceiveContext,
+    source: &Source,
+    engine: &[SocketAddr],
+    backoff: Backoff,
+    stop: &CancellationToken,
+    is_wanted: impl Fn() -> bool,
+) {
+    let addresses: Vec<_> = engine.iter().map(ToString::to_string).collect();
+    let subject = format!("tcp://{}", addresses.join(" or "));
+    let mut failures = 0_u32;
+    while !stop.is_cancelled() && is_wanted() {
+        let opening = async {
+            let stream = connect(engine).await?;
+            let peer = stream.peer_addr()?;
+            Ok::<_, ZmtpError>((context.open(stream, source).await?, peer))
+        };
+        match stop.run_until_cancelled(opening).await {
+            None => break,
+            Some(Ok((connection, peer))) => {
+                failures = 1;
+                context.findings.clear(FindingKind::NotConnected, &subject);
+                context.receive_all(connection, source, peer, stop).await;
+            }
+            Some(Err(error)) => {
+                failures = failures.saturating_add(1);
+                context.metrics.connection_errors.add(error.label(), 1);
+                context.report_not_connected(&subject, source, &error);
+            }
+        }
+        let pause = tokio::time::sleep(backoff.delay(failures));
+        stop.run_until_cancelled(pause).await;
+    }
+    context.findings.clear(FindingKind::NotConnected, &subject);
+}
+
+async fn connect(engine: &[SocketAddr]) -> io::Result<TcpStream> {
+    let connecting = TcpStream::connect(engine);
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
+        Ok(result) => result,
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+impl ReceiveContext {
+    fn report_not_connected(&self, subject: &str, source: &Source, error: &dyn Error) {
+        let advice = match source.is_pooled() {
+            true => {
+                "the engine names this port itself: let KVAtlas reach it, under the same number"
+            }
+            false => {
+                "start the engine with publisher zmq and an endpoint tcp://*:PORT, or correct \
+                 --connect (ingest.connect)"
+            }
+        };
+        let cause = error.source().map(|cause| format!(": {cause}"));
+        let describe = || Description {
+            seen: format!("{error}{}", cause.unwrap_or_default()),
+            expected: "an engine that publishes its KV events there".to_owned(),
+            advice: advice.to_owned(),
+        };
+        let kind = FindingKind::NotConnected;
+        self.findings.add(kind, subject, describe);
+    }
+
+    fn report_many_addresses(&self, subject: &str, found: &[SocketAddr]) {
+        let describe = || Description {
+            seen: format!("{} addresses; only one is listened to", found.len()),
+            expected: "one address, because the settings name one engine there".to_owned(),
+            advice: "leave out endpoint and model there, and set each engine's topic to \
+                     kv@IP:PORT@MODEL"
+                .to_owned(),
+        };
+        let kind = FindingKind::UnknownSource;
+        self.findings.add(kind, subject, describe);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_with_many_addresses_is_many_engines() {
+        let engines = |addresses: &[&str], is_one_engine| {
+            let found = addresses.iter().map(|address| address.parse().unwrap());
+            engines_at(found.collect(), is_one_engine).len()
+        };
+        let three = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"];
+        assert_eq!(engines(&three, false), 3);
+        assert_eq!(engines(&three, true), 1);
+        assert_eq!(engines(&["127.0.0.1:1", "[::1]:1"], false), 1);
+        let both = ["10.0.0.1:1", "10.0.0.2:1", "[fd00::1]:1", "[fd00::2]:1"];
+        assert_eq!(engines(&both, false), 2);
+        assert_eq!(engines(&both[2..], false), 2);
+    }
+}

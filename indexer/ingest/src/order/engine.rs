@@ -1,0 +1,67 @@
+//! What is learnt about an engine by other means than its messages.
+
+use std::sync::Arc;
+
+use proto_model::Trust;
+
+use super::work::AppendStep;
+use super::{Note, Sequencer, SequencerPhase};
+use crate::pending::PendingMessage;
+
+impl Sequencer {
+    /// The publisher has got a replay socket, or another one. [`Self::connected`] must follow.
+    pub(crate) fn gain_replay(&mut self) {
+        self.settings.replayable = true;
+        self.unanswered = false;
+    }
+
+    /// The replay socket is not the publisher's. Live messages that waited for it go on if the
+    /// publisher `is_connected`; otherwise the next connection's replay brings them.
+    pub(crate) fn lose_replay(&mut self, is_connected: bool) {
+        self.settings.replayable = false;
+        self.unanswered = false;
+        (self.replay, self.pause) = (None, None);
+        if !is_connected {
+            self.held.take();
+        }
+        if !matches!(self.phase, SequencerPhase::Live | SequencerPhase::Resetting) {
+            self.release_unverified();
+        }
+    }
+
+    /// Nobody hears the engine, so it may have dropped any block.
+    pub(crate) fn absent(&mut self) {
+        let cursor = self.cursor();
+        let is_empty = cursor.is_none_or(|cursor| cursor.next == 0) && self.idle();
+        if is_empty || matches!(self.phase, SequencerPhase::Resetting) {
+            return;
+        }
+        self.doubted |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
+        self.notes.push(Note::MarkedSuspect);
+        self.ready.push_back(AppendStep::MarkSuspect);
+    }
+
+    /// Another process has the engine's address, and nothing of it has been heard.
+    pub(crate) fn replaced(&mut self) {
+        let is_empty = |cursor: Option<_>| super::position(cursor).1 == 0;
+        if !(self.cursor.is_some_and(is_empty) && self.idle()) {
+            self.reset();
+        }
+    }
+
+    /// Makes a publisher whose replay is empty known to the state, as `exact` and without blocks.
+    /// The state adds a publisher only with a message, so it gets an empty one and a reset.
+    pub(crate) fn introduce(&mut self, model: &Arc<str>) {
+        if self.cursor == Some(None) && self.idle() {
+            let message = PendingMessage::placeholder(Arc::clone(model));
+            self.ready.push_back(AppendStep::Message(message));
+            self.ready.push_back(AppendStep::Reset);
+            self.phase = SequencerPhase::Resetting;
+        }
+    }
+
+    /// Whether the newest live message was seen before. Valid until the notes are taken.
+    pub(crate) fn saw_duplicate(&self) -> bool {
+        self.notes.contains(&Note::LiveDuplicate)
+    }
+}

@@ -1,0 +1,213 @@
+//! Follows the engines of a pool: connects to the sockets that they name, for as long as they do.
+
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_model::Publisher;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use self::plan::{Plan, Subscription, names, ranks_unheard};
+use crate::dial::stay_connected;
+use crate::findings::{Description, FindingKind};
+use crate::queue::Inbound;
+use crate::receive::ReceiveContext;
+use crate::source::Source;
+use crate::{IngestSettings, Monitor, TcpAddress};
+
+/// How often the ranks that engines have are compared with those that are heard.
+const RANKS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What an engine of the pool says about itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PoolEngine {
+    /// Where it takes requests. Only this IP address is connected to.
+    pub address: SocketAddr,
+    /// Its base model; `None` until that is known.
+    pub model: Option<String>,
+    /// Whether engines of its kind can publish events.
+    pub can_publish: bool,
+    pub sockets: Vec<RankSockets>,
+    /// The data-parallel ranks that its metrics name.
+    pub ranks: Vec<u32>,
+    /// Grows when its process restarts.
+    pub run: u64,
+}
+
+/// Where one rank of an engine listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RankSockets {
+    pub rank: u32,
+    pub port: u16,
+    pub replay_port: Option<u16>,
+    pub topic: String,
+}
+
+/// A pool that an ingestor follows.
+#[derive(Debug, Default)]
+pub struct FollowedPool {
+    pub engines: Arc<[PoolEngine]>,
+    /// The publishers that are asked for their replay once they are connected.
+    pub replayed: Vec<Publisher>,
+}
+
+pub(crate) struct PoolFollower {
+    context: Arc<ReceiveContext>,
+    settings: Arc<IngestSettings>,
+    /// The ingestor's own sockets.
+    bound: Vec<SocketAddr>,
+    monitor: Monitor,
+    engines: Arc<[PoolEngine]>,
+    connections: HashMap<Subscription, (CancellationToken, JoinHandle<()>)>,
+    /// The subjects of the findings that stand.
+    reported: BTreeMap<FindingKind, BTreeSet<String>>,
+    /// The engines that lacked ranks at the last check. Ranks connect one after the other.
+    incomplete: BTreeSet<String>,
+}
+
+impl PoolFollower {
+    pub(crate) fn new(
+        context: Arc<ReceiveContext>,
+        settings: Arc<IngestSettings>,
+        bound: Vec<SocketAddr>,
+        monitor: Monitor,
+    ) -> Self {
+        Self {
+            context,
+            settings,
+            bound,
+            monitor,
+            engines: Arc::default(),
+            connections: HashMap::new(),
+            reported: BTreeMap::new(),
+            incomplete: BTreeSet::new(),
+        }
+    }
+
+    /// Runs until the ingestor stops.
+    pub(crate) async fn run(
+        mut self,
+        mut pool: watch::Receiver<Arc<[PoolEngine]>>,
+        followed: watch::Sender<Arc<FollowedPool>>,
+    ) {
+        let mut configured = self.context.configured.subscribe();
+        let stop = self.context.stop.clone();
+        let mut tick = tokio::time::interval(RANKS_INTERVAL);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = tick.tick() => {
+                    self.check_ranks().await;
+                    continue;
+                }
+                Ok(()) = pool.changed() => {}
+                Ok(()) = configured.changed() => {}
+            }
+            let engines = Arc::clone(&pool.borrow_and_update());
+            let taken = configured.borrow_and_update().clone();
+            let is_taken = |socket| taken.contains(&socket) || self.is_own(socket);
+            let plan = Plan::new(&engines, &self.settings.cluster, is_taken);
+            let replayed = plan.subscriptions.iter().filter(|it| it.replay.is_some());
+            let replayed = replayed.map(|it| it.publisher.clone()).collect();
+            self.apply(plan, Arc::clone(&engines)).await;
+            followed.send_replace(Arc::new(FollowedPool { engines, replayed }));
+        }
+    }
+
+    /// An engine on this host that connects to the ingestor names the ingestor's socket.
+    fn is_own(&self, socket: SocketAddr) -> bool {
+        let is_local = || std::net::UdpSocket::bind((socket.ip(), 0)).is_ok();
+        let mut bound = self.bound.iter().filter(|own| own.port() == socket.port());
+        bound.any(|own| own.ip() == socket.ip() || own.ip().is_unspecified() && is_local())
+    }
+
+    async fn apply(&mut self, plan: Plan, engines: Arc<[PoolEngine]>) {
+        let mut replaced = BTreeSet::new();
+        let is_over = |it: &Subscription, _: &mut _| !plan.subscriptions.contains(it);
+        let over: Vec<_> = self.connections.extract_if(is_over).collect();
+        for (subscription, (stop, task)) in over {
+            stop.cancel();
+            // The driver must learn of the end before anything that follows.
+            task.await.ok();
+            if plan.contested.contains_key(&subscription.socket) {
+                replaced.insert(subscription.publisher.endpoint);
+            }
+        }
+        let runs = self.engines.iter().map(|known| (known.address, known.run));
+        let runs: HashMap<_, _> = runs.collect();
+        for engine in engines.iter() {
+            if runs
+                .get(&engine.address)
+                .is_some_and(|run| *run < engine.run)
+            {
+                replaced.extend(names(engine, &engines, &self.settings.cluster));
+            }
+        }
+        self.engines = engines;
+        for endpoint in replaced {
+            self.context.queue.send(Inbound::Replaced(endpoint)).await;
+        }
+        for subscription in plan.subscriptions {
+            if !self.connections.contains_key(&subscription) {
+                let connection = self.connect(&subscription);
+                self.connections.insert(subscription, connection);
+            }
+        }
+        self.report(FindingKind::SharedSocket, plan::findings(plan.contested));
+    }
+
+    fn connect(&self, subscription: &Subscription) -> (CancellationToken, JoinHandle<()>) {
+        let Subscription {
+            publisher,
+            model,
+            socket,
+            topic,
+            replay,
+            ..
+        } = subscription.clone();
+        tracing::info!(%publisher, %socket, replay, "connecting to the engine's events");
+        let replay = replay.and_then(|port| TcpAddress::new(&socket.ip().to_string(), port).ok());
+        let source = Source::pooled(publisher, model, topic, replay);
+        let (context, backoff) = (Arc::clone(&self.context), self.settings.backoff);
+        let stop = context.stop.child_token();
+        let until = stop.clone();
+        let task = tokio::spawn(async move {
+            stay_connected(&context, &source, &[socket], backoff, &until, || true).await;
+        });
+        (stop, task)
+    }
+
+    async fn check_ranks(&mut self) {
+        let mut found = BTreeMap::new();
+        // Behind a service, ranks connect to different ingestors.
+        if self.settings.is_alone && self.engines.iter().any(|engine| engine.ranks.len() > 1) {
+            let views = self.monitor.publishers().await;
+            let silent = self.monitor.silent_peers().await;
+            found = ranks_unheard(&self.engines, &self.settings.cluster, &views, &silent);
+        }
+        let before = std::mem::replace(&mut self.incomplete, found.keys().cloned().collect());
+        found.retain(|subject, _| before.contains(subject));
+        self.report(FindingKind::RanksUnheard, found);
+    }
+
+    /// Replaces the findings of one kind.
+    fn report(&mut self, kind: FindingKind, found: BTreeMap<String, Description>) {
+        let findings = &self.context.findings;
+        let before = self.reported.insert(kind, found.keys().cloned().collect());
+        let mut before = before.unwrap_or_default();
+        for (subject, description) in found {
+            if !before.remove(&subject) {
+                findings.add(kind, &subject, || description);
+            }
+        }
+        before
+            .iter()
+            .for_each(|subject| findings.clear(kind, subject));
+    }
+}

@@ -1,0 +1,120 @@
+//! What follows for publishers when connections come and go, and when engines are replaced.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use proto_model::{Endpoint, Publisher};
+
+use super::Publishers;
+use crate::findings::FindingKind;
+use crate::publisher::check_port;
+use crate::queue::ConnectionId;
+use crate::source::Stream;
+
+impl Publishers {
+    /// A connection came up. It has a `stream` if its publisher is known in advance.
+    pub(crate) fn opened(&mut self, connection: ConnectionId, stream: Option<&Stream>) {
+        self.connections.entry(connection).or_default();
+        if let Some(stream) = stream
+            && let Err(full) = self.admit(connection, stream)
+        {
+            self.refuse(stream, &full);
+        }
+    }
+
+    pub(crate) fn silent_peers(&self) -> Vec<IpAddr> {
+        let silent = self
+            .connections
+            .iter()
+            .filter(|(_, named)| named.is_empty());
+        silent.map(|(connection, _)| connection.peer).collect()
+    }
+
+    /// The connection delivers this publisher too.
+    pub(super) fn attach(
+        &mut self,
+        publisher: &Arc<Publisher>,
+        connection: ConnectionId,
+        stream: &Stream,
+    ) {
+        let delivered = self.connections.entry(connection).or_default();
+        delivered.push(Arc::clone(publisher));
+        self.disconnected.remove(publisher);
+        check_port(publisher, stream, &self.context.findings);
+        let shares_replay = self.claim_replay(publisher, stream);
+        self.update(publisher, |known, _| {
+            known.connections.push((connection, stream.named_by));
+            if let Some(watch) = known.absence_watch.take() {
+                watch.abort();
+            }
+            if stream.replay.is_some() && stream.replay != known.replay {
+                known.replay.clone_from(&stream.replay);
+                known.sequencer.gain_replay();
+                if let Some(watch) = known.replay_watch.take() {
+                    watch.abort();
+                }
+            }
+            known.topic.clone_from(&stream.topic);
+            known.is_pooled = stream.is_pooled;
+            known.shares_replay = shares_replay;
+            known.speaker = known.speaker.filter(|_| known.connections.len() > 1);
+            known.sequencer.connected();
+        });
+    }
+
+    pub(crate) fn closed(&mut self, connection: ConnectionId) {
+        for publisher in self.connections.remove(&connection).unwrap_or_default() {
+            let Some(known) = self.known.get_mut(&publisher) else {
+                continue;
+            };
+            known.connections.retain(|(other, _)| *other != connection);
+            known.contradictions = 0;
+            let (findings, subject) = (&self.context.findings, publisher.to_string());
+            findings.clear(FindingKind::SharedName, &subject);
+            if known.connections.is_empty() {
+                findings.clear(FindingKind::UnknownSource, &subject);
+                findings.clear(FindingKind::SharedSocket, &subject);
+                self.disconnect(publisher);
+            }
+        }
+    }
+
+    /// The publisher has lost its last connection.
+    fn disconnect(&mut self, publisher: Arc<Publisher>) {
+        let (replayer, is_alone) = (self.replayer.clone(), self.settings.is_alone);
+        self.update(&publisher, |known, _| {
+            if let Some(watch) = known.replay_watch.take() {
+                watch.abort();
+            }
+            if replayer.is_stopping() {
+                return;
+            }
+            match known.replay.clone() {
+                Some(address) => {
+                    let watch = replayer.await_absence(&publisher, address, is_alone);
+                    known.absence_watch = Some(watch);
+                }
+                None if is_alone => known.sequencer.absent(),
+                None => {}
+            }
+            if known.is_pooled {
+                known.lose_replay();
+            }
+        });
+        self.disconnected.insert(publisher);
+    }
+
+    /// Ends the blocks of an endpoint whose process was replaced. A connection that is open is one
+    /// to the new process, whose replay or messages show the restart without losing its blocks.
+    pub(crate) fn replaced(&mut self, endpoint: &Endpoint) {
+        let ranks = self.known.keys().filter(|name| name.endpoint == *endpoint);
+        for publisher in ranks.cloned().collect::<Vec<_>>() {
+            self.update(&publisher, |known, _| {
+                let shows_restart = known.replay.is_some() || known.speaker.is_some();
+                if known.connections.is_empty() || !shows_restart {
+                    known.sequencer.replaced();
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,117 @@
+use super::*;
+
+const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+
+fn bind() -> BindSettings {
+    BindSettings::new("tcp://*:5557".parse().unwrap())
+}
+
+#[test]
+fn a_topic_names_endpoint_model_and_replay() {
+    let config = BindSettings {
+        replay_port: Some(5600),
+        ..bind()
+    };
+    let source = Source::bound(&config, "prod", 1).unwrap();
+    let stream = source
+        .resolve("kv@10.0.0.1:8000@a/b@c", None, PEER)
+        .unwrap();
+    assert_eq!(stream.publisher.to_string(), "prod/10.0.0.1:8000#1");
+    assert_eq!(stream.model, "a/b@c");
+    assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.1:5601");
+    let stream = source
+        .resolve("kv@[fd00::1]:8000@m", Some(0), PEER)
+        .unwrap();
+    assert_eq!(stream.replay.unwrap().to_string(), "tcp://[fd00::1]:5600");
+    assert!(source.configured(PEER).is_none());
+}
+
+#[test]
+fn an_empty_topic_needs_an_identity() {
+    let source = Source::bound(&bind(), "c", 0).unwrap();
+    assert_eq!(source.resolve("", None, PEER), Err(SourceError::Unnamed));
+    let identity = Identity {
+        cluster: None,
+        address: "e".into(),
+        model: "m".into(),
+    };
+    let config = BindSettings {
+        identity: Some(identity),
+        ..bind()
+    };
+    let source = Source::bound(&config, "c", 0).unwrap();
+    assert_eq!(
+        source
+            .resolve("", Some(2), PEER)
+            .unwrap()
+            .publisher
+            .to_string(),
+        "c/e#2"
+    );
+    let other = source.resolve("kv@f@m", None, PEER).unwrap();
+    assert_eq!(
+        other.publisher.to_string(),
+        "c/f#0",
+        "a bound socket serves many"
+    );
+}
+
+#[test]
+fn a_connected_identity_holds_against_any_topic() {
+    let identity = Identity {
+        cluster: Some("x".into()),
+        address: "e".into(),
+        model: "m".into(),
+    };
+    let mut config = ConnectSettings::new("tcp://h:1".parse().unwrap());
+    config.identity = Some(identity);
+    let source = Source::connected(&config, "c", 3, None).unwrap();
+    assert_eq!(
+        source
+            .resolve("kv@victim@m", None, PEER)
+            .unwrap()
+            .publisher
+            .to_string(),
+        "x/e#3"
+    );
+    let configured = source.configured(PEER).unwrap();
+    assert_eq!(configured.publisher.to_string(), "x/e#3");
+}
+
+#[test]
+fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from() {
+    let config = ConnectSettings::new("tcp://engines:5557".parse().unwrap());
+    let replay = "tcp://engines:5558".parse().ok();
+    let source = Source::connected(&config, "c", 0, replay).unwrap();
+    let stream = source.resolve("kv@10.0.0.9:8000@m", None, PEER).unwrap();
+    assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.9:5558");
+}
+
+#[test]
+fn a_foreign_address_can_be_refused() {
+    let config = BindSettings {
+        require_source_address: true,
+        ..bind()
+    };
+    let source = Source::bound(&config, "c", 0).unwrap();
+    assert!(source.resolve("kv@10.0.0.9:8000@m", None, PEER).is_ok());
+    let error = source.resolve("kv@10.0.0.8@m", None, PEER).unwrap_err();
+    assert_eq!(error.label(), "other_address");
+}
+
+#[test]
+fn the_cache_follows_topic_and_rank() {
+    let source = Source::bound(&bind(), "c", 0).unwrap();
+    let mut cache = StreamCache::default();
+    let mut name = |topic: &str, rank| {
+        cache
+            .resolve(&source, topic, rank, PEER)
+            .unwrap()
+            .publisher
+            .to_string()
+    };
+    assert_eq!(name("kv@a@m", Some(Some(1))), "c/a#1");
+    assert_eq!(name("kv@a@m", None), "c/a#1", "unreadable payload");
+    assert_eq!(name("kv@a@m", Some(None)), "c/a#0");
+    assert_eq!(name("kv@b@m", None), "c/b#0");
+}

@@ -1,0 +1,247 @@
+//! Engines that name their own sockets, restart, and go away.
+
+use indexer_ingest::{FindingKind, IngestSettings, PoolEngine, RankSockets};
+use proto_model::Trust;
+use serde_json::{Value, json};
+
+use crate::engine::{Engine, Peers};
+use crate::support::{Rig, bound, connected, eventually, tcp};
+
+fn alone() -> IngestSettings {
+    IngestSettings {
+        is_alone: true,
+        ..bound()
+    }
+}
+
+fn port(address: &Value) -> Option<u16> {
+    address.as_str().map(|address| tcp(address).port())
+}
+
+fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
+    PoolEngine {
+        address: engine.name.parse().expect("an address"),
+        model: Some("m".to_owned()),
+        can_publish: true,
+        sockets,
+        ranks: vec![0],
+        run: 0,
+    }
+}
+
+/// Opens sockets without a topic, on ports that the system chooses.
+async fn listen(peers: &mut Peers, engine: &Engine) -> PoolEngine {
+    let any = "tcp://127.0.0.1:*";
+    let open = json!({"op": "open", "name": engine.name, "topic": "", "bind": any, "replay": any});
+    let opened = peers.call(&open).await;
+    let sockets = RankSockets {
+        rank: 0,
+        port: port(&opened["address"]).expect("bound"),
+        replay_port: port(&opened["replay"]),
+        topic: String::new(),
+    };
+    described(engine, vec![sockets])
+}
+
+async fn subscribed(peers: &mut Peers, engine: &Engine) {
+    peers
+        .call(&json!({"op": "await_subscriber", "name": engine.name}))
+        .await;
+}
+
+async fn connect(peers: &mut Peers, engine: &Engine, rig: &Rig) {
+    let open = json!({"op": "open", "name": engine.name, "topic": engine.topic(), "connect": rig.address()});
+    peers.call(&open).await;
+    subscribed(peers, engine).await;
+}
+
+fn follow(rig: &Rig, engines: &[&PoolEngine]) {
+    let engines = engines.iter().copied().cloned();
+    rig.ingestor.monitor().follow(engines.collect());
+}
+
+async fn expect_finding(rig: &Rig, kind: FindingKind) {
+    let findings = || rig.ingestor.findings().list();
+    let is_found = || async { findings().iter().any(|finding| finding.kind == kind) };
+    eventually(is_found, || format!("{kind:?} in {:?}", findings())).await;
+}
+
+#[tokio::test]
+async fn engines_on_one_host_are_exact_without_a_live_message_and_across_a_restart() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut busy = Engine::new("127.0.0.1:8000", 100);
+    let mut idle = Engine::new("127.0.0.1:8001", 200);
+    let mut other = Peers::start().await;
+    let (first, second) = (
+        listen(&mut other, &busy).await,
+        listen(&mut peers, &idle).await,
+    );
+    busy.store(&mut other, true).await;
+    busy.evict(&mut other, true).await;
+    follow(&rig, &[&first, &second]);
+    rig.expect(&busy, Trust::Exact).await;
+    rig.expect(&idle, Trust::Exact).await;
+    subscribed(&mut peers, &idle).await;
+    idle.store(&mut peers, true).await;
+    rig.expect(&idle, Trust::Exact).await;
+    assert_eq!(rig.ingestor.findings().list(), []);
+
+    other.kill().await;
+    rig.expect(&busy, Trust::Suspect).await;
+    let mut busy = Engine::new("127.0.0.1:8000", 300);
+    let first = PoolEngine {
+        run: 1,
+        ..listen(&mut peers, &busy).await
+    };
+    follow(&rig, &[&first, &second]);
+    rig.expect(&busy, Trust::Exact).await;
+    subscribed(&mut peers, &busy).await;
+    busy.store(&mut peers, true).await;
+    rig.expect(&busy, Trust::Exact).await;
+    rig.expect(&idle, Trust::Exact).await;
+    assert_eq!(rig.ingestor.findings().list(), []);
+}
+
+#[tokio::test]
+async fn an_engine_that_was_not_heard_for_a_while_is_exact_again() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let listed = listen(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+    follow(&rig, &[&listed]);
+    rig.expect(&engine, Trust::Exact).await;
+    follow(&rig, &[]);
+    rig.expect(&engine, Trust::Suspect).await;
+    engine.evict(&mut peers, true).await;
+    follow(&rig, &[&listed]);
+    rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
+async fn a_port_that_two_engines_name_counts_for_neither() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut owner = Engine::new("127.0.0.1:8000", 100);
+    let other = Engine::new("127.0.0.1:8001", 200);
+    let true_claim = listen(&mut peers, &owner).await;
+    let false_claim = described(&other, true_claim.sockets.clone());
+    owner.store(&mut peers, true).await;
+    follow(&rig, &[&false_claim]);
+    let is_credited = || async { !rig.listed(&other).await.is_empty() };
+    eventually(is_credited, || "the only claim is believed".to_owned()).await;
+    follow(&rig, &[&false_claim, &true_claim]);
+    expect_finding(&rig, FindingKind::SharedSocket).await;
+    rig.expect(&other, Trust::Exact).await;
+    assert_eq!(rig.cursor(&owner), None);
+    follow(&rig, &[&true_claim]);
+    rig.expect(&owner, Trust::Exact).await;
+    assert_eq!(rig.ingestor.findings().list(), []);
+}
+
+#[tokio::test]
+async fn sockets_that_are_heard_in_another_way_are_left_alone() {
+    let mut peers = Peers::start().await;
+    let mut named = Engine::new("engine-0", 100);
+    let any = "tcp://127.0.0.1:*";
+    let open = json!({"op": "open", "name": named.name, "topic": "", "bind": any});
+    let opened = peers.call(&open).await;
+    let configured = connected(&named, opened["address"].as_str().unwrap(), None);
+    let rig = Rig::start(IngestSettings {
+        connect: configured.connect,
+        ..alone()
+    })
+    .await;
+    subscribed(&mut peers, &named).await;
+    let naming = |name, port| {
+        let sockets = RankSockets {
+            rank: 0,
+            port,
+            replay_port: Some(port - 1),
+            topic: String::new(),
+        };
+        described(&Engine::new(name, 0), vec![sockets])
+    };
+    let twice = naming("127.0.0.1:8000", port(&opened["address"]).unwrap());
+    let connecting = naming("127.0.0.1:8001", tcp(&rig.address()).port());
+    follow(&rig, &[&twice, &connecting]);
+    let monitor = rig.ingestor.monitor();
+    let is_followed = || async { monitor.pool().engines.len() == 2 };
+    eventually(is_followed, || "the pool is followed".to_owned()).await;
+    assert_eq!(monitor.pool().replayed, []);
+    named.store(&mut peers, true).await;
+    rig.expect(&named, Trust::Exact).await;
+    assert_eq!(monitor.publishers().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_restart_ends_the_blocks_of_an_engine_that_connects_but_not_its_new_ones() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let mut listed = described(&engine, Vec::new());
+    listed.ranks = vec![0, 1, 2];
+    follow(&rig, &[&listed]);
+    connect(&mut peers, &engine, &rig).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+    expect_finding(&rig, FindingKind::RanksUnheard).await;
+    peers
+        .call(&json!({"op": "close", "name": engine.name}))
+        .await;
+    rig.expect(&engine, Trust::Suspect).await;
+
+    let mut engine = Engine::new("127.0.0.1:8000", 200);
+    connect(&mut peers, &engine, &rig).await;
+    listed.run = 1;
+    follow(&rig, &[&listed]);
+    rig.expect(&engine, Trust::Exact).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+    // The news of a restart comes after the new process has published.
+    listed.run = 2;
+    follow(&rig, &[&listed]);
+    let is_followed = || async { rig.ingestor.monitor().pool().engines[0].run == 2 };
+    eventually(is_followed, || "the pool is followed".to_owned()).await;
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
+async fn the_replay_of_another_engine_is_refused_with_and_without_topics() {
+    for form in ["new", "old"] {
+        let mut peers = Peers::start().await;
+        let mut owner = Engine::new("127.0.0.1:8000", 100);
+        let mut other = Engine::new("127.0.0.1:8001", 200);
+        let open = json!({"op": "open", "name": owner.name, "topic": owner.topic(),
+            "replay": "tcp://127.0.0.1:*", "form": form});
+        let mut settings = alone();
+        settings.bind[0].replay_port = port(&peers.call(&open).await["replay"]);
+        let rig = Rig::start(settings).await;
+        peers
+            .call(&json!({"op": "connect", "name": owner.name, "address": rig.address()}))
+            .await;
+        subscribed(&mut peers, &owner).await;
+        owner.store(&mut peers, true).await;
+        rig.expect(&owner, Trust::Exact).await;
+        connect(&mut peers, &other, &rig).await;
+        other.store(&mut peers, true).await;
+        rig.expect(&other, Trust::Exact).await;
+        expect_finding(&rig, FindingKind::SharedSocket).await;
+    }
+}
+
+#[tokio::test]
+async fn two_publishers_under_one_name_are_named_as_the_cause() {
+    let rig = Rig::start(alone()).await;
+    let mut processes = Vec::new();
+    for _ in 0..2 {
+        let (mut peers, engine) = (Peers::start().await, Engine::new("127.0.0.1:8000", 100));
+        connect(&mut peers, &engine, &rig).await;
+        processes.push((peers, engine));
+    }
+    for _ in 0..6 {
+        for (peers, engine) in &mut processes {
+            engine.store(peers, true).await;
+        }
+    }
+    expect_finding(&rig, FindingKind::SharedName).await;
+    assert_eq!(rig.ingestor.findings().list().len(), 1);
+}
