@@ -7,15 +7,15 @@
 //! ```
 //! Where the answer may be incomplete, the prompts that this picker has sent count too.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1::score_request::Input;
 use proto_api::{limits, v1};
-use router_discovery::{EstimatedRouting, PoolEndpoint, Strategy};
+use router_discovery::{Engine, EstimatedRouting, Strategy};
 
 use crate::holdings::Holdings;
+use crate::ranks::Slot;
 use crate::report::cut_to;
 use crate::request::{ApiPath, ReadRequest};
 use crate::sent_prompts::{PROMPT_TTL, PrefixHash, conversation_seed, prefix_hashes};
@@ -70,7 +70,7 @@ impl TextMatch {
     fn new(
         response: v1::ScoreResponse,
         rules: &EstimatedRouting,
-        eligible: &[&Arc<PoolEndpoint>],
+        eligible: &[&Arc<Engine>],
     ) -> Self {
         let mut text_match = Self {
             rules: rules.clone(),
@@ -79,15 +79,15 @@ impl TextMatch {
             best: 0.0,
         };
         let endpoints = eligible.iter();
-        let shares = endpoints.map(|endpoint| text_match.share(endpoint.address));
+        let shares = endpoints.map(|endpoint| text_match.share(Slot::whole(endpoint.id)));
         text_match.best = shares.fold(0.0, f64::max);
         text_match
     }
 
     /// The share of the text that an address has seen.
-    fn share(&self, address: SocketAddr) -> f64 {
-        let holding = self.holdings.of(address);
-        let matched = holding.map_or(0, |holding| holding.best.matched_blocks);
+    fn share(&self, slot: Slot) -> f64 {
+        let holding = self.holdings.of(slot);
+        let matched = holding.map_or(0, |holding| holding.matched_blocks);
         (f64::from(matched) / f64::from(self.blocks.max(1))).min(1.0)
     }
 }
@@ -153,8 +153,8 @@ impl ScoredPrompt {
 
     /// The reusable tokens at an address, and the share of the prompt that need not be computed
     /// there.
-    pub(crate) fn prefix_at(&self, address: SocketAddr) -> (u32, f64) {
-        let holding = self.holdings.of(address).map(|holding| holding.best);
+    pub(crate) fn prefix_at(&self, slot: Slot) -> (u32, f64) {
+        let holding = self.holdings.of(slot);
         let counted = f64::from(self.counted_tokens) / f64::from(self.prompt_tokens.max(1));
         let held = holding.map_or((0, 0.0), |best| {
             let tokens = best.reusable_tokens.min(self.prompt_tokens);
@@ -164,7 +164,7 @@ impl ScoredPrompt {
         match text_match.filter(|_| self.ratio_above().is_some()) {
             // Text after an image is reusable only if everything before the image is cached.
             Some(_) if holding.is_some_and(|best| self.lacks_counted(best)) => held,
-            Some(text_match) => self.or_share(held, text_match.share(address)),
+            Some(text_match) => self.or_share(held, text_match.share(slot)),
             None => held,
         }
     }
@@ -176,13 +176,10 @@ impl ScoredPrompt {
     }
 
     /// Whether the index has every block that an address holds of the prompts sent to it.
-    pub(crate) fn is_indexed(&self, address: SocketAddr) -> bool {
+    pub(crate) fn is_indexed(&self, slot: Slot) -> bool {
         // Only a part of a prompt with an image was compared.
-        let holding = self
-            .holdings
-            .of(address)
-            .filter(|_| self.fallback.is_none());
-        holding.is_some_and(|holding| self.has_events_of(holding.best))
+        let holding = self.holdings.of(slot).filter(|_| self.fallback.is_none());
+        holding.is_some_and(|holding| self.has_events_of(holding))
     }
 
     fn has_events_of(&self, best: &v1::EndpointScore) -> bool {
@@ -224,9 +221,9 @@ pub(crate) struct ScoreCall<'a> {
     pub(crate) settings: &'a DeciderSettings,
     pub(crate) route: &'a RouteRequest,
     pub(crate) request: &'a ReadRequest<'a>,
-    pub(crate) eligible: &'a [&'a Arc<PoolEndpoint>],
+    pub(crate) eligible: &'a [&'a Arc<Engine>],
     /// Prefill endpoints, which may compute the prompt for an eligible one.
-    pub(crate) prefill: &'a [&'a Arc<PoolEndpoint>],
+    pub(crate) prefill: &'a [&'a Arc<Engine>],
 }
 
 impl ScoreCall<'_> {
@@ -365,7 +362,7 @@ impl ScoreCall<'_> {
             return Vec::new();
         }
         let endpoints = self.eligible.iter().chain(self.prefill);
-        let addresses = endpoints.map(|endpoint| endpoint.address);
+        let addresses = endpoints.map(|endpoint| endpoint.id.address);
         match &self.settings.cluster {
             None => addresses.map(|address| address.to_string()).collect(),
             Some(cluster) => addresses

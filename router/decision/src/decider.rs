@@ -10,33 +10,29 @@
 //! without a body are routed by load.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use router_discovery::{PoolView, Strategy};
+use router_discovery::{Engine, Engines, PoolView, PromptSize, Roster, Strategy};
 use services_edge::telemetry::{SPANS, adopt_parent};
-use tokio::sync::watch;
 use tracing::{Instrument, info_span};
 
 use crate::ask::{MARGIN, ScoreCall, ScoredPrompt};
-use crate::eligible::{allowed, eligible, eligible_for_prefill, no_endpoint};
+use crate::eligible::{Need, allowed, eligible, eligible_for_prefill, keep_fitting, no_endpoint};
 use crate::encoding::BodyDecoder;
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, Room, tenant_of};
 use crate::in_flight::InFlightTracker;
 use crate::outcome::RequestOutcome;
+use crate::ranks::Slot;
 use crate::record::{Record, records_of};
 use crate::report;
-use crate::request::ReadRequest;
-use crate::{
-    Decide, DeciderSettings, DecisionStats, EngineStates, Mode, Refused, RouteRequest, Routed,
-    SampledLoads, Scorers,
-};
+use crate::request::{ApiPath, ReadRequest};
+use crate::{Decide, DeciderSettings, DecisionStats, Mode, Refused, RouteRequest, Routed, Scorers};
 
 /// Tells an engine with several data-parallel ranks which one to use.
-const RANK_HEADER: &str = "x-data-parallel-rank";
+pub const RANK_HEADER: &str = "x-data-parallel-rank";
 
 /// Names the prefill endpoint to the decode endpoint.
 const PREFILL_HEADER: &str = "x-prefiller-host-port";
@@ -49,10 +45,8 @@ const SIZE_WARNINGS_MAX: usize = 64;
 
 /// Picks endpoints of one pool.
 pub struct Decider {
-    pool: watch::Receiver<Arc<PoolView>>,
-    pub(crate) loads: Arc<dyn SampledLoads>,
+    engines: Arc<Engines>,
     scorers: Arc<Scorers>,
-    engines: Option<Arc<dyn EngineStates>>,
     pub(crate) settings: DeciderSettings,
     decoder: BodyDecoder,
     /// `None`: requests do not wait.
@@ -66,7 +60,7 @@ pub struct Decider {
 
 /// A request that flow control has admitted.
 struct Admitted<'a> {
-    view: Arc<PoolView>,
+    roster: Arc<Roster>,
     request: ReadRequest<'a>,
     /// `None` without flow control.
     admission: Option<Admission<'a>>,
@@ -75,25 +69,17 @@ struct Admitted<'a> {
 }
 
 impl Decider {
-    /// Picks among the endpoints of `pool`.
     #[must_use]
-    pub fn new(
-        pool: watch::Receiver<Arc<PoolView>>,
-        loads: Arc<dyn SampledLoads>,
-        scorers: Arc<Scorers>,
-        settings: DeciderSettings,
-    ) -> Self {
+    pub fn new(engines: Arc<Engines>, scorers: Arc<Scorers>, settings: DeciderSettings) -> Self {
         let stats = Arc::<DecisionStats>::default();
         let flow_control = settings.flow_control.enabled.then(|| {
             let settings = settings.flow_control.clone();
             FlowControl::new(settings, Arc::clone(&stats))
         });
         Self {
-            pool,
-            in_flight: InFlightTracker::new(Arc::clone(&loads), settings.speculation),
-            loads,
+            in_flight: InFlightTracker::new(settings.speculation),
+            engines,
             scorers,
-            engines: None,
             settings,
             decoder: BodyDecoder::default(),
             flow_control,
@@ -103,40 +89,25 @@ impl Decider {
         }
     }
 
-    /// Picks only engines that have the model, and leaves out those that fail.
-    #[must_use]
-    pub fn with_engines(mut self, engines: Arc<dyn EngineStates>) -> Self {
-        self.engines = Some(engines);
-        self
-    }
-
     #[must_use]
     pub fn stats(&self) -> Arc<DecisionStats> {
         Arc::clone(&self.stats)
     }
 
     /// Counts the requests that an endpoint has now.
-    pub fn in_flight(&self) -> impl Fn(SocketAddr) -> u32 + Send + Sync + 'static + use<> {
+    pub fn in_flight(&self) -> impl Fn(&Engine) -> u32 + Send + Sync + 'static + use<> {
         let tracker = Arc::clone(&self.in_flight);
-        move |endpoint| tracker.lock().in_flight(endpoint, None).requests
+        move |engine| {
+            tracker
+                .lock()
+                .in_flight(Slot::whole(engine.id), None)
+                .requests
+        }
     }
 
-    fn view(&self) -> Arc<PoolView> {
-        Arc::clone(&self.pool.borrow())
-    }
-
-    /// The rank that holds the prefix, if an address has several. Engines number the ranks behind
-    /// their own address from 0.
-    fn local_rank(&self, scored: &ScoredPrompt, address: SocketAddr) -> Option<u32> {
-        let holding = scored.holdings.of(address)?;
-        let first = holding.first_rank?;
-        let first = self.loads.first_rank(&address).unwrap_or(first);
-        (holding.best.reusable_tokens > 0).then(|| holding.best.rank.checked_sub(first))?
-    }
-
-    fn record(&self, scored: &mut ScoredPrompt, address: SocketAddr) {
+    fn record(&self, scored: &mut ScoredPrompt, slot: Slot) {
         let cluster = self.settings.cluster.as_deref();
-        for record in records_of(scored, address, cluster, self.settings.speculation) {
+        for record in records_of(scored, slot, cluster, self.settings.speculation) {
             match record {
                 Record::Route(route) => self.scorers.record(route),
                 Record::Needless => {}
@@ -181,40 +152,50 @@ impl Decider {
     async fn route(&self, mut route: RouteRequest) -> Result<Routed, Refused> {
         let began = Instant::now();
         let Admitted {
-            view,
+            roster,
             request,
             admission,
             queued,
         } = self.admit(&mut route).await?;
-        let find = |view| {
-            let (subset, engines) = (&route.subset, self.engines.as_deref());
-            eligible(view, subset, engines, request.target_model())
+        let (view, model) = (&roster.view, request.target_model());
+        let need = Need {
+            subset: &route.subset,
+            model,
+            other_path: (request.path == ApiPath::Unknown).then_some(&route.path),
         };
-        let mut eligible = find(&view)?;
+        let first = eligible(&self.engines, &roster, need)?;
         let call = ScoreCall {
             scorers: &self.scorers,
             settings: &self.settings,
             route: &route,
             request: &request,
-            eligible: &eligible,
-            prefill: &allowed(&view.prefill_endpoints, &route.subset),
+            eligible: &first,
+            prefill: &allowed(&roster.prefill, &route.subset),
         };
         let mut scored = call.ask(&view.strategy).await;
-        // Endpoints that left the pool during scoring are not picked.
-        let latest = self.view();
-        if !Arc::ptr_eq(&latest, &view) {
-            eligible = find(&latest)?;
+        // Engines may have left the pool, or got their trial, during scoring.
+        let latest = self.engines.current();
+        let mut eligible = eligible(&self.engines, &latest, need)?;
+        if request.is_scored() && self.engines.same_models().is_none() {
+            keep_fitting(&mut eligible, model, scored.prompt_tokens);
         }
         // A request that flow control has admitted is never shed.
         let priority = match admission {
             Some(_) => 0,
             None => request.model.priority,
         };
-        let mut choice = self.pick(&route.request_id, priority, &scored, &eligible)?;
+        let work = |tokens| {
+            let is_streamed = request.is_streamed();
+            let prompt = request.is_scored().then_some(PromptSize {
+                tokens,
+                is_streamed,
+            });
+            request.is_computed(&route.path).then_some(prompt)
+        };
+        let attempt = |engine: &Arc<Engine>, tokens| Some(engine.attempt(work(tokens)?));
+        let mut choice = self.pick(&route.request_id, priority, &scored, &eligible, attempt)?;
         if request.is_scored() {
-            let (engines, model) = (self.engines.as_deref(), request.target_model());
-            let endpoints =
-                eligible_for_prefill(&latest, &route.subset, engines, model, &*self.loads);
+            let endpoints = eligible_for_prefill(&latest, need);
             self.pick_prefill(&route.request_id, &scored, &mut choice, &endpoints);
         }
         let took = began.elapsed().saturating_sub(queued);
@@ -224,21 +205,26 @@ impl Decider {
         report::log(id, &request, &scored, &choice, took, queued);
         let report = || report::decision(id, &request, &scored, &choice, took, queued);
         let report = self.scorers.report(report);
-        let address = choice.endpoint.address;
-        let rank = self.local_rank(&scored, address);
-        self.record(&mut scored, address);
+        let (rank, number) = choice.rank.unzip();
+        let engine = choice.engine.id;
+        self.record(&mut scored, Slot { engine, rank });
         let (body, decoded) = request.rewritten().unzip();
-        let rank = rank.map(|rank| (RANK_HEADER, rank.to_string()));
+        let rank = number.map(|number| (RANK_HEADER, number.to_string()));
         let prefill = choice.prefill.as_ref();
-        let prefill = prefill.map(|at| (PREFILL_HEADER, at.endpoint.to_string()));
+        let prefill = prefill.map(|at| (PREFILL_HEADER, at.endpoint.engine.address.to_string()));
         // A rewritten body is sent uncompressed.
         let encoding = decoded.filter(|is| *is).map(|_| "content-encoding");
         let mut remove_headers = Vec::from_iter(encoding);
-        if !latest.prefill_endpoints.is_empty() || choice.endpoint.role().is_some() {
+        if !latest.prefill.is_empty() || choice.engine.endpoint.role().is_some() {
             remove_headers.extend(HELPER_HEADERS);
         }
         Ok(Routed {
-            endpoints: choice.predicted.iter().map(|(at, _)| *at).collect(),
+            endpoints: choice
+                .predicted
+                .iter()
+                .map(|(at, _)| Arc::clone(at))
+                .collect(),
+            model: model.to_owned(),
             body,
             set_headers: rank.into_iter().chain(prefill).collect(),
             remove_headers,
@@ -252,6 +238,12 @@ impl Decider {
                 stats: Arc::clone(&self.stats),
                 is_exact: scored.mode == Mode::Tracking && scored.fallback.is_none(),
                 predicted: choice.predicted,
+                engine: Arc::clone(choice.engine),
+                attempt: choice.attempt,
+                work: work(choice.missing_tokens),
+                prompt_tokens: scored.prompt_tokens,
+                names_rank: choice.rank.is_some(),
+                is_sent_here: false,
                 status: None,
                 model: request.target_model().to_owned(),
                 arrived: route.arrived,
@@ -265,8 +257,8 @@ impl Decider {
     /// Reads a request and queues it while its endpoints are saturated. Extends its deadline by the
     /// time in the queue.
     async fn admit(&self, route: &mut RouteRequest) -> Result<Admitted<'_>, Refused> {
-        let mut view = self.view();
-        let mut request = self.read(route, &view).await?;
+        let mut roster = self.engines.current();
+        let mut request = self.read(route, &roster.view).await?;
         let (mut admission, mut queued) = (None, Duration::ZERO);
         if let (Some(flow_control), Some(body)) = (&self.flow_control, &route.body) {
             let arrival = Arrival {
@@ -284,18 +276,18 @@ impl Decider {
                 // Frees the decoder's permit: only a few decoded bodies may exist at a time.
                 drop(request);
                 let waited = entered.wait(&room_of).await;
-                view = self.view();
+                roster = self.engines.current();
                 queued = match waited {
-                    Err(_) if view.endpoints.is_empty() => return Err(no_endpoint(&view)),
+                    Err(_) if roster.engines.is_empty() => return Err(no_endpoint(&roster.view)),
                     waited => waited?,
                 };
                 route.deadline += queued;
-                request = self.read(route, &view).await?;
+                request = self.read(route, &roster.view).await?;
             }
             admission = Some(entered);
         }
         Ok(Admitted {
-            view,
+            roster,
             request,
             admission,
             queued,
@@ -313,19 +305,23 @@ impl Decider {
     }
 
     fn room(&self, to: &Destination) -> Room {
-        let view = self.view();
-        let engines = self.engines.as_deref();
-        let eligible = match eligible(&view, &to.subset, engines, &to.model) {
+        let roster = self.engines.current();
+        let need = Need {
+            subset: &to.subset,
+            model: &to.model,
+            other_path: None,
+        };
+        let eligible = match eligible(&self.engines, &roster, need) {
             Ok(eligible) => eligible,
             // An endpoint may still become ready.
-            Err(_) if view.endpoints.is_empty() => return Room::NONE,
+            Err(_) if roster.engines.is_empty() => return Room::NONE,
             // The filter step refuses the request without a wait.
             Err(_) => return Room::UNLIMITED,
         };
-        let prefill = eligible_for_prefill(&view, &to.subset, engines, &to.model, &*self.loads);
+        let prefill = eligible_for_prefill(&roster, need);
         let room = |endpoints: &[_]| {
             let limits = &self.settings.policy.saturation;
-            Room::at(endpoints, &*self.loads, &self.in_flight, limits)
+            Room::at(endpoints, &self.in_flight, limits)
         };
         let prefill = room(&prefill);
         let mut room = room(&eligible);

@@ -2,12 +2,12 @@
 //! through [`ResponseObserver`].
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use router_discovery::Loads;
-use router_picker::Load;
+use router_discovery::{Attempt, Engine};
 
 use crate::{ModelNameRestorer, Refused};
 
@@ -111,7 +111,9 @@ impl SubsetEntry {
 /// Where a request goes.
 pub struct Routed {
     /// First choice, then what to fall back to. Never empty.
-    pub endpoints: Vec<SocketAddr>,
+    pub endpoints: Vec<Arc<Engine>>,
+    /// The model that the engine is asked for; empty where none was read.
+    pub model: String,
     /// Replaces the request's body.
     pub body: Option<Bytes>,
     /// Headers for the engine, overwritten if the client sent them.
@@ -133,6 +135,16 @@ pub trait ResponseObserver: Send + Sync {
     /// A part of the response's body has passed. The first call marks the first token.
     fn progressed(&mut self);
 
+    /// For a front end that sends requests itself: the request goes to `engine` now. If the observer
+    /// is dropped before a response, the client has left.
+    fn sending(&mut self, _engine: &Arc<Engine>, _names_rank: bool) {}
+
+    /// The attempt at the engine of [`sending`](Self::sending). A front end that takes it decides
+    /// what the attempt says about the engine.
+    fn attempt(&mut self) -> Option<&mut Option<Attempt>> {
+        None
+    }
+
     fn finished(self: Box<Self>, end: End, usage: Option<Usage>);
 }
 
@@ -152,77 +164,4 @@ pub struct Usage {
     /// Prompt tokens served from the cache; `None` if not reported.
     pub cached_tokens: Option<u64>,
     pub completion_tokens: u64,
-}
-
-/// What a front end knows of the engines that it sends requests to itself.
-pub trait EngineStates: Send + Sync + 'static {
-    /// Whether an engine serves a model, as far as is known.
-    fn serves(&self, engine: &SocketAddr, model: &str) -> bool;
-
-    /// Whether every engine is known to serve a model, which saves one lookup per engine.
-    fn all_serve(&self, _model: &str) -> bool {
-        false
-    }
-
-    /// Whether an engine has failed lately. It is picked only if all others have too.
-    fn is_left_out(&self, engine: &SocketAddr) -> bool;
-}
-
-/// The load that engines report in their metrics.
-pub trait SampledLoads: Send + Sync + 'static {
-    /// An endpoint's load and when it was sampled; `None`: nothing fresh enough.
-    fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)>;
-
-    /// Whether an endpoint is so new that its first scrape has not ended.
-    fn is_pending(&self, _: &SocketAddr) -> bool {
-        false
-    }
-
-    /// Whether the last scrape of an endpoint failed to connect.
-    fn is_unreachable(&self, _: &SocketAddr) -> bool {
-        false
-    }
-
-    /// The lowest data-parallel rank behind an address, if reported.
-    fn first_rank(&self, _: &SocketAddr) -> Option<u32> {
-        None
-    }
-
-    /// When the engine's process started, in Unix milliseconds, if reported.
-    fn process_start_ms(&self, _: &SocketAddr) -> Option<u64> {
-        None
-    }
-}
-
-impl SampledLoads for Loads {
-    fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)> {
-        let engine = self.get(address)?;
-        Some((engine.load, engine.sampled_at))
-    }
-
-    fn is_pending(&self, address: &SocketAddr) -> bool {
-        Loads::is_pending(self, address)
-    }
-
-    fn is_unreachable(&self, address: &SocketAddr) -> bool {
-        Loads::is_unreachable(self, address)
-    }
-
-    fn first_rank(&self, address: &SocketAddr) -> Option<u32> {
-        self.get(address)?.first_rank
-    }
-
-    fn process_start_ms(&self, address: &SocketAddr) -> Option<u64> {
-        self.get(address)?.process_start_ms
-    }
-}
-
-/// No load samples: only this picker's own requests count as load.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct NoLoads;
-
-impl SampledLoads for NoLoads {
-    fn sampled(&self, _: &SocketAddr) -> Option<(Load, Instant)> {
-        None
-    }
 }

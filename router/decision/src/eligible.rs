@@ -1,78 +1,130 @@
-//! The endpoints that a request may go to.
+//! The engines that a request may go to.
+//!
+//! Lists of models say where to try first. They may cost a cache hit, never a request.
 
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use router_discovery::{PoolEndpoint, PoolView};
+use router_discovery::{Engine, EngineState, Engines, PoolView, Roster, Standing};
 
 use crate::report::cut;
-use crate::{EngineStates, Refused, RefusedKind, SampledLoads, Subset};
+use crate::{Refused, RefusedKind, Subset};
 
-/// Ready endpoints that the subset allows and that serve the model, in the pool's order. Recently
-/// failed endpoints are included only if there are no others. Never empty.
+/// The last parts of the paths that end a sleep or a pause.
+const WAKING: [&str; 4] = [
+    "/wake_up",
+    "/resume",
+    "/continue_generation",
+    "/resume_memory_occupation",
+];
+
+/// What a request needs of an engine.
+#[derive(Clone, Copy)]
+pub(crate) struct Need<'a> {
+    pub(crate) subset: &'a Subset,
+    /// Empty where none was read.
+    pub(crate) model: &'a str,
+    /// The path, if it is not one of the API that is read.
+    pub(crate) other_path: Option<&'a str>,
+}
+
+/// The engines with the best standing among those that the subset allows and that list the model, in
+/// the pool's order. Never empty.
 pub(crate) fn eligible<'a>(
-    view: &'a PoolView,
-    subset: &Subset,
-    engines: Option<&dyn EngineStates>,
-    model: &str,
-) -> Result<Vec<&'a Arc<PoolEndpoint>>, Refused> {
-    let mut eligible = allowed(&view.endpoints, subset);
+    engines: &Engines,
+    roster: &'a Roster,
+    need: Need<'_>,
+) -> Result<Vec<&'a Arc<Engine>>, Refused> {
+    let mut eligible = allowed(&roster.engines, need.subset);
     if eligible.is_empty() {
-        return Err(no_endpoint(view));
+        return Err(no_endpoint(&roster.view));
     }
-    let Some(engines) = engines else {
+    let model = need.model;
+    let same = engines.same_models();
+    if !model.is_empty() && same.is_none_or(|same| same.find(model).is_none()) {
+        let lists = |engine: &&Arc<Engine>| engine.lists(model);
+        let may_serve = |engine: &&Arc<Engine>| lists(engine) != Some(false);
+        let is_usable = |engine: &&Arc<Engine>| engine.standing() < Standing::LastResort;
+        let is_hint = |engine: &&Arc<Engine>| lists(engine).unwrap_or_else(|| is_usable(engine));
+        if eligible.iter().any(is_hint) {
+            eligible.retain(may_serve);
+        } else if engines.away(model) == Some(true) {
+            // Some engines would answer with another model.
+            return Err(model_away(model));
+        }
+    }
+    if let Some(path) = need.other_path
+        && WAKING.iter().any(|waking| path.ends_with(waking))
+    {
+        prefer(&mut eligible, |engine| {
+            engine.state() != EngineState::Asleep
+        });
         return Ok(eligible);
-    };
-    if !model.is_empty() && !engines.all_serve(model) {
-        eligible.retain(|endpoint| engines.serves(&endpoint.address, model));
     }
-    if eligible.is_empty() {
-        return Err(unknown_model(model));
-    }
-    let left_out = |endpoint: &&Arc<PoolEndpoint>| engines.is_left_out(&endpoint.address);
-    if !eligible.iter().all(left_out) {
-        eligible.retain(|endpoint| !left_out(endpoint));
+    let best = prefer(&mut eligible, |engine| engine.standing());
+    if best == Some(Standing::Closed) && need.other_path.is_none() {
+        let message = "every engine for this request sleeps: wake one up";
+        return Err(Refused::new(RefusedKind::NoEndpoint, message));
     }
     Ok(eligible)
 }
 
-/// Prefill endpoints for the model. Failing ones are never included, because the decode endpoint
-/// can compute the prompt itself.
-pub(crate) fn eligible_for_prefill<'a>(
-    view: &'a PoolView,
-    subset: &Subset,
-    engines: Option<&dyn EngineStates>,
-    model: &str,
-    loads: &dyn SampledLoads,
-) -> Vec<&'a Arc<PoolEndpoint>> {
-    let mut eligible = allowed(&view.prefill_endpoints, subset);
-    eligible.retain(|endpoint| !loads.is_unreachable(&endpoint.address));
-    if let Some(engines) = engines {
-        eligible.retain(|endpoint| {
-            let serves = model.is_empty() || engines.serves(&endpoint.address, model);
-            serves && !engines.is_left_out(&endpoint.address)
-        });
+/// Keeps the engines with the least key, and returns that key. Each key is read once, because it may
+/// change at any time.
+fn prefer<K: Ord + Copy>(engines: &mut Vec<&Arc<Engine>>, key: impl Fn(&Engine) -> K) -> Option<K> {
+    let keys: Vec<_> = engines.iter().map(|engine| key(engine)).collect();
+    let least = keys.iter().min().copied();
+    let mut keys = keys.into_iter();
+    engines.retain(|_| keys.next() == least);
+    least
+}
+
+/// Keeps the engines whose context has room for the prompt and a reply. If there is none, the
+/// longest contexts stay, and an engine's own refusal passes.
+pub(crate) fn keep_fitting(engines: &mut Vec<&Arc<Engine>>, model: &str, prompt_tokens: u32) {
+    // The count may be an estimate.
+    let needed = prompt_tokens.saturating_add(prompt_tokens / 4);
+    prefer(engines, |engine| {
+        needed.saturating_sub(engine.context(model).unwrap_or(u32::MAX))
+    });
+}
+
+/// Prefill engines for the model. Only those that work are included, because the decode engine can
+/// compute the prompt itself.
+pub(crate) fn eligible_for_prefill<'a>(roster: &'a Roster, need: Need<'_>) -> Vec<&'a Arc<Engine>> {
+    let mut eligible = allowed(&roster.prefill, need.subset);
+    eligible.retain(|engine| engine.standing() == Standing::Open);
+    let lacks = |engine: &Engine| engine.lists(need.model) == Some(false);
+    let is_listed = |engine: &Arc<Engine>| engine.lists(need.model) == Some(true);
+    if prefer(&mut eligible, lacks) == Some(true) && roster.engines.iter().any(is_listed) {
+        eligible.clear();
     }
     eligible
 }
 
-/// The endpoints that the subset allows, in the same order.
-pub(crate) fn allowed<'a>(
-    endpoints: &'a [Arc<PoolEndpoint>],
-    subset: &Subset,
-) -> Vec<&'a Arc<PoolEndpoint>> {
+/// The engines that the subset allows, in the same order.
+pub fn allowed<'a>(engines: &'a [Arc<Engine>], subset: &Subset) -> Vec<&'a Arc<Engine>> {
     let entries = match subset {
-        Subset::Whole => return endpoints.iter().collect(),
+        Subset::Whole => return engines.iter().collect(),
         Subset::Only(entries) => entries.iter(),
     };
     let entries: HashSet<_> = entries
         .map(|entry| (entry.ip.to_canonical(), entry.port))
         .collect();
-    let endpoints = endpoints.iter().filter(|endpoint| {
-        let ip = endpoint.address.ip().to_canonical();
-        entries.contains(&(ip, None)) || entries.contains(&(ip, Some(endpoint.address.port())))
+    let engines = engines.iter().filter(|engine| {
+        let (ip, port) = (
+            engine.id.address.ip().to_canonical(),
+            engine.id.address.port(),
+        );
+        entries.contains(&(ip, None)) || entries.contains(&(ip, Some(port)))
     });
-    endpoints.collect()
+    engines.collect()
+}
+
+pub fn model_away(model: &str) -> Refused {
+    let model = cut(model);
+    let message = format!("the engines of the model `{model}` have left the pool: try again");
+    Refused::new(RefusedKind::NoEndpoint, message)
 }
 
 pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
@@ -97,17 +149,6 @@ mod tests {
     use super::*;
     use crate::SubsetEntry;
 
-    fn view(addresses: &[&str]) -> PoolView {
-        let endpoint = |address: &&str| {
-            let name = format!("default/{address}");
-            Arc::new(PoolEndpoint::new(name, address.parse().unwrap()))
-        };
-        PoolView {
-            endpoints: addresses.iter().map(endpoint).collect(),
-            ..PoolView::default()
-        }
-    }
-
     fn only(entries: &[(&str, Option<u16>)]) -> Subset {
         let entries = entries.iter().map(|(ip, port)| SubsetEntry {
             ip: ip.parse().unwrap(),
@@ -118,11 +159,12 @@ mod tests {
 
     #[test]
     fn a_subset_is_never_left() {
-        let view = view(&["10.0.0.1:80", "10.0.0.1:81", "10.0.0.2:80", "[fd00::1]:80"]);
+        let engines = ["10.0.0.1:80", "10.0.0.1:81", "10.0.0.2:80", "[fd00::1]:80"];
+        let engines = engines.map(|at| Engine::at(at.parse().unwrap()));
         let picked = |subset: &Subset| -> Vec<String> {
-            allowed(&view.endpoints, subset)
+            allowed(&engines, subset)
                 .iter()
-                .map(|e| e.address.to_string())
+                .map(|e| e.to_string())
                 .collect()
         };
         assert_eq!(picked(&Subset::Whole).len(), 4);
@@ -134,34 +176,5 @@ mod tests {
         assert_eq!(picked(&one_port), ["10.0.0.1:81"]);
         assert_eq!(picked(&only(&[("fd00::1", Some(80))])), ["[fd00::1]:80"]);
         assert_eq!(picked(&only(&[("::ffff:10.0.0.2", None)])), ["10.0.0.2:80"]);
-    }
-
-    struct Engines;
-
-    impl EngineStates for Engines {
-        fn serves(&self, engine: &std::net::SocketAddr, model: &str) -> bool {
-            model == "m" && engine.port() != 81
-        }
-
-        fn is_left_out(&self, engine: &std::net::SocketAddr) -> bool {
-            engine.port() == 82
-        }
-    }
-
-    #[test]
-    fn engines_without_the_model_are_never_eligible_and_failing_ones_at_last() {
-        let ports = |addresses: &[&str], model: &str| {
-            let view = view(addresses);
-            let eligible = eligible(&view, &Subset::Whole, Some(&Engines), model);
-            eligible
-                .map(|all| all.iter().map(|one| one.address.port()).collect::<Vec<_>>())
-                .map_err(|refused| refused.kind)
-        };
-        let all = ["10.0.0.1:80", "10.0.0.1:81", "10.0.0.1:82"];
-        assert_eq!(ports(&all, "m"), Ok(vec![80]));
-        assert_eq!(ports(&all[1..], "m"), Ok(vec![82]));
-        assert_eq!(ports(&all, ""), Ok(vec![80, 81]));
-        assert_eq!(ports(&all, "other"), Err(RefusedKind::UnknownModel));
-        assert_eq!(ports(&[], "m"), Err(RefusedKind::NoEndpoint));
     }
 }

@@ -15,17 +15,17 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use router_discovery::PoolEndpoint;
+use router_discovery::Engine;
 use router_picker::Saturation;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::in_flight::InFlightTracker;
 use crate::model::hash_of;
+use crate::ranks::Slot;
 use crate::request_queue::{Queued, RequestQueue};
 use crate::{
-    DecisionStats, FlowControlSettings, Headers, QueueOutcome, Refused, RefusedKind, SampledLoads,
-    Subset,
+    DecisionStats, FlowControlSettings, Headers, QueueOutcome, Refused, RefusedKind, Subset,
 };
 
 /// How often the queue is checked. Saturated engines have a backlog, so none idles meanwhile.
@@ -263,32 +263,36 @@ impl Room {
     /// the last load sample are waiting. Endpoints of unknown load do not count. If no load is
     /// known, there is no limit. A new endpoint has no room until its first scrape has ended.
     pub(crate) fn at(
-        endpoints: &[&Arc<PoolEndpoint>],
-        loads: &dyn SampledLoads,
+        engines: &[&Arc<Engine>],
         in_flight: &Arc<InFlightTracker>,
         limits: &Saturation,
     ) -> Self {
-        let addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
+        let ids: Vec<_> = engines.iter().map(|engine| engine.id).collect();
         let mut in_flight = in_flight.lock();
-        let rooms = addresses.iter().filter_map(|address| {
-            if loads.is_pending(address) {
+        let rooms = engines.iter().filter_map(|engine| {
+            if engine.is_pending() {
                 return Some(0);
             }
-            let (load, sampled_at) = loads.sampled(address)?;
-            let own = in_flight.in_flight(*address, Some(sampled_at));
+            let (sample, slot) = (engine.load()?, Slot::whole(engine.id));
+            let (load, own) = (
+                sample.load,
+                in_flight.in_flight(slot, Some(sample.sampled_at)),
+            );
+            let waiting_max = limits.waiting.saturating_add(1);
+            let waiting_max = waiting_max.saturating_mul(sample.ranks.len().max(1) as u32);
             let waiting = load.waiting.saturating_add(own.requests);
             let waiting = waiting.saturating_sub(own.at_scrape);
             // Metrics change once a step, and a step with long prompts outlasts many samples.
             let not_running = own.requests.saturating_sub(load.running);
-            let waiting = waiting.max(not_running.min(in_flight.prefilling(*address)));
+            let waiting = waiting.max(not_running.min(in_flight.prefilling(slot)));
             let has_memory = load.kv_usage <= limits.kv_usage;
             Some(match has_memory {
-                true => limits.waiting.saturating_add(1).saturating_sub(waiting) as usize,
+                true => waiting_max.saturating_sub(waiting) as usize,
                 false => 0,
             })
         });
         Self {
-            endpoints: hash_of(&addresses),
+            endpoints: hash_of(&ids),
             requests: rooms.reduce(usize::saturating_add).unwrap_or(usize::MAX),
         }
     }

@@ -1,12 +1,14 @@
 //! A score response, indexed by endpoint address.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use hashbrown::HashMap;
 use proto_api::v1;
+use router_discovery::EngineId;
 use smallvec::SmallVec;
 
 use crate::SubsetEntry;
+use crate::ranks::Slot;
 
 /// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]
@@ -16,17 +18,6 @@ pub(crate) struct Holdings {
     by_address: HashMap<(IpAddr, Option<u16>), SmallVec<[usize; 2]>>,
     /// The prompt's keys, one list for each kind of block.
     pub(crate) keys: Vec<v1::RouteKeys>,
-}
-
-/// The best match at an address.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Holding<'a> {
-    /// Has the index's name for the endpoint, not the pool's: engines often name themselves without
-    /// a port.
-    pub(crate) best: &'a v1::EndpointScore,
-    /// The lowest data-parallel rank that is known behind the address, if there
-    /// are several.
-    pub(crate) first_rank: Option<u32>,
 }
 
 impl Holdings {
@@ -45,28 +36,33 @@ impl Holdings {
         }
     }
 
+    /// The rows of an engine. They have the index's name for it, not the pool's: engines often name
+    /// themselves without a port. The index cannot tell engines apart that share an address.
+    fn rows(&self, engine: EngineId) -> impl Iterator<Item = &v1::EndpointScore> {
+        let (ip, port) = (engine.address.ip().to_canonical(), engine.address.port());
+        let rows = [None, Some(port)].map(|port| self.by_address.get(&(ip, port)));
+        let rows = rows.into_iter().flatten().flatten();
+        rows.filter(move |_| engine.url == 0)
+            .map(|at| &self.rows[*at])
+    }
+
     /// The row with the most blocks, then the best score, then the lowest rank.
-    pub(crate) fn of(&self, address: SocketAddr) -> Option<Holding<'_>> {
-        let ip = address.ip().to_canonical();
-        let rows = [None, Some(address.port())].map(|port| self.by_address.get(&(ip, port)));
-        let here = || {
-            rows.into_iter()
-                .flatten()
-                .flatten()
-                .map(|at| &self.rows[*at])
-        };
-        let best = here().max_by(|a, b| {
+    pub(crate) fn of(&self, slot: Slot) -> Option<&v1::EndpointScore> {
+        let rows = self.rows(slot.engine);
+        let rows = rows.filter(|row| slot.rank.is_none_or(|rank| row.rank == rank));
+        rows.max_by(|a, b| {
             let order = a.matched_blocks.cmp(&b.matched_blocks);
             let order = order.then(a.score.total_cmp(&b.score));
             order.then(b.rank.cmp(&a.rank))
-        })?;
-        Some(Holding {
-            best,
-            first_rank: here()
-                .map(|row| row.rank)
-                .min()
-                .filter(|first| here().any(|row| row.rank != *first)),
         })
+    }
+
+    /// The data-parallel ranks that the index knows of an engine, in order.
+    pub(crate) fn ranks(&self, engine: EngineId) -> SmallVec<[u32; 8]> {
+        let mut ranks: SmallVec<_> = self.rows(engine).map(|row| row.rank).collect();
+        ranks.sort_unstable();
+        ranks.dedup();
+        ranks
     }
 
     /// The block sizes that engines announce.
@@ -91,11 +87,12 @@ mod tests {
     }
 
     fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
-        let holding = holdings.of(address.parse().unwrap())?;
+        let engine = router_discovery::Engine::at(address.parse().unwrap()).id;
+        let (row, ranks) = (holdings.of(Slot::whole(engine))?, holdings.ranks(engine));
         Some((
-            holding.best.matched_blocks,
-            holding.best.rank,
-            holding.first_rank,
+            row.matched_blocks,
+            row.rank,
+            (ranks.len() > 1).then(|| ranks[0]),
         ))
     }
 

@@ -5,16 +5,16 @@
 //! they survive when an endpoint leaves the pool and returns.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
+use router_discovery::Engine;
 use router_picker::InFlight;
 use tokio::sync::mpsc;
 
-use crate::SampledLoads;
 use crate::prefills::{PrefillId, Prefills};
+use crate::ranks::Slot;
 use crate::saved_prompts::ComputedPrompt;
 use crate::sent_prompts::{PROMPT_TTL, PrefixHash, SentPrompts};
 
@@ -30,8 +30,7 @@ const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
 const PROMPT_HASHES_MAX: usize = 1 << 19;
 
 pub(crate) struct InFlightTracker {
-    endpoints: Mutex<HashMap<SocketAddr, EndpointRecord>>,
-    loads: Arc<dyn SampledLoads>,
+    endpoints: Mutex<HashMap<Slot, EndpointRecord>>,
     /// How long after its first token a prompt may be missing in an exact index.
     announced_within: Duration,
     /// Set where computed prompts are saved.
@@ -41,7 +40,7 @@ pub(crate) struct InFlightTracker {
 /// The records, locked during a pick so that the next pick sees its result.
 pub(crate) struct LockedRecords<'a> {
     tracker: &'a Arc<InFlightTracker>,
-    endpoints: MutexGuard<'a, HashMap<SocketAddr, EndpointRecord>>,
+    endpoints: MutexGuard<'a, HashMap<Slot, EndpointRecord>>,
     now: Instant,
 }
 
@@ -61,19 +60,20 @@ struct EndpointRecord {
 /// Counts one request as in flight until it is dropped.
 pub(crate) struct InFlightGuard {
     tracker: Arc<InFlightTracker>,
-    pub(crate) endpoint: SocketAddr,
+    pub(crate) endpoint: Slot,
     prefill: PrefillId,
     prefill_tokens: u64,
     prompt: Vec<u64>,
     /// Its first token has not been seen.
     is_prefilling: bool,
+    /// Counts the request at one rank of the engine too.
+    at_rank: Option<Box<Self>>,
 }
 
 impl InFlightTracker {
-    pub(crate) fn new(loads: Arc<dyn SampledLoads>, announced_within: Duration) -> Arc<Self> {
+    pub(crate) fn new(announced_within: Duration) -> Arc<Self> {
         Arc::new(Self {
             endpoints: Mutex::default(),
-            loads,
             announced_within,
             unsaved: OnceLock::new(),
         })
@@ -104,7 +104,7 @@ impl InFlightTracker {
         }
     }
 
-    fn endpoints(&self) -> MutexGuard<'_, HashMap<SocketAddr, EndpointRecord>> {
+    fn endpoints(&self) -> MutexGuard<'_, HashMap<Slot, EndpointRecord>> {
         self.endpoints
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -113,11 +113,7 @@ impl InFlightTracker {
 
 impl LockedRecords<'_> {
     /// What is in flight at an endpoint whose load was sampled at `sampled_at`.
-    pub(crate) fn in_flight(
-        &mut self,
-        endpoint: SocketAddr,
-        sampled_at: Option<Instant>,
-    ) -> InFlight {
+    pub(crate) fn in_flight(&mut self, endpoint: Slot, sampled_at: Option<Instant>) -> InFlight {
         let Some(record) = self.endpoints.get_mut(&endpoint) else {
             return InFlight::default();
         };
@@ -131,7 +127,7 @@ impl LockedRecords<'_> {
     }
 
     /// Requests without a first token, as of the last [`in_flight`](Self::in_flight).
-    pub(crate) fn prefilling(&self, endpoint: SocketAddr) -> u32 {
+    pub(crate) fn prefilling(&self, endpoint: Slot) -> u32 {
         let record = self.endpoints.get(&endpoint);
         record.map_or(0, |record| record.prefills.len() as u32)
     }
@@ -140,16 +136,16 @@ impl LockedRecords<'_> {
     /// has all of the endpoint's events, only prompts too recent for the index count.
     pub(crate) fn sent_share(
         &mut self,
-        endpoint: SocketAddr,
+        endpoint: Slot,
         prompt: &[PrefixHash],
+        process: impl FnOnce() -> Option<u64>,
         is_indexed: impl FnOnce() -> bool,
     ) -> f64 {
         let known = self.endpoints.get_mut(&endpoint);
         let Some(record) = known.filter(|record| record.prompts.may_know(prompt)) else {
             return 0.0;
         };
-        let process = self.tracker.loads.process_start_ms(&endpoint);
-        record.prompts.note_process(process, self.now);
+        record.prompts.note_process(process(), self.now);
         let age = match is_indexed() {
             true => self.tracker.announced_within,
             false => PROMPT_TTL,
@@ -157,10 +153,35 @@ impl LockedRecords<'_> {
         record.prompts.share(prompt, self.now, age)
     }
 
-    /// Records one request that is sent now.
+    /// Records one request that is sent now. It counts at `rank` too. The prompt is remembered there
+    /// if the request names the rank, and otherwise for the engine as a whole.
     pub(crate) fn send(
         mut self,
-        endpoint: SocketAddr,
+        engine: &Engine,
+        rank: Option<(u32, bool)>,
+        tokens: u64,
+        prompt: Vec<u64>,
+    ) -> InFlightGuard {
+        let (whole, process) = (Slot::whole(engine.id), process_start_ms(engine));
+        let (own, of_rank) = match rank {
+            Some((_, true)) => (Vec::new(), prompt),
+            _ => (prompt, Vec::new()),
+        };
+        let mut guard = self.add(whole, process, tokens, own);
+        if let Some((rank, _)) = rank {
+            let rank = Some(rank);
+            guard.at_rank = Some(
+                self.add(Slot { rank, ..whole }, process, tokens, of_rank)
+                    .into(),
+            );
+        }
+        guard
+    }
+
+    fn add(
+        &mut self,
+        endpoint: Slot,
+        process: Option<u64>,
         prefill_tokens: u64,
         prompt: Vec<u64>,
     ) -> InFlightGuard {
@@ -173,7 +194,6 @@ impl LockedRecords<'_> {
         let record = self.endpoints.entry(endpoint).or_default();
         record.requests += 1;
         record.sent.note(self.now);
-        let process = self.tracker.loads.process_start_ms(&endpoint);
         record.prompts.note_process(process, self.now);
         record.prompts.sent(&prompt);
         InFlightGuard {
@@ -183,8 +203,13 @@ impl LockedRecords<'_> {
             prefill_tokens,
             prompt,
             is_prefilling: true,
+            at_rank: None,
         }
     }
+}
+
+pub(crate) fn process_start_ms(engine: &Engine) -> Option<u64> {
+    engine.last_load()?.process_start_ms
 }
 
 impl Timestamps {
@@ -212,15 +237,20 @@ impl EndpointRecord {
 }
 
 impl InFlightGuard {
-    /// The same request at another endpoint.
-    pub(crate) fn moved(&self, endpoint: SocketAddr) -> Self {
+    /// The same request at another engine, or without its rank.
+    pub(crate) fn moved(&self, engine: &Engine) -> Self {
+        let of_rank = self.at_rank.iter().flat_map(|rank| &rank.prompt);
+        let prompt = self.prompt.iter().chain(of_rank).copied().collect();
         let records = self.tracker.lock();
-        records.send(endpoint, self.prefill_tokens, self.prompt.clone())
+        records.send(engine, None, self.prefill_tokens, prompt)
     }
 
     /// A prefill endpoint computes the prompt, and this endpoint fetches the result.
     pub(crate) fn prefilled_elsewhere(&mut self) {
         self.prefill_tokens = 0;
+        if let Some(rank) = &mut self.at_rank {
+            rank.prefilled_elsewhere();
+        }
         if let Some(record) = self.tracker.endpoints().get_mut(&self.endpoint) {
             record.prefills.end(self.prefill);
         }
@@ -240,6 +270,9 @@ impl InFlightGuard {
     fn end_prefill(&mut self, computed: bool) {
         if !std::mem::take(&mut self.is_prefilling) {
             return;
+        }
+        if let Some(rank) = &mut self.at_rank {
+            rank.end_prefill(computed);
         }
         let prompt = std::mem::take(&mut self.prompt);
         let mut endpoints = self.tracker.endpoints();
@@ -275,90 +308,4 @@ impl Drop for InFlightGuard {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::NoLoads;
-    use crate::sent_prompts::{hashes_of, prefix_hashes};
-
-    const AGE: Duration = Duration::from_secs(5);
-
-    fn address(port: u16) -> SocketAddr {
-        SocketAddr::from(([10, 0, 0, 1], port))
-    }
-
-    #[test]
-    fn requests_come_and_go() {
-        let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
-        let at = |port| tracker.lock().in_flight(address(port), None);
-        assert_eq!(at(1), InFlight::default());
-        let mut first = tracker.lock().send(address(1), 10_000_000, Vec::new());
-        let second = tracker.lock().send(address(1), 50_000_000, Vec::new());
-        assert_eq!((at(1).requests, at(1).prefill_tokens), (2, 60_000_000));
-        first.computed();
-        first.computed();
-        assert_eq!((at(1).requests, at(1).prefill_tokens), (2, 50_000_000));
-        drop(second);
-        drop(first);
-        assert_eq!(at(1), InFlight::default());
-        assert_eq!(at(2), InFlight::default());
-    }
-
-    #[test]
-    fn what_was_there_at_a_sample_is_known() {
-        let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
-        let before = Instant::now();
-        let pause = || std::thread::sleep(Duration::from_millis(2));
-        let send = || tracker.lock().send(address(1), 0, Vec::new());
-        pause();
-        let _first = send();
-        pause();
-        let between = Instant::now();
-        pause();
-        let second = send();
-        pause();
-        let both = Instant::now();
-        let at = |moment| {
-            let in_flight = tracker.lock().in_flight(address(1), Some(moment));
-            in_flight.at_scrape
-        };
-        assert_eq!([before, between, both].map(at), [0, 1, 2]);
-        pause();
-        drop(second);
-        assert_eq!([before, between, both].map(at), [0, 1, 2]);
-        assert_eq!(at(Instant::now()), 1);
-    }
-
-    #[test]
-    fn idle_endpoints_are_bounded_and_those_in_use_are_kept() {
-        let tracker = InFlightTracker::new(Arc::new(NoLoads), AGE);
-        let kept = tracker.lock().send(address(1), 7, Vec::new());
-        for n in 0..3 * IDLE_ENDPOINTS_MAX {
-            let n = u32::try_from(n).unwrap();
-            let address = SocketAddr::from((std::net::Ipv4Addr::from(n), 9));
-            drop(tracker.lock().send(address, 0, Vec::new()));
-        }
-        assert!(tracker.endpoints().len() <= IDLE_ENDPOINTS_MAX);
-        assert_eq!(tracker.lock().in_flight(address(1), None).requests, 1);
-        drop(kept);
-    }
-
-    #[test]
-    fn an_exact_index_need_not_show_the_newest_prompts() {
-        let text = "x".repeat(600);
-        let prompt = || prefix_hashes("m", text.as_bytes(), &(0..600), &[]);
-        for (announced_within, indexed) in [(AGE, 1.0), (Duration::ZERO, 0.0)] {
-            let tracker = InFlightTracker::new(Arc::new(NoLoads), announced_within);
-            let share = |is_indexed: bool| {
-                let mut records = tracker.lock();
-                records.sent_share(address(1), &prompt(), || is_indexed)
-            };
-            assert_eq!(share(false), 0.0);
-            let mut guard = tracker.lock().send(address(1), 9, hashes_of(&prompt()));
-            assert_eq!(share(true), 1.0);
-            guard.computed();
-            drop(guard);
-            std::thread::sleep(Duration::from_millis(1));
-            assert_eq!((share(true), share(false)), (indexed, 1.0));
-        }
-    }
-}
+mod tests;

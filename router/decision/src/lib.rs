@@ -22,6 +22,7 @@ mod multimodal;
 mod outcome;
 mod pick;
 mod prefills;
+mod ranks;
 mod record;
 mod refusal;
 mod report;
@@ -35,18 +36,19 @@ mod sse;
 mod stats;
 mod usage;
 
-pub use decider::Decider;
+pub use decider::{Decider, RANK_HEADER};
 pub use decision::{
-    Decide, End, EngineStates, Headers, NoLoads, ResponseObserver, RouteRequest, Routed,
-    SampledLoads, Subset, SubsetEntry, Usage,
+    Decide, End, Headers, ResponseObserver, RouteRequest, Routed, Subset, SubsetEntry, Usage,
 };
-pub use eligible::unknown_model;
+pub use eligible::{allowed, model_away, unknown_model};
 pub use model_name::ModelNameRestorer;
 pub use refusal::{Immediate, Refused, RefusedKind};
 pub use report::cut;
 pub use request::{names_model, plain_path};
+pub use router_discovery::Engine;
 pub use scorers::{ScoreError, ScorerApi, Scorers, ScorersSettings};
 pub use settings::{DeciderSettings, FlowControlSettings};
+pub use sse::Progress;
 pub use stats::{
     BUCKETS_US, Count, DecisionStats, FALLBACK_REASONS, Histogram, Mode, ModelStats, PICK_REASONS,
     QueueOutcome, QueueStats, ScorerStats, StatsByModel,

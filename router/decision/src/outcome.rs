@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use proto_api::v1;
+use router_discovery::{Attempt, Engine, Outcome, PromptSize};
 
 use crate::in_flight::InFlightGuard;
 use crate::report::TARGET;
@@ -31,7 +32,18 @@ pub(crate) struct RequestOutcome {
     /// The whole prompt was compared by its tokens.
     pub(crate) is_exact: bool,
     /// Reusable tokens of each endpoint that the gateway was given.
-    pub(crate) predicted: Vec<(SocketAddr, u32)>,
+    pub(crate) predicted: Vec<(Arc<Engine>, Option<u32>)>,
+    /// The engine that has the request.
+    pub(crate) engine: Arc<Engine>,
+    /// `None` if the engine's model does not compute the request, or the front end took it.
+    pub(crate) attempt: Option<Attempt>,
+    /// `None` if the engine's model does not compute the request. The prompt is `None` if nothing is
+    /// generated.
+    pub(crate) work: Option<Option<PromptSize>>,
+    pub(crate) prompt_tokens: u32,
+    pub(crate) names_rank: bool,
+    /// The front end sends the request itself, and repeats it where that helps.
+    pub(crate) is_sent_here: bool,
     pub(crate) status: Option<u16>,
 }
 
@@ -39,12 +51,42 @@ impl RequestOutcome {
     /// The predicted cached tokens at the endpoint that serves the request.
     fn prediction(&self) -> Option<u32> {
         let mut predicted = self.predicted.iter().filter(|_| self.is_exact);
-        let served = predicted.find(|(address, _)| *address == self.in_flight.endpoint);
-        served.map(|(_, tokens)| *tokens)
+        predicted.find(|(engine, _)| *engine == self.engine)?.1
+    }
+
+    /// The request goes to another engine, or to this one without its rank.
+    fn move_to(&mut self, engine: &Arc<Engine>) {
+        self.in_flight = self.in_flight.moved(engine);
+        if mem::take(&mut self.names_rank) {
+            self.predicted[0].1 = None;
+        }
+        (self.engine, self.attempt) = (Arc::clone(engine), None);
+    }
+
+    fn begin_attempt(&mut self) {
+        let tokens = self
+            .prompt_tokens
+            .saturating_sub(self.prediction().unwrap_or(0));
+        let sized = |prompt: Option<_>| prompt.map(|prompt| PromptSize { tokens, ..prompt });
+        self.attempt = self.work.map(|prompt| self.engine.attempt(sized(prompt)));
+    }
+
+    fn end_attempt(&mut self, outcome: Outcome) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.end(outcome);
+        }
     }
 
     fn computed(&mut self) {
         self.in_flight.computed();
+        if self.status.is_none_or(|status| status < 300) {
+            if mem::take(&mut self.names_rank) {
+                self.engine.rank_accepted();
+            }
+            if let Some(attempt) = &mut self.attempt {
+                attempt.progressed();
+            }
+        }
         if let Some(mut prefill) = self.prefill.take() {
             prefill.computed();
         }
@@ -54,13 +96,43 @@ impl RequestOutcome {
 impl ResponseObserver for RequestOutcome {
     fn responded(&mut self, status: u16, served: Option<SocketAddr>) {
         self.status = Some(status);
-        if let Some(served) = served.filter(|served| *served != self.in_flight.endpoint) {
-            self.in_flight = self.in_flight.moved(served);
+        if let Some(served) = served.filter(|served| *served != self.engine.id.address) {
+            let mut known = self.predicted.iter().map(|(engine, _)| engine);
+            let known = known.find(|engine| engine.id.address == served);
+            self.move_to(&known.map_or_else(|| Engine::at(served), Arc::clone));
+            self.begin_attempt();
         }
-        if status >= 400 {
-            self.in_flight.refused();
-            self.prefill = None;
+        if status < 400 {
+            return;
         }
+        self.in_flight.refused();
+        self.prefill = None;
+        self.end_attempt(if status >= 500 {
+            Outcome::Failed
+        } else {
+            Outcome::Unknown
+        });
+        if status >= 500 || (status == 404 && !self.is_sent_here) {
+            self.engine.check_soon();
+        }
+        // Envoy cannot send the request again without the header.
+        if status == 400 && self.names_rank && !self.is_sent_here && !self.engine.accepts_ranks() {
+            self.engine.rank_refused();
+        }
+    }
+
+    fn sending(&mut self, engine: &Arc<Engine>, names_rank: bool) {
+        self.is_sent_here = true;
+        if *engine != self.engine || names_rank != self.names_rank {
+            self.move_to(engine);
+        }
+        if self.attempt.is_none() {
+            self.begin_attempt();
+        }
+    }
+
+    fn attempt(&mut self) -> Option<&mut Option<Attempt>> {
+        Some(&mut self.attempt)
     }
 
     fn progressed(&mut self) {
@@ -75,6 +147,7 @@ impl ResponseObserver for RequestOutcome {
         if end == End::Complete {
             self.computed();
         }
+        self.end_attempt(Outcome::Abandoned);
         let predicted = self.prediction();
         let cached = usage.and_then(|usage| usage.cached_tokens);
         if let (Some(predicted), Some(cached), Some(200)) = (predicted, cached, self.status) {
@@ -88,7 +161,7 @@ impl ResponseObserver for RequestOutcome {
         }
         if let Some(report) = &self.report {
             let result = v1::DecisionResult {
-                served_by: self.in_flight.endpoint.to_string(),
+                served_by: self.engine.to_string(),
                 status: self.status.map(u32::from),
                 complete: end == End::Complete,
                 predicted_tokens: predicted,
@@ -104,7 +177,7 @@ impl ResponseObserver for RequestOutcome {
                 "x-request-id" = self.request_id,
                 mode = self.mode.as_str(),
                 status = self.status,
-                served = %self.in_flight.endpoint,
+                served = %self.engine,
                 predicted_cached_tokens = predicted,
                 cached_tokens = cached,
                 prompt_tokens = usage.map(|usage| usage.prompt_tokens),
@@ -121,6 +194,9 @@ impl ResponseObserver for RequestOutcome {
 
 impl Drop for RequestOutcome {
     fn drop(&mut self) {
+        if self.is_sent_here {
+            self.end_attempt(Outcome::Abandoned);
+        }
         self.stats.ended.inc();
     }
 }

@@ -4,27 +4,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use router_discovery::PoolEndpoint;
+use router_discovery::{Attempt, Engine, EngineState};
 use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 
 use crate::ask::ScoredPrompt;
-use crate::in_flight::InFlightGuard;
+use crate::in_flight::{InFlightGuard, LockedRecords, process_start_ms};
 use crate::model::hash_of;
+use crate::ranks::{Slot, Target, beats_engine, targets};
 use crate::sent_prompts::{hashes_of, rounded_up};
 use crate::{Decider, Refused, RefusedKind};
 
 /// Where a request goes, and why.
 pub(crate) struct Choice<'a> {
-    pub(crate) endpoint: &'a PoolEndpoint,
+    pub(crate) engine: &'a Arc<Engine>,
+    /// The rank, and its number in the header, if the request names one.
+    pub(crate) rank: Option<(u32, u32)>,
     /// One of [`PICK_REASONS`](crate::PICK_REASONS).
     pub(crate) reason: &'static str,
-    /// The endpoint, then fallbacks, each with the tokens that it need not compute.
-    pub(crate) predicted: Vec<(SocketAddr, u32)>,
+    /// The engine, then fallbacks, each with the tokens that it need not compute, unless that depends
+    /// on a rank that the engine chooses.
+    pub(crate) predicted: Vec<(Arc<Engine>, Option<u32>)>,
     /// The endpoint, the next best one, and some more.
     pub(crate) considered: Vec<Considered>,
     pub(crate) eligible: usize,
     /// Tokens of the prompt that the endpoint does not hold.
-    missing_tokens: u32,
+    pub(crate) missing_tokens: u32,
+    /// `None` if the engine's model does not compute the request.
+    pub(crate) attempt: Option<Attempt>,
     pub(crate) in_flight: InFlightGuard,
     /// Counts the request at its prefill endpoint, if it has one.
     pub(crate) prefill: Option<InFlightGuard>,
@@ -44,36 +50,13 @@ impl Decider {
         request_id: &str,
         priority: i32,
         scored: &ScoredPrompt,
-        eligible: &[&'a Arc<PoolEndpoint>],
+        eligible: &[&'a Arc<Engine>],
+        attempt: impl FnOnce(&Arc<Engine>, u32) -> Option<Attempt>,
     ) -> Result<Choice<'a>, Refused> {
-        let prompt = &scored.prefix_hashes;
+        let targets = eligible.iter().flat_map(|engine| targets(engine, scored));
+        let targets: Vec<_> = targets.collect();
         let mut records = self.in_flight.lock();
-        let held = eligible.iter().map(|at| scored.prefix_at(at.address));
-        let held: Vec<_> = held.collect();
-        let most_held = held.iter().map(|(_, share)| *share).fold(0.0, f64::max);
-        let candidates: Vec<_> = eligible
-            .iter()
-            .zip(held)
-            .map(|(endpoint, held)| {
-                let address = endpoint.address;
-                let (load, sampled_at) = self.loads.sampled(&address).unzip();
-                let is_indexed = || scored.is_indexed(address);
-                let in_flight = records.in_flight(address, sampled_at);
-                let mut sent_share = records.sent_share(address, prompt, is_indexed);
-                let unannounced = (sent_share - held.1) * f64::from(scored.prompt_tokens);
-                // The endpoint is still computing its copy of the prefix.
-                if unannounced > 0.0 && unannounced <= in_flight.prefill_tokens as f64 {
-                    sent_share = rounded_up(sent_share, most_held);
-                }
-                let (reusable_tokens, prefix) = scored.or_sent(held, sent_share);
-                Candidate {
-                    load,
-                    in_flight,
-                    reusable_tokens,
-                    prefix,
-                }
-            })
-            .collect();
+        let candidates = candidates(&targets, scored, &mut records);
         let decision = self.decisions.fetch_add(1, Ordering::Relaxed);
         let random_seed = || hash_of(&(request_id, decision.wrapping_add(1)));
         let seed = scored.seed.unwrap_or_else(random_seed);
@@ -81,7 +64,11 @@ impl Decider {
             prompt_tokens: scored.prompt_tokens,
             priority,
             seed,
-            choices: self.settings.choices,
+            // Ranks of one engine are no fallbacks for each other.
+            choices: self
+                .settings
+                .choices
+                .saturating_mul(targets.len().div_ceil(eligible.len().max(1))),
             others: share_of_others(&candidates),
         };
         let pick = router_picker::pick(&self.settings.policy, &ask, &candidates);
@@ -93,32 +80,78 @@ impl Decider {
             Refused::new(kind, refusal.to_string())
         })?;
         let first = pick.ranked[0];
-        let reusable = candidates[first].reusable_tokens;
-        let missing_tokens = scored.prompt_tokens.saturating_sub(reusable);
-        let ranked = pick.ranked.iter().map(|at| eligible[*at].address);
+        let Target {
+            engine,
+            slot,
+            number,
+            ..
+        } = targets[first];
+        let missing_tokens = scored
+            .prompt_tokens
+            .saturating_sub(candidates[first].reusable_tokens);
+        // The ranks of an engine are neighbours.
+        let ranks_of = |at: usize| {
+            let is_same = |other: &&Target<'_>| other.slot.engine == targets[at].slot.engine;
+            let before = targets[..at].iter().rev().take_while(is_same).count();
+            at - before..at + targets[at..].iter().take_while(is_same).count()
+        };
+        let rank = slot.rank.zip(number).filter(|_| {
+            let ranks = ranks_of(first);
+            let is_indexed = targets[ranks.clone()]
+                .iter()
+                .all(|at| scored.is_indexed(at.slot));
+            // A prompt that is on its way to a rank of the engine's choice is in no index yet.
+            let (whole, prompt) = (Slot::whole(slot.engine), &scored.prefix_hashes);
+            let sent = records.sent_share(whole, prompt, || process_start_ms(engine), || true);
+            let is_followed = sent > scored.prefix_at(whole).1 + 0.5;
+            let is_indexed = (is_indexed && !is_followed) || prompt.is_empty();
+            beats_engine(
+                &candidates[ranks],
+                is_indexed,
+                &self.settings.policy.saturation,
+            )
+        });
+        let mut predicted = Vec::<(Arc<Engine>, _)>::new();
+        for at in pick.ranked.iter().copied() {
+            let next = targets[at].engine;
+            let is_new = predicted.iter().all(|(known, _)| known != next);
+            // A fallback is no trial.
+            let is_fallback = || !next.has_trouble() || next.state() == EngineState::Up;
+            if predicted.len() < self.settings.choices.max(1)
+                && is_new
+                && (at == first || is_fallback())
+            {
+                let held = |at: usize| scored.prefix_at(targets[at].slot).0;
+                let is_named = at == first && rank.is_some();
+                let is_known = is_named || ranks_of(at).all(|other| held(other) == held(at));
+                predicted.push((Arc::clone(next), is_known.then(|| held(at))));
+            }
+        }
         let considered = pick.costs.into_iter().map(|(at, cost)| Considered {
-            address: eligible[at].address,
+            address: targets[at].slot.engine.address,
             candidate: candidates[at],
             cost,
         });
         Ok(Choice {
-            endpoint: eligible[first],
+            engine,
+            rank,
             reason: match pick.reason {
                 Reason::Prefix => "prefix",
                 Reason::Load => "load",
                 Reason::Spill { .. } => "spill",
                 Reason::Only => "only",
             },
-            predicted: ranked
-                .map(|address| (address, scored.prefix_at(address).0))
-                .collect(),
+            predicted,
             considered: considered.collect(),
             eligible: eligible.len(),
             missing_tokens,
+            // Under the lock, so that an engine on trial gets one request.
+            attempt: attempt(engine, missing_tokens),
             in_flight: records.send(
-                eligible[first].address,
+                engine,
+                slot.rank.map(|at| (at, rank.is_some())),
                 u64::from(missing_tokens),
-                hashes_of(prompt),
+                hashes_of(&scored.prefix_hashes),
             ),
             prefill: None,
         })
@@ -130,18 +163,48 @@ impl Decider {
         request_id: &str,
         scored: &ScoredPrompt,
         choice: &mut Choice<'_>,
-        endpoints: &[&Arc<PoolEndpoint>],
+        endpoints: &[&Arc<Engine>],
     ) {
         let threshold = self.settings.prefill_threshold;
         if threshold == 0 || choice.missing_tokens < threshold {
             return;
         }
         let mut others = endpoints.to_vec();
-        others.retain(|endpoint| endpoint.address != choice.endpoint.address);
-        if let Ok(prefill) = self.pick(request_id, 0, scored, &others) {
+        others.retain(|endpoint| *endpoint != choice.engine);
+        if let Ok(prefill) = self.pick(request_id, 0, scored, &others, |_, _| None) {
             choice.in_flight.prefilled_elsewhere();
             choice.prefill = Some(prefill.in_flight);
             self.stats.prefills.inc();
         }
     }
+}
+
+/// The prefix and the requests in flight at each target.
+fn candidates(
+    targets: &[Target<'_>],
+    scored: &ScoredPrompt,
+    records: &mut LockedRecords<'_>,
+) -> Vec<Candidate> {
+    let prompt = &scored.prefix_hashes;
+    let held: Vec<_> = targets.iter().map(|at| scored.prefix_at(at.slot)).collect();
+    let most_held = held.iter().map(|(_, share)| *share).fold(0.0, f64::max);
+    let candidate = |(target, held): (&Target<'_>, (u32, f64))| {
+        let (slot, (load, sampled_at)) = (target.slot, target.load.unzip());
+        let process = || process_start_ms(target.engine);
+        let in_flight = records.in_flight(slot, sampled_at);
+        let mut sent_share = records.sent_share(slot, prompt, process, || scored.is_indexed(slot));
+        let unannounced = (sent_share - held.1) * f64::from(scored.prompt_tokens);
+        // The endpoint is still computing its copy of the prefix.
+        if unannounced > 0.0 && unannounced <= in_flight.prefill_tokens as f64 {
+            sent_share = rounded_up(sent_share, most_held);
+        }
+        let (reusable_tokens, prefix) = scored.or_sent(held, sent_share);
+        Candidate {
+            load,
+            in_flight,
+            reusable_tokens,
+            prefix,
+        }
+    };
+    targets.iter().zip(held).map(candidate).collect()
 }

@@ -1,6 +1,5 @@
 //! Records a route in the index, so that the next decision sees it.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use proto_api::v1;
@@ -8,6 +7,7 @@ use proto_api::v1;
 use crate::Mode;
 use crate::ask::ScoredPrompt;
 use crate::holdings::Holdings;
+use crate::ranks::Slot;
 
 /// A record is truncated to this many keys.
 const KEYS_MAX: usize = 65_536;
@@ -26,16 +26,17 @@ pub(crate) enum Record {
     Unknown,
 }
 
-/// The records of a request that goes to `address`. Moves their keys out of `scored`.
+/// The records of a request that goes to `slot`. Moves their keys out of `scored`.
 pub(crate) fn records_of(
     scored: &mut ScoredPrompt,
-    address: SocketAddr,
+    slot: Slot,
     cluster: Option<&str>,
     speculation: Duration,
 ) -> impl Iterator<Item = Record> {
     let route_of = |kind: v1::RouteKind| v1::RecordRouteRequest {
         cluster: cluster.unwrap_or_default().to_owned(),
-        address: address.to_string(),
+        address: slot.engine.address.to_string(),
+        rank: slot.rank.unwrap_or(0),
         kind: kind.into(),
         ..Default::default()
     };
@@ -44,33 +45,29 @@ pub(crate) fn records_of(
             lifetime_ms: u32::try_from(speculation.as_millis()).unwrap_or(u32::MAX),
             ..route_of(v1::RouteKind::Speculative)
         };
-        with_keys(route, &mut scored.holdings, address)
+        with_keys(route, &mut scored.holdings, slot)
     });
     let estimated = scored.text_match.as_mut().map(|text_match| {
         let route = v1::RecordRouteRequest {
             capacity: text_match.rules.capacity,
             ..route_of(v1::RouteKind::Estimated)
         };
-        with_keys(route, &mut text_match.holdings, address)
+        with_keys(route, &mut text_match.holdings, slot)
     });
     speculative.into_iter().chain(estimated)
 }
 
 /// Adds the index's name for the endpoint, and the prompt's keys for its block size and profile.
-fn with_keys(
-    mut route: v1::RecordRouteRequest,
-    holdings: &mut Holdings,
-    address: SocketAddr,
-) -> Record {
+fn with_keys(mut route: v1::RecordRouteRequest, holdings: &mut Holdings, slot: Slot) -> Record {
     let speculative = route.kind() == v1::RouteKind::Speculative;
     let mut confirmed = 0;
     let mut list_at = (holdings.keys.len() == 1).then_some(0);
-    if let Some(holding) = holdings.of(address) {
-        let row = holding.best;
-        // The engine chooses the rank, so the location of the blocks is unknown.
-        if speculative && holding.first_rank.is_some() && row.reusable_tokens == 0 {
-            return Record::Unknown;
-        }
+    // The engine chooses the rank, or the index cannot name the engine.
+    let has_ranks = speculative && holdings.ranks(slot.engine).len() > 1;
+    if (slot.rank.is_none() && has_ranks) || slot.engine.url != 0 {
+        return Record::Unknown;
+    }
+    if let Some(row) = holdings.of(slot) {
         if speculative && row.speculative_tokens == 0 {
             confirmed = row.matched_blocks as usize;
         }

@@ -42,7 +42,10 @@ pub(crate) fn decision(
         decision_us: took.as_micros() as u64,
         scoring_us: scored.scoring.map(|took| took.as_micros() as u64),
         queue_us: (!queued.is_zero()).then_some(queued.as_micros() as u64),
-        prefill: choice.prefill.as_ref().map(|at| at.endpoint.to_string()),
+        prefill: choice
+            .prefill
+            .as_ref()
+            .map(|at| at.endpoint.engine.address.to_string()),
         eligible: choice.eligible as u32,
         endpoints: choice.considered.iter().map(Considered::report).collect(),
         ..Default::default()
@@ -96,12 +99,13 @@ pub(crate) fn log(
             model = cut(request.named_model()),
             resolvedTargetModel = cut(request.target_model()),
             criticality = criticality(request.model.criticality),
-            endpoint = LoggedEndpoint(choice.endpoint).to_string(),
+            endpoint = LoggedEndpoint(&choice.engine.endpoint).to_string(),
+            rank = choice.rank.map(|(rank, _)| rank),
             mode = scored.mode.as_str(),
             fallback = scored.fallback,
             reason = choice.reason,
             cost = cost_line(&choice.considered),
-            prefill = choice.prefill.as_ref().map(|at| tracing::field::display(at.endpoint)),
+            prefill = choice.prefill.as_ref().map(|at| tracing::field::display(at.endpoint.engine.address)),
             prompt_tokens = scored.prompt_tokens,
             predicted_cached_tokens = choice.predicted[0].1,
             scorer_ms = scored.scoring.map(millis),

@@ -66,6 +66,12 @@ impl<'a> ReadRequest<'a> {
         !matches!(self.path, ApiPath::Named | ApiPath::Unknown)
     }
 
+    /// Whether the engine's model computes the request. An engine with a dead core still tokenises.
+    pub(crate) fn is_computed(&self, path: &str) -> bool {
+        let is_text_only = ["tokenize", "count_tokens", "render"].map(|last| path.ends_with(last));
+        self.path != ApiPath::Unknown && !is_text_only.contains(&true)
+    }
+
     /// The model as the client named it; empty where none was read.
     pub(crate) fn named_model(&self) -> &str {
         let model = self.text().and_then(|(_, fields)| fields.model.as_deref());

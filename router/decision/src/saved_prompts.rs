@@ -12,15 +12,16 @@
 use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use router_discovery::EngineId;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::Decider;
+use crate::ranks::Slot;
 use crate::sent_prompts::PROMPT_TTL;
 
 /// A killed process loses the prompts of this much time.
@@ -36,7 +37,7 @@ const FILE_BYTES: u64 = 8 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ComputedPrompt {
     pub(crate) at: Instant,
-    pub(crate) endpoint: SocketAddr,
+    pub(crate) endpoint: Slot,
     pub(crate) process_start_ms: Option<u64>,
     pub(crate) hashes: Vec<u64>,
 }
@@ -96,7 +97,13 @@ fn append(file: &Path, prompts: &[ComputedPrompt], clock: Clock) -> io::Result<(
     for prompt in prompts {
         let (at, start) = (clock.unix_ms(prompt.at), prompt.process_start_ms);
         // The newline comes first, to terminate a line that a crash cut short.
-        let _ = write!(lines, "\n{at} {} {}", prompt.endpoint, start.unwrap_or(0));
+        let Slot { engine, rank } = prompt.endpoint;
+        let _ = write!(lines, "\n{at} {}", engine.address);
+        if engine.url != 0 || rank.is_some() {
+            let rank = rank.map(|rank| rank.to_string()).unwrap_or_default();
+            let _ = write!(lines, "/{}/{rank}", engine.url);
+        }
+        let _ = write!(lines, " {}", start.unwrap_or(0));
         for hash in &prompt.hashes {
             let _ = write!(lines, " {hash:x}");
         }
@@ -129,7 +136,13 @@ fn read(file: &Path, clock: Clock) -> (Vec<ComputedPrompt>, usize) {
 fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = ComputedPrompt>> {
     let mut words = line.split(' ');
     let at = clock.recent(words.next()?.parse().ok()?);
-    let endpoint = words.next()?.parse().ok()?;
+    let mut parts = words.next()?.split('/');
+    let engine = EngineId {
+        address: parts.next()?.parse().ok()?,
+        url: parts.next().map_or(Ok(0), str::parse).ok()?,
+    };
+    let rank = parts.next().and_then(|rank| rank.parse().ok());
+    let endpoint = Slot { engine, rank };
     let start: u64 = words.next()?.parse().ok()?;
     let hashes = words.map(|hash| u64::from_str_radix(hash, 16).ok());
     let hashes = hashes.collect::<Option<_>>()?;
@@ -188,7 +201,13 @@ mod tests {
     fn prompt(clock: Clock, hashes: Vec<u64>) -> ComputedPrompt {
         ComputedPrompt {
             at: clock.instant,
-            endpoint: "[fd00::1]:8000".parse().unwrap(),
+            endpoint: Slot {
+                engine: EngineId {
+                    address: "[fd00::1]:8000".parse().unwrap(),
+                    url: 0,
+                },
+                rank: Some(3),
+            },
             process_start_ms: Some(7),
             hashes,
         }

@@ -1,6 +1,49 @@
-//! Splits a stream of server-sent events into lines.
+//! Reads server-sent events: their lines, and how a stream begins.
 
-use memchr::memchr2;
+use memchr::{memchr2, memmem};
+
+/// What a piece of a response's body says about the engine's work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// Nothing but what engines send before they compute.
+    None,
+    Token,
+    /// A stream has begun with status 200, and its first event is an error with this status.
+    Error(u16),
+}
+
+impl Progress {
+    /// Judges a piece of an event stream that has had no token yet.
+    pub fn of_opening(piece: &[u8]) -> Self {
+        let has = |line: &[u8], part: &str| memmem::find(line, part.as_bytes()).is_some();
+        let opens =
+            |line: &[u8]| has(line, "response.created") || has(line, "response.in_progress");
+        let mut is_opening_event = false;
+        for line in piece.split(|byte| matches!(byte, b'\n' | b'\r')) {
+            if line.starts_with(b"event:") {
+                is_opening_event = opens(line);
+            } else if let Some(data) = line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
+                let head = &data[..data.len().min(40)];
+                if !is_opening_event && !opens(head) {
+                    return Self::of_event(data, has(head, "\"error\""));
+                }
+            } else if !line.is_empty() && !line.starts_with(b":") {
+                return Self::Token;
+            }
+        }
+        Self::None
+    }
+
+    fn of_event(data: &[u8], may_be_error: bool) -> Self {
+        let event = may_be_error.then(|| serde_json::from_slice::<serde_json::Value>(data).ok());
+        let Some(event) = event.flatten().filter(|event| !event["error"].is_null()) else {
+            return Self::Token;
+        };
+        let status = event["error"]["code"].as_u64();
+        let status = status.filter(|status| (400..600).contains(status));
+        Self::Error(status.map_or(500, |status| status as u16))
+    }
+}
 
 /// A line that is longer is skipped, not kept.
 pub(crate) const LINE_BYTES_MAX: usize = 256 * 1024;
@@ -58,6 +101,37 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn only_a_token_is_progress() {
+        use super::Progress;
+        for (piece, expected) in [
+            (": ping\n\n", Progress::None),
+            (
+                "event: response.created\ndata: {\"response\":{\"error\":null}}\n\n",
+                Progress::None,
+            ),
+            (
+                "data: {\"type\":\"response.in_progress\"}\n\n",
+                Progress::None,
+            ),
+            (
+                "event: response.created\ndata: {}\n\nevent: delta\ndata: {}\n\n",
+                Progress::Token,
+            ),
+            ("data: {\"text\":\"error\"}\r\n\r\n", Progress::Token),
+            (
+                "data: {\"error\": {\"code\": 400}}\n\ndata: [DONE]\n\n",
+                Progress::Error(400),
+            ),
+            (
+                "event: error\ndata: {\"type\":\"error\",\"error\":{}}\n\n",
+                Progress::Error(500),
+            ),
+        ] {
+            assert_eq!(Progress::of_opening(piece.as_bytes()), expected, "{piece}");
+        }
+    }
+
     use proptest::prelude::*;
 
     use super::*;

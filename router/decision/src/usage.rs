@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use crate::Usage;
 use crate::encoding::{Coding, Inflater};
-use crate::sse::Lines;
+use crate::sse::{Lines, Progress};
 
 /// The tail of a JSON response that is kept. Engines write `usage` after the generated text.
 const TAIL_BYTES: usize = 64 * 1024;
@@ -24,6 +24,7 @@ pub struct UsageTap {
     format: AnswerFormat,
     compressed: Option<Box<Inflater>>,
     found: Option<Usage>,
+    has_begun: bool,
 }
 
 enum AnswerFormat {
@@ -39,6 +40,7 @@ impl UsageTap {
             format: AnswerFormat::Off,
             compressed: None,
             found: None,
+            has_begun: false,
         }
     }
 
@@ -63,10 +65,17 @@ impl UsageTap {
                 .and_then(|coding| Inflater::new(coding, INFLATED_BYTES).ok())
                 .map(Box::new),
             found: None,
+            has_begun: false,
         }
     }
 
-    pub fn feed(&mut self, bytes: &[u8]) {
+    pub fn feed(&mut self, bytes: &[u8]) -> Progress {
+        let is_events = matches!(self.format, AnswerFormat::Sse(_)) && self.compressed.is_none();
+        let progress = match is_events && !self.has_begun {
+            true => Progress::of_opening(bytes),
+            false => Progress::Token,
+        };
+        self.has_begun = progress != Progress::None;
         match self
             .compressed
             .as_mut()
@@ -76,6 +85,7 @@ impl UsageTap {
             Some(Ok(text)) => self.read(&text),
             Some(Err(_)) => *self = Self::off(),
         }
+        progress
     }
 
     fn read(&mut self, bytes: &[u8]) {

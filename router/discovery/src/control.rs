@@ -308,29 +308,44 @@ impl OperatorEntry {
 }
 
 impl EndpointSources {
-    /// If several sources list an address, the first wins: pool, operator, engine.
+    /// If several sources list an address, the first wins: pool, operator, engine. Only operators
+    /// can list several engines at one address, under different URLs.
     fn list(&self) -> Vec<ListedEndpoint> {
         let named = self.named.values().flat_map(|named| &named.found);
         let pool = self.pool.all_endpoints().map(|e| (e, ListedBy::Pool));
         let all = pool
             .chain(named.map(|e| (e, ListedBy::Operator)))
             .chain(self.announced.values().map(|e| (e, ListedBy::Engine)));
-        let mut listed = BTreeMap::new();
+        let mut listed = BTreeMap::<_, Vec<ListedEndpoint>>::new();
         for (endpoint, listed_by) in all {
-            listed
-                .entry(endpoint.address)
-                .or_insert_with(|| ListedEndpoint {
+            let here = listed.entry(endpoint.address).or_default();
+            let is_other = |known: &ListedEndpoint| {
+                [known.listed_by, listed_by] == [ListedBy::Operator; 2]
+                    && known.endpoint.is_other_engine_than(endpoint)
+            };
+            if here.iter().all(is_other) {
+                here.push(ListedEndpoint {
                     endpoint: Arc::clone(endpoint),
                     listed_by,
                     drained: self.drained.iter().any(|id| endpoint.matches_id(id)),
                 });
+            }
         }
-        listed.into_values().collect()
+        listed.into_values().flatten().collect()
     }
 
-    fn view(&self) -> PoolView {
-        let listed = self.list().into_iter().filter(|listed| !listed.drained);
-        PoolView::clone(&self.pool).with_endpoints(listed.map(|listed| listed.endpoint))
+    /// Forgets the drain of an address that has left the pool, because another pod may get it.
+    fn view(&mut self) -> PoolView {
+        let all = self.list();
+        let is_listed = |id: &str| all.iter().any(|listed| listed.endpoint.matches_id(id));
+        self.drained
+            .retain(|id| id.parse::<SocketAddr>().is_err() || is_listed(id));
+        let (drained, open): (Vec<_>, _) = all.into_iter().partition(|listed| listed.drained);
+        let view = PoolView {
+            drained: drained.into_iter().map(|listed| listed.endpoint).collect(),
+            ..PoolView::clone(&self.pool)
+        };
+        view.with_endpoints(open.into_iter().map(|listed| listed.endpoint))
     }
 
     fn matching(&self, id: &str) -> Vec<ListedEndpoint> {

@@ -20,7 +20,7 @@ const QUOTED_CHARS: usize = 100;
 pub struct PoolEndpoint {
     /// `namespace/pod`, or as the file or the operator names it.
     pub name: String,
-    /// Where connections go. No other endpoint of the pool has this address.
+    /// Where connections go. Endpoints with different URLs may share it.
     pub address: SocketAddr,
     pub url: BaseUrl,
     /// The pod's labels.
@@ -47,6 +47,14 @@ impl PoolEndpoint {
             address: self.address,
             url: self.url.clone(),
         }
+    }
+
+    /// Whether two endpoints at one address differ in their path, or are both named by a host.
+    pub(crate) fn is_other_engine_than(&self, other: &Self) -> bool {
+        let is_name = |host: &str| host != "localhost" && host.parse::<IpAddr>().is_err();
+        let (a, b) = (&self.url, &other.url);
+        a.path_prefix != b.path_prefix
+            || (a.host() != b.host() && is_name(a.host()) && is_name(b.host()))
     }
 
     /// Whether `id` is this endpoint's name, address or URL.

@@ -1,4 +1,4 @@
-//! Discovers a pool's endpoints and routing rules, and scrapes the engines' load.
+//! Discovers a pool's endpoints and routing rules, and monitors its engines.
 
 mod control;
 mod departures;
@@ -6,7 +6,7 @@ mod endpoint;
 mod files;
 mod kubernetes;
 mod manifest;
-mod scrape;
+mod monitor;
 mod source;
 mod view;
 
@@ -18,8 +18,9 @@ pub use kubernetes::{
     AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,
 };
 pub use manifest::{Mistake, Mistakes, Origin, PickerConfig, PickerConfigError, PoolGroup};
-pub use scrape::{
-    EngineLoad, LoadCounters, LoadMistake, Loads, ScrapeMistake, ScrapeSettings, Scraper,
+pub use monitor::{
+    Attempt, Cause, Engine, EngineId, EngineLoad, EngineState, Engines, Explanation, LoadCounters,
+    MonitorSettings, Outcome, PromptSize, Roster, ScrapeMistake, Standing,
 };
 pub use source::{Discovery, SourceStatus, Trouble};
 pub use view::{

@@ -33,6 +33,8 @@ pub struct PoolView {
     pub endpoints: Vec<Arc<PoolEndpoint>>,
     /// Ready endpoints that compute prompts for `endpoints`. An endpoint may be in both lists.
     pub prefill_endpoints: Vec<Arc<PoolEndpoint>>,
+    /// Endpoints that an operator has drained. They get no requests, and are still monitored.
+    pub drained: Vec<Arc<PoolEndpoint>>,
     pub strategy: Strategy,
     /// InferenceModels and InferenceModelRewrites of the pool, by model name.
     pub models: BTreeMap<String, ModelRule>,

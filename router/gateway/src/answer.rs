@@ -11,17 +11,17 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{
-    End, Immediate, ModelNameRestorer, Refused, ResponseObserver, Routed, UsageTap,
+    End, Immediate, ModelNameRestorer, Progress, Refused, ResponseObserver, Routed, UsageTap,
 };
 use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
-use crate::attempts::remove_hop_by_hop_headers;
-use crate::engine::{Engine, EngineAnswer, EngineConnection, EngineError};
-use crate::engines::ModelList;
+use crate::connection::{EngineConnection, EngineError};
+use crate::request::remove_hop_by_hop_headers;
 use crate::settings::GatewaySettings;
 use crate::stored_responses::ResponseIdTap;
+use crate::upstream::{EngineAnswer, Upstream};
 
 /// Ignored by every reader of event streams.
 const COMMENT: Bytes = Bytes::from_static(b": still there\n\n");
@@ -35,7 +35,9 @@ pub(crate) struct PassingBody {
     incoming: Incoming,
     /// `None` once the answer has ended.
     connection: Option<Box<EngineConnection>>,
-    engine: Arc<Engine>,
+    /// What was read of the body before the response began.
+    opening: Bytes,
+    upstream: Arc<Upstream>,
     observer: Option<Box<dyn ResponseObserver>>,
     usage: UsageTap,
     /// `None` where the answer names the model as the client did.
@@ -77,9 +79,12 @@ impl PassingBody {
         let (mut head, incoming) = answer.response.into_parts();
         remove_hop_by_hop_headers(&mut head.headers);
         head.version = http::Version::HTTP_11;
-        observer.responded(head.status.as_u16(), Some(answer.engine.endpoint.address));
+        observer.responded(
+            head.status.as_u16(),
+            Some(answer.upstream.engine.id.address),
+        );
         line.answered(head.status, &mut head.headers);
-        line.engine = Some(answer.engine.endpoint.address);
+        line.engine = Some(answer.upstream.engine.id.address);
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
         let usage = UsageTap::for_response(header);
         let model_name = model_name.and_then(|name| name.for_response(header));
@@ -93,7 +98,8 @@ impl PassingBody {
             response_id,
             incoming,
             connection: Some(answer.connection),
-            engine: answer.engine,
+            opening: answer.opening,
+            upstream: answer.upstream,
             observer: Some(observer),
             failure: None,
             silence_timeout: settings.silence_timeout,
@@ -104,14 +110,13 @@ impl PassingBody {
     }
 
     fn observe(&mut self, data: &[u8]) {
-        if self.line.bytes == 0
-            && let Some(observer) = &mut self.observer
-        {
-            observer.progressed();
+        match (self.usage.feed(data), &mut self.observer) {
+            (Progress::Token, Some(observer)) => observer.progressed(),
+            (Progress::Error(status), Some(observer)) => observer.responded(status, None),
+            _ => {}
         }
         self.line.bytes += data.len() as u64;
-        self.usage.feed(data);
-        let engine = self.engine.endpoint.address;
+        let engine = self.upstream.engine.id;
         if self
             .response_id
             .as_mut()
@@ -129,7 +134,7 @@ impl PassingBody {
             return;
         };
         if end == End::Complete {
-            self.engine.keep(connection);
+            self.upstream.keep(connection);
         }
         self.line.end = ending;
         if let Some(observer) = self.observer.take() {
@@ -142,13 +147,18 @@ impl PassingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, EngineError>>> {
         if let Some(failure) = self.failure.take() {
+            self.upstream.engine.check_soon();
             self.finish(End::Cancelled, Ending::BrokenOff);
             return Poll::Ready(Some(Err(failure)));
         }
         let Some(connection) = &mut self.connection else {
             return Poll::Ready(None);
         };
-        match connection.poll_frame(&mut self.incoming, cx) {
+        let frame = match std::mem::take(&mut self.opening) {
+            opening if opening.is_empty() => connection.poll_frame(&mut self.incoming, cx),
+            opening => Poll::Ready(Some(Ok(Frame::data(opening)))),
+        };
+        match frame {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
                     self.observe(data);
@@ -260,7 +270,7 @@ impl Body for ResponseBody {
             Self::Own(body) => body.is_end_stream(),
             Self::Engine(body) => {
                 let holding = body.model_name.as_ref().map(ModelNameRestorer::is_holding);
-                body.incoming.is_end_stream() && holding != Some(true)
+                body.incoming.is_end_stream() && body.opening.is_empty() && holding != Some(true)
             }
         }
     }
@@ -268,7 +278,9 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Own(body) => body.size_hint(),
-            Self::Engine(body) if body.model_name.is_some() => SizeHint::default(),
+            Self::Engine(body) if body.model_name.is_some() || !body.opening.is_empty() => {
+                SizeHint::default()
+            }
             Self::Engine(body) => body.incoming.size_hint(),
         }
     }
@@ -281,8 +293,7 @@ pub(crate) fn json(value: &Value) -> Response<Bytes> {
     response
 }
 
-pub(crate) fn model_list(models: ModelList) -> Response<Bytes> {
-    let models: Vec<_> = models.into_iter().map(|(_, model)| model).collect();
+pub(crate) fn model_list(models: &[Value]) -> Response<Bytes> {
     json(&serde_json::json!({"object": "list", "data": models}))
 }
 

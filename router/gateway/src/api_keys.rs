@@ -11,7 +11,8 @@ use arc_swap::ArcSwapOption;
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
 use router_decision::{Refused, RefusedKind};
-use services_edge::access::{bearer_token, digest};
+use services_edge::access::{bearer_token, digest, read_keys};
+use services_edge::engine::EngineKey;
 use tokio_util::sync::CancellationToken;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,10 +32,9 @@ pub struct KeysError {
 #[derive(Default)]
 pub struct Keys {
     clients_file: Option<PathBuf>,
-    engines_file: Option<PathBuf>,
     /// Digests, so that comparison time reveals nothing about a key. `None`: clients need no key.
     clients: ArcSwapOption<HashSet<[u8; 32]>>,
-    engines: ArcSwapOption<HeaderValue>,
+    engines: EngineKey,
 }
 
 impl Keys {
@@ -46,10 +46,13 @@ impl Keys {
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
-            engines_file: engines,
+            engines: EngineKey::from_file("gateway.engine_key", engines.clone()),
             ..Self::default()
         };
         keys.refresh()?;
+        if let (EngineKey::File(file), Some(path)) = (&keys.engines, engines) {
+            file.read().map_err(|source| unusable(&path, source))?;
+        }
         Ok(keys)
     }
 
@@ -72,17 +75,12 @@ impl Keys {
 
     fn refresh(&self) -> Result<(), KeysError> {
         if let Some(path) = &self.clients_file {
-            let digests = read_keys(path)?
+            let digests = read_keys(path)
+                .map_err(|source| unusable(path, source))?
                 .iter()
                 .map(|key| digest(key.as_bytes()))
                 .collect();
             self.clients.store(Some(Arc::new(digests)));
-        }
-        if let Some(path) = &self.engines_file {
-            let key = HeaderValue::try_from(format!("Bearer {}", read_keys(path)?[0]));
-            let mut key = key.map_err(|error| unusable(path, io::Error::other(error)))?;
-            key.set_sensitive(true);
-            self.engines.store(Some(Arc::new(key)));
         }
         Ok(())
     }
@@ -98,7 +96,7 @@ impl Keys {
                 "no valid API key: send one as `Authorization: Bearer KEY` or `x-api-key: KEY`";
             return Err(Refused::new(RefusedKind::Unauthorized, message));
         }
-        let for_engines = self.for_engines();
+        let for_engines = self.engines.header();
         if clients.is_some() || for_engines.is_some() {
             headers.remove(AUTHORIZATION);
             headers.remove(API_KEY);
@@ -106,31 +104,11 @@ impl Keys {
         headers.extend(for_engines.map(|key| (AUTHORIZATION, key)));
         Ok(())
     }
-
-    /// The `Authorization` header for engines.
-    pub(crate) fn for_engines(&self) -> Option<HeaderValue> {
-        self.engines.load().as_deref().cloned()
-    }
 }
 
 fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let plain = headers.get(API_KEY).map(HeaderValue::as_bytes);
     bearer_token(headers).into_iter().chain(plain)
-}
-
-/// The keys in a file. A file without any is an error.
-fn read_keys(path: &Path) -> Result<Vec<String>, KeysError> {
-    let text = std::fs::read_to_string(path).map_err(|source| unusable(path, source))?;
-    let text = text.trim_start_matches('\u{feff}').replace('\t', " ");
-    let lines = text
-        .lines()
-        .map(|line| line.split_once(" #").map_or(line, |(key, _)| key).trim());
-    let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let keys: Vec<_> = keys.map(str::to_owned).collect();
-    if keys.is_empty() {
-        return Err(unusable(path, io::Error::other("the file has no key")));
-    }
-    Ok(keys)
 }
 
 fn unusable(path: &Path, source: io::Error) -> KeysError {

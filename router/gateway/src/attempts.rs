@@ -1,153 +1,325 @@
-//! Sends a request to the first choice, and to other engines if that one fails.
+//! Sends a request to the first choice, and to other engines where that helps.
 //!
 //! | what happens | then |
 //! |---|---|
 //! | the connection is refused | the next engine |
-//! | it ends without an answer | the next engine, each once, [`REACHED_MAX`] in all |
-//! | 429 or 503 | the same; the last such answer passes |
-//! | silence | no retry: the engine may still compute |
+//! | it ends without an answer; 429, 503; another 5xx for a model | the next engine; the last such answer passes |
+//! | 400 or 422 with a rank that the decision named | the same engine without it |
+//! | 404 or 400 for a model that the engine does not list | an engine that lists it now |
+//! | 400 | an engine with a longer context |
+//! | silence | the next engine if the monitor has given this one up; otherwise it may still compute |
 //!
-//! Engines that have failed lately come after all others.
+//! Each engine is tried once, and [`REACHED_MAX`] in all.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::future::poll_fn;
+use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::{
-    CONNECTION, CONTENT_LENGTH, EXPECT, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
-    UPGRADE,
+use bytes::BytesMut;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use router_decision::{
+    Progress, RANK_HEADER, Refused, RefusedKind, Routed, Subset, allowed, model_away,
 };
-use http::request::Parts;
-use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
-use http_body_util::Full;
-use router_decision::{Refused, RefusedKind, Routed, Subset};
+use router_discovery::{Attempt, Engine, Outcome, Standing};
+use tokio::time::{sleep, timeout};
 
-use crate::engine::{EngineAnswer, EngineError};
+use crate::connection::EngineError;
 use crate::gateway::Gateway;
+use crate::request::{Changes, EngineRequest};
+use crate::upstream::EngineAnswer;
 
 /// The most engines that one request reaches. A request that crashes engines must not reach all of
 /// them.
 const REACHED_MAX: usize = 3;
 
-pub(crate) struct EngineRequest {
-    pub(crate) method: Method,
-    pub(crate) path: PathAndQuery,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-}
+/// The most engines that are tried beyond the decision's.
+const SPARES_MAX: usize = 16;
 
-impl EngineRequest {
-    pub(crate) fn new(head: Parts, path: &PathAndQuery, body: Bytes) -> Self {
-        let mut headers = head.headers;
-        clean_request_headers(&mut headers);
-        Self {
-            method: head.method,
-            path: path.clone(),
-            headers,
-            body,
-        }
-    }
+/// How often a waiting request asks whether its engine has been given up.
+const HOPE_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// The request with the decision's changes applied.
-    fn build(&self, routed: &Routed, is_first_choice: bool) -> Request<Full<Bytes>> {
-        let body = routed.body.as_ref().unwrap_or(&self.body);
-        let mut request = Request::new(Full::new(body.clone()));
-        *request.method_mut() = self.method.clone();
-        *request.uri_mut() = Uri::from(self.path.clone());
-        let headers = request.headers_mut();
-        headers.clone_from(&self.headers);
-        for name in &routed.remove_headers {
-            headers.remove(*name);
-        }
-        // The rank and the prefill endpoint apply only to the first choice.
-        let set = routed.set_headers.iter().filter(|_| is_first_choice);
-        for (name, value) in set {
-            if let Ok(value) = HeaderValue::from_str(value) {
-                headers.insert(HeaderName::from_static(name), value);
-            }
-        }
-        request
-    }
+/// The most that is read of a stream before its first token.
+const OPENING_BYTES_MAX: usize = 256 << 10;
+
+/// The tries of one request.
+struct Tries<'a> {
+    gateway: &'a Gateway,
+    request: &'a EngineRequest,
+    subset: &'a Subset,
+    routed: Routed,
+    changes: Changes,
+    tried: Vec<Arc<Engine>>,
+    /// Engines that have received the request.
+    reached: usize,
+    /// What they say about their engines depends on how the request ends.
+    failed: Vec<Attempt>,
 }
 
 impl Gateway {
-    /// Decides and sends. Decides once more if all chosen engines fail, because the first decision
-    /// may have left out others.
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
         subset: Subset,
     ) -> Result<(EngineAnswer, Routed), Refused> {
-        let mut reached = Vec::new();
-        let routed = self.decide(request, subset.clone()).await?;
-        match self.first_answer(request, &routed, &mut reached).await {
-            Err(refused) if is_engine_failure(&refused) && reached.len() < REACHED_MAX => {
-                drop(routed)
-            }
-            answer => return Ok((answer?, routed)),
+        let mut routed = self.decide(request, subset.clone()).await?;
+        let mut tries = Tries {
+            gateway: self,
+            request,
+            subset: &subset,
+            changes: Changes {
+                body: routed.body.take(),
+                set_headers: take(&mut routed.set_headers),
+                remove_headers: take(&mut routed.remove_headers),
+            },
+            routed,
+            tried: Vec::new(),
+            reached: 0,
+            failed: Vec::new(),
+        };
+        let answer = tries.run().await;
+        let outcome = match &answer {
+            Ok((_, status)) if *status < 300 => Outcome::FailedAlone,
+            _ if tries.failed.len() > 1 => Outcome::FailedEverywhere,
+            _ => Outcome::Failed,
+        };
+        for mut attempt in tries.failed {
+            attempt.end(outcome);
         }
-        let routed = self.decide(request, subset).await?;
-        let answer = self.first_answer(request, &routed, &mut reached).await?;
-        Ok((answer, routed))
+        let (answer, status) = answer?;
+        if status == 404 && self.engines.away(&tries.routed.model).is_some() {
+            return Err(model_away(&tries.routed.model));
+        }
+        Ok((answer, tries.routed))
     }
+}
 
-    /// The first response that is not 429 or 503, or else the last of those. `reached` lists the
-    /// engines that have received the request.
-    async fn first_answer(
-        &self,
-        request: &EngineRequest,
-        routed: &Routed,
-        reached: &mut Vec<SocketAddr>,
-    ) -> Result<EngineAnswer, Refused> {
-        let mut busy = None;
-        let endpoints = routed.endpoints.iter().filter(|at| !reached.contains(at));
-        let mut endpoints: VecDeque<_> = endpoints.map(|address| (*address, false)).collect();
-        while let Some((address, was_deferred)) = endpoints.pop_front() {
-            let engine = self.engines.get(address);
-            if !was_deferred && !engine.availability.admits() {
-                endpoints.push_back((address, true));
+impl Tries<'_> {
+    /// The answer for the client, and its status or that of its first event.
+    async fn run(&mut self) -> Result<(EngineAnswer, u16), Refused> {
+        let mut next: VecDeque<_> = take(&mut self.routed.endpoints).into();
+        let first = next.front().map(|engine| engine.id);
+        let (mut kept, mut has_spares) = (None, true);
+        while self.reached < REACHED_MAX {
+            if next.is_empty() && kept.is_none() && take(&mut has_spares) {
+                next = self.others(Standing::LastResort, |it| self.lists(it) != Some(false));
+            }
+            let Some(engine) = next.pop_front() else {
+                break;
+            };
+            if !engine.takes_requests() {
                 continue;
             }
-            let is_first = address == routed.endpoints[0];
-            self.stats.sent_elsewhere.add(u64::from(!is_first));
-            let build = || request.build(routed, is_first);
-            match engine.send(build, &self.settings).await {
-                Ok(answer) if is_busy(&answer) => busy = Some(answer),
-                Ok(answer) => return Ok(answer),
+            let is_first = first == Some(engine.id);
+            self.gateway.stats.sent_elsewhere.add(u64::from(!is_first));
+            self.tried.push(Arc::clone(&engine));
+            let (answer, status) = match self.ask(&engine, is_first).await {
+                Ok(answered) => answered,
                 Err(error) => {
-                    let cause = std::error::Error::source(&error).map(tracing::field::display);
-                    tracing::warn!(engine = %address, %error, cause, "no answer");
-                    match error {
-                        EngineError::Connect(_) => continue,
-                        EngineError::Ended(_) => {}
-                        EngineError::Silent(limit) => return Err(silent(limit)),
-                        _ => return Err(no_answer()),
-                    }
+                    self.note(&engine, &error)?;
+                    continue;
+                }
+            };
+            self.reached += 1;
+            let names_model = !self.routed.model.is_empty();
+            match status {
+                429 => drop(self.take_attempt()),
+                500.. if status == 503 || names_model => {
+                    engine.check_soon();
+                    let attempt = self.take_attempt();
+                    self.failed.extend(attempt);
+                }
+                400 | 404 if names_model => {
+                    drop(self.take_attempt());
+                    next = self.better_than(&engine, status).await;
+                }
+                _ => return Ok((answer, status)),
+            }
+            kept = Some((answer, status));
+        }
+        match kept {
+            Some(kept) => Ok(kept),
+            None if self.reached == 0 => Err(Refused::new(
+                RefusedKind::NoEndpoint,
+                "no engine can be reached",
+            )),
+            None => Err(no_answer()),
+        }
+    }
+
+    /// Sends the request to one engine, and again without the rank if the engine refuses that.
+    async fn ask(
+        &mut self,
+        engine: &Arc<Engine>,
+        is_first: bool,
+    ) -> Result<(EngineAnswer, u16), EngineError> {
+        let mut set = self.changes.set_headers.iter();
+        let names_rank = is_first && set.any(|(name, _)| *name == RANK_HEADER);
+        let answered = self.ask_once(engine, is_first, names_rank).await?;
+        if !names_rank || !matches!(answered.1, 400 | 422) {
+            return Ok(answered);
+        }
+        let plain = self.ask_once(engine, is_first, false).await?;
+        if plain.1 < 300 {
+            engine.rank_refused();
+        }
+        Ok(plain)
+    }
+
+    async fn ask_once(
+        &mut self,
+        engine: &Arc<Engine>,
+        is_first: bool,
+        names_rank: bool,
+    ) -> Result<(EngineAnswer, u16), EngineError> {
+        self.routed.observer.sending(engine, names_rank);
+        let (gateway, request, changes) = (self.gateway, self.request, &self.changes);
+        // vLLM refuses a stream with status 200 and an error as the first event. Where that is
+        // likely, the client's answer waits for that event.
+        let is_held = engine.has_trouble() || (names_rank && !engine.accepts_ranks());
+        let answered = async {
+            let build = || request.build(changes, is_first, names_rank);
+            let upstream = gateway.upstreams.of(engine);
+            let mut answer = upstream.send(build, &gateway.settings).await?;
+            let mut status = answer.response.status().as_u16();
+            if is_held && status == 200 {
+                let within = gateway.settings.comment_interval;
+                if let Ok(first) = timeout(within, read_opening(&mut answer)).await {
+                    status = first?.unwrap_or(status);
                 }
             }
-            reached.push(address);
-            if reached.len() >= REACHED_MAX {
-                break;
+            Ok((answer, status))
+        };
+        let (observer, model) = (&mut self.routed.observer, self.routed.model.as_str());
+        let is_other = |other: &&Arc<Engine>| {
+            *other != engine && other.cause().is_none() && other.lists(model) != Some(false)
+        };
+        let (subset, is_last) = (self.subset, self.reached + 1 >= REACHED_MAX);
+        let given_up = async {
+            loop {
+                sleep(HOPE_INTERVAL).await;
+                let attempt = observer.attempt().and_then(|attempt| attempt.as_ref());
+                if !is_last
+                    && attempt.is_some_and(Attempt::is_hopeless)
+                    && allowed(&gateway.engines.current().engines, subset)
+                        .iter()
+                        .any(is_other)
+                {
+                    return Err(EngineError::GivenUp);
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answered = answered => answered,
+            given_up = given_up => given_up,
+        }
+    }
+
+    /// Notes an engine's failure to answer. An error ends the request.
+    fn note(&mut self, engine: &Engine, error: &EngineError) -> Result<(), Refused> {
+        let cause = std::error::Error::source(error).map(tracing::field::display);
+        tracing::warn!(%engine, %error, cause, "no answer");
+        engine.check_soon();
+        let attempt = self.take_attempt();
+        let end = |attempt: Option<Attempt>, outcome| {
+            attempt.into_iter().for_each(|mut it| it.end(outcome));
+        };
+        match error {
+            EngineError::Connect(_) => {
+                end(attempt, Outcome::Unreachable);
+                return Ok(());
+            }
+            EngineError::Ended(_) | EngineError::BrokenOff(_) => self.failed.extend(attempt),
+            EngineError::GivenUp => end(attempt, Outcome::Abandoned),
+            EngineError::Silent(limit) => {
+                end(attempt, Outcome::Abandoned);
+                return Err(silent(*limit));
+            }
+            EngineError::Malformed(_) => {
+                self.failed.extend(attempt);
+                return Err(no_answer());
             }
         }
-        if reached.is_empty() {
-            let message = "no engine can be reached";
-            return Err(Refused::new(RefusedKind::NoEndpoint, message));
+        self.reached += 1;
+        Ok(())
+    }
+
+    /// The engines that may serve what `refuser` has refused with `status`, best first.
+    async fn better_than(&self, refuser: &Engine, status: u16) -> VecDeque<Arc<Engine>> {
+        let (model, engines) = (self.routed.model.clone(), &self.gateway.engines);
+        let listed = refuser.models();
+        let listed = listed.as_ref().and_then(|models| models.find(&model));
+        if status == 404 || listed.is_none_or(|model| model.parent.is_some()) {
+            engines
+                .relist(self.request.headers.get(AUTHORIZATION))
+                .await;
         }
-        busy.ok_or_else(no_answer)
+        if self.lists(refuser) == Some(false) {
+            let listing = self.others(Standing::Doubted, |it| self.lists(it) == Some(true));
+            if !listing.is_empty() {
+                return listing;
+            }
+            if status == 404 {
+                // An engine with another base model may load the name on demand.
+                let base = |it: &Engine| Some(it.models()?.base_models().next()?.id.clone());
+                let is_new = |it: &Engine| self.tried.iter().all(|old| base(old) != base(it));
+                return self.others(Standing::Doubted, is_new);
+            }
+        }
+        let context = refuser.context(&model).filter(|_| status == 400);
+        let is_longer = |it: &Engine| context.is_some() && it.context(&model) > context;
+        let mut longer = self.others(Standing::Doubted, |it| {
+            is_longer(it) && self.lists(it) == self.lists(refuser)
+        });
+        let longest = |it: &Arc<Engine>| std::cmp::Reverse(it.context(&model));
+        longer.make_contiguous().sort_by_key(longest);
+        longer
+    }
+
+    /// Untried engines of at least the standing `worst`: by standing, and by chance among equals.
+    fn others(&self, worst: Standing, fits: impl Fn(&Engine) -> bool) -> VecDeque<Arc<Engine>> {
+        let roster = self.gateway.engines.current();
+        let mut others = allowed(&roster.engines, self.subset);
+        others.retain(|it| it.standing() <= worst && !self.tried.contains(it) && fits(it));
+        others.sort_by_cached_key(|it| (it.standing(), rand::random::<u32>()));
+        others
+            .into_iter()
+            .take(SPARES_MAX)
+            .map(Arc::clone)
+            .collect()
+    }
+
+    fn lists(&self, engine: &Engine) -> Option<bool> {
+        let model = &self.routed.model;
+        engine.lists(model).filter(|_| !model.is_empty())
+    }
+
+    fn take_attempt(&mut self) -> Option<Attempt> {
+        self.routed.observer.attempt()?.take()
     }
 }
 
-fn is_engine_failure(refused: &Refused) -> bool {
-    let kinds = [RefusedKind::NoEndpoint, RefusedKind::EngineFailed];
-    kinds.contains(&refused.kind)
-}
-
-fn is_busy(answer: &EngineAnswer) -> bool {
-    let status = answer.response.status();
-    status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE
+/// Reads an event stream up to its first token. Returns the status of an error that comes instead.
+async fn read_opening(answer: &mut EngineAnswer) -> Result<Option<u16>, EngineError> {
+    let kind = answer.response.headers().get(CONTENT_TYPE);
+    let is_events = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
+    while is_events && answer.opening.len() < OPENING_BYTES_MAX {
+        let (connection, body) = (&mut answer.connection, answer.response.body_mut());
+        let Some(frame) = poll_fn(|cx| connection.poll_frame(body, cx)).await else {
+            break;
+        };
+        let mut opening = BytesMut::from(take(&mut answer.opening));
+        opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        answer.opening = opening.freeze();
+        match Progress::of_opening(&answer.opening) {
+            Progress::None => {}
+            Progress::Token => break,
+            Progress::Error(status) => return Ok(Some(status)),
+        }
+    }
+    Ok(None)
 }
 
 fn silent(limit: Duration) -> Refused {
@@ -158,66 +330,4 @@ fn silent(limit: Duration) -> Refused {
 fn no_answer() -> Refused {
     let message = "the engine ended the request without an answer";
     Refused::new(RefusedKind::EngineFailed, message)
-}
-
-const HOP_BY_HOP: [HeaderName; 7] = [
-    TE,
-    TRAILER,
-    TRANSFER_ENCODING,
-    UPGRADE,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    PROXY_AUTHORIZATION,
-];
-
-/// Removes the hop-by-hop headers, including those that `Connection` names.
-pub(crate) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
-    let names_headers = |value: &&HeaderValue| *value != "keep-alive" && *value != "close";
-    let connection: Vec<_> = headers
-        .get_all(CONNECTION)
-        .iter()
-        .filter(names_headers)
-        .cloned()
-        .collect();
-    for value in connection {
-        for name in value.to_str().unwrap_or_default().split(',') {
-            headers.remove(name.trim());
-        }
-    }
-    headers.remove(CONNECTION);
-    for name in &HOP_BY_HOP {
-        headers.remove(name);
-    }
-}
-
-/// Also removes the framing of the body, which is buffered and gets its own length.
-fn clean_request_headers(headers: &mut HeaderMap) {
-    remove_hop_by_hop_headers(headers);
-    headers.remove(CONTENT_LENGTH);
-    headers.remove(EXPECT);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn headers_of_one_connection_end_and_others_pass() {
-        let mut headers = HeaderMap::new();
-        for (name, value) in [
-            ("connection", "keep-alive, X-Hop"),
-            ("connection", "x-other"),
-            ("x-hop", "1"),
-            ("x-other", "1"),
-            ("te", "trailers"),
-            ("keep-alive", "timeout=5"),
-            ("transfer-encoding", "chunked"),
-            ("traceparent", "00-1"),
-        ] {
-            headers.append(name, HeaderValue::from_static(value));
-        }
-        clean_request_headers(&mut headers);
-        let left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
-        assert_eq!(left, ["traceparent"]);
-    }
 }

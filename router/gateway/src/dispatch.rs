@@ -15,6 +15,8 @@ pub(crate) enum Route {
     StoredResponse(String),
     /// Any engine that fits.
     Engine,
+    /// Any engine for a `GET`. Other methods are administration.
+    ReadOnly,
     /// An engine, if administration is open.
     Administration,
 }
@@ -23,24 +25,32 @@ pub(crate) enum Route {
 /// lists it, so that new routes of engines stay closed.
 const API: [&str; 6] = ["v1", "v2", "api", "inference", "cohere", "anthropic"];
 
-const PLAIN_API: [&str; 17] = [
+const PLAIN_API: [&str; 25] = [
     "",
+    "apply-template",
     "classify",
+    "completion",
+    "completions",
     "detokenize",
+    "embedding",
+    "embeddings",
     "encode",
     "generate",
     "generative_scoring",
     "get_model_info",
+    "infill",
     "invocations",
     "model_info",
     "parse_function_call",
     "ping",
     "pooling",
     "rerank",
+    "reranking",
     "score",
     "separate_reasoning",
     "tokenize",
     "tokenizer_info",
+    "vertex_generate",
 ];
 
 /// Administration that vLLM and SGLang have below `/v1`.
@@ -60,7 +70,9 @@ impl Route {
         let first = segments.next().unwrap_or_default();
         let rest: Vec<_> = segments.collect();
         match (first, rest.as_slice()) {
-            ("health" | "healthz" | "readyz", []) => Self::Health,
+            ("health" | "healthz" | "readyz" | "ready" | "health_generate", []) => Self::Health,
+            ("models" | "props", []) => Self::ReadOnly,
+            ("chat", ["completions"]) => Self::Engine,
             ("v1", ["models"]) => Self::Models,
             ("v1", ["models", name @ ..]) => Self::Model(name.join("/")),
             ("v1", ["responses", id, ..]) if id.starts_with("resp_") => {
@@ -131,6 +143,8 @@ mod tests {
             "/v1/messages/count_tokens",
             "/v1/realtime",
             "/v2/rerank",
+            "/chat/completions",
+            "/infill",
             "/tokenize",
             "/inference/v1/generate",
             "/v1/responses",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hashbrown::HashSet;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -13,6 +14,7 @@ use hyper::body::{Body, Incoming};
 use router_decision::{
     Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, unknown_model,
 };
+use router_discovery::{Cause, Engines};
 use services_edge::telemetry::{inject_current, request_span};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
@@ -21,14 +23,13 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
 use crate::answer::{self, PassingBody, ResponseBody};
 use crate::api_keys::Keys;
-use crate::attempts::EngineRequest;
 use crate::body::BodyMemory;
 use crate::dispatch::{self, Route};
-use crate::engine::EngineAnswer;
-use crate::engines::Engines;
+use crate::request::EngineRequest;
 use crate::settings::GatewaySettings;
 use crate::stored_responses::StoredResponses;
 use crate::upgrade::{Upgrade, set_upgrade_headers};
+use crate::upstream::{EngineAnswer, Upstreams};
 
 const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,6 +37,7 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Gateway {
     decide: Arc<dyn Decide>,
     pub(crate) engines: Arc<Engines>,
+    pub(crate) upstreams: Upstreams,
     keys: Arc<Keys>,
     bodies: BodyMemory,
     requests: Arc<Semaphore>,
@@ -65,6 +67,7 @@ impl Gateway {
         Self {
             decide,
             engines,
+            upstreams: Upstreams::default(),
             keys,
             bodies: BodyMemory::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: Arc::new(Semaphore::new(settings.requests_max)),
@@ -144,14 +147,17 @@ impl Gateway {
         {
             return Ok(Responder::Own(answer));
         }
-        let closed = *route == Route::Administration && !self.settings.administration;
+        let changes = *route == Route::ReadOnly && head.method != Method::GET;
+        let closed = (*route == Route::Administration || changes) && !self.settings.administration;
         // An engine must not become a tunnel to other hosts.
         if closed || head.method == Method::CONNECT {
             return Err(not_open(path.path()));
         }
         let permit = self.admit()?;
-        if self.engines.lacks_key() {
-            self.engines.refresh(head.headers.get(AUTHORIZATION)).await;
+        if let Some(key) = head.headers.get(AUTHORIZATION)
+            && self.engines.lacks_key(true)
+        {
+            self.engines.relist(Some(key)).await;
         }
         let body = self.bodies.read(body).await?;
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
@@ -169,7 +175,11 @@ impl Gateway {
                 "starting or stopping: /readyz on the port for operators says what is awaited\n",
             );
         }
-        (!self.engines.any_works()).then_some("no engine answers\n")
+        let roster = self.engines.current();
+        let mut engines = roster.engines.iter();
+        // Requests alone must not take the gateway out of its load balancer.
+        let works = engines.any(|it| it.answers() && it.cause() != Some(Cause::Unhealthy));
+        (!works).then_some("no engine answers\n")
     }
 
     /// A permit for one of the concurrent requests.
@@ -190,33 +200,37 @@ impl Gateway {
         if !matches!(route, Route::Models | Route::Model(_)) {
             return Ok(None);
         }
-        if !self.engines.have_listed() {
-            self.engines.refresh(headers.get(AUTHORIZATION)).await;
+        let roster = self.engines.current();
+        let key = headers.get(AUTHORIZATION);
+        let is_new = roster
+            .engines
+            .iter()
+            .any(|it| it.cause() == Some(Cause::NotAsked));
+        if is_new || (key.is_some() && self.engines.lacks_key(false)) {
+            self.engines.relist(key).await;
         }
-        let mut models = self.engines.models();
+        let answering = roster.engines.iter().filter(|engine| engine.answers());
+        let lists: Vec<_> = answering.filter_map(|engine| engine.models()).collect();
+        let mut names = HashSet::new();
+        let models = lists.iter().flat_map(|list| list.iter());
+        let mut models = models.filter(|model| names.insert(model.id.as_str()));
         let Route::Model(name) = route else {
-            return Ok(Some(answer::model_list(models)));
+            let models: Vec<_> = models.map(|model| model.listed.clone()).collect();
+            return Ok(Some(answer::model_list(&models)));
         };
-        let model = models.remove(name);
-        let model = model.ok_or_else(|| unknown_model(name))?;
-        Ok(Some(answer::json(&model)))
+        let model = models.find(|model| model.id == *name);
+        let model = model.or_else(|| lists.iter().find_map(|list| list.find(name)));
+        Ok(Some(answer::json(
+            &model.ok_or_else(|| unknown_model(name))?.listed,
+        )))
     }
 
-    /// Decides. If no engine has the model, refreshes the engines' models and decides again.
     pub(crate) async fn decide(
         &self,
         request: &EngineRequest,
         subset: Subset,
     ) -> Result<Routed, Refused> {
-        let routed = self.decide.decide(route_request(request, subset.clone()));
-        match routed.await {
-            Err(refused) if refused.kind == RefusedKind::UnknownModel => {
-                let key = request.headers.get(AUTHORIZATION);
-                self.engines.refresh(key).await;
-                self.decide.decide(route_request(request, subset)).await
-            }
-            routed => routed,
-        }
+        self.decide.decide(route_request(request, subset)).await
     }
 }
 

@@ -1,8 +1,8 @@
 //! The HTTP proxy in front of engines.
 //!
 //! ```text
-//!  client ─▶ server ─▶ dispatch ─▶ body ─▶ Decide ─▶ attempts ─▶ engine
-//!  client ◀───────────────────── answer ◀──────────────────────── engine
+//!  client ─▶ server ─▶ dispatch ─▶ body ─▶ Decide ─▶ attempts ─▶ upstream
+//!  client ◀───────────────────── answer ◀──────────────────────── upstream
 //! ```
 //! One task handles a request from its first byte to its last, and also drives the engine's
 //! connection. When either side closes, the other is closed at once, and no chunk moves between
@@ -13,19 +13,19 @@ mod answer;
 mod api_keys;
 mod attempts;
 mod body;
+mod connection;
 mod dispatch;
-mod engine;
-mod engines;
 mod gateway;
+mod request;
 mod server;
 mod settings;
 mod stored_responses;
 mod subset;
 mod upgrade;
+mod upstream;
 
 pub use access_log::GatewayStats;
 pub use api_keys::{Keys, KeysError};
-pub use engines::Engines;
 pub use gateway::Gateway;
 pub use server::{PROTOCOLS, serve};
 pub use settings::GatewaySettings;

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::gateway::Gateway;
+use crate::upstream::IDLE_TIMEOUT;
 
 /// How long a connection may be unused, and the head of a request may take. Longer than
 /// clients keep connections, so that none is closed while a request is on its way.
@@ -56,7 +57,13 @@ pub async fn serve(
         }
         ready(())
     });
-    tokio::join!(accept, async {
+    let close_idle = async {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+            server.gateway.upstreams.close_idle();
+        }
+    };
+    tokio::join!(accept, server.stop.run_until_cancelled(close_idle), async {
         shutdown.await;
         server.stop.cancel();
     });

@@ -1,10 +1,10 @@
 //! Which engine keeps which response of the Responses API: only that one can continue,
 //! return or cancel it.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
+use router_discovery::EngineId;
 
 /// The cache's capacity. For an id that is not cached, all engines are asked.
 const RESPONSES_MAX: usize = 100_000;
@@ -14,10 +14,10 @@ const HEAD_BYTES: usize = 4 << 10;
 
 const ID_PREFIX: &str = "resp_";
 
-const ID_BYTES_MAX: usize = 256;
+pub(crate) const ID_BYTES_MAX: usize = 256;
 
 pub(crate) struct StoredResponses {
-    engines: Cache<String, SocketAddr>,
+    engines: Cache<String, EngineId>,
 }
 
 /// Looks for the id in an answer that passes.
@@ -35,11 +35,11 @@ impl Default for StoredResponses {
 }
 
 impl StoredResponses {
-    pub(crate) fn engine_of(&self, id: &str) -> Option<SocketAddr> {
+    pub(crate) fn engine_of(&self, id: &str) -> Option<EngineId> {
         self.engines.get(id)
     }
 
-    pub(crate) fn remember(&self, id: String, engine: SocketAddr) {
+    pub(crate) fn remember(&self, id: String, engine: EngineId) {
         self.engines.insert(id, engine);
     }
 
@@ -54,7 +54,7 @@ impl StoredResponses {
 
 impl ResponseIdTap {
     /// Returns whether the tap needs more data.
-    pub(crate) fn feed(&mut self, data: &[u8], engine: SocketAddr) -> bool {
+    pub(crate) fn feed(&mut self, data: &[u8], engine: EngineId) -> bool {
         let room = HEAD_BYTES - self.head.len();
         self.head.extend_from_slice(&data[..data.len().min(room)]);
         let id = quoted_id(&self.head);
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn an_id_is_found_wherever_the_answer_is_cut() {
-        let engine: SocketAddr = "10.0.0.1:8000".parse().unwrap();
+        let engine = router_discovery::Engine::at("10.0.0.1:8000".parse().unwrap()).id;
         let answer = br#"event: response.created
 data: {"response":{"id":"resp_12ab","object":"response"}}"#;
         for piece in [1, 7, 1_000] {

@@ -2,28 +2,24 @@
 //! continues, or a model named in a form, a query or an unread body.
 
 use std::borrow::Cow;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
 use futures::future::join_all;
+use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderValue, StatusCode, Uri};
 use memchr::memmem::find;
-use router_decision::{Refused, Subset, SubsetEntry, names_model, unknown_model};
+use router_decision::{Refused, Subset, SubsetEntry, model_away, names_model};
+use router_discovery::EngineId;
 use serde::Deserialize;
-use tokio::time::{Duration, timeout};
+use services_edge::engine::EngineKey;
+use tokio::time::Duration;
 
-use crate::attempts::EngineRequest;
 use crate::dispatch::Route;
-use crate::engine::Engine;
 use crate::gateway::Gateway;
-use crate::settings::GatewaySettings;
+use crate::request::EngineRequest;
+use crate::stored_responses::ID_BYTES_MAX;
 
 /// How long engines may take to say whether they have a response.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The longest stored response that a search reads.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The longest name of a model in a form, in bytes.
 const NAME_BYTES_MAX: usize = 1024;
@@ -56,62 +52,62 @@ impl Gateway {
             let engine = self.engine_with_response(&id, request).await;
             return Ok(engine.map_or(Subset::Whole, |engine| only(&[engine])));
         }
-        if names_model(path) || self.engines.have_same_models() {
+        if names_model(path) || self.engines.same_models().is_some() {
             return Ok(Subset::Whole);
         }
         let Some(model) = model_of(request) else {
             return Ok(Subset::Whole);
         };
-        match self.engines.with_model(&model) {
-            // If no engine works, the decision refuses the request.
-            engines if engines.is_empty() && self.engines.any_works() => Err(unknown_model(&model)),
-            engines if engines.is_empty() => Ok(Subset::Whole),
+        let roster = self.engines.current();
+        let engines = roster.engines.iter();
+        let listing = engines.filter(|engine| engine.lists(&model) != Some(false));
+        match listing.map(|engine| engine.id).collect::<Vec<_>>() {
+            none if none.is_empty() && self.engines.away(&model).is_some() => {
+                Err(model_away(&model))
+            }
+            // An engine's own answer decides about a name that nobody lists.
+            none if none.is_empty() => Ok(Subset::Whole),
             engines => Ok(only(&engines)),
         }
     }
 
     /// The engine that has a stored response. Engines are asked if it was made before
     /// this process, or through another gateway.
-    async fn engine_with_response(&self, id: &str, request: &EngineRequest) -> Option<SocketAddr> {
-        let engines = self.engines.all();
-        let known = self.stored_responses.engine_of(id);
+    async fn engine_with_response(&self, id: &str, request: &EngineRequest) -> Option<EngineId> {
+        let roster = self.engines.current();
+        let known = self
+            .stored_responses
+            .engine_of(id)
+            .and_then(|id| roster.get(id));
         // The engine may have left the pool since.
-        let known = known.filter(|known| {
-            engines
-                .iter()
-                .any(|engine| engine.endpoint.address == *known)
-        });
-        if known.is_some() {
-            return known;
+        if let Some(known) = known.filter(|known| known.takes_requests()) {
+            return Some(known.id);
         }
-        let path: Uri = format!("/v1/responses/{id}").parse().ok()?;
-        let key = request.headers.get(AUTHORIZATION);
-        let settings = &self.settings;
-        let searches = engines
-            .into_iter()
-            .map(|engine| find_response(engine, &path, key.cloned(), settings));
+        // The client's text becomes a path, and a key of the cache.
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+        if id.len() > ID_BYTES_MAX || !id.bytes().all(is_plain) {
+            return None;
+        }
+        let path = &format!("/v1/responses/{id}");
+        let key = request.headers.get(AUTHORIZATION).cloned();
+        let key = key.map_or(EngineKey::None, EngineKey::Header);
+        let searches = roster.engines.iter().map(|engine| {
+            let client = engine.client().with_key(key.clone()).with_long_answers();
+            async move {
+                let answer = client.get(path, SEARCH_TIMEOUT).await.ok()?;
+                (answer.status == StatusCode::OK).then_some(engine.id)
+            }
+        });
         let engine = join_all(searches).await.into_iter().flatten().next()?;
         self.stored_responses.remember(id.to_owned(), engine);
         Some(engine)
     }
 }
 
-/// The engine's address if it has a stored response.
-async fn find_response(
-    engine: Arc<Engine>,
-    path: &Uri,
-    key: Option<HeaderValue>,
-    settings: &GatewaySettings,
-) -> Option<SocketAddr> {
-    let found = engine.fetch(path, key, RESPONSE_BYTES_MAX, settings);
-    let (status, _) = timeout(SEARCH_TIMEOUT, found).await.ok()??;
-    (status == StatusCode::OK).then_some(engine.endpoint.address)
-}
-
-fn only(engines: &[SocketAddr]) -> Subset {
-    let entry = |engine: &SocketAddr| SubsetEntry {
-        ip: engine.ip(),
-        port: Some(engine.port()),
+fn only(engines: &[EngineId]) -> Subset {
+    let entry = |engine: &EngineId| SubsetEntry {
+        ip: engine.address.ip(),
+        port: Some(engine.address.port()),
     };
     Subset::Only(engines.iter().map(entry).collect())
 }

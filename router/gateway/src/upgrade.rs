@@ -12,9 +12,9 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
 use crate::answer::ResponseBody;
-use crate::attempts::remove_hop_by_hop_headers;
-use crate::engine::EngineAnswer;
 use crate::gateway::Gateway;
+use crate::request::remove_hop_by_hop_headers;
+use crate::upstream::EngineAnswer;
 
 /// A client that wants to speak another protocol.
 pub(crate) struct Upgrade {
@@ -54,7 +54,7 @@ impl Gateway {
         remove_hop_by_hop_headers(&mut head.headers);
         set_upgrade_headers(&mut head.headers, protocol);
         line.answered(head.status, &mut head.headers);
-        line.engine = Some(answer.engine.endpoint.address);
+        line.engine = Some(answer.upstream.engine.id.address);
         observer.responded(head.status.as_u16(), line.engine);
         let (mut engine, early) = answer.connection.into_stream();
         let joined = async move {

@@ -15,7 +15,7 @@ mod store;
 mod tests;
 
 pub(crate) use access::AccessSection;
-pub(crate) use epp::{EppSection, StrategyKind};
+pub(crate) use epp::{EppSection, ScrapeSection, StrategyKind};
 pub(crate) use host_port::is_host_port;
 pub(crate) use ingest::{BindTarget, ConnectTarget, IngestSection};
 pub(crate) use models::{EngineSection, HubSection, ModelSection, is_directory};

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
+use services_edge::diagnosis::Level;
+use services_edge::engine::EngineKind;
 
 use crate::cli::{PoolAction, PoolArgs};
 use crate::table::{Table, escaped};
@@ -29,6 +31,26 @@ pub(crate) struct Listed {
     pub(crate) requests: u32,
     /// `None` if the engine's metrics are missing or stale.
     pub(crate) load: Option<ListedLoad>,
+    /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.
+    #[serde(default)]
+    pub(crate) state: String,
+    /// Why the engine is not up.
+    pub(crate) cause: Option<ListedCause>,
+    #[serde(default)]
+    pub(crate) kind: EngineKind,
+    pub(crate) version: Option<String>,
+    /// The data-parallel ranks that its metrics name.
+    #[serde(default)]
+    pub(crate) ranks: Vec<u32>,
+    #[serde(default)]
+    pub(crate) models: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListedCause {
+    pub(crate) level: Level,
+    pub(crate) seen: String,
+    pub(crate) advice: String,
 }
 
 /// What an engine's metrics say.
@@ -72,6 +94,11 @@ pub(crate) async fn run(args: PoolArgs) -> Result<()> {
         return Ok(());
     }
     print!("{}", as_table(&pool));
+    for endpoint in &pool.endpoints {
+        if let Some(cause) = &endpoint.cause {
+            println!("{}", escaped(&format!("{}: {}", endpoint.name, cause.seen)));
+        }
+    }
     for trouble in pool.troubles {
         println!("{}", escaped(&trouble));
     }
@@ -86,9 +113,15 @@ fn as_table(pool: &Pool) -> String {
         "listed by",
         "state",
         "requests",
+        "engine",
     ]);
     for endpoint in &pool.endpoints {
-        let state = if endpoint.drained { "drained" } else { "open" };
+        let state = match endpoint.state.as_str() {
+            "" if endpoint.drained => "draining",
+            "" => "open",
+            state => state,
+        };
+        let version = endpoint.version.as_deref().unwrap_or_default();
         table.row([
             endpoint.name.clone(),
             endpoint.address.to_string(),
@@ -96,6 +129,7 @@ fn as_table(pool: &Pool) -> String {
             endpoint.listed_by.clone(),
             state.to_owned(),
             endpoint.requests.to_string(),
+            format!("{} {version}", endpoint.kind).trim_end().to_owned(),
         ]);
     }
     table.render()

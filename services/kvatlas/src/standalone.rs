@@ -83,7 +83,7 @@ pub(crate) async fn start_all(
     front_end: FrontEnd,
 ) -> Result<Addresses> {
     let mut pool = match config.epp.is_used() {
-        true => Some(Pool::open(&config.epp).await?),
+        true => Some(Pool::open(config).await?),
         false => None,
     };
     let config = &with_policy(config, pool.as_ref()).await?;

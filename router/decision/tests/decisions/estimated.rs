@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use proto_api::v1;
-use router_decision::NoLoads;
 use router_discovery::{EstimatedRouting, Strategy};
 
 use crate::eventually;
@@ -39,7 +38,7 @@ fn answer(endpoints: Vec<v1::EndpointScore>) -> Does {
 
 async fn picker(scorer: &ScorerDouble) -> Picker {
     let view = pool(Strategy::Estimated(EstimatedRouting::default()), &[A, B]);
-    Picker::with(view, &[scorer], patient(), Arc::new(NoLoads))
+    Picker::with(view, &[scorer], patient())
 }
 
 #[tokio::test]

@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use router_decision::{
-    Decide, DeciderSettings, EngineStates, FlowControlSettings, Headers, Refused, RefusedKind,
-    RouteRequest, SampledLoads,
+    Decide, DeciderSettings, FlowControlSettings, Headers, Refused, RefusedKind, RouteRequest,
 };
-use router_discovery::{PoolView, ScrapeSettings, Scraper, Strategy};
+use router_discovery::{EngineLoad, PoolView, Strategy};
 use router_picker::Load;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -46,32 +45,32 @@ impl Fleet {
         Arc::new(Self(engines.collect()))
     }
 
-    async fn compute(&self, at: SocketAddr, time: Duration) {
-        let engine = &self.0[&at];
+    async fn compute(&self, at: &router_discovery::Engine, time: Duration) {
+        let engine = &self.0[&at.id.address];
         let waiting = match engine.slots.available_permits() {
             0 => engine.waiting.fetch_add(1, Ordering::Relaxed) + 1,
             _ => 0,
         };
         engine.most_waiting.fetch_max(waiting, Ordering::Relaxed);
+        engine.report(at);
         let _slot = engine.slots.acquire().await.expect("never closed");
         if waiting > 0 {
             engine.waiting.fetch_sub(1, Ordering::Relaxed);
         }
         engine.running.fetch_add(1, Ordering::Relaxed);
+        engine.report(at);
         sleep(time).await;
         engine.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl SampledLoads for Fleet {
-    fn sampled(&self, address: &SocketAddr) -> Option<(Load, Instant)> {
-        let engine = &self.0[address];
-        let load = Load {
-            waiting: engine.waiting.load(Ordering::Relaxed) as u32,
-            running: engine.running.load(Ordering::Relaxed) as u32,
+impl Engine {
+    fn report(&self, to: &router_discovery::Engine) {
+        to.sampled(EngineLoad::of(Load {
+            waiting: self.waiting.load(Ordering::Relaxed) as u32,
+            running: self.running.load(Ordering::Relaxed) as u32,
             ..Load::default()
-        };
-        Some((load, Instant::now()))
+        }));
     }
 }
 
@@ -93,7 +92,11 @@ fn picker(fleet: &Arc<Fleet>, flow_control: FlowControlSettings) -> Picker {
         flow_control,
         ..DeciderSettings::default()
     };
-    Picker::with(view, &[], settings, Arc::<Fleet>::clone(fleet))
+    let picker = Picker::with(view, &[], settings);
+    for (address, engine) in &fleet.0 {
+        engine.report(&picker.engine(&address.to_string()));
+    }
+    picker
 }
 
 fn with_header(name: &str, value: &str) -> RouteRequest {
@@ -120,7 +123,10 @@ async fn serve(
     time: Duration,
 ) -> Result<(), Refused> {
     let routed = picker.decider.decide(asked).await?;
-    fleet.compute(routed.endpoints[0], time).await;
+    let engine = Arc::clone(&routed.endpoints[0]);
+    fleet.compute(&engine, time).await;
+    drop(routed);
+    fleet.0[&engine.id.address].report(&engine);
     Ok(())
 }
 
@@ -297,29 +303,18 @@ async fn an_empty_pool_is_waited_for() {
         sleep(Duration::from_secs(30)).await;
         let view = pool(Strategy::LoadOnly, &[A]);
         picker.view.send_replace(Arc::new(view));
+        picker.sampled(&EngineLoad::of(Load::default()));
     };
     let (routed, ()) = join(picker.decider.decide(chat()), appear).await;
     assert!(routed.is_ok());
 }
 
-/// The first engine has the model `m`, the second one `n`.
-struct Models;
-
-impl EngineStates for Models {
-    fn serves(&self, engine: &SocketAddr, model: &str) -> bool {
-        model == if engine.to_string() == A { "m" } else { "n" }
-    }
-
-    fn is_left_out(&self, _: &SocketAddr) -> bool {
-        false
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_saturated_model_holds_no_other_up() {
     let fleet = Fleet::new(&[A, B], 1);
-    let mut picker = picker(&fleet, enabled());
-    picker.decider = picker.decider.with_engines(Arc::new(Models));
+    let picker = picker(&fleet, enabled());
+    picker.lists(A, r#"{"id": "m"}"#);
+    picker.lists(B, r#"{"id": "n"}"#);
     let hour = Duration::from_secs(3600);
     let of_m = (0..20).map(|_| serve(&picker, &fleet, chat(), hour));
     let of_n = async {
@@ -349,14 +344,11 @@ async fn prompts_that_fresh_metrics_do_not_show_take_room() {
 #[tokio::test(start_paused = true)]
 async fn a_new_endpoint_does_not_get_the_whole_queue_before_its_first_scrape() {
     let view = pool(Strategy::LoadOnly, &[A]);
-    let (_pool, views) = tokio::sync::watch::channel(Arc::new(view.clone()));
-    // It is never run.
-    let scraper = Scraper::new(ScrapeSettings::default(), views).expect("the defaults");
     let settings = DeciderSettings {
         flow_control: enabled(),
         ..DeciderSettings::default()
     };
-    let picker = Picker::with(view, &[], settings, scraper.loads());
+    let picker = Picker::with(view, &[], settings);
     let decided = tokio::time::timeout(Duration::from_secs(1), picker.decider.decide(chat()));
     assert!(decided.await.is_err());
 }

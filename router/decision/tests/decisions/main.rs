@@ -7,6 +7,7 @@ mod in_process;
 mod outcomes;
 mod pool;
 mod prefill;
+mod ranks;
 mod remembered;
 mod requests;
 mod scorer_double;

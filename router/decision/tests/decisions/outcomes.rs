@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use router_decision::{End, NoLoads, Usage};
+use router_decision::{End, Usage};
 use router_discovery::{Strategy, TrackingRouting};
 
 use crate::eventually;
@@ -29,7 +29,7 @@ async fn picker() -> (Picker, ScorerDouble) {
         choices: 2,
         ..patient()
     };
-    let picker = Picker::with(view, &[&scorer], options, Arc::new(NoLoads));
+    let picker = Picker::with(view, &[&scorer], options);
     (picker, scorer)
 }
 
@@ -96,7 +96,7 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
         ScorerDouble::start(answer).await,
     ];
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
-    let picker = Picker::with(view, &scorers.each_ref(), patient(), Arc::new(NoLoads));
+    let picker = Picker::with(view, &scorers.each_ref(), patient());
     let mut observer = picker.route(chat()).await.ok().unwrap().observer;
     let told = |ended: bool| {
         let told = |scorer: &ScorerDouble| {

@@ -5,10 +5,13 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1;
 use router_decision::{
-    Decide, Decider, DeciderSettings, Headers, NoLoads, Refused, RouteRequest, Routed,
-    SampledLoads, Scorers, ScorersSettings, Subset,
+    Decide, Decider, DeciderSettings, Headers, Refused, RouteRequest, Routed, Scorers,
+    ScorersSettings, Subset,
 };
-use router_discovery::{PoolEndpoint, PoolView, Strategy};
+use router_discovery::{
+    Engine, EngineLoad, Engines, MonitorSettings, PoolEndpoint, PoolView, Strategy,
+};
+use services_edge::engine::ModelList;
 use tokio::sync::watch;
 
 use crate::scorer_double::ScorerDouble;
@@ -17,6 +20,7 @@ use crate::within;
 /// A decider and what surrounds it.
 pub(crate) struct Picker {
     pub(crate) decider: Decider,
+    pub(crate) engines: Arc<Engines>,
     pub(crate) view: watch::Sender<Arc<PoolView>>,
 }
 
@@ -37,14 +41,13 @@ pub(crate) fn pool(strategy: Strategy, addresses: &[&str]) -> PoolView {
 
 impl Picker {
     pub(crate) fn new(view: PoolView, scorers: &[&ScorerDouble]) -> Self {
-        Self::with(view, scorers, DeciderSettings::default(), Arc::new(NoLoads))
+        Self::with(view, scorers, DeciderSettings::default())
     }
 
     pub(crate) fn with(
         view: PoolView,
         scorers: &[&ScorerDouble],
         options: DeciderSettings,
-        loads: Arc<dyn SampledLoads>,
     ) -> Self {
         let scorers = Scorers::start(ScorersSettings {
             addresses: scorers
@@ -54,9 +57,34 @@ impl Picker {
             ..Default::default()
         });
         let (sender, views) = watch::channel(Arc::new(view));
+        let settings = MonitorSettings {
+            stale_after: Duration::MAX,
+            ..MonitorSettings::default()
+        };
+        let engines = Arc::new(Engines::new(settings, views).expect("valid settings"));
         Self {
-            decider: Decider::new(views, loads, Arc::new(scorers), options),
+            decider: Decider::new(Arc::clone(&engines), Arc::new(scorers), options),
+            engines,
             view: sender,
+        }
+    }
+
+    pub(crate) fn engine(&self, address: &str) -> Arc<Engine> {
+        let roster = self.engines.current();
+        let engine = roster.all().find(|engine| engine.to_string() == address);
+        Arc::clone(engine.expect("an engine of the pool"))
+    }
+
+    /// The engine lists these entries.
+    pub(crate) fn lists(&self, address: &str, entries: &str) {
+        let list = ModelList::read(format!(r#"{{"data": [{entries}]}}"#).as_bytes());
+        self.engine(address).listed(list.expect("a list"));
+    }
+
+    /// Every engine reports this sample.
+    pub(crate) fn sampled(&self, sample: &EngineLoad) {
+        for engine in self.engines.current().all() {
+            engine.sampled(sample.clone());
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_decision::{DeciderSettings, End, Headers, NoLoads, Routed};
+use router_decision::{DeciderSettings, End, Headers, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 
 use crate::eventually;
@@ -29,7 +29,7 @@ async fn picker(held: &[(&str, u32)], threshold: u32) -> (Picker, ScorerDouble) 
         prefill_threshold: threshold,
         ..patient()
     };
-    let picker = Picker::with(view, &[&scorer], settings, Arc::new(NoLoads));
+    let picker = Picker::with(view, &[&scorer], settings);
     (picker, scorer)
 }
 

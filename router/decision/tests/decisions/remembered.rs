@@ -1,13 +1,11 @@
 //! Conversations stay where they went, whatever the index knows.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{DeciderSettings, End, NoLoads, SampledLoads};
-use router_discovery::{EstimatedRouting, Strategy, TrackingRouting};
+use router_decision::{DeciderSettings, End};
+use router_discovery::{EngineLoad, EstimatedRouting, Strategy, TrackingRouting};
 use router_picker::Load;
 use tonic::Code;
 
@@ -55,7 +53,7 @@ async fn conversations_stay_while_scorers_are_away() {
     for strategy in [tracking(), Strategy::Estimated(EstimatedRouting::default())] {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
         let view = pool(strategy, &[A, B]);
-        let picker = Picker::with(view, &[&scorer], patient(), Arc::new(NoLoads));
+        let picker = Picker::with(view, &[&scorer], patient());
         let change = || scorer.does(Does::Fail(Code::Unavailable));
         assert_eq!(staying(&picker, change).await, CONVERSATIONS);
     }
@@ -71,7 +69,7 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
             ..patient()
         };
         let view = pool(tracking(), &[A, B]);
-        let picker = Picker::with(view, &[&scorer], settings, Arc::new(NoLoads));
+        let picker = Picker::with(view, &[&scorer], settings);
         let first = turn(&picker, 0, 0).await;
         let other = if first == A { B } else { A };
         let with_trust = |address: &str, blocks| v1::EndpointScore {
@@ -85,31 +83,23 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
     }
 }
 
-/// The start of every engine's process.
-struct Started(AtomicU64);
-
-impl SampledLoads for Started {
-    fn sampled(&self, _: &SocketAddr) -> Option<(Load, Instant)> {
-        None
-    }
-
-    fn process_start_ms(&self, _: &SocketAddr) -> Option<u64> {
-        Some(self.0.load(Ordering::Relaxed))
-    }
-}
-
 #[tokio::test]
 async fn endpoints_that_come_back_keep_their_conversations_and_new_processes_do_not() {
     for restarted in [false, true] {
-        let started = Arc::new(Started(AtomicU64::new(1)));
-        let loads: Arc<dyn SampledLoads> = Arc::<Started>::clone(&started);
-        let picker = Picker::with(pool(tracking(), &[A, B]), &[], patient(), loads);
+        let picker = Picker::with(pool(tracking(), &[A, B]), &[], patient());
+        let started = |at| {
+            let mut sample = EngineLoad::of(Load::default());
+            sample.process_start_ms = Some(at);
+            picker.sampled(&sample);
+        };
+        started(1);
         let change = || {
             picker.view.send_replace(Arc::new(pool(tracking(), &[])));
+            picker.engines.current();
             picker
                 .view
                 .send_replace(Arc::new(pool(tracking(), &[A, B])));
-            started.0.fetch_add(u64::from(restarted), Ordering::Relaxed);
+            started(1 + u64::from(restarted));
         };
         let all_stay = staying(&picker, change).await == CONVERSATIONS;
         assert_eq!(all_stay, !restarted);

@@ -1,14 +1,9 @@
 //! What is read of requests, and what is refused.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Instant;
 
-use router_decision::{
-    DeciderSettings, Headers, Mode, RefusedKind, SampledLoads, Subset, SubsetEntry,
-};
-use router_discovery::{Criticality, ModelRule, PoolView, Strategy, TargetModel};
+use router_decision::{DeciderSettings, Headers, Mode, RefusedKind, Subset, SubsetEntry};
+use router_discovery::{Criticality, EngineLoad, ModelRule, PoolView, Strategy, TargetModel};
 use router_picker::Load;
 
 use crate::pool::{Picker, chat, pool, post};
@@ -193,20 +188,6 @@ async fn where_no_model_matters_a_plain_body_is_read_whatever_its_header_says() 
     assert_eq!(Picker::new(view, &[]).first(gzip(chat())).await, A);
 }
 
-struct Full;
-
-impl SampledLoads for Full {
-    fn sampled(&self, _: &SocketAddr) -> Option<(Load, Instant)> {
-        let load = Load {
-            waiting: 50,
-            running: 256,
-            kv_usage: 1.0,
-            ..Load::default()
-        };
-        Some((load, Instant::now()))
-    }
-}
-
 #[tokio::test]
 async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
     for (criticality, shed) in [
@@ -215,7 +196,13 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
         (Criticality::Critical, false),
     ] {
         let view = with_model(criticality, "m");
-        let picker = Picker::with(view, &[], DeciderSettings::default(), Arc::new(Full));
+        let picker = Picker::with(view, &[], DeciderSettings::default());
+        picker.sampled(&EngineLoad::of(Load {
+            waiting: 50,
+            running: 256,
+            kv_usage: 1.0,
+            ..Load::default()
+        }));
         match picker.route(chat()).await {
             Ok(_) => assert!(!shed, "{criticality:?}"),
             Err(refused) => assert!(shed && refused.kind == RefusedKind::Saturated),
@@ -231,6 +218,43 @@ async fn requests_that_are_not_over_make_the_others_go_elsewhere() {
     for _ in 0..addresses.len() {
         open.push(picker.route(chat()).await.ok().unwrap());
     }
-    let used: BTreeSet<_> = open.iter().map(|routed| routed.endpoints[0]).collect();
+    let used: BTreeSet<_> = open
+        .iter()
+        .map(|routed| routed.endpoints[0].id.address)
+        .collect();
     assert_eq!(used.len(), addresses.len());
+}
+
+#[tokio::test]
+async fn lists_of_models_say_where_to_try_first() {
+    let (short, long, other) = ("10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1");
+    let picker = by_load(&[short, long, other]);
+    picker.lists(
+        short,
+        r#"{"id": "m", "max_model_len": 100}, {"id": "sql", "parent": "m"}"#,
+    );
+    picker.lists(long, r#"{"id": "m", "max_model_len": 1000}"#);
+    picker.lists(other, r#"{"id": "z:latest"}, {"id": "y"}"#);
+    let ask = |model: &str, bytes: usize| {
+        let prompt = "x".repeat(bytes);
+        post(
+            "/v1/completions",
+            &format!(r#"{{"model":"{model}","prompt":"{prompt}"}}"#),
+        )
+    };
+    for _ in 0..8 {
+        for (model, bytes, expected) in [
+            ("m:sql", 9, short),
+            ("m", 900, long),
+            ("m", 9000, long),
+            ("z", 9, other),
+        ] {
+            assert_eq!(picker.first(ask(model, bytes)).await, expected, "{model}");
+        }
+    }
+    let view = pool(Strategy::LoadOnly, &[short, long]);
+    picker.view.send_replace(std::sync::Arc::new(view));
+    assert!(picker.route(ask("never-listed", 9)).await.is_ok());
+    let away = picker.route(ask("y", 9)).await.err().expect("refused");
+    assert_eq!(away.kind, RefusedKind::NoEndpoint);
 }

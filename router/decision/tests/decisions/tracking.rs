@@ -1,15 +1,11 @@
 //! Precise routing: by what engines announced.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_decision::{
-    DeciderSettings, End, Mode, RouteRequest, SampledLoads, Subset, SubsetEntry,
-};
+use router_decision::{DeciderSettings, End, Mode, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
-use router_picker::Load;
 use tonic::Code;
 
 use crate::eventually;
@@ -25,12 +21,7 @@ fn tracking() -> Strategy {
 
 pub(crate) fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
     let view = pool(tracking(), addresses);
-    Picker::with(
-        view,
-        &[scorer],
-        patient(),
-        Arc::new(router_decision::NoLoads),
-    )
+    Picker::with(view, &[scorer], patient())
 }
 
 pub(crate) async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
@@ -42,7 +33,7 @@ async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name(
     let scorer = answering(rows(vec![row("10.0.0.2", 0, 40), row("10.0.0.1", 0, 0)])).await;
     let picker = precise(&scorer, &[A, B]);
     let routed = picker.route(chat()).await.ok().unwrap();
-    assert_eq!(routed.endpoints, [B.parse().unwrap()]);
+    assert_eq!(routed.endpoints, [picker.engine(B)]);
     assert!(routed.body.is_none() && routed.set_headers.is_empty());
     let asked = &scorer.asked()[0];
     assert_eq!(asked.candidates, [A, B]);
@@ -106,35 +97,6 @@ async fn the_best_rank_of_an_address_is_asked_for() {
     assert_eq!(scorer.recorded()[0].rank, 3);
 }
 
-struct Ranks(u32);
-
-impl SampledLoads for Ranks {
-    fn sampled(&self, _: &SocketAddr) -> Option<(Load, Instant)> {
-        None
-    }
-
-    fn first_rank(&self, _: &SocketAddr) -> Option<u32> {
-        Some(self.0)
-    }
-}
-
-#[tokio::test]
-async fn engines_count_their_ranks_from_0() {
-    let scorer = answering(rows(vec![row(A, 9, 2), row(A, 13, 40)])).await;
-    // Rank 8 has published nothing yet: only the engine's metrics tell of it.
-    let loads: [(Arc<dyn SampledLoads>, &str); 2] = [
-        (Arc::new(router_decision::NoLoads), "4"),
-        (Arc::new(Ranks(8)), "5"),
-    ];
-    for (loads, expected) in loads {
-        let view = pool(tracking(), &[A]);
-        let picker = Picker::with(view, &[&scorer], patient(), loads);
-        let routed = picker.route(chat()).await.ok().unwrap();
-        let header = ("x-data-parallel-rank", expected.to_owned());
-        assert_eq!(routed.set_headers, [header]);
-    }
-}
-
 #[tokio::test]
 async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
     let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 0)])).await;
@@ -153,14 +115,9 @@ async fn fallbacks_follow_in_order() {
         ..patient()
     };
     let view = pool(tracking(), &[A, B]);
-    let picker = Picker::with(
-        view,
-        &[&scorer],
-        options,
-        Arc::new(router_decision::NoLoads),
-    );
+    let picker = Picker::with(view, &[&scorer], options);
     let routed = picker.route(chat()).await.ok().unwrap();
-    let expected: [SocketAddr; 2] = [B.parse().unwrap(), A.parse().unwrap()];
+    let expected = [B, A].map(|address| picker.engine(address));
     assert_eq!(routed.endpoints, expected);
 }
 
@@ -194,12 +151,7 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
         };
         let scorer = ScorerDouble::start(does).await;
         let view = pool(tracking(), &[A]);
-        let picker = Picker::with(
-            view,
-            &[&scorer],
-            options,
-            Arc::new(router_decision::NoLoads),
-        );
+        let picker = Picker::with(view, &[&scorer], options);
         assert_eq!(picker.first(chat()).await, A);
         assert_eq!(fallbacks(&picker, reason), 1, "{reason}");
         let stats = picker.decider.stats();
@@ -343,12 +295,7 @@ async fn another_block_size_than_the_policys_is_loud() {
         block_size: Some(64),
         ..Default::default()
     });
-    let picker = Picker::with(
-        view,
-        &[&scorer],
-        patient(),
-        Arc::new(router_decision::NoLoads),
-    );
+    let picker = Picker::with(view, &[&scorer], patient());
     picker.first(chat()).await;
     assert_eq!(picker.decider.stats().block_size_differs.get(), 1);
 }

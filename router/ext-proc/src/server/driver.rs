@@ -200,7 +200,7 @@ impl StreamDriver {
         self.context.stats.routed.inc();
         self.observer = Some(routed.observer);
         Event::Decided(Ok(Route {
-            endpoints: routed.endpoints,
+            endpoints: routed.endpoints.iter().map(|at| at.id.address).collect(),
             body: routed.body,
             set_headers: routed.set_headers,
             remove_headers: routed.remove_headers,

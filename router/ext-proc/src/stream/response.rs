@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::request::Request;
 use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
-use router_decision::{End, Usage, UsageTap};
+use router_decision::{End, Progress, Usage, UsageTap};
 
 /// How far the response has come. Its end is the stream's end.
 pub(super) enum Response {
@@ -46,10 +46,15 @@ impl Stream {
             end_of_stream,
         } = chunk;
         if self.observed && !bytes.is_empty() {
-            if let Response::Passing(tap) = &mut self.response {
-                tap.feed(&bytes);
+            let progress = match &mut self.response {
+                Response::Passing(tap) => tap.feed(&bytes),
+                Response::Awaited => Progress::Token,
+            };
+            match progress {
+                Progress::None => {}
+                Progress::Token => out.push(Action::Progressed),
+                Progress::Error(status) => out.push(Action::Responded(status, None)),
             }
-            out.push(Action::Progressed);
         }
         let bytes = match &mut self.model_name {
             Some(name) => name.restore(&bytes, end_of_stream),

@@ -106,7 +106,8 @@ impl Decide for Scripted {
 /// To this endpoint, with nothing changed.
 pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
     Routed {
-        endpoints: vec![endpoint.parse().unwrap()],
+        endpoints: vec![router_decision::Engine::at(endpoint.parse().unwrap())],
+        model: String::new(),
         body: None,
         set_headers: Vec::new(),
         remove_headers: Vec::new(),

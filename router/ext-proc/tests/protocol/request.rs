@@ -46,7 +46,9 @@ async fn fallbacks_are_named_only_as_far_as_is_set() {
         let picker = Picker::scripted(settings, |_, books| {
             Box::pin(async move {
                 let mut routed = routed_to("[2001:db8::1]:80", &books);
-                routed.endpoints.push("10.0.0.2:81".parse().unwrap());
+                routed
+                    .endpoints
+                    .push(router_decision::Engine::at("10.0.0.2:81".parse().unwrap()));
                 Ok(routed)
             })
         })

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use router_discovery::EngineState;
 use router_gateway::{GatewaySettings, Keys};
 
 use crate::good;
@@ -12,7 +13,6 @@ use crate::world::{Asked, TestEngine, TestGateway, read};
 async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
     static COMPUTED: AtomicUsize = AtomicUsize::new(0);
     async fn cut_late(mut asked: Asked) {
-        // The gateway keeps the connection on which it has asked for models.
         while asked.head.starts_with("GET") {
             asked.answer(200, "", "{}").await;
             let Some(next) = read(asked.stream).await else {
@@ -52,10 +52,6 @@ async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
     let hangs = TestEngine::start("", hang).await;
     let works = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[hangs.address, works.address]).await;
-    // The second question for its models begins, and takes 3 s.
-    while hangs.count() < 2 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
     let models = gateway.ask("GET /v1/models", "", "");
     let models = tokio::time::timeout(Duration::from_millis(2_500), models).await;
     assert!(models.expect("it waits").contains(r#""id":"q""#));
@@ -75,4 +71,68 @@ async fn an_engine_that_hangs_is_left_out_with_a_short_limit_on_silence() {
 
 async fn hang(mut asked: Asked) {
     asked.closed().await;
+}
+
+fn states(gateway: &TestGateway) -> Vec<EngineState> {
+    let roster = gateway.engines.current();
+    roster.engines.iter().map(|engine| engine.state()).collect()
+}
+
+async fn fails(mut asked: Asked) {
+    asked.answer(500, "connection: close\r\n", "dead").await;
+}
+
+#[tokio::test]
+async fn an_engine_that_only_fails_costs_no_request_and_is_left_out() {
+    let broken = TestEngine::start("q", fails).await;
+    let works = TestEngine::start("q", good).await;
+    let gateway = TestGateway::without_scorer(&[broken.address, works.address]).await;
+    for _ in 0..60 {
+        assert!(gateway.chat().await.ends_with("good"));
+    }
+    assert_eq!(states(&gateway), [EngineState::Failing, EngineState::Up]);
+}
+
+#[tokio::test]
+async fn requests_that_fail_everywhere_take_no_engine_out() {
+    async fn picky(asked: Asked) {
+        match asked.body.contains("bad") {
+            true => fails(asked).await,
+            false => good(asked).await,
+        }
+    }
+    let mut engines = Vec::new();
+    for _ in 0..5 {
+        engines.push(TestEngine::start("q", picky).await.address);
+    }
+    let gateway = TestGateway::without_scorer(&engines).await;
+    for _ in 0..20 {
+        for _ in 0..3 {
+            let body = r#"{"model":"q","prompt":"bad"}"#;
+            let answer = gateway.ask("POST /v1/completions", "", body).await;
+            assert!(answer.ends_with("dead"), "{answer}");
+        }
+        assert!(gateway.chat().await.ends_with("good"));
+        assert_eq!(states(&gateway), [EngineState::Up; 5]);
+    }
+}
+
+#[tokio::test]
+async fn a_name_that_nobody_lists_goes_to_an_engine_of_each_base_model() {
+    async fn unknown(mut asked: Asked) {
+        asked.answer(404, "connection: close\r\n", "its own").await;
+    }
+    let q = TestEngine::start("q", unknown).await;
+    let loads_it = TestEngine::start("z", good).await;
+    let body = r#"{"model":"on-demand"}"#;
+    for (engines, end) in [
+        (&[q.address, loads_it.address][..], "good"),
+        (&[q.address], "its own"),
+    ] {
+        let gateway = TestGateway::without_scorer(engines).await;
+        for _ in 0..4 {
+            let answer = gateway.ask("POST /v1/completions", "", body).await;
+            assert!(answer.ends_with(end), "{answer}");
+        }
+    }
 }

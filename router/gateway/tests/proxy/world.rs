@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use router_decision::{
-    Decide, Decider, DeciderSettings, End, NoLoads, Refused, RefusedKind, ResponseObserver,
-    RouteRequest, Routed, Scorers, ScorersSettings, Subset, Usage,
+    Decide, Decider, DeciderSettings, End, Refused, RefusedKind, ResponseObserver, RouteRequest,
+    Routed, Scorers, ScorersSettings, Usage, allowed,
 };
-use router_discovery::{Discovery, PoolEndpoint, PoolView, Strategy, TrackingRouting};
-use router_gateway::{Engines, Gateway, GatewaySettings, Keys};
+use router_discovery::{
+    Discovery, Engines, MonitorSettings, PoolEndpoint, PoolView, Strategy, TrackingRouting,
+};
+use router_gateway::{Gateway, GatewaySettings, Keys};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -60,13 +62,13 @@ impl Asked {
 
 pub(crate) struct TestEngine {
     pub(crate) address: SocketAddr,
-    /// First lines and bodies, without questions for models.
+    /// First lines and bodies, without the monitor's questions.
     pub(crate) asked: Arc<Mutex<Vec<(String, String)>>>,
 }
 
 impl TestEngine {
     /// Serves one model, and answers each request with `respond`. Without a model's name,
-    /// `respond` gets the questions for models too.
+    /// `respond` gets the monitor's questions too.
     pub(crate) async fn start<F>(model: &'static str, respond: fn(Asked) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -85,6 +87,11 @@ impl TestEngine {
                     if !model.is_empty() && asked.head.starts_with("GET /v1/models ") {
                         let models = format!(r#"{{"data":[{{"id":"{model}","object":"model"}}]}}"#);
                         return asked.answer(200, "connection: close\r\n", &models).await;
+                    }
+                    let mut own = ["/metrics", "/health", "/version", "_info"].iter();
+                    let path = asked.head.split(' ').nth(1).unwrap_or_default();
+                    if !model.is_empty() && own.any(|own| path.ends_with(own)) {
+                        return asked.answer(404, "connection: close\r\n", "").await;
                     }
                     seen.lock()
                         .unwrap()
@@ -129,7 +136,7 @@ pub(crate) async fn read(mut stream: TcpStream) -> Option<Asked> {
 
 /// Names engines in the order of the pool.
 struct InOrder {
-    engines: Vec<SocketAddr>,
+    engines: Arc<Engines>,
     ends: Arc<Mutex<Vec<End>>>,
 }
 
@@ -138,18 +145,15 @@ struct Observer(Arc<Mutex<Vec<End>>>);
 #[async_trait]
 impl Decide for InOrder {
     async fn decide(&self, request: RouteRequest) -> Result<Routed, Refused> {
-        let allowed = |engine: &&SocketAddr| match &request.subset {
-            Subset::Whole => true,
-            Subset::Only(entries) => entries
-                .iter()
-                .any(|entry| entry.port == Some(engine.port())),
-        };
-        let endpoints: Vec<_> = self.engines.iter().filter(allowed).copied().collect();
+        let roster = self.engines.current();
+        let endpoints = allowed(&roster.engines, &request.subset).into_iter();
+        let endpoints: Vec<_> = endpoints.map(Arc::clone).collect();
         if endpoints.is_empty() {
             return Err(Refused::new(RefusedKind::NoEndpoint, "none is allowed"));
         }
         Ok(Routed {
             endpoints,
+            model: String::new(),
             body: None,
             set_headers: Vec::new(),
             remove_headers: Vec::new(),
@@ -169,20 +173,22 @@ impl ResponseObserver for Observer {
     }
 }
 
-fn pool_of(engines: &[SocketAddr]) -> Discovery {
+fn pool_of(engines: &[SocketAddr]) -> Arc<Engines> {
     let endpoints = engines
         .iter()
         .map(|at| Arc::new(PoolEndpoint::new(at.to_string(), *at)));
-    Discovery::fixed(PoolView {
+    let pool = Discovery::fixed(PoolView {
         synced: true,
         endpoints: endpoints.collect(),
         strategy: Strategy::Tracking(TrackingRouting::default()),
         ..PoolView::default()
-    })
+    });
+    Arc::new(Engines::new(MonitorSettings::default(), pool.views()).unwrap())
 }
 
 pub(crate) struct TestGateway {
     pub(crate) address: SocketAddr,
+    pub(crate) engines: Arc<Engines>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) ends: Arc<Mutex<Vec<End>>>,
 }
@@ -198,11 +204,12 @@ impl TestGateway {
         settings: GatewaySettings,
     ) -> Self {
         let ends = Arc::default();
+        let pool = pool_of(engines);
         let decide = InOrder {
-            engines: engines.to_vec(),
+            engines: Arc::clone(&pool),
             ends: Arc::clone(&ends),
         };
-        Self::start(&pool_of(engines), Arc::new(decide), ends, keys, settings).await
+        Self::start(pool, Arc::new(decide), ends, keys, settings).await
     }
 
     /// Picks engines as a gateway does whose scorer is away.
@@ -213,32 +220,26 @@ impl TestGateway {
             ..Default::default()
         });
         let decider = Decider::new(
-            pool.views(),
-            Arc::new(NoLoads),
+            Arc::clone(&pool),
             Arc::new(scorers),
             DeciderSettings::default(),
         );
         let (keys, settings) = Default::default();
-        Self::start(&pool, Arc::new(decider), Arc::default(), keys, settings).await
+        Self::start(pool, Arc::new(decider), Arc::default(), keys, settings).await
     }
 
     async fn start(
-        pool: &Discovery,
+        known: Arc<Engines>,
         decide: Arc<dyn Decide>,
         ends: Arc<Mutex<Vec<End>>>,
         keys: Keys,
         settings: GatewaySettings,
     ) -> Self {
         let keys = Arc::new(keys);
-        let known = Arc::new(Engines::new(
-            pool.views(),
-            Arc::clone(&keys),
-            settings.clone(),
-        ));
         let shutdown = CancellationToken::new();
-        tokio::spawn(Arc::clone(&known).follow(shutdown.clone()));
-        known.are_known().wait_for(|known| *known).await.unwrap();
-        let gateway = Gateway::new(decide, known, keys, || true, settings);
+        tokio::spawn(Arc::clone(&known).run());
+        known.asked().await;
+        let gateway = Gateway::new(decide, Arc::clone(&known), keys, || true, settings);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let until = shutdown.clone().cancelled_owned();
@@ -246,6 +247,7 @@ impl TestGateway {
         tokio::spawn(serve);
         Self {
             address,
+            engines: known,
             shutdown,
             ends,
         }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use router_decision::{DeciderSettings, FlowControlSettings};
-use router_discovery::{EndpointError, NamedEndpoint, PoolGroup};
+use router_discovery::{EndpointError, MonitorSettings, NamedEndpoint, PoolGroup};
 use router_ext_proc::Settings;
 use serde::{Deserialize, Serialize};
 use services_edge::config::{HumanDuration, ListenAddress, Mistakes};
+use services_edge::engine::{EngineKey, EngineKind};
 
 use self::policy::PolicySection;
 use super::host_port;
@@ -41,6 +42,8 @@ pub(crate) struct EppSection {
     pub(crate) prefill_threshold: u32,
     pub(crate) flow_control: FlowControlSettings,
     pub(crate) policy: PolicySection,
+    /// The kind of all engines; none: each one's is learnt.
+    pub(crate) engine_kind: Option<EngineKind>,
     pub(crate) scrape: ScrapeSection,
     pub(crate) serve: Settings,
 }
@@ -97,6 +100,7 @@ impl Default for EppSection {
             prefill_threshold: DeciderSettings::default().prefill_threshold,
             flow_control: FlowControlSettings::default(),
             policy: PolicySection::default(),
+            engine_kind: None,
             scrape: ScrapeSection::default(),
             serve: Settings::default(),
         }
@@ -209,7 +213,7 @@ impl EppSection {
                 mistakes.push(key, value, "more than 0s");
             }
         }
-        if let Err(error) = self.scrape.settings().validate() {
+        if let Err(error) = self.monitor(None).validate() {
             mistakes.push("scrape", error, "times that go together");
         }
     }
@@ -227,13 +231,20 @@ impl EppSection {
     }
 }
 
-impl ScrapeSection {
-    pub(crate) fn settings(&self) -> router_discovery::ScrapeSettings {
-        router_discovery::ScrapeSettings {
-            interval: self.interval.duration(),
-            timeout: self.timeout.duration(),
-            stale_after: self.stale_after.duration(),
-            ..Default::default()
+impl EppSection {
+    /// `engine_key` is `gateway.engine_key`. Each of the two key files stands in for the other.
+    pub(crate) fn monitor(&self, engine_key: Option<PathBuf>) -> MonitorSettings {
+        let key = EngineKey::from_file;
+        let own = self.scrape.key_file.clone();
+        let own = own.map(|path| key("epp.scrape.key_file", Some(path)));
+        let other = engine_key.map(|path| key("gateway.engine_key", Some(path)));
+        MonitorSettings {
+            interval: self.scrape.interval.duration(),
+            timeout: self.scrape.timeout.duration(),
+            stale_after: self.scrape.stale_after.duration(),
+            key: other.clone().or_else(|| own.clone()).unwrap_or_default(),
+            metrics_key: own.or(other).unwrap_or_default(),
+            kind: self.engine_kind,
         }
     }
 }

@@ -96,8 +96,8 @@ fn not_ready(waiting: NotReady) -> Diagnosis {
     }
 }
 
-/// Findings for undrained endpoints without load metrics, and the pool's own problems. Empty if the
-/// process has no pool.
+/// Findings for engines that are not up or hide their load, and the pool's own problems. Empty if
+/// the process has no pool.
 pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
     let Ok((200, text)) = ask.http("GET", format!("{url}/v1/pool"), None).await else {
         return Vec::new();
@@ -105,19 +105,38 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
     let Ok(pool) = serde_json::from_str::<Pool>(&text) else {
         return Vec::new();
     };
-    let without_load = pool.endpoints.into_iter();
-    let without_load = without_load.filter(|endpoint| endpoint.load.is_none() && !endpoint.drained);
-    let without_load = without_load.map(|endpoint| Diagnosis {
-        level: Level::Error,
-        subject: format!("endpoint {}", endpoint.name),
-        seen: format!(
-            "no load from {}/metrics at {}",
-            endpoint.url, endpoint.address
-        ),
-        expected: "an engine that answers there".to_owned(),
-        advice: "start the engine (SGLang with --enable-metrics), or remove the endpoint; \
-                 epp.scrape.key_file names the key that engines want"
-            .to_owned(),
+    let engines = pool
+        .endpoints
+        .into_iter()
+        .filter(|endpoint| !endpoint.drained);
+    let engines = engines.filter_map(|endpoint| {
+        let (subject, url) = (format!("endpoint {}", endpoint.name), &endpoint.url);
+        if let Some(cause) = endpoint.cause {
+            return Some(Diagnosis {
+                level: cause.level,
+                subject,
+                seen: format!("{}: {}", endpoint.state, cause.seen),
+                expected: format!("an engine that serves at {url}"),
+                advice: cause.advice,
+            });
+        }
+        let path = endpoint
+            .kind
+            .traits()
+            .metrics
+            .as_ref()
+            .map(|names| names.path);
+        // A process without an engine monitor tells nothing but the load.
+        let path = path.or_else(|| endpoint.state.is_empty().then_some("/metrics"))?;
+        endpoint.load.is_none().then(|| Diagnosis {
+            level: Level::Warning,
+            subject,
+            seen: format!("no load from {url}{path} at {}", endpoint.address),
+            expected: "metrics, without which only this picker's requests count as load".to_owned(),
+            advice: "start SGLang with --enable-metrics, llama-server with --metrics; \
+                     epp.scrape.key_file names the key that engines want"
+                .to_owned(),
+        })
     });
     let troubles = pool.troubles.into_iter().map(|seen| Diagnosis {
         level: Level::Warning,
@@ -126,7 +145,7 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
         expected: "a pool that is known as it is".to_owned(),
         advice: "mend what is named; it is looked at again by itself".to_owned(),
     });
-    without_load.chain(troubles).collect()
+    engines.chain(troubles).collect()
 }
 
 pub(super) async fn fetch(ask: &AskArgs, url: &str) -> Result<IngestReport> {

@@ -1,7 +1,7 @@
 //! The endpoint picker as a role: pool, loads, scorers, ext_proc.
 //!
 //! ```text
-//!  manifests ─▶ pool ─┬─▶ scraper ─▶ loads ─┐
+//!  manifests ─▶ pool ─┬─▶ engine monitor ───┐
 //!                     └────────────────────▶ decider ◀─ scorers
 //!  Envoy ⇄ ext_proc ────────────────────────────┘
 //! ```
@@ -33,7 +33,7 @@ use crate::config::Config;
 use crate::dashboard;
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let pool = Pool::open(&config.epp).await?;
+    let pool = Pool::open(config).await?;
     if config.epp.scorers.is_empty() {
         tracing::warn!("no scorer is configured: requests are routed by load");
     }

@@ -16,7 +16,8 @@ use axum::Router;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use router_decision::Scorers;
-use router_gateway::{Engines, Gateway, GatewaySettings, GatewayStats, Keys, PROTOCOLS};
+use router_discovery::Engines;
+use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys, PROTOCOLS};
 use scorer_prompt::ModelLibrary;
 use services_edge::access::AllowedClients;
 use services_edge::admin::ReadyGate;
@@ -47,7 +48,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     if config.epp.scorers.is_empty() {
         return standalone::start_gateway(config, process).await;
     }
-    let pool = Pool::open(&config.epp).await?;
+    let pool = Pool::open(config).await?;
     let scorers = Scorers::start(scorers_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;
     let http = bind_http(config, &config.scorer.http).await?;
@@ -79,17 +80,15 @@ impl GatewayRole {
         process: &Process,
     ) -> Result<Self> {
         let section = &config.gateway;
-        let mut epp = EppSection {
+        let epp = EppSection {
             choices: CHOICES,
             ..config.epp.clone()
         };
-        let key_file = &mut epp.scrape.key_file;
-        *key_file = key_file.take().or_else(|| section.engine_key.clone());
+        let engines = Arc::clone(&pool.engines);
         let picker = Picker::build(&epp, pool, scorers, None, process)?;
         let keys = Keys::read(section.keys.clone(), section.engine_key.clone());
         let keys = Arc::new(keys?);
         let settings = section.clone();
-        let engines = Engines::new(picker.views(), Arc::clone(&keys), settings.clone());
         let source = section.certificates.as_deref();
         let source = source.map_or(TlsSource::Plaintext, TlsSource::directory);
         // API clients authenticate with keys. Section `access` applies only to clients of the
@@ -98,7 +97,7 @@ impl GatewayRole {
         let port = BoundPort::bind(&section.http, &PROTOCOLS, &source, access).await?;
         Ok(Self {
             picker,
-            engines: Arc::new(engines),
+            engines,
             keys,
             settings,
             port,
@@ -121,32 +120,37 @@ impl GatewayRole {
     /// stop.
     pub(crate) fn spawn(self, process: &mut Process) {
         let (engines, keys) = (Arc::clone(&self.engines), Arc::clone(&self.keys));
-        let (gate, mut known) = (self.gate, self.engines.are_known());
+        let gate = self.gate;
         let until = process.roles.stop();
         let mut tokenizers = self.tokenizers;
         let prepared = CancellationToken::new();
         let until_prepared = prepared.clone();
         process.roles.spawn("engines", async move {
-            let follow = Arc::clone(&engines).follow(until.clone());
             let ready = async {
-                // The sender is in `engines`.
-                while known.changed().await.is_ok() {
-                    if let Some(tokenizers) = &mut tokenizers {
-                        tokenizers.load(&engines.base_models()).await;
-                    }
-                    gate.ready();
-                    prepared.cancel();
+                engines.asked().await;
+                if let Some(tokenizers) = &mut tokenizers {
+                    let lists = engines
+                        .current()
+                        .all()
+                        .filter_map(|it| it.models())
+                        .collect::<Vec<_>>();
+                    let names = lists
+                        .iter()
+                        .flat_map(|it| it.base_models())
+                        .map(|it| it.id.clone());
+                    tokenizers.load(&names.collect::<Vec<_>>()).await;
                 }
+                gate.ready();
+                prepared.cancel();
             };
             let ready = until.run_until_cancelled(ready);
-            tokio::join!(follow, ready, keys.follow(until.clone()));
+            tokio::join!(ready, keys.follow(until.clone()));
         });
         let shutdown = end_of_accepting(process.draining.clone(), self.settings.drain_delay);
         let (engines, keys, settings) = (self.engines, self.keys, self.settings);
         let (readiness, metrics) = (process.readiness.clone(), process.metrics.clone());
         let port = self.port;
         self.picker.spawn(process, "gateway", |decider, _| {
-            let decider = decider.with_engines(Arc::clone(&engines) as _);
             let ready = move || readiness.report().ready;
             let gateway = Gateway::new(Arc::new(decider), engines, keys, ready, settings);
             let collector = Box::new(GatewayCollector(gateway.stats()));

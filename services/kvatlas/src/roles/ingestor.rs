@@ -56,7 +56,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let events = role.events();
     process.serve_http(http, role.routes());
     if config.epp.is_used() {
-        let follow = pool::follow_pool(config.epp.clone(), role.monitor(), process.roles.stop());
+        let follow = pool::follow_pool(config.clone(), role.monitor(), process.roles.stop());
         process.roles.spawn("engines' event sources", follow);
     }
     role.spawn(config, &mut process.roles);

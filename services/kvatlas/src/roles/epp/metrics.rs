@@ -11,15 +11,14 @@ use router_decision::{
     BUCKETS_US, Count, DecisionStats, FALLBACK_REASONS, Histogram, Mode, ModelStats, PICK_REASONS,
     QueueOutcome, RefusedKind, Scorers,
 };
-use router_discovery::{Loads, PoolView, SourceStatus};
+use router_discovery::{EngineState, Engines, Roster, SourceStatus};
 use router_ext_proc::StreamStats;
 use router_picker::Load;
 use tokio::sync::watch;
 
 pub(super) struct EppCollector {
-    pub(super) views: watch::Receiver<Arc<PoolView>>,
     pub(super) status: watch::Receiver<Arc<SourceStatus>>,
-    pub(super) loads: Arc<Loads>,
+    pub(super) engines: Arc<Engines>,
     pub(super) scorers: Arc<Scorers>,
     pub(super) decisions: Arc<DecisionStats>,
     /// Set if the front end is ext_proc.
@@ -75,6 +74,35 @@ impl MetricsEncoder<'_, '_> {
     fn seconds(&mut self, name: &str, help: &str, histogram: &Histogram) -> std::fmt::Result {
         self.one(name, help, &Seconds(histogram))
     }
+}
+
+/// The number of engines in each state, and a series for each engine that has a cause not to be up.
+fn engine_states(roster: &Roster, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
+    let (name, kind) = (format!("{}_engines", writer.prefix), MetricType::Gauge);
+    let encoder = &mut *writer.encoder;
+    let mut family = encoder.encode_descriptor(&name, "Engines, by state", None, kind)?;
+    let states: Vec<_> = roster.all().map(|engine| engine.state()).collect();
+    for state in EngineState::ALL {
+        let count = states.iter().filter(|known| **known == state).count() as u64;
+        ConstGauge::new(count).encode(family.encode_family(&[("state", state.as_str())])?)?;
+    }
+    let (name, help) = (format!("{name}_not_up"), "1 for each engine that is not up");
+    let mut family = encoder.encode_descriptor(&name, help, None, kind)?;
+    for engine in roster.all() {
+        if let Some(why) = engine.cause().map(|cause| cause.explain()) {
+            let address = engine.to_string();
+            let labels = [
+                ("address", &*address),
+                ("state", why.state.as_str()),
+                ("cause", why.label),
+            ];
+            // Engines behind one address would repeat a series.
+            if engine.id.url == 0 {
+                ConstGauge::new(1_u64).encode(family.encode_family(&labels)?)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A histogram of durations, in seconds.
@@ -228,13 +256,13 @@ impl EppCollector {
     }
 
     fn pool(&self, writer: &mut MetricsEncoder<'_, '_>) -> std::fmt::Result {
-        let view = Arc::clone(&self.views.borrow());
+        let roster = self.engines.current();
+        let view = &roster.view;
+        engine_states(&roster, writer)?;
         let endpoints = view.endpoints.len() as u64;
         writer.gauge("endpoints", "Ready endpoints of the pool", endpoints)?;
-        let addresses = view.endpoints.iter().map(|endpoint| &endpoint.address);
-        let loads: Vec<_> = addresses
-            .filter_map(|at| Some(self.loads.get(at)?.load))
-            .collect();
+        let loads = roster.engines.iter().filter_map(|engine| engine.load());
+        let loads: Vec<_> = loads.map(|sample| sample.load).collect();
         let mut average = |name, help, of: fn(&Load) -> f64| {
             // No load is known: 0 would let an autoscaler stop engines.
             if loads.is_empty() {
@@ -264,7 +292,7 @@ impl EppCollector {
         writer.count("manifests_applied", help, status.applied)?;
         let help = "Changes not taken for mistakes";
         writer.count("manifests_refused", help, status.refused)?;
-        let loads = self.loads.counters();
+        let loads = self.engines.counters();
         let help = "Endpoints whose load is known";
         writer.gauge("loads_fresh", help, loads.fresh as u64)?;
         let help = "Endpoints whose last load is too old";

@@ -3,11 +3,11 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use axum::Router;
 use ipnet::IpNet;
 use router_decision::{Decider, DeciderSettings, Scorers, ScorersSettings};
-use router_discovery::{Loads, PoolView, Scraper, Strategy};
+use router_discovery::{PoolView, Strategy};
 use router_ext_proc::StreamStats;
 use services_edge::admin::ReadyGate;
 use services_edge::drain::RoleEnd;
@@ -32,8 +32,6 @@ const BY_LOAD: &str = "requests are routed by load alone, and scorers are not as
 
 pub(crate) struct Picker {
     pool: Pool,
-    scraper: Scraper,
-    loads: Arc<Loads>,
     scorers: Arc<Scorers>,
     decider: Decider,
     gate: ReadyGate,
@@ -53,22 +51,15 @@ impl Picker {
         if let Some(note) = section.policy.without_effect() {
             tracing::warn!("{note}");
         }
-        let views = pool.discovery.views();
-        let scraper =
-            Scraper::new(section.scrape.settings(), views.clone()).context("epp.scrape")?;
-        let scraper = scraper.with_key_file(section.scrape.key_file.clone());
-        let loads: Arc<Loads> = scraper.loads();
         let scorers = Arc::new(scorers);
         let decider = Decider::new(
-            views.clone(),
-            Arc::clone(&loads) as _,
+            Arc::clone(&pool.engines),
             Arc::clone(&scorers),
             decider_options(section),
         );
         let collector = EppCollector {
-            views,
             status: pool.discovery.status(),
-            loads: Arc::clone(&loads),
+            engines: Arc::clone(&pool.engines),
             scorers: Arc::clone(&scorers),
             decisions: decider.stats(),
             streams,
@@ -77,8 +68,6 @@ impl Picker {
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
         Ok(Self {
             pool,
-            scraper,
-            loads,
             scorers,
             decider,
             gate: process.readiness.gate("pool"),
@@ -87,14 +76,10 @@ impl Picker {
         })
     }
 
-    pub(crate) fn views(&self) -> watch::Receiver<Arc<PoolView>> {
-        self.pool.discovery.views()
-    }
-
     pub(crate) fn routes(&self) -> Router {
         let control = self.pool.control.clone();
-        let (requests, loads) = (self.decider.in_flight(), Arc::clone(&self.loads));
-        pool_routes::router(control, requests, loads, self.operators.clone())
+        let (requests, engines) = (self.decider.in_flight(), Arc::clone(&self.pool.engines));
+        pool_routes::router(control, requests, engines, self.operators.clone())
     }
 
     /// Starts everything, including the front end that `serve` makes. The front end drains when the
@@ -115,6 +100,8 @@ impl Picker {
             discovery,
             departures,
             control: _,
+            engines: _,
+            monitor,
             ingestor,
             prompts_file,
         } = self.pool;
@@ -133,13 +120,12 @@ impl Picker {
         roles.spawn("readiness of the pool", async move {
             report_readiness(&gate, &ready, views, until).await;
             // Dropping it earlier would stop the pool's updates.
-            drop(discovery);
+            drop((discovery, monitor));
         });
         if let Some(file) = prompts_file {
             let saving = self.decider.save_prompts(file, stop.clone());
             roles.spawn("saved prompts", saving);
         }
-        roles.spawn("loads", self.scraper.run(stop.clone()));
         let serve = serve(self.decider, readiness);
         let scorers = self.scorers;
         roles.spawn(front_end, async move {

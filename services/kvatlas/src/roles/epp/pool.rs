@@ -7,12 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use indexer_ingest::Monitor;
 use router_discovery::{
-    Departure, Discovery, EstimatedRouting, FileSettings, KubernetesSettings, PoolControl,
+    Departure, Discovery, Engines, EstimatedRouting, FileSettings, KubernetesSettings, PoolControl,
     PoolView, Strategy, SystemResolver, TrackingRouting, follow_files, follow_kubernetes,
 };
+use services_edge::engine::Descriptions;
 use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{EppSection, StrategyKind};
+use crate::config::{Config, StrategyKind};
 
 /// The name of a pool without manifests.
 const FIXED: &str = "default/fixed";
@@ -23,6 +25,10 @@ pub(crate) struct Pool {
     pub(crate) discovery: Discovery,
     /// Endpoints that have left permanently; `None` if the source reports no departures.
     pub(crate) departures: Option<mpsc::Receiver<Departure>>,
+    /// What is known about each endpoint's engine.
+    pub(crate) engines: Arc<Engines>,
+    /// Keeps `engines` current until it is dropped.
+    pub(crate) monitor: AbortOnDropHandle<()>,
     /// Adds, drains and removes endpoints.
     pub(crate) control: PoolControl,
     /// The ingestor of this process, if it has one.
@@ -33,7 +39,8 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Reads the pool. If manifests are invalid, the error lists all their mistakes.
-    pub(crate) async fn open(section: &EppSection) -> Result<Self> {
+    pub(crate) async fn open(config: &Config) -> Result<Self> {
+        let section = &config.epp;
         let named = section.named_endpoints().collect::<Result<_, _>>();
         let named = named.context("epp.endpoints")?;
         let strategy = strategy(section.strategy);
@@ -72,7 +79,11 @@ impl Pool {
         };
         let resolver = Arc::new(SystemResolver);
         let (discovery, control) = PoolControl::start(discovery, named, resolver).await;
+        let settings = section.monitor(config.gateway.engine_key.clone());
+        let engines = Arc::new(Engines::new(settings, discovery.views()).context("epp.scrape")?);
         Ok(Self {
+            monitor: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&engines).run())),
+            engines,
             discovery,
             departures,
             control,
@@ -82,9 +93,8 @@ impl Pool {
     }
 
     /// What the engines say about themselves.
-    #[allow(dead_code)]
-    pub(crate) fn descriptions(&self) -> services_edge::engine::Descriptions {
-        tokio::sync::watch::channel(Arc::default()).1
+    pub(crate) fn descriptions(&self) -> Descriptions {
+        self.engines.descriptions()
     }
 
     /// The pool once it has synced, or as it is after `timeout`.

@@ -9,18 +9,18 @@ use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
 use ipnet::IpNet;
-use router_discovery::{ListedEndpoint, Loads, PoolControl, PoolControlError};
+use router_discovery::{Engine, Engines, ListedEndpoint, PoolControl, PoolControlError};
 use serde::Deserialize;
 use services_edge::audit::Caller;
 
-use crate::pool::{Listed, ListedLoad, Pool};
+use crate::pool::{Listed, ListedCause, ListedLoad, Pool};
 
 type HttpError = (StatusCode, String);
 
 struct PoolRoutes {
     pool: PoolControl,
-    requests: Box<dyn Fn(SocketAddr) -> u32 + Send + Sync>,
-    loads: Arc<Loads>,
+    requests: Box<dyn Fn(&Engine) -> u32 + Send + Sync>,
+    engines: Arc<Engines>,
     /// The networks from which the pool may be changed.
     operators: Vec<IpNet>,
 }
@@ -28,14 +28,14 @@ struct PoolRoutes {
 /// `requests` gives the number of in-flight requests of an endpoint.
 pub(super) fn router(
     pool: PoolControl,
-    requests: impl Fn(SocketAddr) -> u32 + Send + Sync + 'static,
-    loads: Arc<Loads>,
+    requests: impl Fn(&Engine) -> u32 + Send + Sync + 'static,
+    engines: Arc<Engines>,
     operators: Vec<IpNet>,
 ) -> Router {
     let routes = PoolRoutes {
         pool,
         requests: Box::new(requests),
-        loads,
+        engines,
         operators,
     };
     Router::new()
@@ -101,22 +101,42 @@ fn check_operator(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(),
 
 impl PoolRoutes {
     fn described(&self, listed: Vec<ListedEndpoint>) -> Vec<Listed> {
-        let load = |address| {
-            let load = self.loads.get(&address)?.load;
-            Some(ListedLoad {
-                waiting: load.waiting,
-                running: load.running,
-                kv_usage: load.kv_usage,
-            })
-        };
-        let described = listed.into_iter().map(|listed| Listed {
-            name: listed.endpoint.name.clone(),
-            address: listed.endpoint.address,
-            url: listed.endpoint.url.to_string(),
-            listed_by: listed.listed_by.as_str().to_owned(),
-            drained: listed.drained,
-            requests: (self.requests)(listed.endpoint.address),
-            load: load(listed.endpoint.address),
+        let roster = self.engines.current();
+        let described = listed.into_iter().map(|listed| {
+            let endpoint = &listed.endpoint;
+            // A removed engine is gone from the roster, and may still have requests.
+            let engine = roster.of(endpoint);
+            let engine = engine.map_or_else(|| Engine::at(endpoint.address), Arc::clone);
+            let (described, sample) = (engine.description(), engine.load());
+            let why = engine.cause().filter(|_| roster.of(endpoint).is_some());
+            let models = engine.models();
+            let models = models.iter().flat_map(|models| models.iter());
+            Listed {
+                name: endpoint.name.clone(),
+                address: endpoint.address,
+                url: endpoint.url.to_string(),
+                listed_by: listed.listed_by.as_str().to_owned(),
+                drained: listed.drained,
+                requests: (self.requests)(&engine),
+                state: roster
+                    .of(endpoint)
+                    .map_or("removed", |it| it.state().as_str())
+                    .to_owned(),
+                cause: why.map(|cause| cause.explain()).map(|why| ListedCause {
+                    level: why.level,
+                    seen: why.seen.to_owned(),
+                    advice: why.advice.to_owned(),
+                }),
+                kind: described.as_ref().map(|it| it.kind).unwrap_or_default(),
+                version: described.as_ref().and_then(|it| it.version.clone()),
+                ranks: described.map(|it| it.ranks).unwrap_or_default(),
+                models: models.map(|model| model.id.clone()).collect(),
+                load: sample.map(|sample| ListedLoad {
+                    waiting: sample.load.waiting,
+                    running: sample.load.running,
+                    kv_usage: sample.load.kv_usage,
+                }),
+            }
         });
         described.collect()
     }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
+use services_edge::config::HumanDuration;
 use services_edge::engine::{Descriptions, EngineDescription, EngineKind};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::EppSection;
+use crate::config::{Config, ScrapeSection};
 use crate::roles::epp::Pool;
 
 /// How long a gateway's first requests may wait for the engines to name their sockets, and then
@@ -36,8 +37,14 @@ pub(crate) async fn follow_engines(
 
 /// For an ingestor without a picker. A file of settings may serve all roles, so a pool that cannot
 /// be read here is no reason to stop.
-pub(super) async fn follow_pool(section: EppSection, monitor: Monitor, stop: CancellationToken) {
-    match stop.run_until_cancelled(Pool::open(&section)).await {
+pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, stop: CancellationToken) {
+    // An ingestor needs no load, only restarts and ranks.
+    config.epp.scrape = ScrapeSection {
+        interval: HumanDuration::from_secs(2),
+        key_file: config.epp.scrape.key_file.take(),
+        ..ScrapeSection::default()
+    };
+    match stop.run_until_cancelled(Pool::open(&config)).await {
         Some(Ok(mut pool)) => {
             let mut departures = pool.departures.take();
             // Pickers remove endpoints that have left.

@@ -1,27 +1,36 @@
-//! How busy the engines are, from their `/metrics`.
+//! The engine monitor: what each engine of a pool is, how busy it is, and whether it works.
 //!
 //! ```text
-//!  PoolView ──▶ Scraper ──one poll per endpoint──▶ GET /metrics ──▶ lines ──▶ Loads ◀── readers
+//!  PoolView ─▶ Engines ─▶ one Engine each ◀── poll: metrics, models, health, identity
+//!                              ▲    └─▶ health ─▶ state
+//!                           Attempt: how a request ends
 //! ```
-//! An endpoint that does not respond stays in the pool, because the pool's source decides
-//! readiness. Its load is then reported as unknown.
+//! Nothing else polls an engine or judges it. An engine that does not work stays in the pool.
 
-mod fetch;
-mod loads;
+mod attempt;
+mod engine;
+mod engines;
+mod health;
 mod mistake;
 mod poll;
+mod state;
 #[cfg(test)]
 mod tests;
 mod text;
 
 use std::time::Duration;
 
-pub use loads::{EngineLoad, LoadCounters, Loads};
-pub use mistake::LoadMistake;
-pub use poll::Scraper;
+use services_edge::engine::{EngineKey, EngineKind};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScrapeSettings {
+pub use attempt::{Attempt, Outcome, PromptSize};
+pub use engine::{Engine, EngineId};
+pub use engines::{Engines, LoadCounters, Roster};
+use mistake::LoadMistake;
+pub use state::{Cause, EngineState, Explanation, Standing};
+pub use text::EngineLoad;
+
+#[derive(Debug, Clone)]
+pub struct MonitorSettings {
     /// The pause between two scrapes of one endpoint, with 20% jitter so that pickers do not scrape
     /// in step. Failing endpoints are scraped less often.
     pub interval: Duration,
@@ -29,18 +38,21 @@ pub struct ScrapeSettings {
     pub timeout: Duration,
     /// A sample older than this counts as none.
     pub stale_after: Duration,
-    /// The limit on concurrent scrapes. Healthy and failing endpoints each get this many, so
-    /// failing ones cannot delay the others.
-    pub concurrency: usize,
+    pub key: EngineKey,
+    pub metrics_key: EngineKey,
+    /// The kind of all engines. `None`: each one's is learnt.
+    pub kind: Option<EngineKind>,
 }
 
-impl Default for ScrapeSettings {
+impl Default for MonitorSettings {
     fn default() -> Self {
         Self {
             interval: Duration::from_millis(200),
             timeout: Duration::from_secs(1),
             stale_after: Duration::from_secs(5),
-            concurrency: 64,
+            key: EngineKey::None,
+            metrics_key: EngineKey::None,
+            kind: None,
         }
     }
 }
@@ -63,7 +75,7 @@ pub enum ScrapeMistake {
     },
 }
 
-impl ScrapeSettings {
+impl MonitorSettings {
     /// Checks ranges and relations.
     pub fn validate(&self) -> Result<(), ScrapeMistake> {
         if self.interval < Duration::from_millis(10) {

@@ -2,35 +2,46 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use services_edge::engine::{EngineKey, EngineKind};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::super::{Loads, ScrapeMistake, ScrapeSettings, Scraper};
+use super::super::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeMistake};
 use super::engine::{Answer, Engine, until, vllm};
 use crate::{PoolEndpoint, PoolView};
 
 /// A pool whose endpoints are asked every 10 ms.
 pub(super) struct Pool {
     view: watch::Sender<Arc<PoolView>>,
-    pub(super) loads: Arc<Loads>,
-    stop: CancellationToken,
+    pub(super) engines: Arc<Engines>,
     running: AbortOnDropHandle<()>,
 }
 
 impl Pool {
-    pub(super) fn of(addresses: &[SocketAddr], settings: ScrapeSettings) -> Self {
+    pub(super) fn of(addresses: &[SocketAddr], settings: MonitorSettings) -> Self {
         let (view, pool) = watch::channel(Arc::new(view(addresses)));
-        let scraper = Scraper::new(settings, pool).unwrap();
-        let stop = CancellationToken::new();
+        let engines = Arc::new(Engines::new(settings, pool).unwrap());
         Self {
             view,
-            loads: scraper.loads(),
-            running: AbortOnDropHandle::new(tokio::spawn(scraper.run(stop.clone()))),
-            stop,
+            running: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&engines).run())),
+            engines,
         }
+    }
+
+    fn engine(&self, address: &SocketAddr) -> Option<Arc<crate::Engine>> {
+        let roster = self.engines.current();
+        roster.all().find(|it| it.id.address == *address).cloned()
+    }
+
+    pub(super) fn load(&self, address: &SocketAddr) -> Option<Arc<EngineLoad>> {
+        self.engine(address)?.load()
+    }
+
+    fn failures(&self, address: &SocketAddr) -> u32 {
+        let failures = &self.engine(address).unwrap().scrape_failures;
+        failures.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     fn becomes(&self, addresses: &[SocketAddr]) {
@@ -49,29 +60,29 @@ fn view(addresses: &[SocketAddr]) -> PoolView {
 }
 
 /// Quick, and never stale or too late by accident on a busy machine.
-pub(super) fn quick() -> ScrapeSettings {
-    ScrapeSettings {
+pub(super) fn quick() -> MonitorSettings {
+    MonitorSettings {
         interval: Duration::from_millis(10),
         timeout: Duration::from_secs(60),
         stale_after: Duration::from_secs(300),
-        ..ScrapeSettings::default()
+        ..MonitorSettings::default()
     }
 }
 
 #[tokio::test]
-async fn loads_are_followed_over_one_connection() {
+async fn loads_are_followed_over_kept_connections() {
     let engine = Engine::new(Answer::Text(vllm(3, 17, 0.25))).await;
     let pool = Pool::of(&[engine.address], quick());
-    until("a load", || pool.loads.get(&engine.address).is_some()).await;
-    let load = pool.loads.get(&engine.address).unwrap().load;
+    until("a load", || pool.load(&engine.address).is_some()).await;
+    let load = pool.load(&engine.address).unwrap().load;
     assert_eq!((load.waiting, load.running, load.kv_usage), (3, 17, 0.25));
 
     engine.answers(Answer::Text(vllm(0, 1, 0.5)));
-    let waiting = || pool.loads.get(&engine.address).unwrap().load.waiting;
+    let waiting = || pool.load(&engine.address).unwrap().load.waiting;
     until("the next load", || waiting() == 0).await;
     until("many scrapes", || engine.requests() > 20).await;
-    assert_eq!(engine.connections(), 1);
-    let counters = pool.loads.counters();
+    assert!(engine.connections() <= 4);
+    let counters = pool.engines.counters();
     assert_eq!((counters.endpoints, counters.fresh), (1, 1));
     assert!(counters.answered >= 2 && counters.failed.iter().all(|(_, n)| *n == 0));
 }
@@ -81,10 +92,14 @@ async fn engines_get_the_key_of_a_file_that_changes() {
     let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "first\n").unwrap();
-    let (_view, pool) = watch::channel(Arc::new(view(&[engine.address])));
-    let scraper = Scraper::new(quick(), pool).unwrap();
-    let scraper = scraper.with_key_file(Some(file.path().to_owned()));
-    let _running = AbortOnDropHandle::new(tokio::spawn(scraper.run(CancellationToken::new())));
+    let metrics_key = EngineKey::from_file("key", Some(file.path().to_owned()));
+    let _pool = Pool::of(
+        &[engine.address],
+        MonitorSettings {
+            metrics_key,
+            ..quick()
+        },
+    );
     let has = |key: &str| {
         engine
             .head()
@@ -100,13 +115,13 @@ async fn endpoints_come_and_go_with_the_pool() {
     let first = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
     let second = Engine::new(Answer::Text(vllm(2, 0, 0.0))).await;
     let pool = Pool::of(&[first.address], quick());
-    until("the first", || pool.loads.get(&first.address).is_some()).await;
-    assert!(pool.loads.get(&second.address).is_none());
+    until("the first", || pool.load(&first.address).is_some()).await;
+    assert!(pool.load(&second.address).is_none());
 
     pool.becomes(&[second.address, second.address]);
-    until("the second", || pool.loads.get(&second.address).is_some()).await;
-    assert!(pool.loads.get(&first.address).is_none());
-    assert_eq!(pool.loads.counters().endpoints, 1);
+    until("the second", || pool.load(&second.address).is_some()).await;
+    assert!(pool.load(&first.address).is_none());
+    assert_eq!(pool.engines.counters().endpoints, 1);
     // One scrape may have been on its way; none follows it.
     let seen = first.requests();
     let target = second.requests() + 50;
@@ -119,12 +134,12 @@ async fn an_endpoint_that_stays_keeps_its_sample_when_the_pool_changes() {
     let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
     let other = Engine::new(Answer::Silence).await;
     let pool = Pool::of(&[engine.address], quick());
-    until("a load", || pool.loads.get(&engine.address).is_some()).await;
+    until("a load", || pool.load(&engine.address).is_some()).await;
     engine.answers(Answer::Silence);
     pool.becomes(&[engine.address, other.address]);
-    until("both", || pool.loads.counters().endpoints == 2).await;
-    assert_eq!(pool.loads.get(&engine.address).unwrap().load.waiting, 7);
-    assert_eq!(pool.loads.counters().silent, 1);
+    until("both", || pool.engines.counters().endpoints == 2).await;
+    assert_eq!(pool.load(&engine.address).unwrap().load.waiting, 7);
+    assert_eq!(pool.engines.counters().silent, 1);
 }
 
 #[tokio::test]
@@ -132,57 +147,50 @@ async fn an_engine_that_is_away_is_counted_and_comes_back() {
     let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
     let pool = Pool::of(&[engine.address], quick());
     let address = engine.address;
-    until("a load", || pool.loads.get(&address).is_some()).await;
+    until("a load", || pool.load(&address).is_some()).await;
     engine.answers(Answer::Raw(
         b"HTTP/1.1 503 busy\r\ncontent-length: 0\r\n\r\n".to_vec(),
     ));
-    until("three failures", || pool.loads.failures(&address) >= 3).await;
+    until("three failures", || pool.failures(&address) >= 3).await;
 
     // Until it is too old the last sample counts.
-    let sample = pool.loads.get(&address).unwrap();
+    let sample = pool.load(&address).unwrap();
     assert_eq!(sample.load.waiting, 7);
-    let fresh_until = sample.sampled_at + quick().stale_after;
-    assert!(pool.loads.get_at(&address, fresh_until).is_some());
-    let stale = fresh_until + Duration::from_nanos(1);
-    assert!(pool.loads.get_at(&address, stale).is_none());
 
     engine.answers(Answer::Text(vllm(1, 0, 0.0)));
-    until("it is back", || pool.loads.failures(&address) == 0).await;
-    assert_eq!(pool.loads.get(&address).unwrap().load.waiting, 1);
+    until("it is back", || pool.failures(&address) == 0).await;
+    assert_eq!(pool.load(&address).unwrap().load.waiting, 1);
 }
 
 #[tokio::test]
 async fn a_sample_that_is_too_old_is_none() {
     let engine = Engine::new(Answer::Text(vllm(7, 0, 0.0))).await;
-    let settings = ScrapeSettings {
+    let settings = MonitorSettings {
         timeout: Duration::from_millis(50),
         stale_after: Duration::from_millis(100),
         ..quick()
     };
     let pool = Pool::of(&[engine.address], settings);
-    until("answered", || pool.loads.counters().answered > 0).await;
+    until("answered", || pool.engines.counters().answered > 0).await;
     engine.answers(Answer::Silence);
-    until("stale", || pool.loads.counters().stale == 1).await;
-    assert!(pool.loads.get_at(&engine.address, Instant::now()).is_none());
-    until("told", || pool.loads.failures(&engine.address) > 0).await;
+    until("stale", || pool.engines.counters().stale == 1).await;
+    assert!(pool.load(&engine.address).is_none());
+    until("told", || pool.failures(&engine.address) > 0).await;
 }
 
 #[tokio::test]
 async fn engines_that_hang_do_not_hold_up_the_others() {
     let engine = Engine::new(Answer::Text(vllm(0, 0, 0.0))).await;
     let hanging = Engine::new(Answer::Silence).await;
-    // One permit: the hanging engine would hold it for a second at a time.
-    let settings = ScrapeSettings {
-        concurrency: 1,
+    let settings = MonitorSettings {
         timeout: Duration::from_secs(1),
         ..quick()
     };
     let pool = Pool::of(&[engine.address, hanging.address], settings);
-    let hangs = || pool.loads.failures(&hanging.address);
+    let hangs = || pool.failures(&hanging.address);
     until("it hangs", || hangs() > 0).await;
     let (before, seen) = (hangs(), engine.requests());
     until("three more", || hangs() >= before + 3).await;
-    // If they shared the permit, they would alternate.
     assert!(
         engine.requests() - seen > 10,
         "{}",
@@ -194,9 +202,8 @@ async fn engines_that_hang_do_not_hold_up_the_others() {
 async fn the_end_ends_every_poll() {
     let engine = Engine::new(Answer::Silence).await;
     let pool = Pool::of(&[engine.address], quick());
-    until("asked", || engine.open() == 1).await;
-    pool.stop.cancel();
-    pool.running.await.unwrap();
+    until("asked", || engine.requests() == 1).await;
+    drop(pool);
     until("closed", || engine.open() == 0).await;
     assert_eq!(engine.requests(), 1);
 }
@@ -213,16 +220,19 @@ async fn polling_goes_on_when_nobody_keeps_the_pool() {
 #[tokio::test]
 async fn settings_that_cannot_work_are_refused() {
     let (_view, pool) = watch::channel(Arc::default());
-    let refused = |settings| Scraper::new(settings, pool.clone()).err().unwrap();
-    let usual = ScrapeSettings::default();
+    let refused = |settings| Engines::new(settings, pool.clone()).err().unwrap();
+    let usual = MonitorSettings::default();
     assert_eq!(usual.validate(), Ok(()));
     let interval = Duration::ZERO;
     assert_eq!(
-        refused(ScrapeSettings { interval, ..usual }),
+        refused(MonitorSettings {
+            interval,
+            ..usual.clone()
+        }),
         ScrapeMistake::Interval(interval)
     );
     let stale_after = Duration::from_millis(1_200);
-    let mistake = refused(ScrapeSettings {
+    let mistake = refused(MonitorSettings {
         stale_after,
         ..usual
     });
@@ -230,5 +240,61 @@ async fn settings_that_cannot_work_are_refused() {
         mistake.to_string(),
         "stale_after (1.2s) is not above interval + timeout (200ms + 1s): every slow answer \
          would make its endpoint's load unknown"
+    );
+}
+
+#[tokio::test]
+async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
+    let started = |at: u32| {
+        Answer::Text(format!(
+            "process_start_time_seconds {at}\n{}",
+            vllm(0, 0, 0.0)
+        ))
+    };
+    let engine = Engine::new(started(1)).await;
+    engine.route("/v1/models", 200, r#"{"data": [{"id": "q"}]}"#);
+    engine.route("/version", 200, r#"{"version": "0.32.0"}"#);
+    engine.route(
+        "/kv_event_sources",
+        200,
+        r#"{"0": {"endpoint": "tcp://*:5557"}}"#,
+    );
+    engine.route("/is_paused", 200, r#"{"is_paused": true}"#);
+    let pool = Pool::of(&[engine.address], quick());
+    pool.engines.asked().await;
+    let (record, described) = (
+        pool.engine(&engine.address).unwrap(),
+        pool.engines.descriptions(),
+    );
+    let first = Arc::clone(&described.borrow()[0]);
+    assert_eq!(
+        (first.kind, first.version.as_deref()),
+        (EngineKind::Vllm, Some("0.32.0"))
+    );
+    assert_eq!(first.event_sources.as_ref().unwrap()[0].port, 5557);
+    until("paused", || record.cause() == Some(Cause::Paused)).await;
+    engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
+    until("up", || record.cause().is_none()).await;
+    engine.route("/health", 503, "");
+    until("unhealthy", || record.cause() == Some(Cause::Unhealthy)).await;
+
+    engine.route("/health", 200, "");
+    engine.route(
+        "/kv_event_sources",
+        200,
+        r#"{"0": {"endpoint": "tcp://*:6000"}}"#,
+    );
+    engine.answers(started(2));
+    until("the new run", || {
+        let now = Arc::clone(&described.borrow()[0]);
+        (now.run, now.event_sources.as_ref().unwrap()[0].port) == (first.run + 1, 6000)
+    })
+    .await;
+    pool.becomes(&[]);
+    pool.engines.current();
+    assert!(!record.takes_requests());
+    assert_eq!(
+        [pool.engines.away("q"), pool.engines.away("z")],
+        [Some(true), None]
     );
 }

@@ -1,5 +1,6 @@
 //! A small HTTP server that answers `/metrics` as it is told to.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,7 +32,9 @@ pub(super) struct Engine {
 
 struct State {
     answer: Mutex<Answer>,
-    /// The last request.
+    /// Status and body of other paths than the metrics'.
+    routes: Mutex<BTreeMap<&'static str, (u16, &'static str)>>,
+    /// The last request for metrics.
     head: Mutex<String>,
     requests: AtomicUsize,
     connections: AtomicUsize,
@@ -45,6 +48,7 @@ impl Engine {
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {
             answer: Mutex::new(answer),
+            routes: Mutex::default(),
             head: Mutex::default(),
             requests: AtomicUsize::new(0),
             connections: AtomicUsize::new(0),
@@ -60,6 +64,14 @@ impl Engine {
 
     pub(super) fn answers(&self, answer: Answer) {
         *self.state.answer.lock().unwrap() = answer;
+    }
+
+    pub(super) fn route(&self, path: &'static str, status: u16, body: &'static str) {
+        self.state
+            .routes
+            .lock()
+            .unwrap()
+            .insert(path, (status, body));
     }
 
     pub(super) fn head(&self) -> String {
@@ -94,6 +106,15 @@ async fn serve(listener: TcpListener, state: Arc<State>) {
 
 async fn converse(mut stream: TcpStream, state: &State) -> std::io::Result<()> {
     while let Some(head) = read_request(&mut stream).await? {
+        let path = head.split(' ').nth(1).unwrap_or_default();
+        if !path.ends_with("/metrics") {
+            let own = state.routes.lock().unwrap().get(path).cloned();
+            let (status, body) = own.unwrap_or((404, ""));
+            let length = body.len();
+            let answer = format!("HTTP/1.1 {status} x\r\ncontent-length: {length}\r\n\r\n{body}");
+            stream.write_all(answer.as_bytes()).await?;
+            continue;
+        }
         *state.head.lock().unwrap() = head;
         state.requests.fetch_add(1, Ordering::SeqCst);
         let answer = state.answer.lock().unwrap().clone();

@@ -2,36 +2,30 @@
 
 use std::time::Duration;
 
-use super::super::ScrapeSettings;
+use super::super::MonitorSettings;
 use super::engine::{Answer, Engine, until, vllm};
 use super::polls::{Pool, quick};
 
 /// Expects failures of one kind from `answer`, while a second endpoint and,
 /// later, the same one are read as usual.
-async fn refuses(answer: Answer, kind: &str, settings: ScrapeSettings) {
+async fn refuses(answer: Answer, kind: &str, settings: MonitorSettings) {
     let hostile = Engine::new(answer).await;
     let sound = Engine::new(Answer::Text(vllm(1, 2, 0.5))).await;
     let pool = Pool::of(&[hostile.address, sound.address], settings);
     let failed = || {
-        let failed = pool.loads.counters().failed;
+        let failed = pool.engines.counters().failed;
         failed.iter().find(|(named, _)| *named == kind).unwrap().1
     };
     until(kind, || failed() >= 2).await;
-    assert!(pool.loads.get(&hostile.address).is_none());
-    until("the other's load", || {
-        pool.loads.get(&sound.address).is_some()
-    })
-    .await;
-    let all: u64 = pool.loads.counters().failed.iter().map(|(_, n)| n).sum();
+    assert!(pool.load(&hostile.address).is_none());
+    until("the other's load", || pool.load(&sound.address).is_some()).await;
+    let all: u64 = pool.engines.counters().failed.iter().map(|(_, n)| n).sum();
     // Counters are read one after the other.
-    assert!(all <= failed(), "{:?}", pool.loads.counters());
+    assert!(all <= failed(), "{:?}", pool.engines.counters());
 
     hostile.answers(Answer::Text(vllm(3, 0, 0.0)));
-    until("its own load", || {
-        pool.loads.get(&hostile.address).is_some()
-    })
-    .await;
-    until("no connection is left behind", || hostile.open() <= 1).await;
+    until("its own load", || pool.load(&hostile.address).is_some()).await;
+    until("no connection is left behind", || hostile.open() <= 4).await;
 }
 
 fn raw(text: &str) -> Answer {
@@ -51,7 +45,7 @@ async fn an_endless_body_of_short_lines() {
 
 #[tokio::test]
 async fn silence() {
-    let settings = ScrapeSettings {
+    let settings = MonitorSettings {
         timeout: Duration::from_millis(200),
         ..quick()
     };
@@ -122,22 +116,19 @@ async fn nobody_listens() {
     let closed = socket.local_addr().unwrap();
     let pool = Pool::of(&[closed, sound.address], quick());
     let count = |kind| {
-        let failed = pool.loads.counters().failed;
+        let failed = pool.engines.counters().failed;
         failed.iter().find(|(named, _)| *named == kind).unwrap().1
     };
     until("refused", || count("connect") >= 2).await;
-    until("the other's load", || {
-        pool.loads.get(&sound.address).is_some()
-    })
-    .await;
-    assert!(pool.loads.failures(&closed) >= 1);
+    until("the other's load", || pool.load(&sound.address).is_some()).await;
+    assert!(pool.failures(&closed) >= 1);
 }
 
 #[tokio::test]
 async fn an_address_with_a_zone_is_refused_in_words() {
     let zoned = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 8000, 0, 2).into();
     let pool = Pool::of(&[zoned], quick());
-    until("refused", || pool.loads.failures(&zoned) > 0).await;
-    assert_eq!(pool.loads.counters().failed[0].0, "address");
-    assert!(pool.loads.counters().failed[0].1 > 0);
+    until("refused", || pool.failures(&zoned) > 0).await;
+    assert_eq!(pool.engines.counters().failed[0].0, "address");
+    assert!(pool.engines.counters().failed[0].1 > 0);
 }

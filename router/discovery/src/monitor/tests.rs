@@ -1,6 +1,7 @@
 //! Against real HTTP servers, kind and hostile.
 
 mod engine;
+mod health;
 mod hostile;
 mod polls;
 mod texts;

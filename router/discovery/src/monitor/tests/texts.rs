@@ -12,7 +12,12 @@ fn read(text: impl AsRef<[u8]>) -> Result<EngineLoad, LoadMistake> {
 /// Waiting, running, share of the cache, first rank.
 fn figures(engine: &EngineLoad) -> (u32, u32, f64, Option<u32>) {
     let load = &engine.load;
-    (load.waiting, load.running, load.kv_usage, engine.first_rank)
+    (
+        load.waiting,
+        load.running,
+        load.kv_usage,
+        engine.rank_numbers().next(),
+    )
 }
 
 /// Three ordinary lines, of which one is replaced by something else.
@@ -92,6 +97,45 @@ fn ranks_are_added_up_and_their_caches_averaged() {
         .collect();
     let engine = read(&ranks).unwrap();
     assert_eq!(figures(&engine), (6, 60, 0.375, Some(8)));
+    let (rank, load) = engine.ranks[2];
+    assert_eq!(
+        (rank, load.waiting, load.running, load.kv_usage),
+        (10, 2, 20, 0.5)
+    );
+}
+
+#[test]
+fn the_cards_of_one_rank_count_once() {
+    let mut text = String::new();
+    for (dp, tp) in [(0, 0), (0, 1), (1, 2), (1, 3)] {
+        for name in ["num_running_reqs", "num_queue_reqs"] {
+            text += &format!(
+                "sglang:{name}{{dp_rank=\"{dp}\",tp_rank=\"{tp}\"}} {}\n",
+                dp + 1
+            );
+        }
+    }
+    assert_eq!(figures(&read(text).unwrap()), (3, 3, 0.0, Some(0)));
+}
+
+#[test]
+fn other_engines_by_their_own_names() {
+    for text in [
+        "llamacpp:requests_processing 4\nllamacpp:requests_deferred 30\n",
+        "trtllm_num_requests_running 4\ntrtllm_num_requests_waiting 30\n",
+    ] {
+        assert_eq!(figures(&read(text).unwrap()), (30, 4, 0.0, None));
+    }
+}
+
+#[test]
+fn an_engine_sleeps_if_it_is_not_awake() {
+    for (awake, sleeps) in [(1, false), (0, true)] {
+        let state =
+            |name, value| format!("vllm:engine_sleep_state{{sleep_state=\"{name}\"}} {value}\n");
+        let text = vllm(0, 0, 0.0) + &state("awake", awake) + &state("discard_all", 1 - awake);
+        assert_eq!(read(text).unwrap().sleeps, sleeps);
+    }
 }
 
 #[test]
@@ -138,7 +182,7 @@ fn values_that_are_no_numbers_in_range_are_refused() {
         let line = format!("{metric} {value}");
         let outcome = with(metric, line.as_bytes());
         assert!(
-            matches!(outcome, Err(LoadMistake::Value { metric: named }) if named == metric),
+            matches!(outcome, Err(LoadMistake::Value { metric: ref named }) if named == metric),
             "{value}: {outcome:?}"
         );
     }

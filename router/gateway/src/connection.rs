@@ -32,6 +32,8 @@ pub(crate) enum EngineError {
     BrokenOff(#[source] hyper::Error),
     #[error("nothing came for {0:?}")]
     Silent(Duration),
+    #[error("the engine is stalled or silent, and another one works")]
+    GivenUp,
 }
 
 pub(crate) struct EngineConnection {

@@ -1,0 +1,73 @@
+//! Data-parallel ranks as candidates.
+
+use router_decision::{End, Routed};
+use router_discovery::{EngineLoad, Strategy, TrackingRouting};
+use router_picker::Load;
+
+use crate::pool::{Picker, chat, patient, pool, row, rows};
+use crate::scorer_double::ScorerDouble;
+use crate::tracking::answering;
+
+const A: &str = "10.0.0.1:8000";
+
+/// One engine whose metrics name these ranks, each with its waiting requests.
+fn picker(scorer: &ScorerDouble, ranks: &[(u32, u32)]) -> Picker {
+    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A]);
+    let picker = Picker::with(view, &[scorer], patient());
+    let load = |waiting| Load {
+        waiting,
+        running: waiting,
+        ..Load::default()
+    };
+    let mut sample = EngineLoad::of(Load::default());
+    sample.ranks = ranks.iter().map(|(at, n)| (*at, load(*n))).collect();
+    picker.sampled(&sample);
+    picker
+}
+
+async fn named(picker: &Picker) -> (Option<u32>, Routed) {
+    let routed = picker.route(chat()).await.ok().unwrap();
+    let rank = routed
+        .set_headers
+        .first()
+        .map(|(_, at)| at.parse().unwrap());
+    (rank, routed)
+}
+
+#[tokio::test]
+async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
+    let scorer = answering(rows(vec![row(A, 9, 2), row(A, 13, 40)])).await;
+    for (ranks, expected) in [
+        (&[][..], Some(4)),
+        (&[(8, 0), (9, 0), (13, 0)], Some(5)),
+        (&[(9, 0), (10, 0)], None),
+        (&[(13, 0)], None),
+    ] {
+        assert_eq!(
+            named(&picker(&scorer, ranks)).await.0,
+            expected,
+            "{ranks:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_full_rank_does_not_draw_requests_with_a_short_prefix() {
+    let scorer = answering(rows(vec![row(A, 0, 2), row(A, 1, 0)])).await;
+    let picker = picker(&scorer, &[(0, 40), (1, 0)]);
+    assert_eq!(named(&picker).await.0, Some(1));
+}
+
+#[tokio::test]
+async fn an_engine_that_refuses_a_number_gets_the_global_one_and_then_none() {
+    let scorer = answering(rows(vec![row(A, 4, 0), row(A, 5, 40)])).await;
+    for (status, expected) in [(400, [Some(1), Some(5), None]), (200, [Some(1); 3])] {
+        let picker = picker(&scorer, &[(4, 0), (5, 0)]);
+        for expected in expected {
+            let (rank, mut routed) = named(&picker).await;
+            assert_eq!(rank, expected);
+            routed.observer.responded(status, None);
+            routed.observer.finished(End::Complete, None);
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! The one record of an engine: what it is, how busy it is, and whether it works.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use services_edge::engine::{EngineClient, EngineDescription, EngineKind, Identity, ModelList};
+use tokio::sync::Notify;
+
+use super::engines::Shared;
+use super::health::{Activity, Health};
+use super::state::{Cause, EngineState, Standing};
+use super::text::EngineLoad;
+use crate::PoolEndpoint;
+
+/// How long no rank is named to an engine that has refused every numbering.
+const RANKS_REFUSED_FOR: Duration = Duration::from_secs(60);
+
+/// An engine's [location](services_edge::engine::EngineLocation) as a small key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct EngineId {
+    pub address: SocketAddr,
+    /// A hash of the URL if other engines have the same address, and otherwise 0.
+    pub url: u64,
+}
+
+pub struct Engine {
+    pub id: EngineId,
+    pub endpoint: Arc<PoolEndpoint>,
+    pub(super) client: EngineClient,
+    pub(super) shared: Arc<Shared>,
+    pub(super) models: ArcSwapOption<ModelList>,
+    pub(super) facts: Mutex<Facts>,
+    /// Metrics that could not be read, in a row.
+    pub(super) scrape_failures: AtomicU32,
+    /// A response has brought data since the last verdict.
+    pub(super) has_worked: AtomicBool,
+    pub(super) is_drained: AtomicBool,
+    pub(super) is_removed: AtomicBool,
+    /// Begins the next check at once.
+    pub(super) check_now: Notify,
+    load: ArcSwapOption<EngineLoad>,
+    health: Mutex<(Health, Option<Cause>)>,
+    standing: AtomicU8,
+    numbering: Mutex<Numbering>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    /// `None` before the first check has ended.
+    pub(super) identity: Option<Identity>,
+    /// `None`: the identity has to be asked for.
+    pub(super) identified_at: Option<Instant>,
+    pub(super) run: u64,
+    /// A connection was refused, and it is not known yet whether the process is another.
+    pub(super) was_refused: bool,
+    /// The engine has answered `GET /v1/models` with 401.
+    pub(super) wants_key: bool,
+}
+
+/// How an engine wants its data-parallel ranks named. Most count from 0 behind their address.
+#[derive(Debug, Default)]
+struct Numbering {
+    is_global: bool,
+    is_proven: bool,
+    refused_at: Option<Instant>,
+}
+
+impl Engine {
+    pub(super) fn new(id: EngineId, endpoint: Arc<PoolEndpoint>, shared: Arc<Shared>) -> Self {
+        Self {
+            id,
+            client: EngineClient::new(endpoint.location(), shared.settings.key.clone()),
+            endpoint,
+            shared,
+            models: ArcSwapOption::empty(),
+            facts: Mutex::default(),
+            scrape_failures: AtomicU32::new(0),
+            has_worked: AtomicBool::new(false),
+            is_drained: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
+            check_now: Notify::new(),
+            load: ArcSwapOption::empty(),
+            health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
+            standing: AtomicU8::new(Standing::Open as u8),
+            numbering: Mutex::default(),
+        }
+    }
+
+    /// An engine that is in no pool, and that nobody asks.
+    #[must_use]
+    pub fn at(address: SocketAddr) -> Arc<Self> {
+        let endpoint = Arc::new(PoolEndpoint::new(address.to_string(), address));
+        Arc::new(Self::new(
+            EngineId { address, url: 0 },
+            endpoint,
+            Arc::default(),
+        ))
+    }
+
+    #[must_use]
+    pub fn client(&self) -> &EngineClient {
+        &self.client
+    }
+
+    pub fn standing(&self) -> Standing {
+        Standing::ALL[usize::from(self.standing.load(Relaxed))]
+    }
+
+    /// `None` if the engine is up.
+    pub fn cause(&self) -> Option<Cause> {
+        self.health.lock().1
+    }
+
+    pub fn state(&self) -> EngineState {
+        match self.cause() {
+            _ if self.is_drained.load(Relaxed) => EngineState::Draining,
+            Some(cause) => cause.explain().state,
+            None => EngineState::Up,
+        }
+    }
+
+    /// False once the engine is drained or has left the pool.
+    pub fn takes_requests(&self) -> bool {
+        !self.is_drained.load(Relaxed) && !self.is_removed.load(Relaxed)
+    }
+
+    /// Whether the engine's last request failed, or it is failing or stalled.
+    pub fn has_trouble(&self) -> bool {
+        self.health.lock().0.has_trouble()
+    }
+
+    /// `None` until the engine has listed its models.
+    pub fn models(&self) -> Option<Arc<ModelList>> {
+        self.models.load_full()
+    }
+
+    /// Takes the engine's list of models.
+    pub fn listed(&self, models: ModelList) {
+        if self.models().as_deref() != Some(&models) {
+            self.models.store(Some(Arc::new(models)));
+            self.shared.describe();
+        }
+    }
+
+    /// Whether the engine lists a model; `None` if it has no list.
+    pub fn lists(&self, model: &str) -> Option<bool> {
+        Some(self.models.load().as_ref()?.find(model).is_some())
+    }
+
+    pub fn context(&self, model: &str) -> Option<u32> {
+        self.models.load().as_ref()?.context(model)
+    }
+
+    /// Has the models and the health asked for at once.
+    pub fn check_soon(&self) {
+        self.check_now.notify_one();
+    }
+
+    /// The setting, else what its metrics, its models or its other routes say.
+    pub fn kind(&self) -> Option<EngineKind> {
+        let kind = self.shared.settings.kind;
+        kind.or_else(|| self.last_load()?.kind)
+            .or_else(|| self.models()?.kind())
+    }
+
+    /// `None` before the first check has ended.
+    pub fn description(&self) -> Option<EngineDescription> {
+        let facts = self.facts.lock();
+        let identity = facts.identity.clone()?;
+        let ranks = self.last_load().map(|load| load.rank_numbers().collect());
+        Some(EngineDescription {
+            name: self.endpoint.name.clone(),
+            location: self.endpoint.location(),
+            kind: identity.kind,
+            version: identity.version,
+            models: self.models(),
+            ranks: ranks.unwrap_or_default(),
+            event_sources: identity.event_sources,
+            run: facts.run,
+        })
+    }
+
+    /// `None` if the engine has never reported its load, or the sample is stale.
+    pub fn load(&self) -> Option<Arc<EngineLoad>> {
+        let stale_after = self.shared.settings.stale_after;
+        let load = self.last_load();
+        load.filter(|load| load.sampled_at.elapsed() <= stale_after)
+    }
+
+    /// The last sample, however old.
+    pub fn last_load(&self) -> Option<Arc<EngineLoad>> {
+        self.load.load_full()
+    }
+
+    /// Whether the engine is so new that its first scrape has not ended.
+    pub fn is_pending(&self) -> bool {
+        self.load.load().is_none() && self.scrape_failures.load(Relaxed) == 0
+    }
+
+    /// Takes a sample of the engine's metrics.
+    pub fn sampled(&self, sample: EngineLoad) {
+        let before = self.last_load();
+        let was_refused = std::mem::take(&mut self.facts.lock().was_refused);
+        let before = before.as_deref();
+        let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused));
+        let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
+        let is_same = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
+        let sleeps = sample.sleeps;
+        self.load.store(Some(Arc::new(sample.after(before))));
+        self.scrape_failures.store(0, Relaxed);
+        if has_restarted {
+            self.restarted();
+        } else if !is_same {
+            *self.numbering.lock() = Numbering::default();
+            self.facts.lock().identified_at = None;
+            self.shared.describe();
+        }
+        self.observe(|health, now| {
+            health.sleeps = sleeps;
+            match has_worked {
+                true => health.worked(now),
+                false => health.heard(now),
+            }
+        });
+    }
+
+    pub(super) fn restarted(&self) {
+        let mut facts = self.facts.lock();
+        (facts.run, facts.identified_at) = (facts.run + 1, None);
+        drop(facts);
+        tracing::info!(endpoint = self.endpoint.name, "the engine has restarted");
+        *self.numbering.lock() = Numbering::default();
+        self.observe(Health::restarted);
+        self.shared.describe();
+        self.check_soon();
+    }
+
+    /// Applies an observation, judges the engine, and logs a change of its state.
+    pub(super) fn observe<T>(&self, observe: impl FnOnce(&mut Health, Instant) -> T) -> T {
+        let activity = self.load().map(|sample| Activity {
+            running: sample.load.running,
+            waiting: sample.load.waiting,
+            counts_tokens: sample.counts_tokens,
+        });
+        let mut locked = self.health.lock();
+        let (health, last) = &mut *locked;
+        let now = Instant::now();
+        health.activity = activity;
+        if self.has_worked.swap(false, Relaxed) {
+            health.worked(now);
+        }
+        let observed = observe(health, now);
+        let (cause, standing) = health.judge(&self.shared.peers(), now);
+        self.standing.store(standing as u8, Relaxed);
+        let before = std::mem::replace(last, cause);
+        drop(locked);
+        if before != cause {
+            self.log(before, cause);
+        }
+        observed
+    }
+
+    fn log(&self, before: Option<Cause>, cause: Option<Cause>) {
+        let (endpoint, address) = (self.endpoint.name.as_str(), self.id.address);
+        match cause.map(Cause::explain) {
+            Some(why) => {
+                let (state, cause, advice) = (why.state.as_str(), why.seen, why.advice);
+                tracing::warn!(endpoint, %address, cause, advice, "the engine is {state}");
+            }
+            None if before == Some(Cause::NotAsked) => {}
+            None => tracing::info!(endpoint, %address, "the engine is up"),
+        }
+    }
+
+    /// The number by which a request names `rank`, of which `first` is the engine's lowest. `None`
+    /// if the engine refuses such requests.
+    pub fn rank_number(&self, rank: u32, first: u32) -> Option<u32> {
+        let numbering = self.numbering.lock();
+        let is_refused = |at: Instant| at.elapsed() < RANKS_REFUSED_FOR;
+        match numbering.is_global {
+            _ if numbering.refused_at.is_some_and(is_refused) => None,
+            true => Some(rank),
+            false => rank.checked_sub(first),
+        }
+    }
+
+    /// Whether the engine has served a request that named a rank.
+    pub fn accepts_ranks(&self) -> bool {
+        self.numbering.lock().is_proven
+    }
+
+    pub fn rank_accepted(&self) {
+        self.numbering.lock().is_proven = true;
+    }
+
+    /// The engine has refused a request because it named a rank.
+    pub fn rank_refused(&self) {
+        let first = self.last_load().and_then(|load| load.rank_numbers().next());
+        let mut numbering = self.numbering.lock();
+        let is_global = !numbering.is_global && first != Some(0);
+        *numbering = Numbering {
+            is_global,
+            is_proven: false,
+            refused_at: (!is_global).then(Instant::now),
+        };
+        drop(numbering);
+        let next = match is_global {
+            true => "ranks are named by their global numbers",
+            false => "no rank is named for a minute",
+        };
+        let endpoint = self.endpoint.name.as_str();
+        tracing::warn!(
+            endpoint,
+            "the engine has refused x-data-parallel-rank: {next}"
+        );
+    }
+}
+
+impl fmt::Display for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.id.address.fmt(f)
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.endpoint.url, self.id.address)
+    }
+}
+
+impl PartialEq for Engine {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id
+    }
+}

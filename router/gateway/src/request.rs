@@ -1,0 +1,130 @@
+//! A client's request, as engines get it.
+
+use bytes::Bytes;
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, EXPECT, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
+    UPGRADE,
+};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
+use http_body_util::Full;
+use router_decision::RANK_HEADER;
+
+pub(crate) struct EngineRequest {
+    pub(crate) method: Method,
+    pub(crate) path: PathAndQuery,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+}
+
+/// What a decision changes in a request.
+pub(crate) struct Changes {
+    pub(crate) body: Option<Bytes>,
+    pub(crate) set_headers: Vec<(&'static str, String)>,
+    pub(crate) remove_headers: Vec<&'static str>,
+}
+
+impl EngineRequest {
+    pub(crate) fn new(head: Parts, path: &PathAndQuery, body: Bytes) -> Self {
+        let mut headers = head.headers;
+        clean_request_headers(&mut headers);
+        Self {
+            method: head.method,
+            path: path.clone(),
+            headers,
+            body,
+        }
+    }
+
+    /// The request with the decision's changes applied.
+    pub(crate) fn build(
+        &self,
+        routed: &Changes,
+        is_first_choice: bool,
+        names_rank: bool,
+    ) -> Request<Full<Bytes>> {
+        let body = routed.body.as_ref().unwrap_or(&self.body);
+        let mut request = Request::new(Full::new(body.clone()));
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = Uri::from(self.path.clone());
+        let headers = request.headers_mut();
+        headers.clone_from(&self.headers);
+        for name in &routed.remove_headers {
+            headers.remove(*name);
+        }
+        // The rank and the prefill endpoint apply only to the first choice.
+        let set = routed
+            .set_headers
+            .iter()
+            .filter(|(name, _)| is_first_choice && (names_rank || *name != RANK_HEADER));
+        for (name, value) in set {
+            if let Ok(value) = HeaderValue::from_str(value) {
+                headers.insert(HeaderName::from_static(name), value);
+            }
+        }
+        request
+    }
+}
+
+const HOP_BY_HOP: [HeaderName; 7] = [
+    TE,
+    TRAILER,
+    TRANSFER_ENCODING,
+    UPGRADE,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+    PROXY_AUTHORIZATION,
+];
+
+/// Removes the hop-by-hop headers, including those that `Connection` names.
+pub(crate) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
+    let names_headers = |value: &&HeaderValue| *value != "keep-alive" && *value != "close";
+    let connection: Vec<_> = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter(names_headers)
+        .cloned()
+        .collect();
+    for value in connection {
+        for name in value.to_str().unwrap_or_default().split(',') {
+            headers.remove(name.trim());
+        }
+    }
+    headers.remove(CONNECTION);
+    for name in &HOP_BY_HOP {
+        headers.remove(name);
+    }
+}
+
+/// Also removes the framing of the body, which is buffered and gets its own length.
+fn clean_request_headers(headers: &mut HeaderMap) {
+    remove_hop_by_hop_headers(headers);
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(EXPECT);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_of_one_connection_end_and_others_pass() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("connection", "keep-alive, X-Hop"),
+            ("connection", "x-other"),
+            ("x-hop", "1"),
+            ("x-other", "1"),
+            ("te", "trailers"),
+            ("keep-alive", "timeout=5"),
+            ("transfer-encoding", "chunked"),
+            ("traceparent", "00-1"),
+        ] {
+            headers.append(name, HeaderValue::from_static(value));
+        }
+        clean_request_headers(&mut headers);
+        let left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
+        assert_eq!(left, ["traceparent"]);
+    }
+}

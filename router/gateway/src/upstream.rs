@@ -1,0 +1,150 @@
+//! The connections that clients' requests take to each engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use http::header::HOST;
+use http::{HeaderValue, Request, Response};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use router_discovery::{Engine, EngineId};
+use tokio::time::{Instant, timeout};
+
+use crate::connection::{EngineConnection, EngineError};
+use crate::settings::GatewaySettings;
+
+/// Engines close unused connections after 5 s.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Unused connections that are kept per engine.
+const IDLE_CONNECTIONS_MAX: usize = 1_024;
+
+#[derive(Default)]
+pub(crate) struct Upstreams(Mutex<HashMap<EngineId, Arc<Upstream>>>);
+
+pub(crate) struct Upstream {
+    pub(crate) engine: Arc<Engine>,
+    host: HeaderValue,
+    /// Idle connections and since when they are idle, newest last.
+    idle: Mutex<Vec<(Instant, Box<EngineConnection>)>>,
+}
+
+/// The head of an engine's answer, and the connection that the rest comes on.
+pub(crate) struct EngineAnswer {
+    pub(crate) response: Response<Incoming>,
+    /// The beginning of the body, if it was read already.
+    pub(crate) opening: Bytes,
+    pub(crate) connection: Box<EngineConnection>,
+    pub(crate) upstream: Arc<Upstream>,
+}
+
+impl Upstreams {
+    pub(crate) fn of(&self, engine: &Arc<Engine>) -> Arc<Upstream> {
+        let mut all = self.0.lock();
+        let known = all.get(&engine.id);
+        if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.engine, engine)) {
+            return Arc::clone(known);
+        }
+        let host = HeaderValue::try_from(engine.endpoint.url.authority.as_str());
+        let new = Arc::new(Upstream {
+            engine: Arc::clone(engine),
+            // An authority has no character that a header may not have.
+            host: host.unwrap_or(HeaderValue::from_static("engine")),
+            idle: Mutex::default(),
+        });
+        all.insert(engine.id, Arc::clone(&new));
+        new
+    }
+
+    /// Closes connections that were not used for some time, and those to engines that have left.
+    pub(crate) fn close_idle(&self) {
+        let mut all = self.0.lock();
+        all.retain(|_, upstream| upstream.engine.takes_requests());
+        let upstreams: Vec<_> = all.values().map(Arc::clone).collect();
+        drop(all);
+        for upstream in upstreams {
+            let mut idle = upstream.idle.lock();
+            let old = idle.partition_point(|(since, _)| since.elapsed() >= IDLE_TIMEOUT);
+            let closed: Vec<_> = idle.drain(..old).collect();
+            drop(idle);
+            drop(closed);
+        }
+    }
+}
+
+impl Upstream {
+    /// Sends a request on an idle connection, or on a new one. The engine may be closing the idle
+    /// connection at that moment, so the request is retried once. There is no retry if the
+    /// connection ends later than the connect timeout, because the request was then delivered.
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        request: impl Fn() -> Request<Full<Bytes>>,
+        settings: &GatewaySettings,
+    ) -> Result<EngineAnswer, EngineError> {
+        let mut ended = None;
+        if let Some(connection) = self.idle_connection() {
+            let sent = Instant::now();
+            match self.send_on(connection, request(), settings).await {
+                Err(error @ EngineError::Ended(_)) if sent.elapsed() < settings.connect_timeout => {
+                    ended = Some(error);
+                }
+                other => return other,
+            }
+        }
+        // The request may be what has ended the engine's process.
+        let connection = self.connect(settings.connect_timeout).await;
+        let connection = connection.map_err(|refused| ended.unwrap_or(refused))?;
+        self.send_on(connection, request(), settings).await
+    }
+
+    async fn send_on(
+        self: &Arc<Self>,
+        mut connection: Box<EngineConnection>,
+        mut request: Request<Full<Bytes>>,
+        settings: &GatewaySettings,
+    ) -> Result<EngineAnswer, EngineError> {
+        request.headers_mut().insert(HOST, self.host.clone());
+        let prefix = &self.engine.endpoint.url.path_prefix;
+        if !prefix.is_empty() {
+            let path = format!("{prefix}{}", request.uri());
+            // Cannot fail: a prefix and a path form a valid path.
+            *request.uri_mut() = path.parse().unwrap_or_default();
+        }
+        Ok(EngineAnswer {
+            response: connection.send(request, settings.silence_timeout).await?,
+            opening: Bytes::new(),
+            connection,
+            upstream: Arc::clone(self),
+        })
+    }
+
+    async fn connect(&self, within: Duration) -> Result<Box<EngineConnection>, EngineError> {
+        let stream = timeout(within, self.engine.client().location().connect()).await;
+        let stream = stream.unwrap_or_else(|late| Err(late.into()));
+        let connection = EngineConnection::over(stream.map_err(EngineError::Connect)?).await;
+        connection.map(Box::new).map_err(EngineError::Ended)
+    }
+
+    fn idle_connection(&self) -> Option<Box<EngineConnection>> {
+        let now = Instant::now();
+        loop {
+            let (since, mut connection) = self.idle.lock().pop()?;
+            if now - since < IDLE_TIMEOUT && connection.is_reusable() {
+                return Some(connection);
+            }
+        }
+    }
+
+    /// Returns a connection to the pool if it is reusable.
+    pub(crate) fn keep(&self, mut connection: Box<EngineConnection>) {
+        if connection.is_reusable() {
+            let mut idle = self.idle.lock();
+            if idle.len() < IDLE_CONNECTIONS_MAX {
+                idle.push((Instant::now(), connection));
+            }
+        }
+    }
+}
