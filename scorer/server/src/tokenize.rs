@@ -144,6 +144,10 @@ impl Prompts {
         &self.library
     }
 
+    pub(crate) fn limits(&self) -> RequestLimits {
+        self.limits
+    }
+
     pub(crate) fn parse(&self, input: Input) -> Result<Parsed, PromptsError> {
         let field = input.kind();
         let refused = |error| PromptsError::Body { field, error };

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::fields::{ObjectFields, Path};
 use super::{BodyError, ChatRequest, PlainPrompt, SglangRules, messages, responses, sglang};
+use crate::engine::Engine;
 use crate::limits::RequestLimits;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,10 +90,13 @@ impl ChatBody {
         PlainPrompt::of_chat(fields, &paths, (model, salt), &limits, max_bytes)
     }
 
-    /// The `/v1/chat/completions` body that gives the same prompt, without the model's
-    /// name and the salt.
-    pub fn into_completions_body(self) -> Result<Map<String, Value>, BodyError> {
-        let mut fields = self.into_fields(None)?.0.into_rest();
+    /// The `/v1/chat/completions` body that the engine converts this one to, without the model's
+    /// name and the salt. Where that depends on the template, a common one is assumed.
+    pub fn into_completions_body(self, engine: Engine) -> Result<Map<String, Value>, BodyError> {
+        let mut fields = self
+            .into_fields(SglangRules::assumed(engine))?
+            .0
+            .into_rest();
         fields.retain(|_, value| !value.is_null());
         Ok(fields)
     }

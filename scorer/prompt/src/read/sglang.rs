@@ -24,6 +24,18 @@ pub(crate) struct SglangRules {
     pub(crate) thinking_switch: &'static str,
 }
 
+impl SglangRules {
+    /// The rules for a template like Qwen3's; `None` for other engines.
+    pub(super) fn assumed(engine: Engine) -> Option<Self> {
+        matches!(engine, Engine::Sglang(_)).then_some(Self {
+            engine,
+            late_system: true,
+            reads_reasoning: true,
+            thinking_switch: "enable_thinking",
+        })
+    }
+}
+
 /// A chat's messages, each with the index of the client's turn or item that it came from.
 type Messages = Vec<(usize, Value)>;
 

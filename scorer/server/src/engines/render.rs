@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use hyper::body::Bytes;
 use proto_api::Input;
 use proto_model::{CacheSalt, MediaItem, TokenId};
-use scorer_prompt::Engine;
+use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -23,8 +23,10 @@ pub(super) struct RenderRequest {
     /// The path of vLLM's render endpoint for this kind of request.
     pub(super) render: &'static str,
     body: Bytes,
-    /// The request as a chat or a completion, the only forms that `/tokenize` accepts.
+    /// The request as a chat or a completion, the only forms that `/tokenize` accepts. Other
+    /// interfaces are converted as in vLLM.
     plain: Bytes,
+    limits: RequestLimits,
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
     pub(super) has_media: bool,
@@ -56,7 +58,7 @@ impl RenderRequest {
         };
         let mut own = own.and_then(|body| serde_json::from_slice(&body).ok());
         let mut fields = match parsed {
-            Parsed::Chat(_, chat) => chat.into_completions_body().ok()?,
+            Parsed::Chat(_, chat) => chat.into_completions_body(Engine::default()).ok()?,
             Parsed::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
             Parsed::Completion(_) => one_prompt(own.take()?)?,
             Parsed::Tokens(_) | Parsed::Keys(_) => return None,
@@ -84,6 +86,7 @@ impl RenderRequest {
                 None => plain.clone(),
             },
             plain,
+            limits: prompts.limits(),
             has_media,
             needs_render,
             needs_new_tokenize,
@@ -103,45 +106,47 @@ impl RenderRequest {
             return self.body.clone();
         }
         let mut fields: Value = serde_json::from_slice(&self.plain).unwrap_or_default();
+        if let Some(mut chat) = self.chat_of_sglang(engine) {
+            let model = fields.get_mut("model").map(Value::take);
+            chat.extend(model.map(|model| ("model".to_owned(), model)));
+            fields = chat.into();
+        }
         for message in elements(&mut fields, "messages") {
-            self.normalize_content(message, engine);
-            self.normalize_reasoning(message, engine);
+            self.normalize_content(message);
+            if let Engine::Vllm(_) = engine {
+                normalize_reasoning(message);
+            }
             normalize_calls(message);
         }
         fields.to_string().into()
     }
 
+    /// A responses or messages body as SGLang converts it; `None` for other engines and bodies.
+    fn chat_of_sglang(&self, engine: Engine) -> Option<Map<String, Value>> {
+        let interface = match (engine, self.render) {
+            (Engine::Sglang(_), RESPONSES) => ChatInterface::Responses,
+            (Engine::Sglang(_), MESSAGES) => ChatInterface::Messages,
+            _ => return None,
+        };
+        let body = ChatBody::read(interface, &self.body, &self.limits).ok()?;
+        body.into_completions_body(engine).ok()
+    }
+
     /// Converts content parts to a chat's objects of type `text`. Engines refuse the parts of other
     /// APIs.
-    fn normalize_content(&self, message: &mut Value, engine: Engine) {
-        if self.render == MESSAGES && message["role"] == "system" {
-            let texts = message["content"].as_array().into_iter().flatten();
-            let texts: Vec<&str> = texts.filter_map(Value::as_str).collect();
-            let joined = match engine {
-                Engine::Vllm(_) => texts.concat(),
-                Engine::Sglang(_) => texts.join("\n"),
-            };
+    fn normalize_content(&self, message: &mut Value) {
+        if self.render == MESSAGES
+            && message["role"] == "system"
+            && let Some(texts) = message["content"].as_array()
+            && texts.iter().all(Value::is_string)
+        {
+            let joined: String = texts.iter().filter_map(Value::as_str).collect();
             message["content"] = joined.into();
         }
         for part in elements(message, "content") {
             if part["type"] == "input_text" || part["type"] == "output_text" {
                 part["type"] = "text".into();
             }
-        }
-    }
-
-    /// `/tokenize` reads the reasoning of earlier turns under one field name only.
-    fn normalize_reasoning(&self, message: &mut Value, engine: Engine) {
-        let (from, to) = match (engine, self.render) {
-            (Engine::Vllm(_), _) => ("reasoning_content", "reasoning"),
-            (Engine::Sglang(_), RESPONSES | MESSAGES) => ("reasoning", "reasoning_content"),
-            (Engine::Sglang(_), _) => return,
-        };
-        let fields = message.as_object_mut();
-        if let Some(thinking) = fields.and_then(|fields| fields.shift_remove(from))
-            && message[to].as_str().is_none_or(str::is_empty)
-        {
-            message[to] = thinking;
         }
     }
 
@@ -174,6 +179,16 @@ impl RenderRequest {
         let all = (model, self.render, &self.body, salt.map(CacheSalt::expose));
         let [one, other] = seeds.each_ref().map(|seed| seed.hash_one(all));
         (u128::from(one) << 64) | u128::from(other)
+    }
+}
+
+/// vLLM's `/tokenize` reads the reasoning of earlier turns under one field name only.
+fn normalize_reasoning(message: &mut Value) {
+    let fields = message.as_object_mut();
+    if let Some(thinking) = fields.and_then(|fields| fields.shift_remove("reasoning_content"))
+        && message["reasoning"].as_str().is_none_or(str::is_empty)
+    {
+        message["reasoning"] = thinking;
     }
 }
 

@@ -12,6 +12,7 @@ use proto_model::{
     Message, Publisher, Timestamp, Trust,
 };
 use scorer_server::{ModelSettings, ModelsSettings, ScorerLimits};
+use serde_json::json;
 
 /// The space of a group with such needs, in a model of blocks of 4 tokens.
 fn group(number: u16, needs: GroupNeeds) -> KeySpace {
@@ -211,5 +212,27 @@ async fn a_last_block_that_an_offload_tier_has_is_loaded() {
             [("10.0.0.1#0".into(), reused)],
             "{length}"
         );
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_reused_for_the_log_probabilities_of_a_prompt() {
+    let (world, prompt) = (World::new().await, tokens(1, 17));
+    publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+    for (mut body, reused) in [
+        (json!({"logprobs": 1}), 16),
+        (json!({"echo": true}), 16),
+        (json!({"echo": true, "logprobs": 1}), 0),
+        (json!({"prompt_logprobs": 0}), 0),
+    ] {
+        body["prompt"] = json!(prompt);
+        let query = ScoreQuery::new("m", Input::Completion(body.to_string().into()));
+        let answer = world.score(query).await.expect("an answer");
+        let found: u32 = answer
+            .endpoints
+            .iter()
+            .map(|each| each.reusable_tokens)
+            .sum();
+        assert_eq!(found, reused, "{body}");
     }
 }

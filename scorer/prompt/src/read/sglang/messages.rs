@@ -38,6 +38,7 @@ pub(in crate::read) fn to_chat(
     if let Some(mut choice) = body.take("tool_choice") {
         let choice = match take(&mut choice, "type") {
             kind if kind == "tool" => named_choice(&choice["name"]),
+            kind if kind == "any" => "required".into(),
             kind => kind,
         };
         chat.insert("tool_choice".to_owned(), choice);

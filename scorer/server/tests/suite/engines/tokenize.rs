@@ -26,28 +26,34 @@ fn elements(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// vLLM answers 400 to other parts and arguments, and ignores `reasoning_content` there.
-fn assert_is_chat(body: &Value) {
+/// Engines answer 400 to other parts and arguments. Each ignores one name for earlier thinking.
+fn assert_is_chat(body: &Value, ignored: &str) {
     for message in elements(&body["messages"]) {
         for part in elements(&message["content"]) {
-            assert_eq!(part["type"], "text", "{message}");
+            let is_reference = part["type"] == "tool_reference" && message["role"] == "tool";
+            assert!(part["type"] == "text" || is_reference, "{message}");
         }
         for call in elements(&message["tool_calls"]) {
             assert!(call["function"]["arguments"].is_string(), "{message}");
         }
-        assert!(message["reasoning_content"].is_null(), "{message}");
+        assert!(message[ignored].is_null(), "{message}");
     }
 }
 
-#[tokio::test]
-async fn responses_and_messages_are_sent_as_chats_with_the_recorded_prompt() {
+/// Checks that each recorded body is sent as a chat with the recorded prompt. Returns the cases
+/// about which the engine is not asked.
+async fn compare(version: &'static str, recording: &str, ignored: &str) -> Vec<String> {
     let recordings = Path::new(RECORDINGS);
     let files = ModelFiles {
         tokenizer_config: fs::read(recordings.join("prompts/qwen3/tokenizer_config.json")).ok(),
         ..ModelFiles::read(&recordings.join("model")).unwrap()
     };
-    let model = Model::from_files("m", files, ServingSettings::default()).unwrap();
-    let lines = fs::read_to_string(recordings.join("prompts/v0.35.0-qwen3.jsonl")).unwrap();
+    let options = ServingSettings {
+        engine: version.parse().unwrap(),
+        ..ServingSettings::default()
+    };
+    let model = Model::from_files("m", files, options).unwrap();
+    let lines = fs::read_to_string(recordings.join(recording)).unwrap();
     let mut not_asked = Vec::new();
     for line in lines.lines() {
         let record: Value = serde_json::from_str(line).unwrap();
@@ -57,29 +63,50 @@ async fn responses_and_messages_are_sent_as_chats_with_the_recorded_prompt() {
             Some("/v1/messages") => Input::Messages(body.into()),
             _ => continue,
         };
-        let Some(body) = Box::pin(sent("vllm 0.35.0", input)).await else {
+        let Some(body) = Box::pin(sent(version, input)).await else {
             not_asked.push(case.to_owned());
             continue;
         };
-        assert_is_chat(&body);
+        assert_is_chat(&body, ignored);
         let chat = ChatRequest::parse(body.to_string().as_bytes(), &RequestLimits::default());
         let text = model.render(chat.unwrap()).unwrap();
         assert_eq!(text, record["text"].as_str().unwrap(), "{case}");
     }
+    not_asked
+}
+
+#[tokio::test]
+async fn responses_and_messages_are_sent_as_chats_with_the_recorded_prompt() {
+    let recording = "prompts/v0.35.0-qwen3.jsonl";
+    let not_asked = compare("vllm 0.35.0", recording, "reasoning_content").await;
     assert_eq!(not_asked, ["m-thinking-disabled", "m-system-in-messages"]);
 }
 
 #[tokio::test]
-async fn sglang_gets_system_texts_and_thinking_in_its_own_form() {
+async fn sglang_gets_the_chats_that_it_makes_of_responses_and_messages() {
+    let recording = "../sglang/prompts/v1.0.1-qwen3.jsonl";
+    let not_asked = compare("sglang 1.0.1", recording, "reasoning").await;
+    let expected = [
+        "m-thinking-disabled",
+        "m-system-in-messages",
+        // Without a tokenizer a body is first read as in vLLM, which lacks this block.
+        "m-search-result",
+        "m-system-parts-late",
+        "m-system-cleared",
+    ];
+    assert_eq!(not_asked, expected);
+}
+
+#[tokio::test]
+async fn older_sglang_gets_system_texts_and_thinking_in_its_own_form() {
     let body = json!({
         "system": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}],
         "messages": [{"role": "assistant", "content": [{"type": "thinking", "thinking": "c"}]}],
     });
     let input = Input::Messages(body.to_string().into());
     let body = Box::pin(sent("sglang 0.5.23", input)).await.unwrap();
-    let expected = json!([
-        {"role": "system", "content": "a\nb"},
-        {"role": "assistant", "reasoning_content": "c"},
-    ]);
-    assert_eq!(body["messages"], expected);
+    let texts: Vec<_> = elements(&body["messages"])
+        .map(|message| &message["content"])
+        .collect();
+    assert_eq!(texts, ["a\nb", "<think>c\n</think>"]);
 }

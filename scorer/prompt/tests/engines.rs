@@ -1,0 +1,127 @@
+//! Fields that engines read differently, and the date that they print.
+
+use std::path::Path;
+use std::process::Command;
+
+use scorer_prompt::{
+    ChatBody, ChatInterface, ChatRequest, CompletionRequest, Engine, Model, RequestLimits,
+    ServingSettings,
+};
+use serde_json::{Value, json};
+
+fn model(engine: &str, template: &str) -> Model {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/vllm/model");
+    let options = ServingSettings {
+        engine: engine.parse().unwrap(),
+        chat_template: Some(template.to_owned()),
+        ..ServingSettings::default()
+    };
+    Model::from_directory("m", &directory, options).unwrap()
+}
+
+fn chat(mut body: Value, content: Value) -> ChatRequest {
+    body["messages"] = json!([{"role": "user"}]);
+    body["messages"][0]["content"] = content;
+    ChatRequest::parse(body.to_string().as_bytes(), &RequestLimits::default()).unwrap()
+}
+
+fn completion(mut body: Value) -> CompletionRequest {
+    body["prompt"] = "a".into();
+    CompletionRequest::parse(body.to_string().as_bytes(), &RequestLimits::default()).unwrap()
+}
+
+#[test]
+fn log_probabilities_of_the_prompt_bypass_the_cache() {
+    let engines = [Engine::Vllm(None), Engine::Sglang(None)];
+    let (neither, vllm, both) = ([false, false], [true, false], [true, true]);
+    for (body, in_chat, in_completion) in [
+        (json!({}), neither, neither),
+        (json!({"logprobs": 1}), neither, neither),
+        (json!({"prompt_logprobs": null}), neither, neither),
+        (json!({"prompt_logprobs": 0}), vllm, vllm),
+        (json!({"echo": true}), vllm, neither),
+        (
+            json!({"echo": true, "top_logprobs": null}),
+            neither,
+            neither,
+        ),
+        (json!({"echo": true, "logprobs": 0}), vllm, vllm),
+        (json!({"echo": true, "logprobs": 1}), vllm, both),
+    ] {
+        let asked = [
+            chat(body.clone(), "a".into()).prompt_logprobs(),
+            completion(body.clone()).prompt_logprobs(),
+        ];
+        let found = asked.map(|asked| engines.map(|engine| asked.bypass_cache_of(engine)));
+        assert_eq!(found, [in_chat, in_completion], "{body}");
+    }
+}
+
+#[test]
+fn lora_path_names_the_adapter_of_chats_and_completions() {
+    for (given, name) in [
+        (json!("sql"), Some("sql")),
+        (json!(["sql", "law"]), Some("sql")),
+        (json!([null, "law"]), None),
+        (json!(""), None),
+        (json!(7), None),
+    ] {
+        let body = json!({"lora_path": given});
+        let read = |interface| {
+            let limits = RequestLimits::default();
+            ChatBody::read(interface, body.to_string().as_bytes(), &limits).unwrap()
+        };
+        assert_eq!(completion(body.clone()).lora_path(), name, "{body}");
+        assert_eq!(read(ChatInterface::Completions).lora_path(), name, "{body}");
+        assert_eq!(read(ChatInterface::Messages).lora_path(), None, "{body}");
+        assert_eq!(read(ChatInterface::Responses).lora_path(), None, "{body}");
+    }
+}
+
+#[test]
+fn sglang_1_shares_nothing_of_a_session_with_media() {
+    let picture = json!([{"type": "image_url", "image_url": {"url": "x"}}]);
+    let session = json!({"session_id": "s"});
+    for (engine, body, content, is_shared) in [
+        ("sglang 1.0.1", &session, &picture, false),
+        ("sglang 1.0.1", &session, &json!("a"), true),
+        ("sglang 1.0.1", &json!({}), &picture, true),
+        ("sglang 0.5.23", &session, &picture, true),
+        ("vllm", &session, &picture, true),
+    ] {
+        let model = model(
+            engine,
+            "<|im_start|>Name the tree. {{ messages[0].content }}",
+        );
+        let prompt = model.chat(chat(body.clone(), content.clone())).unwrap();
+        assert_eq!(prompt.until_media, content.is_array());
+        assert_eq!(
+            !prompt.token_ids.is_empty(),
+            is_shared,
+            "{engine} {body} {content}"
+        );
+    }
+}
+
+/// A process has one time zone, so the test starts itself again in one.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the zone is the input")]
+fn templates_print_the_local_time() {
+    const ZONE: &str = "TEST-14";
+    if std::env::var("TZ").as_deref() != Ok(ZONE) {
+        let mut again = Command::new(std::env::current_exe().unwrap());
+        let output = again
+            .arg("the_local_time")
+            .env("TZ", ZONE)
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains("ok. 1 passed"), "{printed}");
+        return;
+    }
+    let model = model("vllm", "{{ strftime_now('%H') }}");
+    let hour = || format!("{:02}", (chrono::Utc::now().timestamp() / 3600 + 14) % 24);
+    let before = hour();
+    let text = model.render(chat(json!({}), "a".into())).unwrap();
+    assert!(text == before || text == hour(), "{text}, {before}");
+}
