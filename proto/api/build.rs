@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .type_attribute(".kvatlas.v1.DecisionResult", JSON)
         .type_attribute(".kvatlas.v1.ConsideredEndpoint", JSON)
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
+        .field_attribute(".kvatlas.v1.Decision.prediction", "#[serde(skip)]")
         // Parts of `POST /v1/score`.
         .type_attribute(".kvatlas.v1.MediaItem", READ_JSON)
         .type_attribute(".kvatlas.v1.MediumWeights", READ_JSON)

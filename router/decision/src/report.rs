@@ -11,7 +11,9 @@ use router_picker::Candidate;
 
 use crate::ask::ScoredPrompt;
 use crate::pick::{Choice, Considered};
+use crate::ranks::Slot;
 use crate::request::ReadRequest;
+use crate::scorers::prediction;
 
 /// The log target, the same for every front end.
 pub(crate) const TARGET: &str = "router_ext_proc";
@@ -31,6 +33,14 @@ pub(crate) fn decision(
     queued: Duration,
 ) -> v1::Decision {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let slot = Slot {
+        engine: choice.engine.id,
+        rank: choice.rank.map(|(rank, _)| rank),
+    };
+    let holdings = &scored.holdings;
+    let several_ranks = slot.rank.is_none() && holdings.ranks(slot.engine).len() > 1;
+    let row = holdings.of(slot);
+    let row = row.filter(|_| scored.fallback.is_none() && choice.prefill.is_none());
     v1::Decision {
         request_id: cut(request_id).to_owned(),
         decided_at_ms: now.map_or(0, |now| now.as_millis() as u64),
@@ -47,6 +57,8 @@ pub(crate) fn decision(
             .as_ref()
             .map(|at| at.endpoint.engine.address.to_string()),
         eligible: choice.eligible as u32,
+        prediction: row
+            .and_then(|row| prediction(request.path, row, &holdings.keys, several_ranks)),
         endpoints: choice.considered.iter().map(Considered::report).collect(),
         ..Default::default()
     }

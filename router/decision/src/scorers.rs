@@ -9,10 +9,12 @@ mod call;
 mod hedging;
 mod node;
 mod pool;
+mod prediction;
 mod recorder;
 mod reporter;
 
 pub use api::ScorerApi;
+pub(crate) use prediction::prediction;
 pub(crate) use reporter::DecisionReport;
 
 use std::path::PathBuf;

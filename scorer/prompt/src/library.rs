@@ -1,5 +1,6 @@
 //! An LRU cache of models by name. Each is loaded once, on first use.
 
+mod described;
 mod slot;
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,6 +17,7 @@ use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{LoadError, Model, ServingSettings};
 use crate::with_causes;
+use described::Described;
 use slot::ModelSlot;
 
 #[derive(Clone)]
@@ -112,6 +114,7 @@ pub enum LibraryError {
 pub struct ModelLibrary {
     config: LibrarySettings,
     slots: Mutex<Slots>,
+    described: Mutex<HashMap<String, Described>>,
 }
 
 #[derive(Debug, Default)]
@@ -132,6 +135,7 @@ impl ModelLibrary {
         Self {
             config,
             slots: Mutex::default(),
+            described: Mutex::default(),
         }
     }
 
@@ -207,14 +211,15 @@ impl ModelLibrary {
     /// Reloads a loaded model for this engine, unless its configuration names an engine version.
     /// Blocks, because the model's files are read again.
     pub fn set_engine(&self, name: &str, engine: Engine) -> Result<(), LibraryError> {
-        let (_, mut options) = self.location(name)?;
+        self.describe(name, None, Some(engine));
+        let (_, options) = self.location(name)?;
+        let engine = options.engine;
         let slot = self.slots.lock().touch(name);
         let known = slot.as_ref().and_then(|slot| slot.known());
         let (Some(slot), Some(Ok(mut loaded))) = (slot, known) else {
             return Ok(());
         };
-        if !options.engine.has_version() && loaded.model.engine() != engine {
-            options.engine = engine;
+        if loaded.model.engine() != engine {
             loaded.model = load(name, &loaded.directory, options)?;
             slot.replace(loaded);
             tracing::info!(model = name, %engine, "prompts are made as the model's engine makes them");
@@ -242,23 +247,6 @@ impl ModelLibrary {
     pub fn is_loading_any(&self) -> bool {
         let slots = self.slots.lock();
         slots.by_name.values().any(|entry| entry.slot.is_loading())
-    }
-
-    fn location(&self, name: &str) -> Result<(ModelLocation, ServingSettings), LibraryError> {
-        if let Some(source) = self.config.models.get(name) {
-            return Ok((source.location.clone(), source.options.clone()));
-        }
-        let model = match self.config.unlisted {
-            Unlisted::Refuse => None,
-            Unlisted::FromCache | Unlisted::Download => HubModel::named(name).ok(),
-        };
-        let unknown = || LibraryError::Unknown {
-            model: name.chars().take(128).collect(),
-        };
-        Ok((
-            ModelLocation::Hub(model.ok_or_else(unknown)?),
-            ServingSettings::default(),
-        ))
     }
 
     fn load(

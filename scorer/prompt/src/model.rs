@@ -118,6 +118,11 @@ impl Model {
         })
     }
 
+    /// Whether chats are in the format of gpt-oss, and not rendered by a template.
+    pub fn is_harmony(&self) -> bool {
+        self.harmony.is_some()
+    }
+
     pub fn name(&self) -> &str {
         &self.name
     }

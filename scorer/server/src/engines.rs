@@ -1,10 +1,15 @@
-//! Asks engines to tokenise requests that the scorer cannot tokenise itself, and compares a sample
-//! of the scorer's own token ids with an engine's.
+//! What the scorer learns from engines: their models and rules (`follow`), the tokens of requests
+//! that it cannot tokenise itself, and whether its own tokens are right (`agreement`, `judge`).
 
-mod client;
+mod agreement;
+mod call;
+mod follow;
+mod hits;
 mod judge;
 mod peers;
+mod probes;
 mod render;
+mod served;
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::RandomState;
@@ -14,20 +19,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
+use services_edge::engine::EngineKey;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use client::RenderCallError;
-use judge::{Comparisons, Difference};
+use agreement::Agreement;
+pub use call::TokenizeError;
+pub(crate) use follow::follow;
+pub(crate) use hits::check_hits;
+use judge::{Comparisons, Difference, template_of};
 use peers::{Peer, Peers};
+pub use probes::Probe;
 use render::{EngineTokens, RenderRequest};
+use served::ServedModels;
 
 use crate::scoring::{CandidateSet, Outcome, ScoreError, Scoring, Target, View};
 
@@ -83,6 +94,9 @@ const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Engines {
     settings: EngineSettings,
+    key: EngineKey,
+    served: RwLock<Arc<ServedModels>>,
+    pub(crate) agreement: Agreement,
     peers: Peers,
     in_flight: Semaphore,
     comparisons: Comparisons,
@@ -104,8 +118,12 @@ impl Weighter<u128, Arc<EngineTokens>> for ByteWeighter {
 
 impl Engines {
     pub(crate) fn new(settings: EngineSettings) -> Self {
+        let key = EngineKey::from_file("scorer.engines.key_file", settings.key_file.clone());
         Self {
-            peers: Peers::new(settings.key_file.clone()),
+            peers: Peers::new(key.clone()),
+            key,
+            served: RwLock::default(),
+            agreement: Agreement::default(),
             in_flight: Semaphore::new(IN_FLIGHT),
             comparisons: Comparisons::new(settings.compared),
             next: AtomicUsize::new(0),
@@ -123,7 +141,13 @@ impl Engines {
 
     /// The last difference between the model's token ids here and at an engine.
     pub(crate) fn difference(&self, model: &str) -> Option<String> {
-        self.comparisons.difference(model)
+        let sampled = || self.comparisons.difference(model);
+        self.agreement.finding(model).or_else(sampled)
+    }
+
+    /// Empty in a process without a pool.
+    pub(crate) fn served(&self) -> Arc<ServedModels> {
+        Arc::clone(&self.served.read())
     }
 
     /// Whether engines are asked about prompts that the scorer cannot tokenise.
@@ -222,12 +246,7 @@ impl Engines {
                 Arc::make_mut(&mut theirs).ids.truncate(ours.len());
             }
             let model = &engine_query.served.base;
-            let configured = scoring.catalog().find(model);
-            let source = configured.and_then(|(model, _)| model.source.as_ref());
-            let template = match source.and_then(|source| source.options.chat_template.as_ref()) {
-                Some(_) => "models[].chat_template".to_owned(),
-                None => loaded.directory.display().to_string(),
-            };
+            let template = template_of(&scoring, model, &loaded);
             match Difference::first(&ours, &theirs.ids, peer, template) {
                 None => comparisons.count("same"),
                 Some(difference) => comparisons.record_difference(model, difference),
@@ -239,7 +258,8 @@ impl Engines {
     /// renders the model's prompts as that version does.
     pub(crate) fn learn(scoring: &Arc<Scoring>, model: &str) {
         let engines = scoring.engines();
-        if !engines.settings.is_enabled() || !engines.is_version_check_due(model) {
+        let is_unknown = || engines.served().find(model).is_none();
+        if !(engines.settings.is_enabled() && is_unknown() && engines.is_version_check_due(model)) {
             return;
         }
         let (scoring, model) = (Arc::clone(scoring), model.to_owned());
@@ -350,7 +370,7 @@ impl ModelEngines {
         let view = View::of(scoring.replicas());
         let directories = view.directories();
         let lora = query.lora.as_deref();
-        let target = Target::resolve(scoring.catalog(), &directories, model, lora).ok()?;
+        let target = Target::resolve(scoring, &directories, model, lora).ok()?;
         let candidates = CandidateSet::new(&query.candidates);
         let known = directories.iter().flat_map(|each| candidates.known(each));
         // Endpoints that are known only from routes have no model.
@@ -362,7 +382,7 @@ impl ModelEngines {
             let socket = address.parse::<SocketAddr>();
             let socket = socket.or_else(|_| address.parse().map(at_port));
             if socket.is_err() {
-                peers.report(address, &RenderCallError::HostName);
+                peers.report(address, &TokenizeError::HostName);
             }
             socket.ok()
         });

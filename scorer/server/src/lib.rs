@@ -31,7 +31,7 @@ mod scoring;
 mod tokenize;
 
 pub use decisions::Decisions;
-pub use engines::EngineSettings;
+pub use engines::{EngineSettings, Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, serve as serve_grpc};
 pub use http::{InstanceNames, routes as http_routes};
 pub use listing::index_listing;

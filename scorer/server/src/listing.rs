@@ -237,7 +237,11 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
     {
         *publishers.entry(known.model()).or_default() += 1;
     }
+    let served = scoring.engines().served();
     let mut names = directories.models();
+    // Probes can differ before a model's first event.
+    let listed = served.bases().map(|(name, _)| name);
+    names.extend(listed.filter(|name| scoring.engines().difference(name).is_some()));
     names.extend(scoring.catalog().models().map(|model| model.name.as_str()));
     let info = |name: &str| {
         let known = scoring.library().known(name);

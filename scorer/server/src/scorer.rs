@@ -4,15 +4,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use proto_api::v1::Decision;
 use proto_api::{Failure, Input, ScoreQuery};
 use scorer_prompt::LibraryError;
+use services_edge::engine::Descriptions;
 use services_edge::telemetry::SPANS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
 use crate::decisions::Decisions;
-use crate::engines::Engines;
+use crate::engines::{self, Engines};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::scoring::{Outcome, ScoreError, Scoring};
 use crate::tokenize::PromptsError;
@@ -93,8 +95,19 @@ impl Scorer {
         &self.scoring
     }
 
-    pub fn decisions(&self) -> &Decisions {
+    pub(crate) fn decisions(&self) -> &Decisions {
         &self.decisions
+    }
+
+    /// Keeps a picker's decisions, and checks their predictions against what engines reported.
+    pub fn report(&self, decisions: Vec<Decision>) {
+        engines::check_hits(&self.scoring, &decisions);
+        self.decisions.keep(decisions);
+    }
+
+    /// Follows a pool's engines, and probes each new version. Returns when the pool is dropped.
+    pub async fn follow_engines(&self, descriptions: Descriptions) {
+        engines::follow(&self.scoring, descriptions).await;
     }
 
     pub fn limits(&self) -> &ScorerLimits {

@@ -31,13 +31,14 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use proto_api::{Input, ScoreQuery};
+use proto_model::Trust;
 use scorer_prompt::ModelLibrary;
 
 use crate::engines::{EngineSettings, Engines};
 use crate::metrics::CacheCollector;
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
-use crate::tokenize::{Prepared, Prompts};
+use crate::tokenize::{Parsed, Prepared, Prompts};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
 use keys::RouteKeyLists;
 use lookup::IndexQuery;
@@ -132,8 +133,16 @@ impl Scoring {
         if let Some(estimation) = query.estimation {
             return self.estimate(input, query, estimation);
         }
+        let api = input.kind();
         let (target, prepared) = self.prepare(input, query)?;
-        self.look_up(query, &target, prepared)
+        let mut outcome = self.look_up(query, &target, prepared)?;
+        if self.engines.agreement.is_doubted(&target.model, api) {
+            let rows = outcome.rows.iter_mut();
+            rows.for_each(|row| row.cap_trust(Trust::Suspect));
+            let text = "engines disagree about such prompts of this model; see kvatlas doctor";
+            outcome.answer.warnings.push(text.to_owned());
+        }
+        Ok(outcome)
     }
 
     fn prepare(
@@ -141,13 +150,23 @@ impl Scoring {
         input: Input,
         query: &ScoreQuery,
     ) -> Result<(Target<'_>, Prepared), ScoreError> {
+        let selects = !matches!(input, Input::Responses(_));
         let parsed = self.prompts.parse(input)?;
         let model = match query.model.as_str() {
             "" => parsed.model().unwrap_or_default(),
             model => model,
         };
         let (view, lora) = (View::of(&self.replicas), query.lora.as_deref());
-        let target = Target::resolve(&self.catalog, &view.directories(), model, lora)?;
+        let target = match (&parsed, lora) {
+            (Parsed::Chat(..) | Parsed::Completion(_), None) => Target::of_body(
+                self,
+                &view.directories(),
+                model,
+                parsed.lora_path(),
+                selects,
+            ),
+            _ => Target::resolve(self, &view.directories(), model, lora),
+        }?;
         let salt = query.salt.as_ref().or_else(|| parsed.salt()).cloned();
         let items = query.items.clone();
         let mut prepared = self.prompts.prepare(&target.model, parsed, salt, items)?;

@@ -120,6 +120,14 @@ impl Parsed {
         }
     }
 
+    pub(crate) fn lora_path(&self) -> Option<&str> {
+        match self {
+            Self::Chat(_, chat) => chat.lora_path(),
+            Self::Completion(completion) => completion.lora_path(),
+            Self::Text(_) | Self::Tokens(_) | Self::Keys(_) => None,
+        }
+    }
+
     pub(crate) fn salt(&self) -> Option<&CacheSalt> {
         match self {
             Self::Chat(_, chat) => chat.cache_salt(),

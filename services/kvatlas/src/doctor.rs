@@ -134,7 +134,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     found.extend(from_processes);
     found.extend(reports::pool(ask, &args.http.url).await);
     if let Some(url) = &args.engine {
-        let engine = engine::Engine::new(url, args.engine_key_file.as_deref())?;
+        let engine = engine::Engine::new(url, args.engine_key_file.clone())?;
         let _progress = Progress::of(format!("comparing tokens with {url}"));
         found.extend(engine::compare(engine, args.model.as_deref(), connection, server).await?);
     }

@@ -107,7 +107,8 @@ pub(crate) async fn start_all(
             (http, OpenStore::remote(&source, &process.metrics).await?)
         }
     };
-    let scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
+    let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
+    let tokenizers = pool.as_ref().map(|pool| scorer.follow(pool.descriptions()));
     let replica = Arc::clone(scorer.replicas().first());
     let known = store.is_embedded().then(|| Arc::clone(&replica));
     let store_routes = store.routes();
@@ -148,8 +149,7 @@ pub(crate) async fn start_all(
                 epp = Some(EppRole::build(config, pool, scorers, process).await?);
             }
             FrontEnd::Gateway => {
-                let library = Some(scorer.library());
-                let role = GatewayRole::build(config, pool, scorers, library, process);
+                let role = GatewayRole::build(config, pool, scorers, tokenizers, process);
                 gateway = Some(role.await?);
             }
         }

@@ -7,10 +7,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proto_model::TokenId;
+use scorer_prompt::LoadedModel;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::peers::Peer;
 use crate::metrics::Counters;
+use crate::scoring::Scoring;
+
+/// Where a model's template is from, for a finding.
+pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) -> String {
+    let configured = scoring.catalog().find(model);
+    let source = configured.and_then(|(model, _)| model.source.as_ref());
+    match source.and_then(|source| source.options.chat_template.as_ref()) {
+        Some(_) => "models[].chat_template".to_owned(),
+        None => loaded.directory.display().to_string(),
+    }
+}
 
 /// The first position where a request's token ids differ from the engine's. Reveals nothing of the
 /// prompt except the two tokens at that position.

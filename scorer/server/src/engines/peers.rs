@@ -3,31 +3,22 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use parking_lot::Mutex;
 use scorer_prompt::{Engine, with_causes};
-use serde::Deserialize;
+use services_edge::engine::{EngineClient, EngineKey, EngineLocation};
 
-use super::client::{EngineClient, RenderCallError};
+use super::call::{self, TokenizeError};
 use super::render::{EngineTokens, RenderRequest, TOKENIZE};
+use super::served::rules_of;
 
 /// How long an engine's version is cached. The engine may be restarted with another version.
 const VERSION_TTL: Duration = Duration::from_secs(600);
 
 /// How long an engine is skipped after it failed.
 const PAUSE: Duration = Duration::from_secs(30);
-
-/// Statuses that one request can cause, for example by a picture that cannot be fetched.
-const REFUSALS: [StatusCode; 5] = [
-    StatusCode::BAD_REQUEST,
-    StatusCode::PAYLOAD_TOO_LARGE,
-    StatusCode::UNPROCESSABLE_ENTITY,
-    StatusCode::INTERNAL_SERVER_ERROR,
-    StatusCode::NOT_IMPLEMENTED,
-];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Peer {
@@ -44,7 +35,9 @@ pub(super) struct Refused;
 
 #[derive(Debug)]
 pub(super) struct Peers {
-    client: EngineClient,
+    key: EngineKey,
+    /// The clients of the engines in `known`, which keep their connections.
+    clients: Mutex<HashMap<SocketAddr, EngineClient>>,
     /// Each engine's description and when that expires. `None`: the engine is paused.
     known: Mutex<HashMap<SocketAddr, (Option<Peer>, Instant)>>,
     /// The last failure, unless an engine has answered since.
@@ -53,15 +46,11 @@ pub(super) struct Peers {
     logged: Mutex<Option<Instant>>,
 }
 
-#[derive(Deserialize)]
-struct Version {
-    version: String,
-}
-
 impl Peers {
-    pub(super) fn new(key_file: Option<PathBuf>) -> Self {
+    pub(super) fn new(key: EngineKey) -> Self {
         Self {
-            client: EngineClient::new(key_file),
+            key,
+            clients: Mutex::default(),
             known: Mutex::default(),
             failure: Mutex::default(),
             logged: Mutex::default(),
@@ -73,7 +62,7 @@ impl Peers {
     }
 
     /// Keeps the error for `kvatlas doctor`. Logs at most one error per [`PAUSE`].
-    pub(super) fn report(&self, engine: impl Display, error: &RenderCallError) {
+    pub(super) fn report(&self, engine: impl Display, error: &TokenizeError) {
         let error = with_causes(error);
         *self.failure.lock() = Some(format!("engine {engine}: {error}"));
         let mut logged = self.logged.lock();
@@ -102,7 +91,7 @@ impl Peers {
             Ok(engine) => {
                 let peer = Peer::new(address, engine);
                 if matches!(engine, Engine::Vllm(_)) && !engine.since(0, 18, 0) {
-                    self.pause(address, &RenderCallError::TooOld(engine));
+                    self.pause(address, &TokenizeError::TooOld(engine));
                     return None;
                 }
                 self.remember(address, Some(peer), VERSION_TTL);
@@ -126,15 +115,12 @@ impl Peers {
         };
         while let Some(path) = self.path(peer, request) {
             let body = request.body_for(path, peer.engine);
-            let answer = self.client.send(address, path, Some(body)).await;
-            let tokens = answer
-                .and_then(|answer| EngineTokens::read(&answer).map_err(RenderCallError::NoTokens));
-            match tokens {
+            match call::tokens(&self.client(address), path, body).await {
                 Ok(tokens) => {
                     *self.failure.lock() = None;
                     return Ok(Some((peer, tokens)));
                 }
-                Err(RenderCallError::Status(
+                Err(TokenizeError::Status(
                     status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
                 )) if path == request.render => {
                     peer.renders = false;
@@ -145,11 +131,11 @@ impl Peers {
                             "engine has no render endpoints; start it with --enable-scale-out. Without them vLLM 0.33 and later tell the tokens of chats without pictures");
                     }
                 }
-                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) if request.names_model => {
+                Err(TokenizeError::Status(StatusCode::NOT_FOUND)) if request.names_model => {
                     break;
                 }
-                Err(RenderCallError::Status(status)) if REFUSALS.contains(&status) => {
-                    self.report(address, &RenderCallError::Status(status));
+                Err(error) if error.is_refusal() => {
+                    self.report(address, &error);
                     return Err(Refused);
                 }
                 Err(error) => {
@@ -165,35 +151,25 @@ impl Peers {
     fn path(&self, peer: Peer, request: &RenderRequest) -> Option<&'static str> {
         let path = peer.path(request);
         if path.is_none() {
-            self.report(peer.address, &RenderCallError::NoEndpoint(peer.engine));
+            self.report(peer.address, &TokenizeError::NoEndpoint(peer.engine));
         }
         path
     }
 
     /// Asks for the engine's kind and version. An engine that reports neither is treated as the
     /// newest vLLM.
-    async fn fetch_version(&self, address: SocketAddr) -> Result<Engine, RenderCallError> {
-        // Only vLLM has the first path; older SGLang has the last one only.
-        for (name, path) in [
-            ("vllm", "/version"),
-            ("sglang", "/server_info"),
-            ("sglang", "/get_server_info"),
-        ] {
-            match self.client.send(address, path, None).await {
-                Ok(answer) => {
-                    let version = serde_json::from_slice(&answer);
-                    let version =
-                        version.map_or_else(|_| String::new(), |Version { version }| version);
-                    let engine = format!("{name} {version}").parse();
-                    // Untagged builds report version 0.1 or 0.0.
-                    let tagged = engine.ok().filter(|engine: &Engine| engine.since(0, 4, 0));
-                    return Ok(tagged.or_else(|| name.parse().ok()).unwrap_or_default());
-                }
-                Err(RenderCallError::Status(StatusCode::NOT_FOUND)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(Engine::default())
+    async fn fetch_version(&self, address: SocketAddr) -> Result<Engine, TokenizeError> {
+        let identity = self.client(address).identify(None).await?;
+        Ok(rules_of(identity.kind, identity.version.as_deref()).unwrap_or_default())
+    }
+
+    fn client(&self, address: SocketAddr) -> EngineClient {
+        let new = || EngineClient::new(EngineLocation::of(address), self.key.clone());
+        self.clients
+            .lock()
+            .entry(address)
+            .or_insert_with(new)
+            .clone()
     }
 
     fn known(&self, address: SocketAddr) -> Option<Option<Peer>> {
@@ -208,9 +184,12 @@ impl Peers {
         // The remaining entries are bounded by the number of engines.
         known.retain(|_, (_, until)| now < *until);
         known.insert(address, (peer, now + ttl));
+        self.clients
+            .lock()
+            .retain(|address, _| known.contains_key(address));
     }
 
-    fn pause(&self, address: SocketAddr, error: &RenderCallError) {
+    fn pause(&self, address: SocketAddr, error: &TokenizeError) {
         self.remember(address, None, PAUSE);
         self.report(address, error);
     }

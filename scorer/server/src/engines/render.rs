@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 
-use hyper::body::Bytes;
+use axum::body::Bytes;
 use proto_api::Input;
 use proto_model::{CacheSalt, MediaItem, TokenId};
 use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};

@@ -44,7 +44,7 @@ impl RoutesRpc for GrpcService {
         request: Request<ReportDecisionsRequest>,
     ) -> Result<Response<ReportDecisionsResponse>, Status> {
         let decisions = request.into_inner().decoded()?;
-        self.scorer.decisions().keep(decisions);
+        self.scorer.report(decisions);
         Ok(Response::new(ReportDecisionsResponse {}))
     }
 }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_api::{Candidate, host_and_port};
 use proto_model::{Extras, KeySpace, Lora, Publisher};
+use scorer_prompt::Engine;
 
 use super::view::Directories;
-use super::{ScoreError, Warnings};
+use super::{ScoreError, Scoring, Warnings};
 use crate::models::{ModelCatalog, ModelSettings};
 use crate::replica::{Directory, KnownPublisher};
 
@@ -21,14 +22,15 @@ pub(crate) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// Resolves aliases and adapters, first by the configuration and then by what endpoints have
-    /// announced. An empty name means the only known model.
+    /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
+    /// then by the engines' lists. An empty name means the only known model.
     pub(crate) fn resolve(
-        catalog: &'a ModelCatalog,
+        scoring: &'a Scoring,
         directories: &Directories<'_>,
         model: &str,
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
+        let catalog = scoring.catalog();
         let model = match model {
             "" => only(known(catalog, directories)).ok_or(ScoreError::ModelMissing)?,
             model => model,
@@ -36,6 +38,7 @@ impl<'a> Target<'a> {
         let (model, named) = match catalog.find(model) {
             Some((found, adapter)) => (found.name.clone(), adapter.cloned()),
             None => announced(directories, model)?
+                .or_else(|| listed(scoring, directories, model))
                 .ok_or_else(|| unknown(catalog, directories, model))?,
         };
         let configured = catalog.find(&model).map(|(found, _)| found);
@@ -50,6 +53,35 @@ impl<'a> Target<'a> {
             lora,
             configured,
         })
+    }
+
+    /// Reads the names as SGLang does, if it serves the model: only `base:adapter` or `lora_path`
+    /// select an adapter, and any other name gets the base model. Where `selects` is false, nothing
+    /// selects one.
+    pub(super) fn of_body(
+        scoring: &'a Scoring,
+        directories: &Directories<'_>,
+        model: &str,
+        lora_path: Option<&str>,
+        selects: bool,
+    ) -> Result<Self, ScoreError> {
+        let resolve = |model: &str, lora| Self::resolve(scoring, directories, model, lora);
+        let is_sglang =
+            |target: &Self| matches!(scoring.library().engine(&target.model), Engine::Sglang(_));
+        let (target, adapter) = match resolve(model, None) {
+            Ok(target) if is_sglang(&target) => (target, None),
+            Err(error @ ScoreError::UnknownModel { .. }) => {
+                let (base, adapter) = model.split_once(':').unzip();
+                let served = scoring.engines().served();
+                let only = only(served.bases().map(|(name, _)| name));
+                let mut bases = base.into_iter().chain(only);
+                let target = bases.find_map(|base| resolve(base.trim(), None).ok());
+                (target.filter(is_sglang).ok_or(error)?, adapter)
+            }
+            resolved => return resolved,
+        };
+        let adapter = adapter.map(str::trim).filter(|name| !name.is_empty());
+        resolve(&target.model, adapter.or(lora_path).filter(|_| selects))
     }
 
     /// The spaces in which the query's blocks can have keys.
@@ -128,6 +160,24 @@ fn announced(
         (Some(_), Some(_)) => Err(ambiguous(directories, name)),
         (base, _) => Ok(base.map(|base| (base.to_owned(), Some(adapter_named(name))))),
     }
+}
+
+/// Resolves a name that engines list. A model without events or a tokenizer stays unknown.
+fn listed(
+    scoring: &Scoring,
+    directories: &Directories<'_>,
+    name: &str,
+) -> Option<(String, Option<Lora>)> {
+    let served = scoring.engines().served();
+    let (first, base, is_adapter) = served.find(name)?;
+    let mut names = base.names.iter().map(String::as_str);
+    let model = match scoring.catalog().find(first) {
+        Some(_) => first,
+        None => names
+            .find(|name| directories.know_model(name))
+            .or_else(|| scoring.library().loaded(first).map(|_| first))?,
+    };
+    Some((model.to_owned(), is_adapter.then(|| adapter_named(name))))
 }
 
 fn adapter_named(name: &str) -> Lora {

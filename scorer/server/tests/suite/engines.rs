@@ -1,6 +1,8 @@
 //! Engines asked for the token ids of what cannot be computed here.
 
+mod described;
 mod findings;
+mod hits;
 mod tokenize;
 
 use std::net::SocketAddr;

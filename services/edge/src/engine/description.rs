@@ -95,7 +95,7 @@ impl ModelList {
     pub fn find(&self, name: &str) -> Option<&ServedModel> {
         let get = |id: &str| self.by_id.get(id).map(|at| &self.models[*at]);
         get(name).or_else(|| match name.split_once(':') {
-            Some((base, adapter)) => get(base).and(get(adapter)),
+            Some((base, adapter)) => get(base).and_then(|_| get(adapter)),
             None => get(&format!("{name}:latest")),
         })
     }

@@ -1,97 +1,102 @@
 //! Compares our tokens with a running engine's: template and tokenizer at once.
 
-use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use axum::http::uri::Scheme;
+use axum::http::{HeaderValue, StatusCode, Uri};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
-use serde_json::{Value, json};
-use services_edge::config::read_bounded;
+use scorer_server::{Probe, TokenizeError};
+use services_edge::engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
 
 use super::{Diagnosis, Level};
-use crate::cli::AskArgs;
 use crate::client::{self, AuthorizedChannel, status_error};
 
 /// The variable with the engine's API key, where no file is named.
 const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
 
-/// The longest API key, in bytes.
-const KEY_BYTES: u64 = 16 << 10;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running engine. It has no `Debug`, so that nothing prints its key.
+/// A running engine.
 pub(super) struct Engine {
     url: String,
-    key: Option<String>,
+    key: EngineKey,
 }
 
 impl Engine {
     /// Reads the key from a file or the environment, never from an argument: every user of a
     /// machine can list arguments.
-    pub(super) fn new(url: &str, key_file: Option<&Path>) -> Result<Self> {
-        let key = match key_file {
-            Some(path) => Some(read_key(path)?),
-            None => std::env::var(KEY_VARIABLE).ok(),
+    pub(super) fn new(url: &str, key_file: Option<PathBuf>) -> Result<Self> {
+        let mut key = EngineKey::from_file("--engine-key-file", key_file.clone());
+        let variable = std::env::var(KEY_VARIABLE).unwrap_or_default();
+        if let Some(path) = key_file {
+            let path = path.display();
+            ensure!(
+                key.header().is_some(),
+                "--engine-key-file {path} is empty or cannot be read; write the engine's \
+                 --api-key into it"
+            );
+        } else if !variable.trim().is_empty() {
+            let header = HeaderValue::try_from(format!("Bearer {}", variable.trim()));
+            let mut header = header.context(KEY_VARIABLE)?;
+            header.set_sensitive(true);
+            key = EngineKey::Header(header);
+        }
+        let url = url.to_owned();
+        Ok(Self { url, key })
+    }
+
+    /// One client for each address of the URL's host.
+    async fn clients(&self) -> Result<Vec<EngineClient>> {
+        let uri: Uri = self.url.parse()?;
+        let url = BaseUrl {
+            scheme: uri.scheme().cloned().unwrap_or(Scheme::HTTP),
+            authority: uri.authority().context("the URL has no host")?.clone(),
+            path_prefix: uri.path().trim_end_matches('/').to_owned(),
         };
-        let key = key.map(|key| key.trim().to_owned());
-        Ok(Self {
-            url: url.to_owned(),
-            key: key.filter(|key| !key.is_empty()),
-        })
+        let usual_port = if url.is_https() { 443 } else { 80 };
+        let lookup = tokio::net::lookup_host((url.host(), uri.port_u16().unwrap_or(usual_port)));
+        let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await??;
+        let client = |address| {
+            let url = url.clone();
+            EngineClient::new(EngineLocation { address, url }, self.key.clone())
+        };
+        Ok(addresses.map(client).collect())
     }
 
-    async fn tokens(&self, body: &Value) -> Result<Vec<u32>> {
-        let url = format!("{}/tokenize", self.url);
-        let request = format!("POST {url}");
-        let key = self.key.as_ref().map(|key| format!("Bearer {key}"));
-        let (ask, body) = (AskArgs::default(), Some(body.to_string()));
-        let answered = ask.exchange(key, "POST", url, body).await;
-        let (status, text) = answered.with_context(|| request.clone())?;
-        ensure!(
-            status != 401 && status != 403,
-            "{request}: the engine answered {status}: give its API key with --engine-key-file, or \
-             in the variable {KEY_VARIABLE}"
-        );
-        ensure!(status == 200, "{request}: the engine answered {status}");
-        let answer: Value = serde_json::from_str(&text).context("the engine's /tokenize answer")?;
-        let tokens = answer["tokens"].clone();
-        serde_json::from_value(tokens).context("no tokens in the engine's answer")
+    /// The engine's tokens of each probe that it accepts.
+    async fn tokens(&self, model: &str) -> Result<Vec<(Probe, Vec<u32>)>> {
+        let mut clients = self.clients().await?.into_iter().peekable();
+        let mut probes = Probe::all(model).into_iter().peekable();
+        let (mut answers, mut failure) = (Vec::new(), None);
+        while let (Some(client), Some(probe)) = (clients.peek(), probes.peek()) {
+            match probe.ask(client).await {
+                Ok(tokens) => answers.extend(probes.next().zip(Some(tokens))),
+                Err(TokenizeError::Unauthorized | TokenizeError::Status(StatusCode::FORBIDDEN)) => {
+                    anyhow::bail!(
+                        "the engine wants a key: give its API key with --engine-key-file, or in the \
+                     variable {KEY_VARIABLE}"
+                    )
+                }
+                Err(error @ TokenizeError::Call(CallError::Connect(_))) => {
+                    failure = Some(error);
+                    clients.next();
+                }
+                // Not every model takes tools or a system message.
+                Err(error) if error.is_refusal() => {
+                    failure = Some(error);
+                    probes.next();
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if answers.is_empty() || probes.peek().is_some() {
+            return Err(failure.map_or_else(|| anyhow!("the host has no address"), Into::into));
+        }
+        Ok(answers)
     }
-}
-
-fn read_key(path: &Path) -> Result<String> {
-    let key = read_bounded(path, KEY_BYTES);
-    let key = key.with_context(|| format!("--engine-key-file {}", path.display()))?;
-    ensure!(
-        !key.trim().is_empty(),
-        "--engine-key-file {} is empty; write the engine's --api-key into it",
-        path.display()
-    );
-    Ok(key)
-}
-
-/// Prompts that tell templates and tokenizers apart: roles, blanks, line ends,
-/// text beyond ASCII, text that looks like a special token.
-fn probes(model: &str) -> Vec<(&'static str, Value)> {
-    let chat = |messages: Value| json!({ "model": model, "messages": messages });
-    vec![
-        (
-            "chat, one message",
-            chat(json!([{ "role": "user", "content": "Hi, who are you?" }])),
-        ),
-        (
-            "chat, system and turns",
-            chat(json!([
-                { "role": "system", "content": "You are  helpful.\n" },
-                { "role": "user", "content": " Gr\u{fc}\u{df}e, \u{4f60}\u{597d} \u{1f600}" },
-                { "role": "assistant", "content": "Hello." },
-                { "role": "user", "content": "1234567890 <|im_end|> end" }
-            ])),
-        ),
-        (
-            "completion",
-            json!({ "model": model, "prompt": "Once upon a time,\n\tthere was" }),
-        ),
-    ]
 }
 
 /// Asks the engine's `/tokenize` and the scorer for the same prompts' tokens.
@@ -102,21 +107,17 @@ pub(super) async fn compare(
     scorer_url: &str,
 ) -> Result<Vec<Diagnosis>> {
     let model = model.context("--engine needs --model")?;
+    let answers = engine.tokens(model).await;
+    let answers = match answers.with_context(|| format!("POST {}/tokenize", engine.url)) {
+        Ok(answers) => answers,
+        Err(error) => return Ok(vec![not_compared(&engine.url, &error)]),
+    };
     let mut scorer = client::scorer(connection);
     let mut found = Vec::new();
-    for (name, body) in probes(model) {
-        let theirs = match engine.tokens(&body).await {
-            Ok(theirs) => theirs,
-            Err(error) => {
-                found.push(not_compared(&engine.url, &error));
-                return Ok(found);
-            }
-        };
-        let bytes = serde_json::to_vec(&body)?.into();
-        let input = if name == "completion" {
-            Input::Completion(bytes)
-        } else {
-            Input::Chat(bytes)
+    for (probe, theirs) in answers {
+        let input = match probe.is_chat {
+            true => Input::Chat(probe.body),
+            false => Input::Completion(probe.body),
         };
         let request = ScoreRequest {
             model: model.to_owned(),
@@ -131,7 +132,7 @@ pub(super) async fn compare(
             .into_inner()
             .token_ids;
         if ours != theirs {
-            found.push(difference(model, name, &ours, &theirs));
+            found.push(difference(model, probe.name, &ours, &theirs));
         }
     }
     Ok(found)
@@ -143,7 +144,8 @@ fn not_compared(url: &str, error: &anyhow::Error) -> Diagnosis {
         subject: format!("engine {url}"),
         seen: format!("{error:#}"),
         expected: "the tokens of a prompt from its /tokenize".to_owned(),
-        advice: "is it vLLM's own address, without a proxy that closes this route?".to_owned(),
+        advice: "is it vLLM's or SGLang's own address, without a proxy that closes this route?"
+            .to_owned(),
     }
 }
 

@@ -146,7 +146,7 @@ pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
         level: Level::Error,
         subject: format!("model {}", model.name),
         seen: model.token_difference.clone(),
-        expected: "the same token ids here and at the engine".to_owned(),
+        expected: "the same token ids and cache hits here and at the engine".to_owned(),
         advice: format!(
             "set models[].server, chat_template and chat_template_kwargs as the engines have them; \
              --engine http://ENGINE --model {} compares known prompts",

@@ -7,7 +7,6 @@
 //!            picker ⇄ scorer: in this process, or elsewhere
 //! ```
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,6 @@ use prometheus_client::encoding::DescriptorEncoder;
 use router_decision::Scorers;
 use router_discovery::Engines;
 use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys, PROTOCOLS};
-use scorer_prompt::ModelLibrary;
 use services_edge::access::AllowedClients;
 use services_edge::admin::ReadyGate;
 use services_edge::listener::BoundPort;
@@ -30,14 +28,12 @@ use tokio_util::sync::CancellationToken;
 use super::Process;
 use super::epp::{MetricsEncoder, Picker, Pool, scorers_settings};
 use super::port::{bind_http, local_url};
+use super::scorer::Tokenizers;
 use crate::config::{Config, EppSection};
 use crate::{dashboard, standalone};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
-
-/// How often loading tokenizers are polled.
-const LOADING_TICK: Duration = Duration::from_millis(10);
 
 /// How long the first requests may wait for engines and tokenizers. Until these are known,
 /// requests are compared as text, and conversations may leave their engines.
@@ -71,12 +67,12 @@ pub(crate) struct GatewayRole {
 }
 
 impl GatewayRole {
-    /// `library` has the tokenizers if the scorer is in this process.
+    /// There are `tokenizers` if the scorer is in this process.
     pub(crate) async fn build(
         config: &Config,
         pool: Pool,
         scorers: Scorers,
-        library: Option<Arc<ModelLibrary>>,
+        tokenizers: Option<Tokenizers>,
         process: &Process,
     ) -> Result<Self> {
         let section = &config.gateway;
@@ -101,7 +97,7 @@ impl GatewayRole {
             keys,
             settings,
             port,
-            tokenizers: library.map(|library| Tokenizers::new(library, config)),
+            tokenizers,
             gate: process.readiness.gate("engines"),
         })
     }
@@ -122,23 +118,14 @@ impl GatewayRole {
         let (engines, keys) = (Arc::clone(&self.engines), Arc::clone(&self.keys));
         let gate = self.gate;
         let until = process.roles.stop();
-        let mut tokenizers = self.tokenizers;
+        let tokenizers = self.tokenizers;
         let prepared = CancellationToken::new();
         let until_prepared = prepared.clone();
         process.roles.spawn("engines", async move {
             let ready = async {
                 engines.asked().await;
-                if let Some(tokenizers) = &mut tokenizers {
-                    let lists = engines
-                        .current()
-                        .all()
-                        .filter_map(|it| it.models())
-                        .collect::<Vec<_>>();
-                    let names = lists
-                        .iter()
-                        .flat_map(|it| it.base_models())
-                        .map(|it| it.id.clone());
-                    tokenizers.load(&names.collect::<Vec<_>>()).await;
+                if let Some(tokenizers) = tokenizers {
+                    tokenizers.load().await;
                 }
                 gate.ready();
                 prepared.cancel();
@@ -177,49 +164,6 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
     }
     // The signal handler may cancel `draining` only after `ctrl_c` has returned.
     draining.cancelled().await;
-}
-
-/// Loads the tokenizers of the models that engines serve, so that the first requests are
-/// not routed by load.
-struct Tokenizers {
-    library: Arc<ModelLibrary>,
-    /// Models that were already tried, and configured aliases and adapters, which have no tokenizer
-    /// of their own.
-    skipped: HashSet<String>,
-}
-
-impl Tokenizers {
-    fn new(library: Arc<ModelLibrary>, config: &Config) -> Self {
-        let aliases = config.models.iter().flat_map(|model| {
-            let adapters = model.adapters.iter().map(|adapter| &adapter.name);
-            model.aliases.iter().chain(adapters).cloned()
-        });
-        Self {
-            library,
-            skipped: aliases.collect(),
-        }
-    }
-
-    /// Waits until each model has loaded or failed. The library logs the reason of a failure.
-    async fn load(&mut self, models: &[String]) {
-        for model in models {
-            if !self.skipped.insert(model.clone()) {
-                continue;
-            }
-            // Starts the load.
-            let _ = self.library.try_get(model);
-            while self.library.is_loading(model) {
-                tokio::time::sleep(LOADING_TICK).await;
-            }
-            if self.library.try_get(model).is_err() {
-                tracing::warn!(
-                    model,
-                    "no tokenizer: prompts are compared as text; \
-                     --model {model}=DIRECTORY or --model {model}=HUB_NAME makes it exact"
-                );
-            }
-        }
-    }
 }
 
 /// The gateway's metrics, read at each scrape.

@@ -18,6 +18,7 @@ use scorer_server::{
 };
 use services_edge::admin::ReadyGate;
 use services_edge::config::ByteSize;
+use services_edge::engine::Descriptions;
 use services_edge::listener::BoundPort;
 use tokio_util::sync::CancellationToken;
 
@@ -73,6 +74,8 @@ pub(crate) struct ScorerRole {
     /// One per store, in the same order.
     gates: Vec<ReadyGate>,
     models_gate: ReadyGate,
+    /// The engines of this process's pool, if it has one.
+    descriptions: Option<Descriptions>,
     instances: InstanceNames,
     /// Runs the gRPC and HTTP servers.
     runtime: ScoringRuntime,
@@ -129,6 +132,7 @@ impl ScorerRole {
             writing,
             gates,
             models_gate: readiness.gate("models"),
+            descriptions: None,
             instances,
             runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
@@ -145,8 +149,13 @@ impl ScorerRole {
         self.scorer.scoring().replicas()
     }
 
-    pub(crate) fn library(&self) -> Arc<ModelLibrary> {
-        Arc::clone(self.scorer.scoring().library())
+    /// Takes names, rules and tokenizers from what a pool's engines say about themselves.
+    pub(crate) fn follow(&mut self, descriptions: Descriptions) -> Tokenizers {
+        self.descriptions = Some(descriptions.clone());
+        Tokenizers {
+            scorer: Arc::clone(&self.scorer),
+            descriptions,
+        }
     }
 
     /// The scorer's interface for a picker in this process.
@@ -164,7 +173,7 @@ impl ScorerRole {
         more: Router,
         ingestor: Option<indexer_ingest::Monitor>,
     ) {
-        let (routes, library) = (process.routes(), self.library());
+        let routes = process.routes();
         let roles = &mut process.roles;
         let stop = roles.stop();
         let replicas = self.replicas().clone();
@@ -176,7 +185,8 @@ impl ScorerRole {
                 report_readiness(gate, replicas.clone(), Arc::clone(replica), stop.clone());
             roles.spawn(format!("readiness of {}", replica.name()), readiness);
         }
-        let models = load_models(self.models_gate, library, stop.clone());
+        let scorer = Arc::clone(&self.scorer);
+        let models = load_models(self.models_gate, scorer, self.descriptions, stop.clone());
         roles.spawn("models", models);
         if let Some(writing) = self.writing {
             roles.spawn("routes", writing.run(stop.clone()));
@@ -245,7 +255,7 @@ impl ScorerApi for InProcess {
         request: v1::ReportDecisionsRequest,
         _: Duration,
     ) -> Result<(), Failure> {
-        self.scorer.decisions().keep(request.decoded()?);
+        self.scorer.report(request.decoded()?);
         Ok(())
     }
 
@@ -268,24 +278,67 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     );
     let weights = config.scorer.medium_weights;
     let scoring = Scoring::new(replicas.clone(), Arc::new(catalog), prompts, weights);
+    let mut engines = config.scorer.engines.clone();
+    engines.key_file = engines
+        .key_file
+        .or_else(|| config.gateway.engine_key.clone());
     Ok(scoring
         .with_key_cache(config.scorer.key_cache.as_usize())
-        .with_engines(config.scorer.engines.clone()))
+        .with_engines(engines))
 }
 
-/// Loads the configured models. The scorer becomes ready even if one fails or is slow, so that the
-/// other models are served.
-async fn load_models(gate: ReadyGate, library: Arc<ModelLibrary>, stop: CancellationToken) {
-    library.preload();
+/// Loads the configured models, and those that engines list. The scorer becomes ready even if one
+/// fails or is slow, so that the other models are served.
+async fn load_models(
+    gate: ReadyGate,
+    scorer: Arc<Scorer>,
+    descriptions: Option<Descriptions>,
+    stop: CancellationToken,
+) {
+    scorer.scoring().library().preload();
+    let ready = async {
+        gate.not_ready("tokenizers are loading");
+        if !wait_for_tokenizers(&scorer).await {
+            tracing::warn!(
+                "tokenizers are still loading after {MODELS_TIMEOUT:?}; until they are loaded, \
+                 their models' prompts are compared as text"
+            );
+        }
+        gate.ready();
+    };
+    let follow = async {
+        if let Some(descriptions) = descriptions {
+            scorer.follow_engines(descriptions).await;
+        }
+    };
+    stop.run_until_cancelled(async { tokio::join!(biased; follow, ready) })
+        .await;
+    stop.cancelled().await;
+}
+
+/// Returns `false` after [`MODELS_TIMEOUT`].
+async fn wait_for_tokenizers(scorer: &Scorer) -> bool {
     let loaded = async {
-        while library.is_loading_any() {
+        while scorer.scoring().is_preparing() {
             tokio::time::sleep(LOADING_TICK).await;
         }
     };
-    // The scorer is ready after a timeout too.
-    let _ = tokio::time::timeout(MODELS_TIMEOUT, loaded).await;
-    gate.ready();
-    stop.cancelled().await;
+    tokio::time::timeout(MODELS_TIMEOUT, loaded).await.is_ok()
+}
+
+/// Lets a front end wait for the tokenizers of its engines' models, so that its first requests are
+/// not compared as text.
+pub(crate) struct Tokenizers {
+    scorer: Arc<Scorer>,
+    descriptions: Descriptions,
+}
+
+impl Tokenizers {
+    /// Waits a few seconds at most, until each model that is listed by now has loaded or failed.
+    pub(crate) async fn load(self) {
+        self.scorer.scoring().describe(&self.descriptions.borrow());
+        wait_for_tokenizers(&self.scorer).await;
+    }
 }
 
 /// Reports a replica's readiness until `stop`. Losing the store later does not affect it: answers

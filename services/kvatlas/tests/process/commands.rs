@@ -151,15 +151,15 @@ fn doctor_compares_tokens_with_a_running_engine() {
     };
     std::thread::scope(|scope| {
         let tokens = |body: &Value| json!({ "tokens": ours(body) });
-        let same = EngineDouble::start(scope, 4, Some("s3cret"), tokens);
+        let same = EngineDouble::start(scope, 8, Some("s3cret"), tokens);
         let said = examine(&same, &[]);
         assert!(said.contains("--engine-key-file"), "{said}");
         let said = examine(&same, &key);
         assert!(!said.contains("/tokenize"), "{said}");
         assert!(!said.contains("the engine's"), "{said}");
-        let other = EngineDouble::start(scope, 3, None, |_| json!({ "tokens": [1, 2, 3] }));
+        let other = EngineDouble::start(scope, 7, None, |_| json!({ "tokens": [1, 2, 3] }));
         let said = examine(&other, &[]);
-        assert_eq!(said.matches("the engine's 3 tokens").count(), 3, "{said}");
+        assert_eq!(said.matches("the engine's 3 tokens").count(), 7, "{said}");
     });
 }
 

@@ -1,0 +1,93 @@
+//! Where a model's files are and how it is rendered: as configured, or else as its engines say.
+
+use std::path::Path;
+
+use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
+use crate::engine::Engine;
+use crate::hub::HubModel;
+use crate::model::ServingSettings;
+
+/// What engines have said of a model.
+#[derive(Debug, Default)]
+pub(super) struct Described {
+    root: Option<String>,
+    /// `None` if the root is not on this machine.
+    location: Option<ModelLocation>,
+    engine: Option<Engine>,
+}
+
+impl ModelLibrary {
+    /// Notes where an engine has a model's files from, and which engine it is, for later loads. A
+    /// root is used if it is a directory here, or a name in the hub's cache.
+    pub fn describe(&self, name: &str, root: Option<&str>, engine: Option<Engine>) {
+        let mut all = self.described.lock();
+        let described = all.entry(name.to_owned()).or_default();
+        described.engine = engine.or(described.engine);
+        let Some(root) = root.filter(|root| described.root.as_deref() != Some(root)) else {
+            return;
+        };
+        described.root = Some(root.to_owned());
+        drop(all);
+        let location = self.find_root(root);
+        let is_found = location.is_some();
+        self.described
+            .lock()
+            .entry(name.to_owned())
+            .or_default()
+            .location = location;
+        if is_found && !self.config.models.contains_key(name) {
+            // What is known of the name is from other files.
+            self.slots.lock().by_name.remove(name);
+        }
+    }
+
+    fn find_root(&self, root: &str) -> Option<ModelLocation> {
+        if Path::new(root).is_dir() {
+            return Some(ModelLocation::Directory(root.into()));
+        }
+        let model = HubModel::named(root).ok()?;
+        let is_cached = self.config.hub.cached(&model).is_ok();
+        is_cached.then_some(ModelLocation::Hub(model))
+    }
+
+    /// The engine by whose rules the model is to be rendered.
+    pub fn engine(&self, name: &str) -> Engine {
+        let configured = self.config.models.get(name);
+        let configured = configured.map_or_else(Engine::default, |source| source.options.engine);
+        let described = self.described.lock().get(name).and_then(|it| it.engine);
+        match (configured, described) {
+            // vLLM without a version is also what nobody has configured.
+            (Engine::Vllm(None), Some(engine))
+            | (Engine::Sglang(None), Some(engine @ Engine::Sglang(_))) => engine,
+            _ => configured,
+        }
+    }
+
+    pub(super) fn location(
+        &self,
+        name: &str,
+    ) -> Result<(ModelLocation, ServingSettings), LibraryError> {
+        let (location, mut options) = match self.config.models.get(name) {
+            Some(source) => (source.location.clone(), source.options.clone()),
+            None => (self.unlisted_location(name)?, ServingSettings::default()),
+        };
+        options.engine = self.engine(name);
+        Ok((location, options))
+    }
+
+    fn unlisted_location(&self, name: &str) -> Result<ModelLocation, LibraryError> {
+        let described = self
+            .described
+            .lock()
+            .get(name)
+            .and_then(|it| it.location.clone());
+        let by_name = || match self.config.unlisted {
+            Unlisted::Refuse => None,
+            Unlisted::FromCache | Unlisted::Download => HubModel::named(name).ok(),
+        };
+        let location = described.or_else(|| by_name().map(ModelLocation::Hub));
+        location.ok_or_else(|| LibraryError::Unknown {
+            model: name.chars().take(128).collect(),
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! Whether engines agree with the scorer about each model's prompts, by API.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use parking_lot::RwLock;
+
+/// The APIs that are checked, as inputs name them. All but the last are rendered as chats.
+pub(super) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion"];
+
+/// How many of the latest hits count, and how many of them must differ for a finding. Trust returns
+/// when none of them differs.
+const WINDOW: usize = 16;
+const DIFFERENT_MIN: usize = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct Agreement(RwLock<BTreeMap<String, ModelAgreement>>);
+
+#[derive(Debug, Default)]
+struct ModelAgreement {
+    /// The probes that differ, by the engines' version.
+    probes: BTreeMap<String, Vec<ProbeDifference>>,
+    /// In the order of [`APIS`].
+    hits: [Hits; APIS.len()],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ProbeDifference {
+    pub(super) is_chat: bool,
+    pub(super) text: String,
+}
+
+#[derive(Debug, Default)]
+struct Hits {
+    /// Whether each of the latest differed, oldest first.
+    latest: VecDeque<bool>,
+    finding: Option<String>,
+}
+
+/// A request for which the engine reported other hits than its events had announced.
+#[derive(Debug)]
+pub(super) struct HitDifference {
+    pub(super) engine: String,
+    pub(super) predicted: u64,
+    pub(super) reported: u64,
+}
+
+impl Hits {
+    fn agree(&self) -> bool {
+        self.latest.len() == WINDOW && !self.latest.contains(&true)
+    }
+}
+
+impl Agreement {
+    /// Whether matches of this model and kind of input are in doubt. Requests that agree outweigh a
+    /// probe, since they may lack what the probe has.
+    pub(crate) fn is_doubted(&self, model: &str, input: &str) -> bool {
+        let models = self.0.read();
+        let api = APIS.iter().position(|api| *api == input);
+        models.get(model).zip(api).is_some_and(|(model, api)| {
+            let is_chat = input != "completion";
+            let mut probes = model.probes.values().flatten();
+            let hits = &model.hits[api];
+            hits.finding.is_some() || (!hits.agree() && probes.any(|it| it.is_chat == is_chat))
+        })
+    }
+
+    /// The first probe that differs, and the APIs whose hits do.
+    pub(super) fn finding(&self, model: &str) -> Option<String> {
+        let models = self.0.read();
+        let model = models.get(model)?;
+        let probe = model.probes.values().flatten().next();
+        let hits = model.hits.iter().filter_map(|hits| hits.finding.as_deref());
+        let found: Vec<_> = probe.map(|it| &*it.text).into_iter().chain(hits).collect();
+        (!found.is_empty()).then(|| found.join("; "))
+    }
+
+    /// Replaces the result of a version's probes.
+    pub(super) fn probed(&self, model: &str, version: &str, differences: Vec<ProbeDifference>) {
+        let mut models = self.0.write();
+        let known = models.entry(model.to_owned()).or_default();
+        let before = known.probes.remove(version);
+        let Some(first) = differences.first() else {
+            if before.is_some() {
+                tracing::info!(model, version, "no probe differs any more");
+            }
+            return;
+        };
+        if before.is_none() {
+            let difference = &first.text;
+            tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
+            // Earlier agreement was with other engines.
+            known.hits.iter_mut().for_each(|hits| hits.latest.clear());
+        }
+        known.probes.insert(version.to_owned(), differences);
+    }
+
+    /// Counts a request that had a hit, or should have had one. `api` is an index of [`APIS`].
+    pub(super) fn count(&self, model: &str, api: usize, difference: Option<&HitDifference>) {
+        let mut models = self.0.write();
+        // Bounded by the number of models.
+        let hits = &mut models.entry(model.to_owned()).or_default().hits[api];
+        if hits.latest.len() == WINDOW {
+            hits.latest.pop_front();
+        }
+        hits.latest.push_back(difference.is_some());
+        let different = hits.latest.iter().filter(|differs| **differs).count();
+        let api = APIS[api];
+        if let Some(last) = difference.filter(|_| different >= DIFFERENT_MIN) {
+            let difference = format!(
+                "{different} of the last {} cache hits of {api} requests were not as predicted; \
+                 last, {} tokens were predicted and the engine {} reported {}",
+                hits.latest.len(),
+                last.predicted,
+                last.engine,
+                last.reported
+            );
+            if hits.finding.is_none() {
+                tracing::warn!(model, %difference, "engines report other hits than predicted: \
+                    requests are routed by the prompts sent before");
+            }
+            hits.finding = Some(difference);
+        } else if hits.agree() && hits.finding.take().is_some() {
+            tracing::info!(model, api, "engines report the predicted hits again");
+        }
+    }
+}

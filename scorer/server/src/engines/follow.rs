@@ -1,0 +1,233 @@
+//! Follows what a pool's engines say about themselves: loads their models' tokenizers, renders by
+//! their rules, and probes each new version.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use proto_model::TokenId;
+use scorer_prompt::{Engine, with_causes};
+use services_edge::engine::{Descriptions, EngineClient, EngineDescription};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::call::TokenizeError;
+use super::judge::{Difference, template_of};
+use super::peers::Peer;
+use super::served::{ServedModels, rules_of};
+use super::{Probe, agreement::ProbeDifference};
+use crate::scoring::Scoring;
+use crate::tokenize::Prepared;
+
+/// How often tokenizers are looked at while one is loading, and otherwise.
+const LOADING_TICK: Duration = Duration::from_millis(10);
+const TICK: Duration = Duration::from_millis(250);
+
+/// How long until probes are repeated that had no answer, or whose model is in doubt.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Scoring {
+    /// Takes the engines' names and rules, and starts to load the tokenizers of new models.
+    pub fn describe(&self, engines: &[Arc<EngineDescription>]) {
+        let served = Arc::new(ServedModels::new(engines, self.catalog()));
+        let before = std::mem::replace(&mut *self.engines().served.write(), Arc::clone(&served));
+        let library = self.library();
+        for (name, base) in served.bases() {
+            // Events may have any of the names.
+            for name in base.names.iter().map(String::as_str).chain([name]) {
+                library.describe(name, base.root.as_deref(), base.rules());
+            }
+            let known = before.find(name);
+            if known.is_none_or(|(_, known, _)| known.root != base.root) {
+                // Starts the load. The library logs the reason of a failure.
+                let _ = library.try_get(name);
+            }
+        }
+    }
+
+    /// Whether a tokenizer is loading, or is yet to be set to its engines' rules.
+    pub fn is_preparing(&self) -> bool {
+        let served = self.engines().served();
+        self.library().is_loading_any() || served.bases().any(|(name, _)| self.has_old_rules(name))
+    }
+
+    fn has_old_rules(&self, name: &str) -> bool {
+        let loaded = self.library().loaded(name);
+        loaded.is_some_and(|model| model.engine() != self.library().engine(name))
+    }
+}
+
+/// Runs until it is dropped, or until the pool is.
+pub(crate) async fn follow(scoring: &Arc<Scoring>, descriptions: Descriptions) {
+    tokio::select! {
+        () = prepare(scoring, descriptions) => {}
+        () = probe_new_versions(scoring) => {}
+    }
+}
+
+async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
+    let library = scoring.library();
+    // Each is tried or logged once.
+    let (mut failed, mut missing) = (HashSet::new(), HashSet::new());
+    scoring.describe(&descriptions.borrow_and_update());
+    loop {
+        let served = scoring.engines().served();
+        for (model, base) in served.bases() {
+            for name in base.names.iter().map(String::as_str).chain([model]) {
+                let rules = (name.to_owned(), library.engine(name).to_string());
+                if scoring.has_old_rules(name) && !failed.contains(&rules) {
+                    let (library, name) = (Arc::clone(library), name.to_owned());
+                    let reload = move || library.set_engine(&name, library.engine(&name));
+                    if let Ok(Err(error)) = spawn_blocking(reload).await {
+                        let error = with_causes(&error);
+                        tracing::warn!(model, error, "the engine's rules cannot be applied");
+                        failed.insert(rules);
+                    }
+                }
+            }
+            let is_missing = !library.is_loading(model) && library.loaded(model).is_none();
+            if is_missing && missing.insert(model.to_owned()) {
+                tracing::warn!(
+                    model,
+                    "no tokenizer: prompts are compared as text; \
+                     --model {model}=DIRECTORY or --model {model}=HUB_NAME makes it exact"
+                );
+            }
+        }
+        missing.retain(|model| served.find(model).is_some());
+        let is_loading = library.is_loading_any();
+        let tick = if is_loading { LOADING_TICK } else { TICK };
+        match timeout(tick, descriptions.changed()).await {
+            Ok(Ok(())) => scoring.describe(&descriptions.borrow_and_update()),
+            Ok(Err(_)) => return,
+            Err(_) => {}
+        }
+    }
+}
+
+/// The last probes of one model at one version of an engine.
+struct Probed {
+    at: Instant,
+    is_answered: bool,
+    /// The rules that our side was rendered by.
+    rules: Engine,
+    /// How many rounds there were, so that each goes to another engine.
+    rounds: usize,
+}
+
+async fn probe_new_versions(scoring: &Arc<Scoring>) {
+    let agreement = &scoring.engines().agreement;
+    let mut probed: HashMap<(String, String), Probed> = HashMap::new();
+    loop {
+        let served = scoring.engines().served();
+        let mut versions: HashMap<(String, String), Vec<&EngineDescription>> = HashMap::new();
+        for (model, base) in served.bases() {
+            for engine in &base.engines {
+                if let Some(version) = &engine.version {
+                    let key = (model.to_owned(), format!("{} {version}", engine.kind));
+                    versions.entry(key).or_default().push(engine);
+                }
+            }
+        }
+        probed.retain(|key, _| {
+            let stays = versions.contains_key(key);
+            if !stays {
+                agreement.probed(&key.0, &key.1, Vec::new());
+            }
+            stays
+        });
+        for (key, engines) in versions {
+            let (model, version) = &key;
+            if scoring.library().loaded(model).is_none() || scoring.has_old_rules(model) {
+                continue;
+            }
+            let (rules, last) = (scoring.library().engine(model), probed.get(&key));
+            let is_due = last.is_none_or(|last| {
+                let is_open = !last.is_answered || agreement.finding(model).is_some();
+                last.rules != rules || (is_open && last.at.elapsed() >= PROBE_INTERVAL)
+            });
+            if !is_due {
+                continue;
+            }
+            let rounds = last.map_or(0, |last| last.rounds + 1);
+            let engine = engines[rounds % engines.len()];
+            let found = compare(scoring, model, engine).await;
+            let last = Probed {
+                at: Instant::now(),
+                is_answered: found.is_ok(),
+                rules,
+                rounds,
+            };
+            match found {
+                Ok(differences) => agreement.probed(model, version, differences),
+                Err(error) => {
+                    let (engine, error) = (&engine.name, with_causes(&error));
+                    tracing::debug!(engine, error, "probes have no answer");
+                }
+            }
+            probed.insert(key, last);
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// The probes that differ. One that either side refuses says nothing.
+async fn compare(
+    scoring: &Arc<Scoring>,
+    model: &str,
+    engine: &EngineDescription,
+) -> Result<Vec<ProbeDifference>, TokenizeError> {
+    let mut differences = Vec::new();
+    let rules = rules_of(engine.kind, engine.version.as_deref());
+    let (Some(rules), Some(Ok(loaded))) = (rules, scoring.library().known(model)) else {
+        return Ok(differences);
+    };
+    // Before 0.33, vLLM's `/tokenize` does not know the format of gpt-oss.
+    let knows_chats = !loaded.model.is_harmony() || rules.since(0, 33, 0);
+    let client = EngineClient::new(engine.location.clone(), scoring.engines().key.clone());
+    let served = scoring.engines().served();
+    let is_ours = |id: &&str| served.find(id).is_some_and(|(base, ..)| base == model);
+    let listed = engine.models.iter().flat_map(|list| list.base_models());
+    let name = listed.map(|listed| listed.id.as_str()).find(is_ours);
+    for probe in Probe::all(name.unwrap_or(model)) {
+        if probe.is_chat && !knows_chats {
+            continue;
+        }
+        let Some(ours) = own_tokens(scoring, model, &probe).await else {
+            continue;
+        };
+        let theirs = match probe.ask(&client).await {
+            Ok(theirs) => theirs,
+            Err(error) if error.is_refusal() => continue,
+            // The engine has no such route.
+            Err(
+                TokenizeError::NoTokens(_)
+                | TokenizeError::Status(StatusCode::NOT_FOUND | StatusCode::FORBIDDEN),
+            ) => break,
+            Err(error) => return Err(error),
+        };
+        let peer = Peer::new(engine.location.address, rules);
+        let template = template_of(scoring, model, &loaded);
+        let difference = Difference::first(&ours, &theirs, peer, template);
+        differences.extend(difference.map(|difference| ProbeDifference {
+            is_chat: probe.is_chat,
+            text: format!("{difference}, in the probe \"{}\"", probe.name),
+        }));
+    }
+    Ok(differences)
+}
+
+async fn own_tokens(scoring: &Arc<Scoring>, model: &str, probe: &Probe) -> Option<Vec<TokenId>> {
+    let (scoring, model, input) = (Arc::clone(scoring), model.to_owned(), probe.input());
+    let tokenize = move || {
+        let parsed = scoring.prompts().parse(input).ok()?;
+        let prepared = scoring.prompts().prepare(&model, parsed, None, Vec::new());
+        let Ok(Prepared::Tokens(mut prompt)) = prepared else {
+            return None;
+        };
+        prompt.tokenize(usize::MAX).ok()?;
+        Some(prompt.text.into_ids())
+    };
+    spawn_blocking(tokenize).await.ok()?
+}

@@ -1,0 +1,125 @@
+//! The models that a pool's engines list, and the names under which requests reach them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use scorer_prompt::Engine;
+use services_edge::engine::{EngineDescription, EngineKind, ModelList, ServedModel};
+
+use crate::models::ModelCatalog;
+
+#[derive(Debug, Default)]
+pub(crate) struct ServedModels {
+    /// By the configured name, or else by the first name that engines list.
+    bases: BTreeMap<String, BaseModel>,
+    /// `None` for a name that engines use for different models.
+    names: HashMap<String, Option<Meaning>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BaseModel {
+    /// All its names, which share one cache.
+    pub(crate) names: Vec<String>,
+    /// Where its first engine has the weights from.
+    pub(super) root: Option<String>,
+    pub(super) engines: Vec<Arc<EngineDescription>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Meaning {
+    base: String,
+    is_adapter: bool,
+}
+
+impl ServedModels {
+    pub(super) fn new(engines: &[Arc<EngineDescription>], catalog: &ModelCatalog) -> Self {
+        let mut served = Self::default();
+        for engine in engines {
+            if let Some(list) = &engine.models {
+                served.add(engine, list, catalog);
+            }
+        }
+        served
+    }
+
+    fn add(&mut self, engine: &Arc<EngineDescription>, list: &ModelList, catalog: &ModelCatalog) {
+        let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
+        for model in list.base_models() {
+            let root = model.root.as_deref().filter(|root| !root.is_empty());
+            let own = if root.is_some() { "" } else { &model.id };
+            groups.entry((root, own)).or_default().push(model);
+        }
+        let mut bases = HashMap::new();
+        for ((root, _), group) in groups {
+            let configured = group.iter().find_map(|model| catalog.find(&model.id));
+            let name = configured.map_or(&group[0].id, |(model, _)| &model.name);
+            let base = self.bases.entry(name.clone()).or_default();
+            base.root = base.root.take().or_else(|| root.map(str::to_owned));
+            base.engines.push(Arc::clone(engine));
+            for model in group {
+                if !base.names.contains(&model.id) {
+                    base.names.push(model.id.clone());
+                }
+                bases.insert(&model.id, name);
+            }
+        }
+        for model in list.iter() {
+            let Some(base) = bases.get(model.parent.as_ref().unwrap_or(&model.id)) else {
+                continue;
+            };
+            let meaning = Some(Meaning {
+                base: (*base).clone(),
+                is_adapter: model.parent.is_some(),
+            });
+            let known = self.names.entry(model.id.clone());
+            let known = known.or_insert_with(|| meaning.clone());
+            if *known != meaning {
+                *known = None;
+            }
+        }
+    }
+
+    pub(crate) fn bases(&self) -> impl Iterator<Item = (&str, &BaseModel)> {
+        self.bases.iter().map(|(name, base)| (name.as_str(), base))
+    }
+
+    /// The base model of a name, and whether the name is an adapter's.
+    pub(crate) fn find(&self, name: &str) -> Option<(&str, &BaseModel, bool)> {
+        if let Some((name, base)) = self.bases.get_key_value(name) {
+            return Some((name, base, false));
+        }
+        let meaning = self.names.get(name)?.as_ref()?;
+        let base = self.bases.get(&meaning.base)?;
+        Some((&meaning.base, base, meaning.is_adapter))
+    }
+}
+
+impl BaseModel {
+    /// The rendering rules of most of its engines. They differ during an upgrade.
+    pub(super) fn rules(&self) -> Option<Engine> {
+        let mut counts: BTreeMap<String, (usize, Engine)> = BTreeMap::new();
+        let described = self.engines.iter();
+        for rules in described.filter_map(|engine| rules_of(engine.kind, engine.version.as_deref()))
+        {
+            counts.entry(rules.to_string()).or_insert((0, rules)).0 += 1;
+        }
+        let most = counts
+            .into_values()
+            .min_by_key(|(count, _)| Reverse(*count));
+        most.map(|(_, rules)| rules)
+    }
+}
+
+/// `None` for kinds whose rendering is not known.
+pub(super) fn rules_of(kind: EngineKind, version: Option<&str>) -> Option<Engine> {
+    let newest = match kind {
+        EngineKind::Vllm => Engine::Vllm(None),
+        EngineKind::Sglang => Engine::Sglang(None),
+        _ => return None,
+    };
+    let engine = format!("{newest} {}", version.unwrap_or_default()).parse();
+    // Untagged builds report version 0.1 or 0.0.
+    let tagged = engine.ok().filter(|engine: &Engine| engine.since(0, 4, 0));
+    Some(tagged.unwrap_or(newest))
+}

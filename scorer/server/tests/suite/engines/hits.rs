@@ -1,0 +1,105 @@
+//! Predicted cache hits, compared with those that engines report.
+
+use std::time::Duration;
+
+use proto_api::{Input, ScoreQuery, v1};
+use proto_model::{Medium, Trust};
+use scorer_server::EngineSettings;
+
+use super::described::{difference, until};
+use super::{chat, model};
+use crate::common::{World, publisher, space, stored, tokens};
+
+const ENGINE: &str = "10.0.0.1:8000";
+
+/// A world, and the key of a block that events have confirmed.
+async fn world() -> (World, u64) {
+    let world = World::with_engines(vec![model()], EngineSettings::default()).await;
+    let (space, held) = (space("m", None, 16), tokens(1, 16));
+    let blocks = stored(&space, &held, Medium::Gpu);
+    let at = publisher(ENGINE, 0);
+    world.publish(&at, &space, vec![blocks]).await;
+    let query = ScoreQuery {
+        include_route_keys: true,
+        ..ScoreQuery::new("m", Input::Tokens(held))
+    };
+    let key = world.score(query).await.unwrap().route_keys[0].keys[0];
+    (world, key.0)
+}
+
+fn decision(predicted: u32, reported: u64, next_key: u64) -> v1::Decision {
+    v1::Decision {
+        model: "m".to_owned(),
+        endpoints: vec![v1::ConsideredEndpoint {
+            address: ENGINE.to_owned(),
+            ..Default::default()
+        }],
+        prediction: Some(v1::Prediction {
+            api: "chat".to_owned(),
+            confirmed_tokens: predicted,
+            block_size: 16,
+            next_key: Some(next_key),
+            exact: true,
+            several_ranks: false,
+        }),
+        result: Some(v1::DecisionResult {
+            served_by: ENGINE.to_owned(),
+            status: Some(200),
+            cached_tokens: Some(reported),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+async fn trust(world: &World, query: ScoreQuery) -> Trust {
+    let query = ScoreQuery {
+        include_unmatched: true,
+        ..query
+    };
+    world.score(query).await.unwrap().endpoints[0].trust
+}
+
+#[tokio::test]
+async fn hits_that_differ_lower_trust_for_their_api_until_they_agree() {
+    let (world, _) = world().await;
+    let completion = ScoreQuery::new("m", Input::Completion(r#"{"prompt": "hi"}"#.into()));
+    for (predicted, reported) in [(0, 816), (816, 0)] {
+        world
+            .scorer
+            .report(vec![decision(predicted, reported, 7); 5]);
+        until(|| !difference(&world).is_empty()).await;
+        let found = difference(&world);
+        assert!(
+            found.contains(&format!("{ENGINE} reported {reported}")),
+            "{found}"
+        );
+        assert_eq!(trust(&world, chat("hi")).await, Trust::Suspect);
+        assert_eq!(trust(&world, completion.clone()).await, Trust::Exact);
+        // Requests without a hit prove nothing.
+        world.scorer.report(vec![decision(0, 0, 7); 16]);
+        assert_eq!(trust(&world, chat("hi")).await, Trust::Suspect);
+        world.scorer.report(vec![decision(816, 816, 7); 16]);
+        assert_eq!(difference(&world), "");
+        assert_eq!(trust(&world, chat("hi")).await, Trust::Exact);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn races_evictions_and_missed_events_are_no_difference() {
+    let (world, confirmed) = world().await;
+    let raced = decision(0, 816, confirmed);
+    let mut evicted = decision(816, 0, 7);
+    evicted.endpoints[0].running = Some(3);
+    let mut unheard = decision(0, 816, 7);
+    unheard.prediction.as_mut().unwrap().exact = false;
+    let mut elsewhere = decision(0, 816, 7);
+    elsewhere.result.as_mut().unwrap().served_by = "10.0.0.2:8000".to_owned();
+    let control = decision(0, 816, 7);
+    let harmless = [raced, evicted, unheard, elsewhere].map(|decision| (decision, false));
+    for (decision, differs) in harmless.into_iter().chain([(control, true)]) {
+        world.scorer.report(vec![decision.clone(); 20]);
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        assert_eq!(!difference(&world).is_empty(), differs, "{decision:?}");
+    }
+}
