@@ -131,13 +131,8 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         "postcard" => &["indexer-store", "indexer-store-raft", "indexer-store-redis"],
         // Manifests are YAML too.
         "serde_yaml_ng" => &["services-edge", "router-discovery"],
-        // Servers with limits of their own; engines asked; scrapes.
-        "hyper" | "hyper-util" => &[
-            "scorer-server",
-            "services-edge",
-            "router-discovery",
-            "router-gateway",
-        ],
+        // Servers with limits of their own; engines asked.
+        "hyper" | "hyper-util" => &["scorer-server", "services-edge", "router-gateway"],
         "tracing-subscriber"
         | "opentelemetry"
         | "opentelemetry_sdk"
