@@ -61,7 +61,11 @@ pub(crate) fn eligible<'a>(
         });
         return Ok(eligible);
     }
-    let best = prefer(&mut eligible, |engine| engine.standing());
+    let best = prefer(&mut eligible, |engine| match engine.standing() {
+        // The outcome of such a request is not judged, so it is no trial.
+        Standing::Open if need.other_path.is_some() && engine.is_on_trial() => Standing::LastResort,
+        standing => standing,
+    });
     if best == Some(Standing::Closed) && need.other_path.is_none() {
         let message = "every engine for this request sleeps: wake one up";
         return Err(Refused::new(RefusedKind::NoEndpoint, message));
@@ -93,7 +97,7 @@ pub(crate) fn keep_fitting(engines: &mut Vec<&Arc<Engine>>, model: &str, prompt_
 /// compute the prompt itself.
 pub(crate) fn eligible_for_prefill<'a>(roster: &'a Roster, need: Need<'_>) -> Vec<&'a Arc<Engine>> {
     let mut eligible = allowed(&roster.prefill, need.subset);
-    eligible.retain(|engine| engine.standing() == Standing::Open);
+    eligible.retain(|engine| engine.standing() == Standing::Open && !engine.is_on_trial());
     let lacks = |engine: &Engine| engine.lists(need.model) == Some(false);
     let is_listed = |engine: &Arc<Engine>| engine.lists(need.model) == Some(true);
     if prefer(&mut eligible, lacks) == Some(true) && roster.engines.iter().any(is_listed) {

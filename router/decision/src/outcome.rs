@@ -100,7 +100,9 @@ impl ResponseObserver for RequestOutcome {
             let mut known = self.predicted.iter().map(|(engine, _)| engine);
             let known = known.find(|engine| engine.id.address == served);
             self.move_to(&known.map_or_else(|| Engine::at(served), Arc::clone));
-            self.begin_attempt();
+            if !self.is_sent_here {
+                self.begin_attempt();
+            }
         }
         if status < 400 {
             return;
@@ -117,7 +119,7 @@ impl ResponseObserver for RequestOutcome {
         }
         // Envoy cannot send the request again without the header.
         if status == 400 && self.names_rank && !self.is_sent_here && !self.engine.accepts_ranks() {
-            self.engine.rank_refused();
+            self.engine.rank_refused(self.arrived);
         }
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use router_discovery::{Attempt, Engine, EngineState};
+use router_discovery::{Attempt, Engine};
 use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 
 use crate::ask::ScoredPrompt;
@@ -116,7 +116,7 @@ impl Decider {
             let next = targets[at].engine;
             let is_new = predicted.iter().all(|(known, _)| known != next);
             // A fallback is no trial.
-            let is_fallback = || !next.has_trouble() || next.state() == EngineState::Up;
+            let is_fallback = || !next.is_on_trial();
             if predicted.len() < self.settings.choices.max(1)
                 && is_new
                 && (at == first || is_fallback())

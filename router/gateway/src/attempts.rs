@@ -12,22 +12,19 @@
 //! Each engine is tried once, and [`REACHED_MAX`] in all.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use router_decision::{
-    Progress, RANK_HEADER, Refused, RefusedKind, Routed, Subset, allowed, model_away,
-};
-use router_discovery::{Attempt, Engine, Outcome, Standing};
+use http::header::AUTHORIZATION;
+use router_decision::{RANK_HEADER, Refused, RefusedKind, Routed, model_away};
+use router_discovery::{Attempt, Engine, EngineId, Outcome, Standing};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::EngineError;
 use crate::gateway::Gateway;
 use crate::request::{Changes, EngineRequest};
+use crate::subset::{allows, subset_of};
 use crate::upstream::EngineAnswer;
 
 /// The most engines that one request reaches. A request that crashes engines must not reach all of
@@ -40,14 +37,12 @@ const SPARES_MAX: usize = 16;
 /// How often a waiting request asks whether its engine has been given up.
 const HOPE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most that is read of a stream before its first token.
-const OPENING_BYTES_MAX: usize = 256 << 10;
-
 /// The tries of one request.
 struct Tries<'a> {
     gateway: &'a Gateway,
     request: &'a EngineRequest,
-    subset: &'a Subset,
+    /// The engines that may serve the request; empty: all.
+    only: &'a [EngineId],
     routed: Routed,
     changes: Changes,
     tried: Vec<Arc<Engine>>,
@@ -61,13 +56,15 @@ impl Gateway {
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
-        subset: Subset,
+        only: &[EngineId],
     ) -> Result<(EngineAnswer, Routed), Refused> {
-        let mut routed = self.decide(request, subset.clone()).await?;
+        let mut routed = self.decide(request, subset_of(only)).await?;
+        // A subset has addresses, which engines may share.
+        routed.endpoints.retain(|engine| allows(only, engine));
         let mut tries = Tries {
             gateway: self,
             request,
-            subset: &subset,
+            only,
             changes: Changes {
                 body: routed.body.take(),
                 set_headers: take(&mut routed.set_headers),
@@ -102,8 +99,13 @@ impl Tries<'_> {
         let first = next.front().map(|engine| engine.id);
         let (mut kept, mut has_spares) = (None, true);
         while self.reached < REACHED_MAX {
-            if next.is_empty() && kept.is_none() && take(&mut has_spares) {
-                next = self.others(Standing::LastResort, |it| self.lists(it) != Some(false));
+            let worst = match kept {
+                None => Some(Standing::LastResort),
+                Some((_, 500..)) => Some(Standing::Doubted),
+                Some(_) => None,
+            };
+            if let Some(worst) = worst.filter(|_| next.is_empty() && take(&mut has_spares)) {
+                next = self.others(worst, |it| self.lists(it) != Some(false));
             }
             let Some(engine) = next.pop_front() else {
                 break;
@@ -156,13 +158,14 @@ impl Tries<'_> {
     ) -> Result<(EngineAnswer, u16), EngineError> {
         let mut set = self.changes.set_headers.iter();
         let names_rank = is_first && set.any(|(name, _)| *name == RANK_HEADER);
+        let sent_at = Instant::now();
         let answered = self.ask_once(engine, is_first, names_rank).await?;
         if !names_rank || !matches!(answered.1, 400 | 422) {
             return Ok(answered);
         }
         let plain = self.ask_once(engine, is_first, false).await?;
         if plain.1 < 300 {
-            engine.rank_refused();
+            engine.rank_refused(sent_at);
         }
         Ok(plain)
     }
@@ -185,7 +188,7 @@ impl Tries<'_> {
             let mut status = answer.response.status().as_u16();
             if is_held && status == 200 {
                 let within = gateway.settings.comment_interval;
-                if let Ok(first) = timeout(within, read_opening(&mut answer)).await {
+                if let Ok(first) = timeout(within, answer.read_opening()).await {
                     status = first?.unwrap_or(status);
                 }
             }
@@ -195,16 +198,19 @@ impl Tries<'_> {
         let is_other = |other: &&Arc<Engine>| {
             *other != engine && other.cause().is_none() && other.lists(model) != Some(false)
         };
-        let (subset, is_last) = (self.subset, self.reached + 1 >= REACHED_MAX);
+        let (only, is_last) = (self.only, self.reached + 1 >= REACHED_MAX);
         let given_up = async {
             loop {
                 sleep(HOPE_INTERVAL).await;
                 let attempt = observer.attempt().and_then(|attempt| attempt.as_ref());
                 if !is_last
                     && attempt.is_some_and(Attempt::is_hopeless)
-                    && allowed(&gateway.engines.current().engines, subset)
+                    && gateway
+                        .engines
+                        .current()
+                        .engines
                         .iter()
-                        .any(is_other)
+                        .any(|it| allows(only, it) && is_other(&it))
                 {
                     return Err(EngineError::GivenUp);
                 }
@@ -281,7 +287,7 @@ impl Tries<'_> {
     /// Untried engines of at least the standing `worst`: by standing, and by chance among equals.
     fn others(&self, worst: Standing, fits: impl Fn(&Engine) -> bool) -> VecDeque<Arc<Engine>> {
         let roster = self.gateway.engines.current();
-        let mut others = allowed(&roster.engines, self.subset);
+        let mut others = Vec::from_iter(roster.engines.iter().filter(|it| allows(self.only, it)));
         others.retain(|it| it.standing() <= worst && !self.tried.contains(it) && fits(it));
         others.sort_by_cached_key(|it| (it.standing(), rand::random::<u32>()));
         others
@@ -299,27 +305,6 @@ impl Tries<'_> {
     fn take_attempt(&mut self) -> Option<Attempt> {
         self.routed.observer.attempt()?.take()
     }
-}
-
-/// Reads an event stream up to its first token. Returns the status of an error that comes instead.
-async fn read_opening(answer: &mut EngineAnswer) -> Result<Option<u16>, EngineError> {
-    let kind = answer.response.headers().get(CONTENT_TYPE);
-    let is_events = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
-    while is_events && answer.opening.len() < OPENING_BYTES_MAX {
-        let (connection, body) = (&mut answer.connection, answer.response.body_mut());
-        let Some(frame) = poll_fn(|cx| connection.poll_frame(body, cx)).await else {
-            break;
-        };
-        let mut opening = BytesMut::from(take(&mut answer.opening));
-        opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        answer.opening = opening.freeze();
-        match Progress::of_opening(&answer.opening) {
-            Progress::None => {}
-            Progress::Token => break,
-            Progress::Error(status) => return Ok(Some(status)),
-        }
-    }
-    Ok(None)
 }
 
 fn silent(limit: Duration) -> Refused {

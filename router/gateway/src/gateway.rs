@@ -165,7 +165,7 @@ impl Gateway {
             set_upgrade_headers(&mut request.headers, protocol);
         }
         let subset = self.subset(route, &request).await?;
-        let (answer, routed) = self.send(&request, subset).await?;
+        let (answer, routed) = self.send(&request, &subset).await?;
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
 

@@ -8,7 +8,7 @@ use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use memchr::memmem::find;
 use router_decision::{Refused, Subset, SubsetEntry, model_away, names_model};
-use router_discovery::EngineId;
+use router_discovery::{Engine, EngineId};
 use serde::Deserialize;
 use services_edge::engine::EngineKey;
 use tokio::time::Duration;
@@ -37,11 +37,12 @@ struct Named<'a> {
 }
 
 impl Gateway {
+    /// The engines that may serve the request; empty: all.
     pub(crate) async fn subset(
         &self,
         route: &Route,
         request: &EngineRequest,
-    ) -> Result<Subset, Refused> {
+    ) -> Result<Vec<EngineId>, Refused> {
         let path = request.path.path();
         let stored = match route {
             Route::StoredResponse(id) => Some(Cow::Borrowed(id.as_str())),
@@ -50,13 +51,13 @@ impl Gateway {
         };
         if let Some(id) = stored {
             let engine = self.engine_with_response(&id, request).await;
-            return Ok(engine.map_or(Subset::Whole, |engine| only(&[engine])));
+            return Ok(Vec::from_iter(engine));
         }
         if names_model(path) || self.engines.same_models().is_some() {
-            return Ok(Subset::Whole);
+            return Ok(Vec::new());
         }
         let Some(model) = model_of(request) else {
-            return Ok(Subset::Whole);
+            return Ok(Vec::new());
         };
         let roster = self.engines.current();
         let engines = roster.engines.iter();
@@ -66,8 +67,7 @@ impl Gateway {
                 Err(model_away(&model))
             }
             // An engine's own answer decides about a name that nobody lists.
-            none if none.is_empty() => Ok(Subset::Whole),
-            engines => Ok(only(&engines)),
+            engines => Ok(engines),
         }
     }
 
@@ -104,7 +104,14 @@ impl Gateway {
     }
 }
 
-fn only(engines: &[EngineId]) -> Subset {
+pub(crate) fn allows(only: &[EngineId], engine: &Engine) -> bool {
+    only.is_empty() || only.contains(&engine.id)
+}
+
+pub(crate) fn subset_of(engines: &[EngineId]) -> Subset {
+    if engines.is_empty() {
+        return Subset::Whole;
+    }
     let entry = |engine: &EngineId| SubsetEntry {
         ip: engine.address.ip(),
         port: Some(engine.address.port()),

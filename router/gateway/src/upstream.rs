@@ -1,15 +1,17 @@
 //! The connections that clients' requests take to each engine.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
-use http::header::HOST;
+use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use router_decision::Progress;
 use router_discovery::{Engine, EngineId};
 use tokio::time::{Instant, timeout};
 
@@ -21,6 +23,9 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Unused connections that are kept per engine.
 const IDLE_CONNECTIONS_MAX: usize = 1_024;
+
+/// The most that is read of a stream before its first token.
+const OPENING_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Default)]
 pub(crate) struct Upstreams(Mutex<HashMap<EngineId, Arc<Upstream>>>);
@@ -39,6 +44,29 @@ pub(crate) struct EngineAnswer {
     pub(crate) opening: Bytes,
     pub(crate) connection: Box<EngineConnection>,
     pub(crate) upstream: Arc<Upstream>,
+}
+
+impl EngineAnswer {
+    /// Reads an event stream up to its first token. Returns the status of an error that comes instead.
+    pub(crate) async fn read_opening(&mut self) -> Result<Option<u16>, EngineError> {
+        let kind = self.response.headers().get(CONTENT_TYPE);
+        let is_events = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
+        while is_events && self.opening.len() < OPENING_BYTES_MAX {
+            let (connection, body) = (&mut self.connection, self.response.body_mut());
+            let Some(frame) = poll_fn(|cx| connection.poll_frame(body, cx)).await else {
+                break;
+            };
+            let mut opening = BytesMut::from(std::mem::take(&mut self.opening));
+            opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            self.opening = opening.freeze();
+            match Progress::of_opening(&self.opening) {
+                Progress::None => {}
+                Progress::Token => break,
+                Progress::Error(status) => return Ok(Some(status)),
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl Upstreams {

@@ -234,7 +234,10 @@ async fn lists_of_models_say_where_to_try_first() {
         r#"{"id": "m", "max_model_len": 100}, {"id": "sql", "parent": "m"}"#,
     );
     picker.lists(long, r#"{"id": "m", "max_model_len": 1000}"#);
-    picker.lists(other, r#"{"id": "z:latest"}, {"id": "y"}"#);
+    picker.lists(
+        other,
+        r#"{"id": "z:latest"}, {"id": "y"}, {"id": "m", "max_model_len": 9}"#,
+    );
     let ask = |model: &str, bytes: usize| {
         let prompt = "x".repeat(bytes);
         post(
@@ -255,6 +258,7 @@ async fn lists_of_models_say_where_to_try_first() {
     let view = pool(Strategy::LoadOnly, &[short, long]);
     picker.view.send_replace(std::sync::Arc::new(view));
     assert!(picker.route(ask("never-listed", 9)).await.is_ok());
+    assert_eq!(picker.engines.away("m"), None);
     let away = picker.route(ask("y", 9)).await.err().expect("refused");
     assert_eq!(away.kind, RefusedKind::NoEndpoint);
 }

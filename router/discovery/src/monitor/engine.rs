@@ -68,6 +68,7 @@ struct Numbering {
     is_global: bool,
     is_proven: bool,
     refused_at: Option<Instant>,
+    changed_at: Option<Instant>,
 }
 
 impl Engine {
@@ -132,6 +133,11 @@ impl Engine {
     /// Whether the engine's last request failed, or it is failing or stalled.
     pub fn has_trouble(&self) -> bool {
         self.health.lock().0.has_trouble()
+    }
+
+    /// Whether only a request can show that the engine works again.
+    pub fn is_on_trial(&self) -> bool {
+        matches!(self.cause(), Some(Cause::RequestsFail | Cause::NoProgress))
     }
 
     /// `None` until the engine has listed its models.
@@ -229,7 +235,14 @@ impl Engine {
         });
     }
 
-    pub(super) fn restarted(&self) {
+    /// The engine answers again after its port was closed, and no metrics tell whether it is another
+    /// process.
+    pub(super) fn replaced(&self) {
+        self.load.store(None);
+        self.restarted();
+    }
+
+    fn restarted(&self) {
         let mut facts = self.facts.lock();
         (facts.run, facts.identified_at) = (facts.run + 1, None);
         drop(facts);
@@ -298,14 +311,19 @@ impl Engine {
         self.numbering.lock().is_proven = true;
     }
 
-    /// The engine has refused a request because it named a rank.
-    pub fn rank_refused(&self) {
+    /// The engine has refused a request because it named a rank. Requests that were sent with an
+    /// older numbering change nothing.
+    pub fn rank_refused(&self, sent_at: Instant) {
         let first = self.last_load().and_then(|load| load.rank_numbers().next());
         let mut numbering = self.numbering.lock();
+        if numbering.changed_at.is_some_and(|at| at > sent_at) {
+            return;
+        }
         let is_global = !numbering.is_global && first != Some(0);
         *numbering = Numbering {
             is_global,
             is_proven: false,
+            changed_at: Some(Instant::now()),
             refused_at: (!is_global).then(Instant::now),
         };
         drop(numbering);

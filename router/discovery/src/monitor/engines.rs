@@ -227,11 +227,16 @@ impl Engines {
         }
     }
 
-    /// If an engine that listed the model has lately left or been drained: whether it is a base
+    /// If the last engine that listed the model has lately left or been drained: whether it is a base
     /// model.
     pub fn away(&self, model: &str) -> Option<bool> {
         let (at, is_base) = *self.away.lock().get(model)?;
-        (at.elapsed() < AWAY_FOR).then_some(is_base)
+        let roster = self.roster.load();
+        let is_here = roster
+            .engines
+            .iter()
+            .any(|it| it.lists(model) == Some(true));
+        (at.elapsed() < AWAY_FOR && !is_here).then_some(is_base)
     }
 
     /// The list of models, if every engine has the same, with the same contexts.

@@ -140,7 +140,7 @@ impl Health {
 
     /// What requests met in the old process does not count against the new one.
     pub(super) fn restarted(&mut self, now: Instant) {
-        self.failures = Failures::default();
+        (self.failures, self.sleeps) = (Failures::default(), false);
         self.worked(now);
     }
 
@@ -168,7 +168,8 @@ impl Health {
     pub(super) fn end_wait(&mut self, request: &Waiting, is_abandoned: bool, now: Instant) {
         self.advance(now);
         self.waiting.remove(request);
-        if is_abandoned && now.duration_since(request.since) >= ABANDONED_AFTER {
+        let would_show = request.is_streamed || self.shows_generating();
+        if is_abandoned && would_show && now.duration_since(request.since) >= ABANDONED_AFTER {
             let (count, tokens) = self.abandoned;
             self.abandoned = (count.saturating_add(1), tokens.max(request.tokens));
         }
@@ -288,9 +289,6 @@ impl Health {
         if self.waited < DOUBTED_AFTER {
             return (0, Duration::ZERO);
         }
-        let shows_generating = self.shows_generating();
-        let waiting = self.waiting.iter();
-        let seen = waiting.filter(|request| request.is_streamed || shows_generating);
         let (abandoned, tokens) = self.abandoned;
         let tokens = tokens.max(self.waiting.last().map_or(0, |longest| longest.tokens));
         // Metrics stand still during a step. But a step that left requests waiting and none
@@ -299,7 +297,7 @@ impl Health {
             .activity
             .is_none_or(|at| at.running > 0 || at.waiting == 0);
         let granted = self.time_for(if computes { tokens } else { 0 }, peers);
-        let unanswered = abandoned.saturating_add(seen.count() as u32);
+        let unanswered = abandoned.saturating_add(self.waiting.len() as u32);
         (unanswered, self.waited.saturating_sub(granted))
     }
 
@@ -313,7 +311,9 @@ impl Health {
     }
 
     fn advance(&mut self, now: Instant) {
-        if let (Some(at), false) = (self.waited_at, self.waiting.is_empty()) {
+        // The engine may be generating a reply that nothing shows.
+        let is_unseen = !self.shows_generating() && self.waiting.iter().any(|it| !it.is_streamed);
+        if let (Some(at), false) = (self.waited_at, self.waiting.is_empty() || is_unseen) {
             self.waited += now.saturating_duration_since(at);
         }
         self.waited_at = Some(now);

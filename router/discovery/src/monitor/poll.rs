@@ -246,9 +246,15 @@ impl Engine {
             health.heard(now);
         };
         self.observe(said);
-        if self.last_load().is_none() && std::mem::take(&mut self.facts.lock().was_refused) {
-            self.restarted();
+        let has_no_metrics =
+            self.last_load().is_none() || (routes.was_refused && self.load().is_none());
+        let mut was_refused = self.facts.lock().was_refused;
+        // Metrics get the time until the next check.
+        if was_refused && has_no_metrics {
+            (self.facts.lock().was_refused, was_refused) = (false, false);
+            self.replaced();
         }
+        routes.was_refused = was_refused;
         if let (Some(path), false) = (traits.paused, routes.lacks_paused)
             // A call to the engine's core, which waits for the end of a step.
             && let Ok(answer) = self.client.get(path, self.shared.settings.timeout).await
@@ -330,6 +336,8 @@ impl Engine {
 struct Routes {
     run: u64,
     lacks_paused: bool,
+    /// The last check found the port open again.
+    was_refused: bool,
 }
 
 /// The interval, doubled for every failure up to a limit, with 20% jitter.

@@ -108,6 +108,15 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
 }
 
 #[test]
+fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
+    let mut engine = Watched::up(None);
+    for is_streamed in [false, true, true, true] {
+        engine.health.wait(20, is_streamed, engine.now);
+    }
+    assert_eq!(engine.after(600), (None, Standing::Open));
+}
+
+#[test]
 fn an_engine_is_silent_unless_its_tokens_flow() {
     for (flows, expected) in [(false, Some(Cause::NoAnswer)), (true, None)] {
         let mut engine = Watched::up(None);

@@ -290,6 +290,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
         (now.run, now.event_sources.as_ref().unwrap()[0].port) == (first.run + 1, 6000)
     })
     .await;
+    assert_eq!(pool.engines.away("q"), None);
     pool.becomes(&[]);
     pool.engines.current();
     assert!(!record.takes_requests());
