@@ -1,7 +1,6 @@
 //! What becomes of a routed request.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use router_decision::{End, Usage};
 use router_discovery::{Strategy, TrackingRouting};
@@ -80,9 +79,9 @@ async fn what_cannot_be_compared_is_not() {
     // The outcome of this request is unknown.
     let in_flight = picker.decider.in_flight();
     let last = picker.route(chat()).await.ok().unwrap();
-    assert_eq!(in_flight(A.parse().unwrap()), 1);
+    assert_eq!(in_flight(&picker.engine(A)), 1);
     drop(last);
-    assert_eq!(in_flight(A.parse().unwrap()), 0);
+    assert_eq!(in_flight(&picker.engine(A)), 0);
     assert_eq!(stats.compared.get(), 0);
     assert_eq!((stats.begun.get(), stats.ended.get()), (4, 4));
 }

@@ -61,7 +61,7 @@ async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
     assert_eq!(picker.decider.stats().prefills.get(), 1);
 
     let in_flight = picker.decider.in_flight();
-    let at = |address: &str| in_flight(address.parse().expect("an address"));
+    let at = |address: &str| in_flight(&picker.engine(address));
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (1, 1));
     let mut observer = routed.observer;
     observer.responded(200, None);
