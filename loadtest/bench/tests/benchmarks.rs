@@ -73,3 +73,11 @@ fn requests_survive_engines_that_die_and_hang() {
     let row = &tables(arguments)[0]["rows"][0];
     assert!(row["killed"].as_u64() > Some(0), "{row}");
 }
+
+#[test]
+fn a_client_with_only_bad_requests_takes_no_engine_out() {
+    let arguments = "gateway engine-faults --seconds 0 --outages --troubles bad-requests \
+                     --front-ends gateway";
+    let row = &tables(arguments)[1]["rows"][0];
+    assert_eq!(row["states"], "up", "{row}");
+}

@@ -102,22 +102,13 @@ impl Fleet {
         index: &Index,
         change: impl Fn(&mut SimConfig),
     ) -> Result<Self> {
-        let tokenizer = Path::new(TOKENIZER).join("tokenizer.json");
-        let tokenizer = Arc::new(Tokenizer::from_file(&tokenizer)?);
-        let mut engines = Vec::new();
-        for number in 0..count {
-            let mut config = SimConfig {
-                name: format!("engine-{number}"),
-                models: vec![model.to_owned()],
-                tokenizer: Arc::clone(&tokenizer),
-                speed: 0.0,
-                events: Some(EventsEndpoint::Connect(format!("tcp://{}", index.events))),
-                ..SimConfig::default()
-            };
-            change(&mut config);
-            let engine = EngineSim::start(config).await?;
+        let engines = start_engines(count, model, |config| {
+            config.events = Some(EventsEndpoint::Connect(format!("tcp://{}", index.events)));
+            change(config);
+        });
+        let engines = engines.await?;
+        for engine in &engines {
             engine.subscribed().await;
-            engines.push(engine);
         }
         Ok(Self { engines })
     }
@@ -125,4 +116,27 @@ impl Fleet {
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.engines.iter().map(EngineSim::address).collect()
     }
+}
+
+/// Engines with the test model's tokenizer that answer without delay, but for what `change` sets.
+pub(super) async fn start_engines(
+    count: usize,
+    model: &str,
+    change: impl Fn(&mut SimConfig),
+) -> Result<Vec<EngineSim>> {
+    let tokenizer = Path::new(TOKENIZER).join("tokenizer.json");
+    let tokenizer = Arc::new(Tokenizer::from_file(&tokenizer)?);
+    let mut engines = Vec::new();
+    for number in 0..count {
+        let mut config = SimConfig {
+            name: format!("engine-{number}"),
+            models: vec![model.to_owned()],
+            tokenizer: Arc::clone(&tokenizer),
+            speed: 0.0,
+            ..SimConfig::default()
+        };
+        change(&mut config);
+        engines.push(EngineSim::start(config).await?);
+    }
+    Ok(engines)
 }

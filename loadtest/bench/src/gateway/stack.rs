@@ -1,19 +1,17 @@
 //! Simulated engines behind a front end that is given their addresses and the tokenizer only.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use http::Request;
 use loadtest_engines::sim::engine::Generation;
-use loadtest_engines::sim::{Core, EngineSim, Faults, SimConfig, Tokenizer};
+use loadtest_engines::sim::{Core, EngineSim, Faults, SimConfig};
 use loadtest_engines::{EventsEndpoint, Process, Program, free_ports, loopback};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
-use crate::gateway::index::TOKENIZER;
+use crate::gateway::index::{TOKENIZER, start_engines};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{
     Body, Client, Envoy, GatewaySetup, LIMIT, Manifests, Mode, Pool, Programs, get, post,
@@ -60,7 +58,13 @@ impl Stack {
         engines: usize,
         change: impl Fn(&mut SimConfig),
     ) -> Result<Self> {
-        let engines = start_engines(engines, change).await?;
+        let engines = start_engines(engines, MODEL, |config| {
+            config.engine.generation = Generation::V0_32;
+            config.events = Some(EventsEndpoint::Bind(loopback(0)));
+            (config.replay, config.has_topic) = (Some(loopback(0)), false);
+            change(config);
+        });
+        let engines = engines.await?;
         let addresses: Vec<_> = engines.iter().map(EngineSim::address).collect();
         let folder = tempfile::tempdir()?;
         let [listen, http, grpc, events, health] = free_ports().await?.map(loopback);
@@ -115,28 +119,6 @@ impl Stack {
         let state = state.as_str().map(str::to_owned);
         state.with_context(|| format!("no state of {address} in {pool}"))
     }
-}
-
-async fn start_engines(count: usize, change: impl Fn(&mut SimConfig)) -> Result<Vec<EngineSim>> {
-    let tokenizer = Path::new(TOKENIZER).join("tokenizer.json");
-    let tokenizer = Arc::new(Tokenizer::from_file(&tokenizer)?);
-    let mut engines = Vec::new();
-    for number in 0..count {
-        let mut config = SimConfig {
-            name: format!("engine-{number}"),
-            models: vec![MODEL.to_owned()],
-            tokenizer: Arc::clone(&tokenizer),
-            speed: 0.0,
-            events: Some(EventsEndpoint::Bind(loopback(0))),
-            replay: Some(loopback(0)),
-            has_topic: false,
-            ..SimConfig::default()
-        };
-        config.engine.generation = Generation::V0_32;
-        change(&mut config);
-        engines.push(EngineSim::start(config).await?);
-    }
-    Ok(engines)
 }
 
 impl Outage {

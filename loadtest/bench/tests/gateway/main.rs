@@ -5,6 +5,7 @@ mod agent;
 mod agents;
 mod bench;
 mod conversations;
+mod engine_states;
 mod fallbacks;
 mod flow_control;
 mod plain;

@@ -141,6 +141,9 @@ async fn measure_outage(
         row.chain(counts.map(|count| count.to_string()))
             .chain([seconds(back)]),
     );
+    report.check(noticed.is_some_and(|after| after <= limit), || {
+        format!("{run}: not noticed within {limit:?}")
+    });
     let allowed = if outage.is_announced() { 0 } else { PROBES_MAX };
     report.check(late <= allowed, || {
         format!("{run}: the engine got {late} requests after {limit:?}")

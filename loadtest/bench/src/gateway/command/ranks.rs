@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use loadtest_engines::sim::Truth;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -41,6 +43,10 @@ const REPLY: usize = 16;
 /// all prompt tokens the ranks' hits may fall short. Runs with the same settings differ too.
 const SHARE_MARGIN: f64 = 0.08;
 const HITS_MARGIN: f64 = 0.03;
+
+/// Before each turn. Without a pause a client would find its own rank the least loaded one, because
+/// it has just left it, and any balancing would keep conversations in place.
+const THINKING_MS: std::ops::Range<u64> = 0..1_500;
 
 const REQUEST_ID: &str = "measured";
 
@@ -124,9 +130,11 @@ fn usage(truths: &[Truth]) -> (Vec<usize>, f64, f64) {
 
 async fn converse(address: SocketAddr, client: u64, conversations: u64, turns: u64) -> Result<()> {
     let mut connection = Client::connect(address).await?;
+    let mut random = SmallRng::seed_from_u64(client);
     for conversation in 0..conversations {
         let mut messages = vec![json!({"role": "system", "content": text(SYSTEM, 0)})];
         for turn in 1..=turns {
+            tokio::time::sleep(Duration::from_millis(random.random_range(THINKING_MS))).await;
             let seed = (client * conversations + conversation) * turns + turn;
             messages.push(json!({"role": "user", "content": text(QUESTION, seed)}));
             let body =
