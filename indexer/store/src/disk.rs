@@ -25,7 +25,6 @@ pub use self::frame::FORMAT;
 use self::journal::Journal;
 pub use self::snapshot::Backup;
 pub(crate) use self::thread::JournalHandle;
-use crate::history::Core;
 use crate::{History, HistorySettings, LoadProgress};
 
 /// Why a store's directory could not be opened.
@@ -89,7 +88,7 @@ fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::E
 }
 
 struct DirectoryContent {
-    core: Core,
+    history: History,
     journal: Journal,
 }
 
@@ -110,7 +109,7 @@ pub fn read_directory(
     }
     let _lock = files::lock(directory)?;
     let read = read(directory, settings, &LoadProgress::default())?;
-    Ok(read.map(|(core, _)| History::of(core, settings.clone())))
+    Ok(read.map(|(history, _)| history))
 }
 
 /// The last journal: its base revision, its path, and how far it was read.
@@ -123,26 +122,26 @@ fn load(
     progress: &LoadProgress,
 ) -> Result<DirectoryContent, OpenError> {
     snapshot::remove_unfinished(directory)?;
-    let Some((core, last)) = read(directory, settings, progress)? else {
+    let Some((history, last)) = read(directory, settings, progress)? else {
         return initialise(directory, settings);
     };
     let Some((base, path, read)) = last else {
-        return start_journal(directory, core);
+        return start_journal(directory, history);
     };
     if read.length == 0 {
         // Not even the header was finished, so nothing was acknowledged in it.
         std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
-        return start_journal(directory, core);
+        return start_journal(directory, history);
     }
     let journal = Journal::resume(&path, read.length)?;
     if read.format == FORMAT {
-        return Ok(DirectoryContent { core, journal });
+        return Ok(DirectoryContent { history, journal });
     }
     // New batches may not fit the older format, so they go into a new journal.
-    if base == core.ring.head() {
+    if base == history.revision() {
         std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
     }
-    start_journal(directory, core)
+    start_journal(directory, history)
 }
 
 /// Reads the newest snapshot and the journals after it; `None` if the directory has neither.
@@ -150,7 +149,7 @@ fn read(
     directory: &Path,
     settings: &HistorySettings,
     progress: &LoadProgress,
-) -> Result<Option<(Core, Option<LastJournal>)>, OpenError> {
+) -> Result<Option<(History, Option<LastJournal>)>, OpenError> {
     let newest = files::list(directory, FileKind::Snapshot)?.pop();
     let mut journals = files::list(directory, FileKind::Journal)?;
     let Some((revision, path)) = newest else {
@@ -166,12 +165,14 @@ fn read(
         progress.plan(files::length(path)?);
     }
     let state = snapshot::read(&path, revision, settings.limits.clone(), progress)?;
-    let mut core = Core::at(state, revision, settings);
+    let history = History::new(state, revision, settings.clone());
     let mut last = None;
     let count = journals.len();
     for (index, (base, path)) in journals.into_iter().enumerate() {
-        let read = journal::read(&path, base, core.ring.head(), progress, |batch| {
-            core.apply(batch).revision
+        let read = journal::read(&path, base, history.revision(), progress, |batch| {
+            // Nobody has closed this history, so applying cannot fail.
+            let _ = history.apply(batch);
+            history.revision()
         })?;
         if read.torn && index + 1 < count {
             let what = "the file ends within a group, and a later journal exists".to_owned();
@@ -189,8 +190,8 @@ fn read(
         }
         last = Some((base, path, read));
     }
-    core.batches = 0;
-    Ok(Some((core, last)))
+    history.shared.core.lock().batches = 0;
+    Ok(Some((history, last)))
 }
 
 /// Initialises a new store with an empty snapshot, so that a journal without a snapshot always
@@ -202,18 +203,19 @@ fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryC
         return Err(OpenError::RaftNode { path });
     }
     snapshot::refuse_renamed(directory)?;
-    let core = Core::fresh(settings);
-    snapshot::write(directory, &core.state, core.ring.head())
+    let history = History::fresh(settings.clone());
+    let (revision, state) = history.state();
+    snapshot::write(directory, &state, revision)
         .map_err(io_error("write the first snapshot in", directory))?;
-    start_journal(directory, core)
+    start_journal(directory, history)
 }
 
 /// Creates a journal at the store's revision.
-fn start_journal(directory: &Path, core: Core) -> Result<DirectoryContent, OpenError> {
-    let head = core.ring.head();
+fn start_journal(directory: &Path, history: History) -> Result<DirectoryContent, OpenError> {
+    let head = history.revision();
     let journal = Journal::create(directory, head).map_err(io_error(
         "create",
         files::path(directory, FileKind::Journal, head),
     ))?;
-    Ok(DirectoryContent { core, journal })
+    Ok(DirectoryContent { history, journal })
 }

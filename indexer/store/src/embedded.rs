@@ -6,15 +6,20 @@
 //! ```
 
 use std::path::Path;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use proto_model::{Batch, Cursor, Publisher, Revision};
+use tokio::sync::Mutex;
 
 use crate::batch::{batch_weight, clock, stamped};
 use crate::disk::{Backup, JournalHandle, OpenError};
-use crate::history::{Core, History, HistoryStats};
+use crate::history::{History, HistoryStats};
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, WatchStream};
 use crate::{EmbeddedSettings, JournalSettings};
+
+/// A batch up to this weight is applied in a fraction of a millisecond, on the caller's thread.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// An index store in this process, in memory or on a disk.
 ///
@@ -26,6 +31,8 @@ pub struct EmbeddedStore {
     batch_bytes_max: usize,
     /// Set if batches go through a journal.
     journal: Option<JournalHandle>,
+    /// Without a journal, appends wait here, where they block no thread.
+    applying: Arc<Mutex<()>>,
 }
 
 impl EmbeddedStore {
@@ -35,11 +42,11 @@ impl EmbeddedStore {
     /// cannot resume in this one by mistake.
     #[must_use]
     pub fn in_memory(settings: EmbeddedSettings) -> Self {
-        let core = Core::fresh(&settings.history);
         Self {
-            history: History::of(core, settings.history),
+            history: History::fresh(settings.history),
             batch_bytes_max: settings.batch_bytes_max,
             journal: None,
+            applying: Arc::default(),
         }
     }
 
@@ -59,6 +66,7 @@ impl EmbeddedStore {
             history,
             batch_bytes_max,
             journal: Some(journal),
+            applying: Arc::default(),
         })
     }
 
@@ -110,10 +118,21 @@ impl IndexWriter for EmbeddedStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
         let batch = stamped(batch, clock);
-        match &self.journal {
-            Some(journal) => journal.append(&batch).await,
-            None => self.history.apply(&batch),
+        if let Some(journal) = &self.journal {
+            return journal.append(&batch).await;
         }
+        let applying = Arc::clone(&self.applying).lock_owned().await;
+        if bytes <= INLINE_BYTES_MAX {
+            return self.history.apply(&batch);
+        }
+        let (history, batch) = (self.history.clone(), batch.into_owned());
+        let applied = tokio::task::spawn_blocking(move || {
+            let _applying = applying;
+            history.apply(&batch)
+        });
+        applied.await.map_err(|error| AppendError::Unavailable {
+            reason: error.to_string(),
+        })?
     }
 }
 

@@ -1,7 +1,7 @@
 //! A history: the state, its recent deltas, and its watchers.
 //!
 //! ```text
-//!  batches, in order ──▶ Core: state, ring of deltas
+//!  batches, in order ──▶ the state, a ring of deltas
 //!                          │ snapshot         │ after n
 //!                          ▼                  ▼
 //!                       watcher ── pulls at its own pace
@@ -12,7 +12,8 @@
 //!
 //! Watchers pull. There is no queue per watcher that could fill, and writers never
 //! wait for watchers. A watcher whose position is older than the ring has lagged and
-//! starts again from a snapshot.
+//! starts again from a snapshot. From its snapshot until it has caught up, a watcher makes the ring
+//! grow, by at most a multiple of the snapshot's size.
 
 mod core;
 mod ring;
@@ -26,9 +27,8 @@ use parking_lot::Mutex;
 use proto_model::{Batch, Cursor, Publisher, Revision};
 use tokio::sync::watch;
 
-pub(crate) use self::core::Core;
 pub use self::core::STORE_FULL;
-use self::core::SharedHistory;
+use self::core::{Core, SharedHistory};
 use crate::HistorySettings;
 use crate::batch::now_ms;
 use crate::seam::{AppendError, Appended, WatchStream};
@@ -51,16 +51,19 @@ impl History {
         Revision(now_ms().saturating_mul(REVISIONS_PER_MS))
     }
 
+    /// An empty state, at a revision above that of any earlier history.
+    pub(crate) fn fresh(settings: HistorySettings) -> Self {
+        let state = State::new(settings.limits.clone());
+        Self::new(state, Self::fresh_revision(), settings)
+    }
+
     /// Continues from `state` at `revision`.
     #[must_use]
     pub fn new(state: State, revision: Revision, settings: HistorySettings) -> Self {
-        Self::of(Core::at(state, revision, &settings), settings)
-    }
-
-    pub(crate) fn of(core: Core, settings: HistorySettings) -> Self {
         Self {
             shared: Arc::new(SharedHistory {
-                core: Mutex::new(core),
+                state: Mutex::new(state),
+                core: Mutex::new(Core::at(revision, &settings)),
                 changed: watch::Sender::new(()),
                 settings,
             }),
@@ -72,20 +75,27 @@ impl History {
     /// # Errors
     /// `Closed` if [`close`](Self::close) was called.
     pub fn apply(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let mut core = self.shared.core.lock();
-        if let Some(reason) = core.closed.clone() {
+        let mut state = self.shared.state.lock();
+        if let Some(reason) = self.closed() {
             return Err(AppendError::Closed { reason });
         }
-        let appended = core.apply(batch);
-        drop(core);
+        let mut deltas = Vec::new();
+        let apply = |command| state.apply(command, &mut deltas);
+        let outcomes = batch.commands.iter().map(apply).collect();
+        let revision = self.shared.core.lock().applied(&state, deltas);
+        drop(state);
         self.shared.changed.send_replace(());
-        Ok(appended)
+        Ok(Appended { revision, outcomes })
     }
 
     /// Continues from another state, for instance a snapshot from a leader. Watchers
     /// at other revisions have lagged.
     pub fn replace(&self, state: State, revision: Revision) {
-        let old = self.shared.core.lock().replace(state, revision);
+        let old = {
+            let (mut current, mut core) = (self.shared.state.lock(), self.shared.core.lock());
+            core.ring.restart(revision);
+            (std::mem::replace(&mut *current, state), core.pinned.take())
+        };
         self.shared.changed.send_replace(());
         // Freeing a large state takes time, so do it outside the lock.
         drop(old);
@@ -95,8 +105,8 @@ impl History {
     /// tables are copied only when they change while the copy is held.
     #[must_use]
     pub fn state(&self) -> (Revision, State) {
-        let core = self.shared.core.lock();
-        (core.ring.head(), core.state.clone())
+        let state = self.shared.state.lock();
+        (self.revision(), state.clone())
     }
 
     /// See [`IndexWatch::watch`](crate::IndexWatch::watch).
@@ -124,7 +134,7 @@ impl History {
     /// A publisher's cursor; `None` if the publisher is not known.
     #[must_use]
     pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
-        self.shared.core.lock().state.cursor(publisher)
+        self.shared.state.lock().cursor(publisher)
     }
 
     /// The position of the last batch applied.
@@ -135,7 +145,7 @@ impl History {
 
     #[must_use]
     pub fn stats(&self) -> HistoryStats {
-        let core = self.shared.core.lock();
+        let (state, core) = (self.shared.state.lock(), self.shared.core.lock());
         HistoryStats {
             revision: core.ring.head(),
             resumable: core.ring.floor(),
@@ -145,7 +155,7 @@ impl History {
             watchers_lagged: core.watchers_lagged,
             snapshots: core.snapshots,
             compactions: core.compactions,
-            state: core.state.stats(),
+            state: state.stats(),
         }
     }
 
@@ -157,9 +167,10 @@ impl History {
 
     /// Refuses batches and ends all watches. Only the first reason is kept.
     pub fn close(&self, reason: &str) {
-        let mut core = self.shared.core.lock();
+        // Waits for a batch that is being applied, so that watchers get it before their end.
+        let (state, mut core) = (self.shared.state.lock(), self.shared.core.lock());
         core.closed.get_or_insert_with(|| reason.to_owned());
-        drop(core);
+        drop((core, state));
         self.shared.changed.send_replace(());
     }
 }

@@ -113,11 +113,16 @@ pub enum WatchItem {
     },
 }
 
-/// Why a watch ended. The reader calls `watch` again from its own revision.
+/// Why a watch ended. The reader calls `watch` again, from its own revision unless the store went
+/// back.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WatchError {
     #[error("watcher fell behind at revision {at:?}; start again from a snapshot")]
     Lagged { at: Revision },
+    /// The snapshot is older than the reader, so the store may have lost what the reader has. Its
+    /// later revisions are then other ones, and the reader must not resume from its own.
+    #[error("the store offers revision {}, but the reader stands at {}", .offered.0, .at.0)]
+    WentBack { offered: Revision, at: Revision },
     #[error("store unavailable: {reason}")]
     Unavailable { reason: String },
     #[error("store closed: {reason}")]

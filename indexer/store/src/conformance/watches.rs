@@ -56,8 +56,8 @@ pub async fn a_resumed_watch_gets_only_what_is_new(store: impl IndexWriter + Ind
 }
 
 /// A reader that is ahead of the history gets a snapshot. A replicated store may answer
-/// `Unavailable` instead, because the node may be lagging. The reader never gets deltas or a
-/// heartbeat first.
+/// `Unavailable` instead, because the node may be lagging, or end an older snapshot with `WentBack`.
+/// The reader never gets deltas or a heartbeat first.
 pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + IndexWatch) {
     let revision = store
         .append(&one(1, 0, 0, 0))
@@ -70,8 +70,8 @@ pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + I
     while reader.at < Some(revision) {
         match reader.step().await {
             Ok(()) => assert_eq!(reader.snapshots, 1, "no snapshot came first"),
-            Err(WatchError::Unavailable { .. }) => return,
-            Err(error) => panic!("expected a snapshot, or unavailable: {error}"),
+            Err(WatchError::WentBack { .. } | WatchError::Unavailable { .. }) => return,
+            Err(error) => panic!("expected a snapshot, or its refusal: {error}"),
         }
     }
     assert_eq!(reader.at, Some(revision));

@@ -49,7 +49,7 @@ impl JournalHandle {
     ) -> Result<(History, Self), OpenError> {
         let lock = files::lock(directory)?;
         let loaded = load(directory, &settings.history, &disk.progress)?;
-        let history = History::of(loaded.core, settings.history);
+        let history = loaded.history;
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
         let mut writer = JournalWriter {
             directory: directory.to_owned(),

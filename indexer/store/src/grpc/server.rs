@@ -204,6 +204,9 @@ impl From<WatchError> for StoreFailure {
         match error {
             WatchError::Lagged { at } => Self::Lagged { at },
             WatchError::Unavailable { reason } => Self::Unavailable { message: reason },
+            WatchError::WentBack { .. } => Self::Unavailable {
+                message: error.to_string(),
+            },
             WatchError::Closed { reason } => Self::Closed { message: reason },
         }
     }

@@ -1,27 +1,35 @@
-//! The data behind a history's lock: the state, the ring of deltas, the pinned snapshot.
+//! The data behind a history's locks: the state, the ring of deltas, the pinned snapshot.
 
 use std::sync::Arc;
 
 use indexer_state::State;
 use parking_lot::Mutex;
-use proto_model::{Batch, Revision};
+use proto_model::{Delta, Revision};
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::sync::watch;
 
-use super::History;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::HistorySettings;
 use crate::batch::now_ms;
-use crate::seam::Appended;
 
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
 
-/// Shared by a history, its writers and its watchers. The lock is never
-/// held across an await.
+/// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
+/// reader that is faster than the changes reads a snapshot, the changes are smaller than it: 8
+/// bytes a key. In memory, small deltas take up to four times their size on the wire.
+const HELD_BYTES_PER_KEY: u64 = 32;
+
+/// The same for each publisher's names, spaces and status.
+const HELD_BYTES_PER_PUBLISHER: u64 = 1024;
+
+/// Shared by a history, its writers and its watchers. No lock is held across an await.
 #[derive(Debug)]
 pub(crate) struct SharedHistory {
+    /// Held while a batch is applied, so watchers that read deltas do without it. Taken before
+    /// `core`. Its holder sees the state at the ring's head.
+    pub(crate) state: Mutex<State>,
     pub(crate) core: Mutex<Core>,
     /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
@@ -30,7 +38,6 @@ pub(crate) struct SharedHistory {
 
 #[derive(Debug)]
 pub(crate) struct Core {
-    pub(crate) state: State,
     pub(crate) ring: Ring,
     /// The snapshot that watchers are reading, if any.
     pub(crate) pinned: Option<Arc<PinnedSnapshot>>,
@@ -47,15 +54,8 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// An empty state, at a revision above that of any earlier history.
-    pub(crate) fn fresh(settings: &HistorySettings) -> Self {
-        let state = State::new(settings.limits.clone());
-        Self::at(state, History::fresh_revision(), settings)
-    }
-
-    pub(crate) fn at(state: State, revision: Revision, settings: &HistorySettings) -> Self {
+    pub(crate) fn at(revision: Revision, settings: &HistorySettings) -> Self {
         Self {
-            state,
             ring: Ring::new(revision, settings.ring_bytes),
             pinned: None,
             pinned_readers: 0,
@@ -69,10 +69,8 @@ impl Core {
         }
     }
 
-    pub(crate) fn apply(&mut self, batch: &Batch) -> Appended {
-        let mut deltas = Vec::new();
-        let apply = |command| self.state.apply(command, &mut deltas);
-        let outcomes = batch.commands.iter().map(apply).collect();
+    /// Records the deltas of the batch that has led to `state`.
+    pub(crate) fn applied(&mut self, state: &State, deltas: Vec<Delta>) -> Revision {
         // Keeps timestamps monotonic when the clock is set back.
         let applied_at_ms = now_ms().max(self.ring.last_applied_at_ms());
         let revision = self.ring.push(applied_at_ms, deltas);
@@ -85,13 +83,13 @@ impl Core {
             // The ring lacks the deltas after the snapshot, so its readers could not continue.
             self.pinned = None;
         }
-        self.report_full();
-        Appended { revision, outcomes }
+        self.report_full(state);
+        revision
     }
 
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
-    fn report_full(&mut self) {
-        let (blocks, limit) = self.state.blocks_and_limit();
+    fn report_full(&mut self, state: &State) {
+        let (blocks, limit) = state.blocks_and_limit();
         if blocks >= limit && self.full.is_none() {
             self.full.insert(Diagnoses::default()).set(vec![Diagnosis {
                 level: Level::Error,
@@ -107,22 +105,15 @@ impl Core {
         }
     }
 
-    /// Continues from `state` at `revision`. Returns what was replaced.
-    pub(crate) fn replace(
-        &mut self,
-        state: State,
-        revision: Revision,
-    ) -> (State, Option<Arc<PinnedSnapshot>>) {
-        self.ring.restart(revision);
-        let old = std::mem::replace(&mut self.state, state);
-        (old, self.pinned.take())
-    }
-
-    /// The snapshot that other watchers are already reading, or a new one.
-    pub(crate) fn pin(&mut self) -> Arc<PinnedSnapshot> {
+    /// The snapshot that other watchers are already reading, or a new one of `state`.
+    pub(crate) fn pin(&mut self, state: &State) -> Arc<PinnedSnapshot> {
         let new = || {
+            let stats = state.stats();
+            let bytes = (stats.memberships + stats.route_keys) * HELD_BYTES_PER_KEY
+                + stats.publishers * HELD_BYTES_PER_PUBLISHER;
+            self.ring.held_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
             Arc::new(PinnedSnapshot {
-                state: self.state.clone(),
+                state: state.clone(),
                 revision: self.ring.head(),
             })
         };

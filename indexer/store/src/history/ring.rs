@@ -1,6 +1,6 @@
 //! Recent deltas by revision, bounded in bytes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use proto_model::{Delta, Revision};
@@ -23,6 +23,10 @@ pub(crate) struct Ring {
     floor: Revision,
     bytes: usize,
     bytes_max: usize,
+    /// How many readers hold the deltas after each revision.
+    holds: BTreeMap<Revision, usize>,
+    /// How far held deltas may exceed `bytes_max`.
+    pub(crate) held_bytes_max: usize,
 }
 
 /// What comes after a position in the history.
@@ -42,6 +46,8 @@ impl Ring {
             floor: at,
             bytes: 0,
             bytes_max,
+            holds: BTreeMap::new(),
+            held_bytes_max: 0,
         }
     }
 
@@ -62,8 +68,8 @@ impl Ring {
         self.items.back().map_or(0, |item| item.applied_at_ms)
     }
 
-    /// Adds the next revision, and evicts the oldest ones to stay within `bytes_max`. A revision
-    /// that alone exceeds the limit is evicted at once.
+    /// Adds the next revision, and evicts the oldest ones to stay within the limits. A revision
+    /// that alone exceeds them is evicted at once.
     pub(crate) fn push(&mut self, applied_at_ms: u64, deltas: Vec<Delta>) -> Revision {
         let revision = Revision(self.head().0 + 1);
         let weigh = |delta| size_of::<Delta>() + delta_weight(delta);
@@ -75,14 +81,36 @@ impl Ring {
             bytes,
         });
         self.bytes += bytes;
+        self.evict();
+        revision
+    }
+
+    /// Keeps the deltas after `at` until [`Self::release`], as far as `held_bytes_max` allows.
+    pub(crate) fn hold(&mut self, at: Revision) {
+        *self.holds.entry(at).or_default() += 1;
+    }
+
+    pub(crate) fn release(&mut self, at: Revision) {
+        match self.holds.get_mut(&at) {
+            Some(readers) if *readers > 1 => *readers -= 1,
+            _ => drop(self.holds.remove(&at)),
+        }
+        self.evict();
+    }
+
+    /// A hold below the floor has lapsed: its reader has lagged.
+    fn evict(&mut self) {
         while self.bytes > self.bytes_max {
+            let has_room = self.bytes - self.bytes_max <= self.held_bytes_max;
+            if has_room && self.holds.contains_key(&self.floor) {
+                break;
+            }
             let Some(oldest) = self.items.pop_front() else {
                 break;
             };
             self.bytes -= oldest.bytes;
             self.floor = oldest.revision;
         }
-        revision
     }
 
     /// Empties the ring and continues from `at`.

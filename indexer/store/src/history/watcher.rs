@@ -20,6 +20,7 @@ pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Revision>) -> Watc
         changed,
         phase: WatchPhase::Start(after),
         guard: None,
+        hold: None,
     };
     // The stream ends after an error, and drops the watcher before yielding that error.
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
@@ -33,6 +34,8 @@ struct HistoryWatcher {
     changed: watch::Receiver<()>,
     phase: WatchPhase,
     guard: Option<WatchGuard>,
+    /// Set from the beginning of a snapshot until the watcher has caught up.
+    hold: Option<RingHold>,
 }
 
 enum WatchPhase {
@@ -65,6 +68,26 @@ struct WatchGuard(Arc<SharedHistory>);
 impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.0.core.lock().watchers -= 1;
+    }
+}
+
+/// Keeps the deltas after `at` in the ring.
+struct RingHold {
+    shared: Arc<SharedHistory>,
+    at: Revision,
+}
+
+impl RingHold {
+    fn advance(&mut self, to: Revision) {
+        let ring = &mut self.shared.core.lock().ring;
+        ring.hold(to);
+        ring.release(std::mem::replace(&mut self.at, to));
+    }
+}
+
+impl Drop for RingHold {
+    fn drop(&mut self) {
+        self.shared.core.lock().ring.release(self.at);
     }
 }
 
@@ -123,7 +146,14 @@ impl HistoryWatcher {
             };
             return Ok(None);
         }
-        let pinned = core.pin();
+        drop(core);
+        let (state, mut core) = (self.shared.state.lock(), self.shared.core.lock());
+        let pinned = core.pin(&state);
+        core.ring.hold(pinned.revision);
+        self.hold = Some(RingHold {
+            shared: Arc::clone(&self.shared),
+            at: pinned.revision,
+        });
         core.pinned_readers += 1;
         core.snapshots += 1;
         self.phase = WatchPhase::Snapshot(Snapshot {
@@ -176,6 +206,9 @@ impl HistoryWatcher {
         match read_ring(&self.shared, *at) {
             RingRead::Applied(item, revision) => {
                 *at = revision;
+                if let Some(hold) = &mut self.hold {
+                    hold.advance(revision);
+                }
                 return Ok(Some(item));
             }
             RingRead::Lagged => {
@@ -185,7 +218,7 @@ impl HistoryWatcher {
             RingRead::Closed(reason) => return Err(WatchError::Closed { reason }),
             // A resumed or idle watch tells its reader that it is up to date.
             RingRead::UpToDate(heartbeat) if was_due => return Ok(Some(heartbeat)),
-            RingRead::UpToDate(_) => {}
+            RingRead::UpToDate(_) => self.hold = None,
         }
         let waited = tokio::time::timeout(self.shared.settings.heartbeat, self.changed.changed());
         if waited.await.is_err() {

@@ -3,6 +3,7 @@
 mod appends;
 mod back_pressure;
 mod batch;
+mod catching_up;
 mod conformance;
 mod delays;
 mod failover;

@@ -99,6 +99,26 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
+    let restored = Copy::at(History::fresh_revision(), quick());
+    let (_node, proxy) = node(&restored).await;
+    let older = apply(&[&restored], 0..3);
+    let (client, ahead) = (client(&[&proxy]), Revision(older.0 + 5));
+    let mut reader = Reader::new(&client);
+    reader.at = Some(ahead);
+    reader.resume(&client);
+    let error = loop {
+        if let Err(error) = reader.step().await {
+            break error;
+        }
+    };
+    assert!(
+        matches!(error, WatchError::WentBack { offered, at } if (offered, at) == (older, ahead)),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
     let begin = History::fresh_revision();
     let short = HistorySettings {

@@ -72,24 +72,32 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let settings = replica.settings;
     let store = replica.name();
     let mut failures = 0_u32;
+    let mut needs_snapshot = false;
     loop {
-        let mut progressed = false;
+        let (began, mut progressed) = (Instant::now(), false);
         let end = tokio::select! {
             () = stop.cancelled() => return,
-            end = follow_watch(replica, watch, &mut progressed) => end,
+            end = follow_watch(replica, watch, &mut progressed, &mut needs_snapshot) => end,
         };
         replica.freshness.disconnected(end.to_string());
         if progressed {
             failures = 0;
         }
         failures = failures.saturating_add(1);
+        let mut wait = Duration::ZERO;
         match &end {
-            WatchEnd::WentBack(back) => refused(replica, back),
+            WatchEnd::WentBack(back) => {
+                refused(replica, back);
+                if replica.store_went_back() {
+                    // Each further try costs the store a whole snapshot.
+                    wait = began.elapsed() * 4;
+                }
+            }
             // The store may be reopened, so retry at the longest interval.
             WatchEnd::Failed(error) if !error.retryable() => failures = u32::MAX,
             _ => {}
         }
-        let wait = settings.backoff.delay(failures);
+        let wait = wait.max(settings.backoff.delay(failures));
         warn!(store, error = %end, retry_in = ?wait, "lost the store");
         tokio::select! {
             () = stop.cancelled() => return,
@@ -107,31 +115,52 @@ fn refused(replica: &Replica, back: &RevisionWentBack) {
             answered_from = back.from.0,
             "the store went back: {WENT_BACK_THRESHOLD} times in a row it has offered an older \
              history than was answered from. Was it emptied, or restored from a backup? Answers \
-             stay as of what they were; restart the scorer to follow the store as it is now"
+             stay as they were until the store has passed that revision; restart the scorer to \
+             follow the store at once"
         );
     }
 }
 
 /// Follows one watch to its end. Sets `progressed` once the replica was up to date.
+///
+/// `needs_snapshot` is set from when the store cannot continue the replica until a snapshot is
+/// installed. A store that went back reaches the replica's revision again, with other changes.
 async fn follow_watch(
     replica: &Replica,
     watch: &dyn IndexWatch,
     progressed: &mut bool,
+    needs_snapshot: &mut bool,
 ) -> WatchEnd {
     let timeout = replica.settings.silent_after;
-    let mut items = watch.watch(replica.resume_from());
+    let mut items = watch.watch(replica.resume_from().filter(|_| !*needs_snapshot));
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
     loop {
         let item = match time::timeout_at(deadline, items.next()).await {
             Err(_) => return WatchEnd::Silent(timeout),
             Ok(None) => return WatchEnd::Finished,
-            Ok(Some(Err(error))) => return error.into(),
+            Ok(Some(Err(WatchError::WentBack { offered, at }))) => {
+                *needs_snapshot = true;
+                return RevisionWentBack {
+                    from: at,
+                    to: offered,
+                }
+                .into();
+            }
+            Ok(Some(Err(error))) => {
+                *needs_snapshot |= matches!(error, WatchError::Lagged { .. });
+                return error.into();
+            }
             Ok(Some(Ok(item))) => item,
         };
+        if item == WatchItem::SnapshotBegin {
+            *needs_snapshot = true;
+        } else if *needs_snapshot && staged.is_none() {
+            return WatchEnd::Unexpected("no snapshot at its beginning");
+        }
         match apply_item(replica, &mut staged, item) {
             Ok(ItemEffect::Progress) => {
-                *progressed = true;
+                (*progressed, *needs_snapshot) = (true, false);
                 deadline = Instant::now() + timeout;
             }
             Ok(ItemEffect::Staged) => deadline = Instant::now() + timeout,

@@ -146,11 +146,8 @@ async fn half_a_snapshot_changes_nothing() {
     let mut torn = snapshot(9, &[7]);
     torn.truncate(2);
     torn.push(lost());
-    let (replica, script) = play(vec![snapshot(5, &[1]), torn, vec![deltas(6, &[2])]], 6).await;
-    assert_eq!(
-        *script.began.lock(),
-        [None, Some(Revision(5)), Some(Revision(5))]
-    );
+    let (replica, script) = play(vec![snapshot(5, &[1]), torn, snapshot(6, &[1, 2])], 6).await;
+    assert_eq!(*script.began.lock(), [None, Some(Revision(5)), None]);
     assert_eq!(held(&replica, &[1, 2]), 2);
     assert_eq!(held(&replica, &[7]), 0);
 }
@@ -158,13 +155,28 @@ async fn half_a_snapshot_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_replica_never_goes_back() {
     let (replica, _) = play(
-        vec![snapshot(5, &[1]), snapshot(3, &[9]), vec![deltas(6, &[2])]],
+        vec![snapshot(5, &[1]), snapshot(3, &[9]), snapshot(6, &[1, 2])],
         6,
     )
     .await;
-    assert_eq!(held(&replica, &[1, 2]), 2, "the older snapshot was refused");
-    assert_eq!(replica.resets(), 1);
+    assert_eq!(held(&replica, &[1, 2]), 2);
+    assert_eq!(replica.resets(), 2, "the older snapshot was refused");
     assert_eq!(replica.content().revision(), Revision(6));
+}
+
+/// The revisions of a store that went back meet the replica's again, but mean other changes.
+#[tokio::test(start_paused = true)]
+async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
+    let (offered, at) = (Revision(3), Revision(5));
+    let went_back = WatchError::WentBack { offered, at };
+    for (end, refusals) in [(went_back, 1), (WatchError::Lagged { at }, 0)] {
+        let mut plays = vec![snapshot(5, &[1]), vec![Err(end)]];
+        plays.extend([vec![deltas(6, &[2])], snapshot(6, &[9])]);
+        let (replica, script) = play(plays, 6).await;
+        assert_eq!(*script.began.lock(), [None, Some(at), None, None]);
+        assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
+        assert_eq!(replica.refusals(), refusals);
+    }
 }
 
 /// One node's older history is nothing; the same again and again is the store's.
@@ -174,7 +186,7 @@ async fn a_store_that_went_back_for_good_is_said_until_it_leads_on() {
     let mut plays = vec![snapshot(5, &[1])];
     plays[0].push(lost());
     plays.extend((0..refusals).map(|_| snapshot(3, &[9])));
-    plays.push(vec![deltas(6, &[2]), lost()]);
+    plays.push(snapshot(6, &[1, 2]));
     let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
     let script = Arc::new(Script {
         plays: Mutex::new(plays.into()),

@@ -91,8 +91,10 @@ impl ResumePosition {
         if let Some(at) = self.at
             && revision < at
         {
-            let (found, at) = (revision.0, at.0);
-            return Err(NodeFault::WrongRevision { found, at });
+            return Err(NodeFault::OlderSnapshot {
+                offered: revision,
+                at,
+            });
         }
         (self.at, self.within_snapshot) = (Some(revision), false);
         Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(revision)))

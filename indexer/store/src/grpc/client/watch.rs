@@ -27,6 +27,8 @@ pub(super) enum NodeFault {
     Unexpected(&'static str),
     #[error("the node stands at {found}, behind or beside the reader at {at}")]
     WrongRevision { found: u64, at: u64 },
+    #[error("the snapshot is older than the reader")]
+    OlderSnapshot { offered: Revision, at: Revision },
     #[error("a revision of more than {limit} bytes (revision_bytes_max)")]
     RevisionTooLarge { limit: usize },
     #[error(transparent)]
@@ -118,6 +120,9 @@ impl RemoteWatcher {
             self.client.metrics.lagged.inc();
         } else {
             self.client.nodes.failed(address);
+        }
+        if let NodeFault::OlderSnapshot { offered, at } = *fault {
+            return Err(WatchError::WentBack { offered, at });
         }
         if self.position.within_snapshot() {
             let reason = format!("the snapshot from {address} broke off: {fault}");

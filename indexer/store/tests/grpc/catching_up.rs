@@ -1,0 +1,85 @@
+//! Readers whose snapshot takes longer than the history lasts, and writers of large batches.
+
+use futures::FutureExt;
+use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWriter, WatchError};
+
+use super::batch::stored;
+use super::reader::Reader;
+
+const RING_BYTES: usize = 16 << 10;
+
+/// Blocks of one publisher, which fill one piece of a snapshot: twice the history.
+const BLOCKS: u64 = 4_000;
+
+async fn filled() -> EmbeddedStore {
+    let mut settings = EmbeddedSettings::default();
+    settings.history.ring_bytes = RING_BYTES;
+    let store = EmbeddedStore::in_memory(settings);
+    for number in 1..=20 {
+        let batch = stored(number, 0, BLOCKS);
+        store.append(&batch).await.expect("taken");
+    }
+    store
+}
+
+#[tokio::test]
+async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
+    let store = filled().await;
+    let (mut reader, mut sequence) = (Reader::new(&store), 0);
+    let mut peak = 0;
+    while reader.at != Some(store.revision()) {
+        reader.step().await.expect("never cut off");
+        // Nine changes for every ten items read.
+        if reader.items % 10 != 0 {
+            let change = stored(21, sequence, 1_000);
+            store.append(&change).await.expect("taken");
+            sequence += 1;
+        }
+        peak = peak.max(store.stats().ring_bytes);
+    }
+    assert_eq!(reader.snapshots, 1);
+    assert!(peak > 4 * RING_BYTES as u64, "{peak} bytes were held");
+    assert!(store.stats().ring_bytes <= RING_BYTES as u64);
+}
+
+#[tokio::test]
+async fn a_reader_that_hangs_holds_a_bounded_history_and_cuts_off_no_later_one() {
+    let store = filled().await;
+    let mut hung = Reader::new(&store);
+    hung.step().await.expect("the snapshot begins");
+    let (first, mut sequence) = (store.revision(), 0);
+    while store.stats().resumable <= first {
+        let change = stored(21, sequence, 1_000);
+        store.append(&change).await.expect("taken");
+        sequence += 1;
+        assert!(store.stats().ring_bytes < 20 * BLOCKS * 33 + RING_BYTES as u64);
+    }
+    assert!(store.stats().ring_bytes <= RING_BYTES as u64, "it is freed");
+    let mut later = Reader::new(&store);
+    later.step().await.expect("the snapshot begins");
+    let change = stored(21, sequence, BLOCKS);
+    let last = store.append(&change).await.expect("taken").revision;
+    let error = hung.step().await.expect_err("cut off");
+    assert!(matches!(error, WatchError::Lagged { .. }), "{error}");
+    assert_eq!(later.follow(&store, last).await, 0);
+}
+
+/// The only blocking thread is taken, so whatever is applied meanwhile is applied on the runtime's.
+#[test]
+fn a_large_batch_is_not_applied_on_a_thread_of_the_runtime() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).build().expect("a runtime");
+    runtime.block_on(async {
+        let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
+        let (free, taken) = tokio::sync::oneshot::channel::<()>();
+        tokio::task::spawn_blocking(move || taken.blocking_recv());
+        let (before, large, small) = (store.revision(), stored(1, 0, 50_000), stored(1, 1, 1));
+        let (mut large, mut small) = (store.append(&large), store.append(&small));
+        assert!((&mut large).now_or_never().is_none());
+        assert!((&mut small).now_or_never().is_none(), "it waits its turn");
+        assert_eq!(store.revision(), before);
+        drop(free);
+        large.await.expect("taken");
+        assert_eq!(small.await.expect("taken").outcomes[0].applied, 1);
+    });
+}
