@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::error::LinkError;
 use crate::link::{Link, ScriptReply};
+use crate::master::Master;
 use crate::metrics::{RedisMetrics, set};
 use crate::settings::{CheckpointSettings, RedisSettings};
 use crate::stored::{Keys, PieceWriter};
@@ -59,10 +60,10 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(settings: Arc<RedisSettings>, metrics: RedisMetrics) -> Self {
+    pub(crate) fn new(settings: Arc<RedisSettings>, master: Master, metrics: RedisMetrics) -> Self {
         Self {
             keys: Keys::new(&settings.prefix),
-            link: Link::new(Arc::clone(&settings), Duration::ZERO),
+            link: Link::new(Arc::clone(&settings), master, Duration::ZERO),
             token: format!("{:032x}", rand::random::<u128>()),
             running: None,
             not_before: Arc::default(),
@@ -224,7 +225,7 @@ impl CheckpointWriter {
     ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
-        invocation.key(self.keys.lease());
+        invocation.key(self.keys.lease()).key(self.keys.loading());
         for index in 0..count {
             invocation.key(self.keys.piece(number, index));
         }

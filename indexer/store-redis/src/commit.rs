@@ -22,18 +22,35 @@ use tokio_util::sync::CancellationToken;
 
 use crate::epoch::Opened;
 use crate::follow::StreamFollower;
-use crate::group_commit::{GroupCommitter, QueuedBatch};
+use crate::group_commit::GroupCommitter;
 use crate::headers::HeaderCache;
 use crate::link::Link;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
+use crate::tail::Tail;
 
 /// Most batches committed together.
-const GROUP_BATCHES: usize = 64;
+pub(crate) const GROUP_BATCHES: usize = 64;
 
 /// Bytes after which no further batch joins a group.
-const GROUP_BYTES: usize = 4 << 20;
+pub(crate) const GROUP_BYTES: usize = 4 << 20;
+
+/// How often an idle writer checks whether Redis has lost its batches.
+const IDLE_CHECK: Duration = Duration::from_secs(1);
+
+pub(crate) struct EncodedBatch {
+    pub(crate) batch: Batch,
+    /// What is stored if all of the batch is new.
+    pub(crate) payload: Vec<u8>,
+}
+
+/// A batch that waits for its commit.
+struct QueuedBatch {
+    encoded: EncodedBatch,
+    deadline: Instant,
+    reply: oneshot::Sender<Result<Appended, AppendError>>,
+}
 
 /// The sending end of the queue.
 #[derive(Debug)]
@@ -62,6 +79,9 @@ impl Committer {
             follower,
             metrics,
             headers: HeaderCache::default(),
+            tail: Tail::default(),
+            must_reopen: false,
+            server: opened.server,
             epoch: opened.epoch,
             publishers: opened.publishers,
         };
@@ -79,8 +99,10 @@ impl Committer {
         let deadline = Instant::now() + self.timeout;
         let (reply, answer) = oneshot::channel();
         let waiting = QueuedBatch {
-            batch: batch.clone(),
-            payload,
+            encoded: EncodedBatch {
+                batch: batch.clone(),
+                payload,
+            },
             deadline,
             reply,
         };
@@ -111,10 +133,21 @@ async fn run(
     mut batches: mpsc::Receiver<QueuedBatch>,
     closed: CancellationToken,
 ) {
-    while let Some(group) = next_group(&mut batches, &closed).await {
+    loop {
+        let next = tokio::time::timeout(IDLE_CHECK, next_group(&mut batches, &closed)).await;
+        let group = match next {
+            Ok(Some(group)) => group,
+            Ok(None) => return,
+            Err(_) if committer.tail.is_empty() => continue,
+            Err(_) => Vec::new(),
+        };
         committer.headers.clear_if_oversized();
+        let deadline = group.iter().map(|waiting| waiting.deadline).max();
+        let deadline =
+            deadline.unwrap_or_else(|| Instant::now() + committer.settings.append_timeout);
+        let encoded: Vec<_> = group.iter().map(|waiting| &waiting.encoded).collect();
         // Boxed: the future holds a whole group.
-        let committed = Box::pin(committer.commit_in_time(&group)).await;
+        let committed = Box::pin(committer.commit_before(deadline, &encoded)).await;
         answer_all(group, committed, &committer.metrics);
     }
 }
@@ -128,11 +161,11 @@ async fn next_group(
         first = batches.recv() => first?,
         () = closed.cancelled() => return None,
     };
-    let mut bytes = first.payload.len();
+    let mut bytes = first.encoded.payload.len();
     let mut group = vec![first];
     while group.len() < GROUP_BATCHES && bytes < GROUP_BYTES {
         let Ok(next) = batches.try_recv() else { break };
-        bytes += next.payload.len();
+        bytes += next.encoded.payload.len();
         group.push(next);
     }
     // Skip batches whose callers gave up; they may append them again.

@@ -1,8 +1,8 @@
 //! Opens the history that Redis holds.
 //!
 //! Redis can lose data: it may restart empty or from an older file, or fail over to a lagging
-//! replica. Stream and headers roll back together, so writers see a gap and repair it. Readers must
-//! reload.
+//! replica. Stream and headers roll back together. Writers append their latest batches again, and
+//! see a gap if these do not suffice. Readers must reload.
 //!
 //! Every script therefore compares the server's identity (`run_id` in `INFO`) with the one that the
 //! epoch began on. The process that finds a difference begins a new epoch. Its revision is above
@@ -17,6 +17,7 @@ use proto_model::Revision;
 use redis::Script;
 
 use crate::error::LinkError;
+use crate::follow::{EntryPayload, entries};
 use crate::link::Link;
 use crate::stored::Keys;
 
@@ -28,6 +29,8 @@ pub(crate) struct Opened {
     pub(crate) began: EpochStart,
     /// The epoch's first revision, which also identifies it.
     pub(crate) epoch: String,
+    /// The identity of the epoch's server.
+    pub(crate) server: String,
     pub(crate) revision: Revision,
     pub(crate) publishers: u64,
     /// The revision of the initial, empty state.
@@ -64,6 +67,7 @@ pub(crate) struct Checkpoint {
 pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Opened, LinkError> {
     // Reconnect, because the master may have changed.
     link.disconnect();
+    let server = link.server().await?.identity.clone();
     let mut invocation = OPEN.prepare_invoke();
     invocation.key(keys.meta()).key(keys.stream());
     invocation.arg(History::fresh_revision().0).arg(seen.0);
@@ -80,6 +84,7 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
     let opened = Opened {
         began,
         epoch: answer.text()?,
+        server,
         revision: Revision(answer.number()?),
         publishers: answer.number()?,
         origin: Revision(answer.number()?),
@@ -104,4 +109,28 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
         ),
     }
     Ok(opened)
+}
+
+/// Where the epoch before `epoch` ended. `None` for a new history, and after a checkpoint has
+/// trimmed the entry that says so.
+pub(crate) async fn previous_end(
+    link: &Link,
+    keys: &Keys,
+    epoch: &str,
+) -> Result<Option<Revision>, LinkError> {
+    let start: u64 = epoch
+        .parse()
+        .map_err(|_| LinkError::Malformed { what: "the epoch" })?;
+    let mut command = redis::cmd("XREAD");
+    command
+        .arg("COUNT")
+        .arg(1)
+        .arg("STREAMS")
+        .arg(keys.stream());
+    command.arg(format!("{}-0", start.saturating_sub(1)));
+    let first = entries(link.command(&command).await?)?.pop();
+    Ok(first.and_then(|entry| match entry.what {
+        EntryPayload::Epoch { after } => Some(after),
+        EntryPayload::Batch { .. } => None,
+    }))
 }

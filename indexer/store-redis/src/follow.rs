@@ -29,7 +29,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::read::{EntryPayload, entries};
 use crate::checkpoint::is_overdue;
+use crate::master::Master;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 
@@ -42,6 +44,7 @@ pub(crate) struct StreamFollower {
 #[derive(Debug)]
 struct FollowerState {
     settings: Arc<RedisSettings>,
+    master: Master,
     metrics: RedisMetrics,
     status: watch::Sender<FollowerStatus>,
     started: AtomicBool,
@@ -59,6 +62,15 @@ pub(crate) struct FollowerStatus {
     pub(crate) confirmed: Option<Confirmed>,
     /// The last error, until Redis replies again.
     pub(crate) last_error: Option<Arc<str>>,
+    /// Set while the server can be read, but events do not reach it.
+    pub(crate) unwritable: Option<Unwritable>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Unwritable {
+    pub(crate) reason: String,
+    /// Milliseconds since the Unix epoch.
+    pub(crate) since_ms: u64,
 }
 
 /// A time at which the history had everything that Redis had. It is taken before the request that
@@ -82,12 +94,14 @@ impl Confirmed {
 impl StreamFollower {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
+        master: Master,
         metrics: RedisMetrics,
         closed: CancellationToken,
     ) -> Self {
         Self {
             shared: Arc::new(FollowerState {
                 settings,
+                master,
                 metrics,
                 status: watch::Sender::default(),
                 started: AtomicBool::new(false),

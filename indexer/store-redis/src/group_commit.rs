@@ -5,12 +5,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use indexer_store::{AppendError, Appended, Backoff};
-use proto_model::{Batch, Endpoint, Outcome, Revision};
+use proto_model::{Endpoint, Outcome, Revision};
 use redis::{Script, Value};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::epoch::open;
+use crate::commit::EncodedBatch;
+use crate::epoch::{open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
@@ -19,6 +19,7 @@ use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs};
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
+use crate::tail::Tail;
 
 /// Delays between attempts. The jitter keeps two writers from colliding in lockstep.
 const CONFLICT: Backoff = Backoff {
@@ -30,15 +31,6 @@ const CONFLICT: Backoff = Backoff {
 /// is rarely approached.
 const TRIES_MAX: u32 = 64;
 
-/// A batch that waits for its commit.
-pub(crate) struct QueuedBatch {
-    pub(crate) batch: Batch,
-    /// The encoded batch, which is stored if all of it is new.
-    pub(crate) payload: Vec<u8>,
-    pub(crate) deadline: Instant,
-    pub(crate) reply: oneshot::Sender<Result<Appended, AppendError>>,
-}
-
 /// Commits groups, one at a time.
 pub(crate) struct GroupCommitter {
     pub(crate) settings: Arc<RedisSettings>,
@@ -47,6 +39,11 @@ pub(crate) struct GroupCommitter {
     pub(crate) follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
     pub(crate) headers: HeaderCache,
+    pub(crate) tail: Tail,
+    /// Set from the sign of another epoch until it is opened, which may take more than one append.
+    pub(crate) must_reopen: bool,
+    /// The identity of the epoch's server.
+    pub(crate) server: String,
     pub(crate) epoch: String,
     pub(crate) publishers: u64,
 }
@@ -62,14 +59,12 @@ struct Plan {
 }
 
 impl GroupCommitter {
-    /// Gives up at the latest deadline of the group.
-    pub(crate) async fn commit_in_time(
+    /// Commits the batches that Redis has lost, and then `group`, which may be empty.
+    pub(crate) async fn commit_before(
         &mut self,
-        group: &[QueuedBatch],
+        deadline: Instant,
+        group: &[&EncodedBatch],
     ) -> Result<Vec<Appended>, AppendError> {
-        let Some(deadline) = group.iter().map(|waiting| waiting.deadline).max() else {
-            return Ok(Vec::new());
-        };
         let committed = tokio::time::timeout_at(deadline, self.commit(group)).await;
         committed.unwrap_or_else(|_| {
             self.link.disconnect();
@@ -78,42 +73,31 @@ impl GroupCommitter {
         })
     }
 
-    /// Reopens the history, and drops the cached headers, which may be outdated.
-    async fn reopen(&mut self) -> Result<(), LinkError> {
-        self.headers.clear();
-        let opened = open(&self.link, &self.keys, Revision(0)).await?;
-        self.metrics.opened(&opened);
-        self.epoch = opened.epoch;
-        self.publishers = opened.publishers;
-        Ok(())
-    }
-
-    async fn commit(&mut self, group: &[QueuedBatch]) -> Result<Vec<Appended>, AppendError> {
-        for attempt in 0..TRIES_MAX {
-            if attempt > 0 {
-                self.metrics.conflicts.inc();
+    async fn commit(&mut self, group: &[&EncodedBatch]) -> Result<Vec<Appended>, AppendError> {
+        if group.is_empty() {
+            self.must_reopen |= self.link.server().await?.identity != self.server;
+        }
+        let mut conflicts = 0;
+        while conflicts < TRIES_MAX {
+            if self.must_reopen {
+                self.reopen().await?;
             }
-            self.read_headers(group).await?;
-            let plan = self.judge(group)?;
-            match append(self, &plan, group).await? {
-                AppendReply::Done(done) => {
-                    self.acknowledge_by_replicas().await?;
-                    self.publishers = done.publishers;
-                    self.metrics.stream(done.total, done.checkpoint_total);
-                    self.follower.start_if_overdue(
-                        done.total,
-                        done.checkpoint_total,
-                        done.checkpoint_bytes,
-                    );
-                    return Ok(self.done(plan, done.revision));
+            if self.tail.has_lost() {
+                let lost = self.tail.next_lost()?;
+                let lost: Vec<_> = lost.iter().collect();
+                if self.try_commit(&lost).await?.is_some() {
+                    self.tail.restored(lost.len());
+                    continue;
                 }
-                AppendReply::AnotherEpoch => self.reopen().await?,
-                AppendReply::Stale(stale) => self.take_stale(plan, stale)?,
-                AppendReply::Full { publishers } => self.publishers = publishers,
-                AppendReply::Capped { bytes, most } => return Err(capped(bytes, most)),
+            } else if group.is_empty() {
+                return Ok(Vec::new());
+            } else if let Some(appended) = self.try_commit(group).await? {
+                return Ok(appended);
             }
-            if attempt > 2 {
-                tokio::time::sleep(CONFLICT.delay(attempt - 2)).await;
+            conflicts += 1;
+            self.metrics.conflicts.inc();
+            if conflicts > 3 {
+                tokio::time::sleep(CONFLICT.delay(conflicts - 3)).await;
             }
         }
         Err(AppendError::Unavailable {
@@ -121,8 +105,64 @@ impl GroupCommitter {
         })
     }
 
-    async fn read_headers(&mut self, group: &[QueuedBatch]) -> Result<(), LinkError> {
-        let named = group.iter().flat_map(|waiting| endpoints(&waiting.batch));
+    /// Reopens the history, and drops the cached headers, which may be outdated.
+    async fn reopen(&mut self) -> Result<(), LinkError> {
+        self.headers.clear();
+        let opened = open(&self.link, &self.keys, Revision(0)).await?;
+        self.metrics.opened(&opened);
+        if opened.epoch != self.epoch {
+            match previous_end(&self.link, &self.keys, &opened.epoch).await? {
+                Some(end) => {
+                    let batches = self.tail.lose_after(end);
+                    if batches > 0 {
+                        tracing::warn!(
+                            batches,
+                            "Redis lost acknowledged batches; appending them again"
+                        );
+                    }
+                }
+                None => self.tail = Tail::default(),
+            }
+        }
+        (self.epoch, self.server) = (opened.epoch, opened.server);
+        self.publishers = opened.publishers;
+        self.must_reopen = false;
+        Ok(())
+    }
+
+    /// One attempt; `None` after a conflict.
+    async fn try_commit(
+        &mut self,
+        group: &[&EncodedBatch],
+    ) -> Result<Option<Vec<Appended>>, AppendError> {
+        self.read_headers(group).await?;
+        let plan = self.judge(group)?;
+        match append(self, &plan, group).await? {
+            AppendReply::Done(done) => {
+                self.acknowledge_by_replicas().await?;
+                self.publishers = done.publishers;
+                self.metrics.stream(done.total, done.checkpoint_total);
+                self.follower.start_if_overdue(
+                    done.total,
+                    done.checkpoint_total,
+                    done.checkpoint_bytes,
+                );
+                let appended = self.done(plan, done.revision);
+                for (appended, encoded) in appended.iter().zip(group) {
+                    self.tail.keep(appended.revision, encoded);
+                }
+                return Ok(Some(appended));
+            }
+            AppendReply::AnotherEpoch => self.must_reopen = true,
+            AppendReply::Stale(stale) => self.take_stale(plan, stale)?,
+            AppendReply::Full { publishers } => self.publishers = publishers,
+            AppendReply::Capped { bytes, most } => return Err(capped(bytes, most)),
+        }
+        Ok(None)
+    }
+
+    async fn read_headers(&mut self, group: &[&EncodedBatch]) -> Result<(), LinkError> {
+        let named = group.iter().flat_map(|encoded| endpoints(&encoded.batch));
         let missing: BTreeSet<&Endpoint> = named
             .filter(|endpoint| !self.headers.knows(endpoint))
             .collect();
@@ -141,12 +181,12 @@ impl GroupCommitter {
         Ok(())
     }
 
-    fn judge(&self, group: &[QueuedBatch]) -> Result<Plan, LinkError> {
+    fn judge(&self, group: &[&EncodedBatch]) -> Result<Plan, LinkError> {
         let limits = &self.settings.history.limits;
         let mut judge = Judge::new(&self.headers, limits, self.publishers);
         let (mut payloads, mut outcomes) = (Vec::new(), Vec::new());
-        for waiting in group {
-            let judged = judge.batch(&waiting.batch)?;
+        for encoded in group {
+            let judged = judge.batch(&encoded.batch)?;
             outcomes.push(judged.outcomes);
             payloads.push(judged.to_store.as_ref().map(encode_batch).transpose()?);
         }
@@ -249,7 +289,7 @@ struct Done {
 async fn append(
     committer: &GroupCommitter,
     plan: &Plan,
-    group: &[QueuedBatch],
+    group: &[&EncodedBatch],
 ) -> Result<AppendReply, LinkError> {
     let mut invocation = APPEND.prepare_invoke();
     invocation
@@ -269,8 +309,8 @@ async fn append(
             invocation.arg(header.as_deref().unwrap_or_default());
         }
     }
-    for (waiting, to_store) in group.iter().zip(&plan.payloads) {
-        invocation.arg(to_store.as_deref().unwrap_or(&waiting.payload));
+    for (encoded, to_store) in group.iter().zip(&plan.payloads) {
+        invocation.arg(to_store.as_deref().unwrap_or(&encoded.payload));
     }
     read(committer.link.script(&mut invocation).await?)
 }

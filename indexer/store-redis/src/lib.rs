@@ -21,11 +21,13 @@ mod group_commit;
 mod headers;
 mod judge;
 mod link;
+mod master;
 mod metrics;
 mod server;
 mod settings;
 mod store;
 mod stored;
+mod tail;
 mod watch;
 
 pub use error::ConnectError;

@@ -1,10 +1,11 @@
 //! The connection to the one server that holds the prefix's keys.
 //!
-//! In every topology all keys are on one node, so commands need no routing. The node is looked up
-//! again after a connection error, a redirect or a timeout.
+//! In every topology all keys are on one node, so commands need no routing. A command fails as soon as
+//! another server is the master, and the next one connects there. So a sequence of commands that all
+//! succeed has run on one connection.
 
 mod answer;
-mod locate;
+mod connect;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +13,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, ScriptInvocation};
+use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
 pub(crate) use answer::{HashFields, ScriptReply, flat_pairs};
-pub(crate) use locate::check_tls;
+pub(crate) use connect::{check_tls, open_connection, unbracketed};
 
 use crate::error::LinkError;
+use crate::master::Master;
 use crate::server::ServerInfo;
 use crate::settings::RedisSettings;
 
@@ -32,11 +34,12 @@ pub(crate) struct Link {
 
 struct LinkState {
     settings: Arc<RedisSettings>,
+    master: Master,
     current: Mutex<Option<Connected>>,
     /// Held by the one task that connects.
     connecting: tokio::sync::Mutex<()>,
-    /// The command timeout plus the time that a command may block.
-    response_timeout: Duration,
+    /// How long a command may wait on the server.
+    blocking: Duration,
     /// Counts connections, to number them.
     connects: AtomicU64,
 }
@@ -44,6 +47,7 @@ struct LinkState {
 #[derive(Clone)]
 struct Connected {
     number: u64,
+    address: Arc<str>,
     connection: MultiplexedConnection,
     server: Arc<ServerInfo>,
 }
@@ -57,14 +61,14 @@ impl std::fmt::Debug for Link {
 
 impl Link {
     /// A link whose commands may wait on the server for as long as `blocking`.
-    pub(crate) fn new(settings: Arc<RedisSettings>, blocking: Duration) -> Self {
-        let response_timeout = COMMAND_TIMEOUT + blocking;
+    pub(crate) fn new(settings: Arc<RedisSettings>, master: Master, blocking: Duration) -> Self {
         Self {
             shared: Arc::new(LinkState {
                 settings,
                 current: Mutex::new(None),
                 connecting: tokio::sync::Mutex::new(()),
-                response_timeout,
+                master,
+                blocking,
                 connects: AtomicU64::new(0),
             }),
         }
@@ -75,28 +79,44 @@ impl Link {
         &self,
         invocation: &mut ScriptInvocation<'_>,
     ) -> Result<ScriptReply, LinkError> {
-        let mut connected = self.connected().await?;
+        let connected = self.connected().await?;
         invocation.arg(connected.server.identity.as_str());
-        let answered = invocation.invoke_async(&mut connected.connection).await;
-        self.check_reply(&connected, answered)
+        let mut connection = connected.connection.clone();
+        self.reply(&connected, invocation.invoke_async(&mut connection))
+            .await
     }
 
     pub(crate) async fn command<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, LinkError> {
-        let mut connected = self.connected().await?;
-        let answered = command.query_async(&mut connected.connection).await;
-        self.check_reply(&connected, answered)
+        let connected = self.connected().await?;
+        let mut connection = connected.connection.clone();
+        self.reply(&connected, command.query_async(&mut connection))
+            .await
+    }
+
+    /// Runs a command that may as well be refused.
+    pub(crate) async fn command_or_refusal(&self, command: &Cmd) -> Result<(), LinkError> {
+        let connected = self.connected().await?;
+        let mut connection = connected.connection.clone();
+        let request = async {
+            match command.exec_async(&mut connection).await {
+                Err(error) if is_refusal_only(&error) => Ok(()),
+                result => result,
+            }
+        };
+        self.reply(&connected, request).await
     }
 
     pub(crate) async fn commands<T: FromRedisValue>(
         &self,
         commands: &Pipeline,
     ) -> Result<T, LinkError> {
-        let mut connected = self.connected().await?;
-        let answered = commands.query_async(&mut connected.connection).await;
-        self.check_reply(&connected, answered)
+        let connected = self.connected().await?;
+        let mut connection = connected.connection.clone();
+        self.reply(&connected, commands.query_async(&mut connection))
+            .await
     }
 
-    /// Drops the connection; the next command looks the server up again.
+    /// Drops the connection; the next command connects again.
     pub(crate) fn disconnect(&self) {
         *self.shared.current.lock() = None;
     }
@@ -115,31 +135,36 @@ impl Link {
         let connected = match self.current() {
             Some(connected) if recent(&connected) => return Ok(connected),
             Some(mut connected) => {
-                let asked = ServerInfo::read(&mut connected.connection).await;
-                let server = asked.inspect_err(|_| self.disconnect())?;
+                let asked = ServerInfo::read(&mut connected.connection);
+                let asked = self.while_master(&connected.address, asked).await;
+                let server = asked.flatten().inspect_err(|_| self.disconnect())?;
                 Connected {
                     server: Arc::new(server),
                     ..connected
                 }
             }
-            None => self.connect().await?,
+            None => Box::pin(self.connect()).await?,
         };
         *self.shared.current.lock() = Some(connected.clone());
         Ok(connected)
     }
 
     async fn connect(&self) -> Result<Connected, LinkError> {
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(COMMAND_TIMEOUT))
-            .set_response_timeout(Some(self.shared.response_timeout));
-        let looked_up = locate::master(&self.shared.settings, &config);
-        let limit = 3 * COMMAND_TIMEOUT;
-        let (connection, server) = tokio::time::timeout(limit, looked_up)
-            .await
-            .map_err(|_| LinkError::Redis(format!("no server found within {limit:?}")))??;
+        let address = self.shared.master.address().await?;
+        let (settings, blocking) = (&self.shared.settings, self.shared.blocking);
+        let opening = async {
+            let (login, database) = (&settings.login, settings.database);
+            let opened = open_connection(settings, &address, login, database, blocking).await;
+            let mut connection =
+                opened.map_err(|error| LinkError::Redis(format!("{address}: {error}")))?;
+            let server = ServerInfo::read(&mut connection).await?;
+            Ok((connection, server))
+        };
+        let (connection, server) = self.while_master(&address, opening).await.flatten()?;
         let number = self.shared.connects.fetch_add(1, Ordering::Relaxed) + 1;
         Ok(Connected {
             number,
+            address: address.into(),
             connection,
             server: Arc::new(server),
         })
@@ -149,24 +174,34 @@ impl Link {
         self.shared.current.lock().clone()
     }
 
-    /// Drops the connection after any error but a plain refusal.
-    fn check_reply<T>(
+    /// Abandons `work` when the server at `address` is not the master any more.
+    async fn while_master<T>(
+        &self,
+        address: &str,
+        work: impl Future<Output = T>,
+    ) -> Result<T, LinkError> {
+        tokio::select! {
+            biased;
+            moved = self.shared.master.moved_from(address) => Err(moved),
+            done = work => Ok(done),
+        }
+    }
+
+    /// Waits for a reply. Drops the connection after any error but a plain refusal.
+    async fn reply<T>(
         &self,
         used: &Connected,
-        answered: redis::RedisResult<T>,
+        request: impl Future<Output = redis::RedisResult<T>>,
     ) -> Result<T, LinkError> {
-        answered.map_err(|error| {
-            if !is_refusal_only(&error) {
-                let mut current = self.shared.current.lock();
-                if current
-                    .as_ref()
-                    .is_some_and(|now| now.number == used.number)
-                {
-                    *current = None;
-                }
-            }
-            error.into()
-        })
+        let error = match self.while_master(&used.address, request).await {
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(error)) if is_refusal_only(&error) => return Err(error.into()),
+            Ok(Err(error)) => error.into(),
+            Err(moved) => moved,
+        };
+        let mut current = self.shared.current.lock();
+        current.take_if(|current| current.number == used.number);
+        Err(error)
     }
 }
 
@@ -174,6 +209,6 @@ impl Link {
 fn is_refusal_only(error: &redis::RedisError) -> bool {
     matches!(
         error.code(),
-        Some("OOM" | "ERR" | "BUSY" | "NOPERM" | "NOREPLICAS")
+        Some("OOM" | "ERR" | "BUSY" | "NOPERM" | "NOREPLICAS" | "MISCONF")
     )
 }

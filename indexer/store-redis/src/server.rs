@@ -18,12 +18,17 @@ const VERSION_MIN: u64 = 7;
 /// How old an answer to INFO may be. Behind a proxy the server can change without a new connection.
 const INFO_MAX_AGE: Duration = Duration::from_secs(1);
 
+/// Replicas acknowledge every second. One that has not for this many seconds is left out.
+const REPLICA_LAG_MAX: u64 = 5;
+
 /// A server's answer to INFO.
 #[derive(Debug)]
 pub(crate) struct ServerInfo {
     /// Unique to one run of one server.
     pub(crate) identity: String,
     pub(crate) append_only_file: bool,
+    /// Replicas that keep up; `None` if the server does not say.
+    pub(crate) replicas: Option<u32>,
     clock: Timestamp,
     asked_at: Instant,
 }
@@ -33,10 +38,7 @@ impl ServerInfo {
     pub(crate) async fn read(connection: &mut MultiplexedConnection) -> Result<Self, LinkError> {
         let info: String = redis::cmd("INFO").query_async(connection).await?;
         let asked_at = Instant::now();
-        let field = |name: &str| {
-            let mut lines = info.lines();
-            lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-        };
+        let field = |name| info_field(&info, name);
         if let Some("slave" | "replica") = field("role") {
             return Err(LinkError::Redis("the server is not a master".to_owned()));
         }
@@ -63,6 +65,7 @@ impl ServerInfo {
         Ok(Self {
             identity: identity.unwrap_or("unnamed").to_owned(),
             append_only_file: field("aof_enabled") != Some("0"),
+            replicas: replicas_in_sync(&info),
             clock,
             asked_at,
         })
@@ -77,6 +80,21 @@ impl ServerInfo {
         let since = u64::try_from(self.asked_at.elapsed().as_micros());
         Timestamp(self.clock.0.saturating_add(since.unwrap_or(0)))
     }
+}
+
+/// The value of a line `name:value`.
+pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    let mut lines = info.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// A silent replica stays connected for a minute, but its `lag` grows.
+fn replicas_in_sync(info: &str) -> Option<u32> {
+    let connected: u32 = info_field(info, "connected_slaves")?.parse().ok()?;
+    let lags = info.lines().filter(|line| line.starts_with("slave"));
+    let lags = lags.filter_map(|line| line.split_once(",lag=")?.1.split(',').next()?.parse().ok());
+    let silent = lags.filter(|lag: &u64| *lag > REPLICA_LAG_MAX).count();
+    Some(connected.saturating_sub(u32::try_from(silent).ok()?))
 }
 
 async fn time(connection: &mut MultiplexedConnection) -> Result<Timestamp, LinkError> {

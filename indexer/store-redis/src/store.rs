@@ -17,6 +17,7 @@ use crate::epoch::open;
 use crate::error::ConnectError;
 use crate::follow::StreamFollower;
 use crate::link::{Link, check_tls};
+use crate::master::Master;
 use crate::metrics::RedisMetrics;
 use crate::server::check_commands;
 use crate::settings::RedisSettings;
@@ -30,8 +31,8 @@ use crate::watch::watch;
 #[derive(Debug)]
 pub struct RedisStore {
     committer: Committer,
-    /// For reading the server's clock.
-    link: Link,
+    /// For reading the server's clock. The committer's `WAIT` needs a link that nobody reconnects.
+    clock: Link,
     follower: StreamFollower,
     metrics: RedisMetrics,
     batch_bytes_max: usize,
@@ -50,7 +51,9 @@ impl RedisStore {
         check_tls(&settings).await?;
         let settings = Arc::new(settings);
         let keys = Keys::new(&settings.prefix);
-        let link = Link::new(Arc::clone(&settings), Duration::ZERO);
+        let master = Master::follow(&settings);
+        let new_link = || Link::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
+        let (link, clock) = (new_link(), new_link());
         check_commands(&link, &keys).await?;
         let opened = open(&link, &keys, Revision(0)).await?;
         if !link.server().await?.append_only_file {
@@ -62,18 +65,23 @@ impl RedisStore {
         let metrics = RedisMetrics::default();
         metrics.opened(&opened);
         metrics.stream(opened.total, opened.checkpoint.total);
-        let follower = StreamFollower::new(Arc::clone(&settings), metrics.clone(), closed.clone());
+        let follower = StreamFollower::new(
+            Arc::clone(&settings),
+            master,
+            metrics.clone(),
+            closed.clone(),
+        );
         let committer = Committer::start(
             Arc::clone(&settings),
             opened,
-            link.clone(),
+            link,
             follower.clone(),
             metrics.clone(),
             closed.clone(),
         );
         Ok(Arc::new(Self {
             committer,
-            link,
+            clock,
             follower,
             metrics,
             batch_bytes_max: settings.batch_bytes_max,
@@ -105,7 +113,7 @@ impl IndexWriter for RedisStore {
         let appended = match needs_store_time(batch) {
             true => {
                 // Use the server's clock, because the writers' clocks differ.
-                let now = self.link.server().await?.now();
+                let now = self.clock.server().await?.now();
                 self.committer.append(&stamped(batch, || now)).await
             }
             false => self.committer.append(batch).await,

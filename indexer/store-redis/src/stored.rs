@@ -38,6 +38,11 @@ impl Keys {
         format!("{}lease", self.base)
     }
 
+    /// Exists while a process that has loaded a checkpoint catches up with the stream.
+    pub(crate) fn loading(&self) -> String {
+        format!("{}loading", self.base)
+    }
+
     /// A temporary key for trying commands.
     pub(crate) fn probe(&self) -> String {
         format!("{}probe", self.base)

@@ -85,7 +85,7 @@ impl RedisWatcher {
     }
 
     /// Backdates an item to the last confirmation. Drops a heartbeat without a new confirmation,
-    /// and fails if Redis has been silent for too long.
+    /// and fails if Redis has been silent for too long or takes no events.
     fn confirm(&mut self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
         let (revision, at_ms) = match item {
             WatchItem::Heartbeat { revision, at_ms } => (revision, at_ms),
@@ -101,6 +101,10 @@ impl RedisWatcher {
                 reason: format!("Redis has not answered for {silent:?}{why}"),
             });
         }
+        if let Some(unwritable) = &status.unwritable {
+            let reason = unwritable.reason.clone();
+            return Err(WatchError::Unavailable { reason });
+        }
         let confirmed = status
             .confirmed
             .filter(|_| status.confirmed != self.last_confirmed);
@@ -114,13 +118,16 @@ impl RedisWatcher {
             at_ms: at_ms.min(confirmed.at_ms),
         }))
     }
+
     /// Backdates deltas to the last confirmation. The history stamps them when it applies them,
     /// which may be long after Redis had them.
     fn backdate_deltas(&self, mut item: WatchItem) -> WatchItem {
         if let WatchItem::Deltas { applied_at_ms, .. } = &mut item {
-            let confirmed = self.status.borrow().confirmed;
-            let known = confirmed.map_or(*applied_at_ms, |confirmed| confirmed.at_ms);
-            *applied_at_ms = known.min(*applied_at_ms);
+            let status = self.status.borrow();
+            let confirmed = status.confirmed.map(|confirmed| confirmed.at_ms);
+            let unwritable = status.unwritable.as_ref().map(|it| it.since_ms);
+            let limits = confirmed.into_iter().chain(unwritable);
+            *applied_at_ms = limits.fold(*applied_at_ms, u64::min);
         }
         item
     }

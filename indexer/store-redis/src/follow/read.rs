@@ -1,8 +1,11 @@
 //! Reads the stream and the active checkpoint.
 
+use std::time::Duration;
+
 use indexer_state::{Restorer, State};
 use proto_model::{Batch, Revision};
 use redis::Value;
+use tokio::time::Instant;
 
 use crate::epoch::Opened;
 use crate::error::LinkError;
@@ -11,13 +14,13 @@ use crate::settings::RedisSettings;
 use crate::stored::{Keys, decode_batch, decode_piece};
 
 #[derive(Debug)]
-pub(super) struct StreamEntry {
+pub(crate) struct StreamEntry {
     pub(super) revision: Revision,
-    pub(super) what: EntryPayload,
+    pub(crate) what: EntryPayload,
 }
 
 #[derive(Debug)]
-pub(super) enum EntryPayload {
+pub(crate) enum EntryPayload {
     /// A batch, and the bytes of all batches up to it.
     Batch {
         batch: Batch,
@@ -29,7 +32,7 @@ pub(super) enum EntryPayload {
 }
 
 /// The entries in an answer to XREAD of one stream, oldest first.
-pub(super) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
+pub(crate) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
     let malformed = || LinkError::Malformed {
         what: "the answer to XREAD",
     };
@@ -96,6 +99,33 @@ fn number(text: &[u8]) -> Option<u64> {
 /// Pieces per `MGET`.
 const PIECES_AT_ONCE: u64 = 16;
 
+/// The TTL of the key that says that a process is catching up, in seconds.
+const LOADING_SECONDS: u64 = 30;
+
+/// Makes checkpoints spare the stream after the previous checkpoint while this process catches up.
+/// Otherwise it would have to be twice as fast as the changes, or start again for ever.
+#[derive(Default)]
+pub(super) struct CatchingUp {
+    renewed: Option<Instant>,
+}
+
+impl CatchingUp {
+    pub(super) async fn renew(&mut self, link: &Link, keys: &Keys) -> Result<(), LinkError> {
+        let every = Duration::from_secs(LOADING_SECONDS / 6);
+        if self.renewed.is_some_and(|at| at.elapsed() < every) {
+            return Ok(());
+        }
+        self.renewed = Some(Instant::now());
+        let mut set = redis::cmd("SET");
+        set.arg(keys.loading())
+            .arg(1)
+            .arg("EX")
+            .arg(LOADING_SECONDS);
+        // A server that refuses writes takes no checkpoint either.
+        link.command_or_refusal(&set).await
+    }
+}
+
 /// A state and its position.
 pub(super) struct LoadedState {
     pub(super) state: State,
@@ -110,6 +140,7 @@ pub(super) async fn load(
     keys: &Keys,
     opened: &Opened,
     settings: &RedisSettings,
+    catching_up: &mut Option<CatchingUp>,
 ) -> Result<LoadedState, LinkError> {
     let checkpoint = &opened.checkpoint;
     let limits = settings.history.limits.clone();
@@ -121,8 +152,10 @@ pub(super) async fn load(
         });
     }
     let mut restorer = Restorer::new(limits);
+    let catching_up = catching_up.get_or_insert_default();
     let mut next = 0;
     while next < checkpoint.pieces {
+        catching_up.renew(link, keys).await?;
         let end = checkpoint.pieces.min(next + PIECES_AT_ONCE);
         let mut command = redis::cmd("MGET");
         for index in next..end {

@@ -9,19 +9,23 @@ use redis::Script;
 use tokio::time::Instant;
 
 use super::position::{EntryOutcome, StreamPosition};
-use super::read::{self, EntryPayload, load};
-use super::{Confirmed, FollowerState, StreamFollower};
+use super::read::{self, CatchingUp, EntryPayload, StreamEntry, load};
+use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
 use crate::link::Link;
 use crate::metrics::set;
+use crate::server::ServerInfo;
 use crate::stored::Keys;
 
 static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/poll.lua")));
 
 /// Bytes that one read of the stream aims at.
 const READ_BYTES: usize = 4 << 20;
+
+/// A larger read is applied on a blocking thread, where it delays no query.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Most entries of one read.
 const READ_ENTRIES_MAX: usize = 512;
@@ -41,9 +45,13 @@ pub(super) struct FollowerTask {
     link: Link,
     checkpointer: Checkpointer,
     position: Option<StreamPosition>,
+    /// Set from loading a checkpoint until a read reaches the end of the stream.
+    catching_up: Option<CatchingUp>,
     /// Entries that the next read asks for.
     count: usize,
     polled_at: Instant,
+    /// The most replicas that the server has had at a time, and its identity.
+    replicas_max: (u32, String),
 }
 
 /// Why reading the stream ended.
@@ -60,11 +68,17 @@ impl FollowerTask {
         let settings = Arc::clone(&shared.settings);
         Self {
             keys: Keys::new(&settings.prefix),
-            link: Link::new(Arc::clone(&settings), settings.poll),
-            checkpointer: Checkpointer::new(settings, shared.metrics.clone()),
+            link: Link::new(Arc::clone(&settings), shared.master.clone(), settings.poll),
+            checkpointer: Checkpointer::new(
+                settings,
+                shared.master.clone(),
+                shared.metrics.clone(),
+            ),
             position: None,
+            catching_up: None,
             count: 1,
             polled_at: Instant::now(),
+            replicas_max: Default::default(),
             shared,
         }
     }
@@ -113,12 +127,18 @@ impl FollowerTask {
         // The epoch must continue above every revision already served.
         let history = self.shared.status.borrow().history.clone();
         let served = history.map_or(Revision(0), |history| history.revision());
-        let asked = Confirmed::now();
         let opened = open(&self.link, &self.keys, served).await?;
         self.shared.metrics.opened(&opened);
         if self.position.is_none() {
             let settings = &self.shared.settings;
-            let loaded = Box::pin(load(&self.link, &self.keys, &opened, settings)).await?;
+            let loading = load(
+                &self.link,
+                &self.keys,
+                &opened,
+                settings,
+                &mut self.catching_up,
+            );
+            let loaded = Box::pin(loading).await?;
             self.shared.metrics.loads.inc();
             let (state, at) = (loaded.state, loaded.revision);
             self.position = Some(StreamPosition::loaded(
@@ -129,10 +149,9 @@ impl FollowerTask {
             ));
         }
         self.serve_if_ready(&opened);
-        // At Redis's own revision the follower is up to date without a read.
-        let up_to_date =
-            self.position.as_ref().map(|position| position.revision) == Some(opened.revision);
-        self.record_reply(asked, up_to_date);
+        if let Some(ended) = self.poll_revision().await? {
+            return Ok(ended);
+        }
         loop {
             if let Some(ended) = self.read(&opened).await? {
                 return Ok(ended);
@@ -145,6 +164,9 @@ impl FollowerTask {
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
+        if let Some(catching_up) = &mut self.catching_up {
+            catching_up.renew(&self.link, &self.keys).await?;
+        }
         let mut command = redis::cmd("XREAD");
         let block = u64::try_from(self.shared.settings.poll.as_millis()).unwrap_or(u64::MAX);
         command.arg("COUNT").arg(self.count).arg("BLOCK").arg(block);
@@ -153,7 +175,8 @@ impl FollowerTask {
         let sent = Confirmed::now();
         let entries = read::entries(self.link.command(&command).await?)?;
         let (found, asked_for) = (entries.len(), self.count);
-        if let Some(ended) = self.take(entries) {
+        self.catching_up.take_if(|_| found < asked_for);
+        if let Some(ended) = self.take(entries).await {
             return Ok(Some(ended));
         }
         self.serve_if_ready(opened);
@@ -178,25 +201,26 @@ impl FollowerTask {
     }
 
     /// Applies the entries of one read.
-    fn take(&mut self, entries: Vec<read::StreamEntry>) -> Option<ReadEnd> {
-        let Some(position) = &mut self.position else {
+    async fn take(&mut self, entries: Vec<StreamEntry>) -> Option<ReadEnd> {
+        let Some(mut position) = self.position.take() else {
             return Some(ReadEnd::Gap);
         };
-        let (mut bytes, count) = (0, entries.len());
-        for entry in entries {
-            if let EntryPayload::Batch { bytes: size, .. } = &entry.what {
-                bytes += size;
-            }
-            match position.take(&entry) {
-                Ok(EntryOutcome::Taken) => {}
-                Ok(EntryOutcome::Gap) => {
-                    let (at, found) = (position.revision.0, entry.revision.0);
-                    tracing::info!(at, found, "the stream does not go on from here; loading");
-                    return Some(ReadEnd::Gap);
-                }
-                // The history is closed only when the store is.
-                Err(_) => return Some(ReadEnd::OpenAgain),
-            }
+        let size = |entry: &StreamEntry| match entry.what {
+            EntryPayload::Batch { bytes, .. } => bytes,
+            EntryPayload::Epoch { .. } => 0,
+        };
+        let (bytes, count) = (entries.iter().map(size).sum::<usize>(), entries.len());
+        let apply = move || (apply_entries(&mut position, &entries), position);
+        let applied = match bytes <= INLINE_BYTES_MAX {
+            true => Ok(apply()),
+            false => tokio::task::spawn_blocking(apply).await,
+        };
+        let Ok((ended, position)) = applied else {
+            return Some(ReadEnd::Gap);
+        };
+        let position = self.position.insert(position);
+        if ended.is_some() {
+            return ended;
         }
         if let Some(size) = bytes.checked_div(count) {
             self.count = (READ_BYTES / size.max(1)).clamp(1, READ_ENTRIES_MAX);
@@ -210,7 +234,7 @@ impl FollowerTask {
     async fn poll_revision(&mut self) -> Result<Option<ReadEnd>, LinkError> {
         self.polled_at = Instant::now();
         let mut invocation = POLL.prepare_invoke();
-        invocation.key(self.keys.meta());
+        invocation.key(self.keys.meta()).key(self.keys.probe());
         let sent = Confirmed::now();
         let mut answer = self.link.script(&mut invocation).await?;
         if answer.text()? != "same" {
@@ -221,6 +245,15 @@ impl FollowerTask {
         let total = answer.number()?;
         let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
         self.shared.metrics.stream(total, checkpoint_total);
+        let (refusal, server) = (answer.text()?, self.link.server().await?);
+        let reason = self.why_unwritable(&refusal, &server);
+        self.shared.status.send_modify(|status| {
+            let since_ms = status
+                .unwritable
+                .as_ref()
+                .map_or(sent.at_ms, |it| it.since_ms);
+            status.unwritable = reason.map(|reason| Unwritable { reason, since_ms });
+        });
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
@@ -239,6 +272,27 @@ impl FollowerTask {
         }
         self.record_reply(sent, up_to_date);
         Ok(None)
+    }
+
+    /// Why events do not reach this server, or may go to another. `refusal` is its answer to a write.
+    fn why_unwritable(&mut self, refusal: &str, server: &ServerInfo) -> Option<String> {
+        if !refusal.is_empty() {
+            return Some(format!("Redis refuses writes: {refusal}"));
+        }
+        let (replicas, wanted) = (server.replicas?, self.shared.settings.replicas_min);
+        if server.identity != self.replicas_max.1 {
+            self.replicas_max = (0, server.identity.clone());
+        }
+        self.replicas_max.0 = self.replicas_max.0.max(replicas);
+        if replicas < wanted {
+            return Some(format!(
+                "Redis has {replicas} of the {wanted} replicas that appends wait for (replicas_min)"
+            ));
+        }
+        // A failover takes a replica away. Without that, silent Sentinels do no harm.
+        (replicas < self.replicas_max.0 && self.shared.master.is_unconfirmed()).then(|| {
+            "Redis's master has lost a replica, and no majority of the Sentinels confirms that it is still the master".to_owned()
+        })
     }
 
     /// Records a reply to a request made at `sent`. `up_to_date` says that the reply showed nothing
@@ -260,4 +314,17 @@ impl FollowerTask {
             self.shared.metrics.confirmed_seconds.set(seconds);
         }
     }
+}
+
+fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadEnd> {
+    entries.iter().find_map(|entry| match position.take(entry) {
+        Ok(EntryOutcome::Taken) => None,
+        Ok(EntryOutcome::Gap) => {
+            let (at, found) = (position.revision.0, entry.revision.0);
+            tracing::info!(at, found, "the stream does not go on from here; loading");
+            Some(ReadEnd::Gap)
+        }
+        // The history is closed only when the store is.
+        Err(_) => Some(ReadEnd::OpenAgain),
+    })
 }

@@ -93,6 +93,34 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
     assert_eq!(lasting, expected, "only the checkpoint in force lasts");
 }
 
+/// A process that has loaded a checkpoint may need the stream after it beyond the next checkpoint.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_stream_is_spared_for_a_process_that_catches_up() {
+    let server = Server::start().await;
+    let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
+    let mut sequence = 0;
+    Reader::new(&store)
+        .step()
+        .await
+        .expect("the follower begins");
+    // Returns the number of entries that the next checkpoint leaves.
+    let mut checkpoint = async |blocks| {
+        let before = meta(&server, "cp").await;
+        let large = batch(vec![events(&engine, vec![message(sequence, blocks)])]);
+        sequence += 1;
+        append(&store, &large).await;
+        until(&server, "cp", |number| number > before).await;
+        server.ask::<u64>(&["XLEN", "{test}:stream"]).await
+    };
+    assert_eq!(checkpoint(2_000).await, 0);
+    let late = server.store().await;
+    Reader::new(&late).step().await.expect("it loads");
+    let expires: u64 = server.ask(&["PERSIST", "{test}:loading"]).await;
+    assert_eq!(expires, 1);
+    assert_eq!(checkpoint(20_000).await, 1);
+    assert_eq!(checkpoint(200_000).await, 1, "only one checkpoint back");
+}
+
 /// Without checkpoints the stream's growth is bounded. Nothing is trimmed; appends are refused,
 /// with the reason, until a checkpoint is written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,13 +172,12 @@ async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
     let first = append(&store, &one(&engine, 0)).await;
     reader.follow(&store, first.revision).await;
     server.ask::<()>(&["SAVE"]).await;
+    let ended = server.store().await;
     for sequence in 1..100 {
-        append(
-            &store,
-            &batch(vec![events(&engine, vec![message(sequence, 50)])]),
-        )
-        .await;
+        let next = batch(vec![events(&engine, vec![message(sequence, 50)])]);
+        append(&ended, &next).await;
     }
+    drop(ended);
     until(&server, "cp", |number| number > 0).await;
     server.start_again().await;
     let gap = append(&store, &one(&engine, 100)).await;

@@ -1,22 +1,27 @@
 //! A cluster of three nodes, and the suite on it.
 
 use indexer_store::conformance::Setup;
-use indexer_store_redis::Topology;
+use indexer_store_redis::{RedisSettings, Topology};
 
 use crate::conformance::{On, set_up};
 use crate::make::{append, one, publisher};
 use crate::reader::Reader;
-use crate::support::{PATIENCE, Server, connect, free_port, options};
+use crate::support::{Server, connect, free_port, options};
 
 /// Slots per node.
 const SHARE: u32 = 16_384 / 3;
 
+/// A node, and the port of its bus.
+async fn node() -> (Server, String) {
+    let bus = free_port().to_string();
+    let arguments = ["--cluster-enabled", "yes", "--cluster-port", &bus];
+    (Server::with(&arguments).await, bus)
+}
+
 async fn cluster() -> Vec<Server> {
     let mut nodes = Vec::new();
     for _ in 0..3 {
-        let bus = free_port().to_string();
-        let arguments = ["--cluster-enabled", "yes", "--cluster-port", &bus];
-        nodes.push((Server::with(&arguments).await, bus));
+        nodes.push(node().await);
     }
     for (number, (node, bus)) in (0..).zip(&nodes) {
         let first = number * SHARE;
@@ -32,19 +37,10 @@ async fn cluster() -> Vec<Server> {
         let meet = ["CLUSTER", "MEET", "127.0.0.1", &port, bus];
         nodes[0].0.ask::<()>(&meet).await;
     }
-    let begun = tokio::time::Instant::now();
     for (node, _) in &nodes {
-        loop {
-            let info: String = node.ask(&["CLUSTER", "INFO"]).await;
-            if info.contains("cluster_state:ok") && info.contains("cluster_known_nodes:3") {
-                break;
-            }
-            assert!(
-                begun.elapsed() < PATIENCE,
-                "the cluster comes to nothing: {info}"
-            );
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+        node.until(&["CLUSTER", "INFO"], "cluster_known_nodes:3")
+            .await;
+        node.until(&["CLUSTER", "INFO"], "cluster_state:ok").await;
     }
     nodes.into_iter().map(|(node, _)| node).collect()
 }
@@ -90,4 +86,39 @@ async fn each_prefix_is_on_the_node_of_its_slot() {
         keys += here;
     }
     assert_eq!(keys, 4 * 3);
+}
+
+/// The only configured node owns the prefix and goes silent. The others were learnt from it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_is_followed_while_the_given_node_is_silent() {
+    let nodes = cluster().await;
+    let slot: u32 = nodes[0].ask(&["CLUSTER", "KEYSLOT", "{test}"]).await;
+    let owner = &nodes[(slot / SHARE).min(2) as usize];
+    let (replica, bus) = node().await;
+    let id: String = owner.ask(&["CLUSTER", "MYID"]).await;
+    let port = replica.port().to_string();
+    for node in &nodes {
+        node.ask::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])
+            .await;
+    }
+    // It takes over only the slots that it knows its master to have.
+    replica
+        .until(&["CLUSTER", "INFO"], "cluster_state:ok")
+        .await;
+    replica.ask::<()>(&["CLUSTER", "REPLICATE", &id]).await;
+    replica.until(&["INFO"], "master_link_status:up").await;
+    let mut options = options(topology(std::slice::from_ref(owner)));
+    options.append_timeout = RedisSettings::default().append_timeout;
+    let (store, engine) = (connect(options).await, publisher(1, 0));
+    let mut reader = Reader::new(&store);
+    append(&store, &one(&engine, 0)).await;
+    replica.until(&["INFO"], "keys=3").await;
+    reader.until_held(&store, &engine, 1).await;
+    owner.signal("STOP");
+    replica
+        .ask::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"])
+        .await;
+    let next = append(&store, &one(&engine, 1)).await;
+    assert_eq!(next.outcomes[0].gap, None);
+    reader.until_held(&store, &engine, 2).await;
 }

@@ -97,6 +97,33 @@ impl Reader {
         reached.unwrap_or_else(|_| panic!("{revision:?} is not reached"));
     }
 
+    /// Reads until the publisher has this many blocks, watching again where a watch ends.
+    pub(crate) async fn until_held(
+        &mut self,
+        store: &RedisStore,
+        publisher: &Publisher,
+        blocks: usize,
+    ) {
+        let begun = tokio::time::Instant::now();
+        while self.within_snapshot || self.index.held(publisher) != blocks {
+            assert!(begun.elapsed() < PATIENCE, "{:?}", self.index);
+            if self.step().await.is_err() {
+                self.resume(store);
+            }
+        }
+    }
+
+    /// Reads until the watch ends, and returns why.
+    pub(crate) async fn until_ended(&mut self) -> String {
+        let begun = tokio::time::Instant::now();
+        loop {
+            assert!(begun.elapsed() < PATIENCE, "the watch goes on");
+            if let Err(error) = self.step().await {
+                return error.to_string();
+            }
+        }
+    }
+
     /// Watches again from where it stands.
     pub(crate) fn resume(&mut self, store: &RedisStore) {
         self.stream = store.watch(self.at);

@@ -55,8 +55,8 @@ async fn deleted_keys_are_an_empty_index() {
     assert_eq!(reader.index.held(&engine), 0);
 }
 
-/// A Redis that lost its latest data has lost cursors and blocks together. Writers see the gap and
-/// send the messages again, and readers never continue from lost data.
+/// A Redis that lost its latest data has lost cursors and blocks together. A writer that does not
+/// have the lost batches sees the gap and sends the messages again, and readers never continue from lost data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_redis_asks_again_for_what_it_lost() {
     let mut server = Server::start().await;
@@ -67,9 +67,11 @@ async fn an_older_redis_asks_again_for_what_it_lost() {
     }
     server.ask::<()>(&["SAVE"]).await;
     let mut last = None;
+    let ended = server.store().await;
     for sequence in 5..10 {
-        last = Some(append(&store, &one(&engine, sequence)).await.revision);
+        last = Some(append(&ended, &one(&engine, sequence)).await.revision);
     }
+    drop(ended);
     let last = last.expect("appended");
     reader.follow(&store, last).await;
     server.start_again().await;
@@ -92,6 +94,28 @@ async fn an_older_redis_asks_again_for_what_it_lost() {
     assert_eq!(reader.index.held(&engine), 11);
     let trust = reader.index.cursor(&engine).map(|cursor| cursor.trust);
     assert_eq!(trust, Some(Trust::Exact), "nothing was lost in the end");
+}
+
+/// Two writers take turns, and Redis loses the end of both. Each brings back its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
+    let mut server = Server::start().await;
+    let writers = [server.store().await, server.store().await];
+    for sequence in 0..100 {
+        if sequence == 20 {
+            server.ask::<()>(&["SAVE"]).await;
+        }
+        for (number, writer) in (1..).zip(&writers) {
+            append(writer, &one(&publisher(number, 0), sequence)).await;
+        }
+    }
+    server.start_again().await;
+    for (number, writer) in (1..).zip(&writers) {
+        let next = append(writer, &one(&publisher(number, 0), 100)).await;
+        assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
+    }
+    let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
+    assert_eq!(entries, 2 * 101 + 1, "each batch once, and the epoch");
 }
 
 /// What was on the disk is there after a crash, in a new epoch.

@@ -1,9 +1,11 @@
 //! Sentinel: a replica takes over.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
 use indexer_store_redis::{RedisSettings, Topology};
+use proto_model::Trust;
 use tempfile::TempDir;
 
 use crate::make::{append, one, publisher};
@@ -13,17 +15,22 @@ use crate::support::{PATIENCE, Process, Server, ask, binary, connect, free_port,
 /// A sentinel that watches one master.
 struct Sentinel {
     port: u16,
-    _process: Process,
+    process: Process,
     _directory: TempDir,
 }
 
 impl Sentinel {
     async fn of(master: &Server) -> Self {
+        Self::with(master, "sentinel down-after-milliseconds main 500").await
+    }
+
+    /// `lines` are added to its configuration.
+    async fn with(master: &Server, lines: &str) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sentinel.conf");
         let (port, watched) = (free_port(), master.port());
         let text = format!(
-            "port {port}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {watched} 1\nsentinel down-after-milliseconds main 500\nsentinel failover-timeout main 5000\n"
+            "port {port}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {watched} 1\nsentinel failover-timeout main 5000\n{lines}\n"
         );
         std::fs::write(&file, text).expect("written");
         let mut command = Command::new(binary());
@@ -34,7 +41,7 @@ impl Sentinel {
         let process = Process::spawn(&mut command);
         let sentinel = Self {
             port,
-            _process: process,
+            process,
             _directory: directory,
         };
         // A failover needs a replica that the sentinel has heard of.
@@ -59,9 +66,31 @@ impl Sentinel {
         }
     }
 
+    /// Orders failovers until one has succeeded: a Sentinel abandons one that takes too long.
+    async fn fail_over_to(&self, replica: &Server) {
+        let (begun, mut ordered) = (tokio::time::Instant::now(), None);
+        loop {
+            let told = ask::<BTreeMap<String, String>>(self.port, &["SENTINEL", "MASTER", "main"]);
+            if let Ok(told) = told.await {
+                if told["port"] == replica.port().to_string() {
+                    return;
+                }
+                if !told["flags"].contains("failover_in_progress") {
+                    ordered = Some(ask::<()>(self.port, &["SENTINEL", "FAILOVER", "main"]).await);
+                }
+            }
+            assert!(begun.elapsed() < PATIENCE, "no failover: {ordered:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
     fn options(&self) -> RedisSettings {
         options(Topology::Sentinel {
-            addresses: vec!["127.0.0.1:1".to_owned(), format!("127.0.0.1:{}", self.port)],
+            addresses: vec!["127.0.0.1:1".to_owned(), self.address()],
             master: "main".to_owned(),
         })
     }
@@ -70,23 +99,8 @@ impl Sentinel {
 async fn replica_of(master: &Server) -> Server {
     let port = master.port().to_string();
     let server = Server::with(&["--replicaof", "127.0.0.1", &port]).await;
-    until_linked(&server).await;
+    server.until(&["INFO"], "master_link_status:up").await;
     server
-}
-
-async fn until_linked(replica: &Server) {
-    let begun = tokio::time::Instant::now();
-    loop {
-        let info: String = replica.ask(&["INFO", "replication"]).await;
-        if info.contains("master_link_status:up") {
-            return;
-        }
-        assert!(
-            begun.elapsed() < PATIENCE,
-            "the replica has no link: {info}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// A replica that has everything takes over: nothing is lost, nothing is doubled,
@@ -137,12 +151,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Later writes do not, because the replica's process is stopped.
-    let pid: String = replica.ask(&["INFO", "server"]).await;
-    let pid = pid
-        .lines()
-        .find_map(|line| line.strip_prefix("process_id:"));
-    let pid = pid.expect("it has a number").trim().to_owned();
-    signal(&pid, "-STOP");
+    replica.signal("STOP");
     let mut last = None;
     for sequence in 5..10 {
         last = Some(append(&store, &one(&engine, sequence)).await.revision);
@@ -151,7 +160,11 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
     reader.follow(&store, last).await;
     assert_eq!(reader.index.held(&engine), 10);
     master.kill();
-    signal(&pid, "-CONT");
+    replica.signal("CONT");
+    // Another writer does not have the lost batches.
+    store.close();
+    let store = until_connected(sentinel.options()).await;
+    reader.resume(&store);
     let gap = append(&store, &one(&engine, 10)).await;
     let expected = gap.outcomes[0].gap.map(|gap| gap.expected);
     // Bytes in flight still arrive, so the replica may have more than five.
@@ -182,7 +195,104 @@ async fn until_connected(
     }
 }
 
-fn signal(pid: &str, signal: &str) {
-    let sent = Command::new("kill").args([signal, pid]).status();
-    assert!(sent.expect("kill is there").success());
+/// Sentinels that fail over only when they are told to.
+const PATIENT: &str = "sentinel down-after-milliseconds main 600000";
+
+/// The only configured Sentinel goes silent together with the master. Its peer was learnt from it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_is_followed_while_the_master_and_the_given_sentinel_are_silent() {
+    let master = Server::start().await;
+    let replica = replica_of(&master).await;
+    let given = Sentinel::with(&master, PATIENT).await;
+    let other = Sentinel::with(&master, PATIENT).await;
+    given.until("num-other-sentinels", "1").await;
+    let mut options = given.options();
+    options.append_timeout = RedisSettings::default().append_timeout;
+    let (store, engine) = (connect(options).await, publisher(1, 0));
+    let mut reader = Reader::new(&store);
+    append(&store, &one(&engine, 0)).await;
+    replica.until(&["INFO"], "keys=3").await;
+    reader.until_held(&store, &engine, 1).await;
+    master.signal("STOP");
+    given.process.signal("STOP");
+    // Longer than the silent Sentinel's last answer counts.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    other.fail_over_to(&replica).await;
+    let next = append(&store, &one(&engine, 1)).await;
+    assert_eq!(next.outcomes[0].gap, None);
+    reader.until_held(&store, &engine, 2).await;
+    let revision: u64 = replica.ask(&["HGET", "{test}:meta", "revision"]).await;
+    assert_eq!(revision, next.revision.0);
+}
+
+/// The old master takes writes that the replica never gets, and gives no error afterwards. The
+/// Sentinel's user may ask for nothing but the address.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
+    let master = Server::start().await;
+    let replica = replica_of(&master).await;
+    let user = "user narrow on >secret +sentinel|get-master-addr-by-name";
+    let sentinel = Sentinel::with(&master, &format!("{PATIENT}\n{user}")).await;
+    let password = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&password, "secret").expect("written");
+    let mut options = sentinel.options();
+    options.sentinel_login.username = Some("narrow".to_owned());
+    options.sentinel_login.password_file = Some(password.path().to_owned());
+    let (store, engine) = (connect(options).await, publisher(1, 0));
+    append(&store, &one(&engine, 0)).await;
+    replica.until(&["INFO"], "keys=3").await;
+    master
+        .ask::<()>(&[
+            "ACL",
+            "SETUSER",
+            "default",
+            "-psync",
+            "-sync",
+            "-replicaof",
+            "-slaveof",
+        ])
+        .await;
+    master
+        .ask::<()>(&["CLIENT", "KILL", "TYPE", "replica"])
+        .await;
+    for sequence in 1..10 {
+        append(&store, &one(&engine, sequence)).await;
+    }
+    assert_eq!(replica.ask::<u64>(&["XLEN", "{test}:stream"]).await, 1);
+    sentinel.fail_over_to(&replica).await;
+    let direct = replica.store().await;
+    Reader::new(&direct).until_held(&direct, &engine, 10).await;
+    let next = append(&store, &one(&engine, 10)).await;
+    let mut reader = Reader::new(&store);
+    reader.follow(&store, next.revision).await;
+    let trust = reader.index.cursor(&engine).map(|cursor| cursor.trust);
+    assert_eq!(
+        (reader.index.held(&engine), trust),
+        (11, Some(Trust::Exact))
+    );
+}
+
+/// A reader on the old master's side of a partition sees just this.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_without_sentinels_is_believed_until_it_loses_a_replica() {
+    let master = Server::start().await;
+    let replica = replica_of(&master).await;
+    let sentinel = Sentinel::with(&master, PATIENT).await;
+    let mut options = sentinel.options();
+    options.topology = Topology::Sentinel {
+        addresses: vec![sentinel.address()],
+        master: "main".to_owned(),
+    };
+    let (store, engine) = (connect(options).await, publisher(1, 0));
+    let mut reader = Reader::new(&store);
+    sentinel.process.signal("STOP");
+    append(&store, &one(&engine, 0)).await;
+    reader.until_held(&store, &engine, 1).await;
+    // Heartbeats, for longer than a Sentinel's answer counts.
+    for _ in 0..60 {
+        reader.step().await.expect("a heartbeat");
+    }
+    replica.ask::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+    let reason = reader.until_ended().await;
+    assert!(reason.contains("no majority of the Sentinels"), "{reason}");
 }

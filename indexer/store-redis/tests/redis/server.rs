@@ -45,6 +45,35 @@ async fn a_server_without_memory_takes_nothing_in_part() {
     );
 }
 
+/// A server that answers readers but takes no events gives no heartbeats. It still gives its index.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_end_with_the_reason_while_events_cannot_be_written() {
+    let server = Server::start().await;
+    let (store, engine) = (server.store().await, publisher(1, 0));
+    append(&store, &one(&engine, 0)).await;
+    for (setting, refusal) in [
+        ("maxmemory", "OOM"),
+        ("min-replicas-to-write", "NOREPLICAS"),
+    ] {
+        server.ask::<()>(&["CONFIG", "SET", setting, "1"]).await;
+        let mut reader = Reader::new(&store);
+        let reason = reader.until_ended().await;
+        assert!(reason.contains(refusal), "{reason}");
+        assert_eq!(reader.index.held(&engine), 1);
+        server.ask::<()>(&["CONFIG", "SET", setting, "0"]).await;
+        reader.resume(&store);
+        while reader.step().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            reader.resume(&store);
+        }
+    }
+    let mut options = server.options();
+    options.replicas_min = 1;
+    let store = connect(options).await;
+    let reason = Reader::new(&store).until_ended().await;
+    assert!(reason.contains("0 of the 1 replicas"), "{reason}");
+}
+
 /// The user that `docs/store.md` creates, under the prefix of the tests.
 async fn documented_user(server: &Server, file: &Path, password: &str) -> RedisSettings {
     let page = include_str!("../../../../docs/store.md");

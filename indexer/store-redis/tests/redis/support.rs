@@ -29,6 +29,13 @@ impl Process {
         let _ = self.0.wait();
     }
 
+    /// `STOP` makes it silent, like a machine without power; `CONT` ends that.
+    pub(crate) fn signal(&self, name: &str) {
+        let arguments = [format!("-{name}"), self.0.id().to_string()];
+        let sent = Command::new("kill").args(arguments).status();
+        assert!(sent.expect("kill is there").success());
+    }
+
     pub(crate) fn is_running(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
     }
@@ -85,6 +92,25 @@ impl Server {
 
     pub(crate) fn kill(&mut self) {
         self.process.kill();
+    }
+
+    pub(crate) fn signal(&self, name: &str) {
+        self.process.signal(name);
+    }
+
+    /// Waits until the answer to a command contains `text`.
+    pub(crate) async fn until(&self, words: &[&str], text: &str) {
+        let begun = tokio::time::Instant::now();
+        loop {
+            // A Sentinel closes all connections to a server when it changes the server's role.
+            let answer = ask::<String>(self.port(), words).await;
+            let answer = answer.unwrap_or_else(|error| error.to_string());
+            if answer.contains(text) {
+                return;
+            }
+            assert!(begun.elapsed() < PATIENCE, "no {text} in {answer}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 
     /// Starts it again where it was; it reads whatever files it finds.
@@ -164,6 +190,7 @@ fn run(port: u16, directory: &Path, arguments: &[String]) -> Process {
     if !arguments.iter().any(|argument| argument == "--save") {
         command.args(["--save", ""]);
     }
+    command.args(["--repl-diskless-sync-delay", "0"]);
     Process::spawn(command.args(arguments))
 }
 

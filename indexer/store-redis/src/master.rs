@@ -1,0 +1,138 @@
+//! Knows which server is the master: the one given, the Sentinels' master, or the slot's owner.
+//!
+//! A *witness* is a Sentinel or a node of the cluster. One task asks all witnesses twice a second,
+//! each on its own connection, so a silent one delays nothing. It does not wait for an error,
+//! because after a planned failover the old master goes on taking writes for some seconds.
+
+mod ask;
+mod witnesses;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::ask::Witness;
+use self::witnesses::Witnesses;
+use crate::error::LinkError;
+use crate::link::COMMAND_TIMEOUT;
+use crate::settings::{RedisSettings, Topology};
+
+/// The pause between two questions to one witness.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Follows the master. Clones share one task, which ends with the last of them.
+#[derive(Debug, Clone)]
+pub(crate) struct Master {
+    view: watch::Receiver<MasterView>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum MasterView {
+    /// No witness has answered yet.
+    Searching,
+    /// Every witness has failed so far, for these reasons.
+    NotFound(String),
+    Found {
+        address: String,
+        /// No majority of the Sentinels names this address at present.
+        unconfirmed: bool,
+    },
+}
+
+impl Master {
+    pub(crate) fn follow(settings: &Arc<RedisSettings>) -> Self {
+        let (sender, view) = watch::channel(MasterView::Searching);
+        match &settings.topology {
+            Topology::Standalone { address } => {
+                sender.send_replace(MasterView::Found {
+                    address: address.clone(),
+                    unconfirmed: false,
+                });
+            }
+            Topology::Sentinel { addresses, .. } | Topology::Cluster { addresses } => {
+                let witnesses = Witnesses::new(addresses, Instant::now());
+                tokio::spawn(keep_asking(Arc::clone(settings), witnesses, sender));
+            }
+        }
+        Self { view }
+    }
+
+    /// The master's `host:port`. Waits only before the first answer.
+    pub(crate) async fn address(&self) -> Result<String, LinkError> {
+        let mut view = self.view.clone();
+        let searched = view.wait_for(|view| *view != MasterView::Searching);
+        match searched.await.as_deref() {
+            Ok(MasterView::Found { address, .. }) => Ok(address.clone()),
+            Ok(MasterView::NotFound(reasons)) => Err(LinkError::Redis(reasons.clone())),
+            _ => Err(LinkError::Redis("no master is known".to_owned())),
+        }
+    }
+
+    /// Returns when another server than `old` is the master.
+    pub(crate) async fn moved_from(&self, old: &str) -> LinkError {
+        let mut view = self.view.clone();
+        loop {
+            if let MasterView::Found { address, .. } = &*view.borrow_and_update()
+                && address != old
+            {
+                return LinkError::Redis(format!("the master moved from {old} to {address}"));
+            }
+            if view.changed().await.is_err() {
+                // A single server has no task.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Whether Sentinels that this process does not reach may have chosen another master.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        let view = self.view.borrow();
+        matches!(*view, MasterView::Found { unconfirmed, .. } if unconfirmed)
+    }
+}
+
+async fn keep_asking(
+    settings: Arc<RedisSettings>,
+    mut witnesses: Witnesses,
+    view: watch::Sender<MasterView>,
+) {
+    // An isolated master of a cluster stops serving by itself. One under Sentinel does not.
+    let needs_majority = matches!(settings.topology, Topology::Sentinel { .. });
+    let ask = async |mut witness: Witness, pause| {
+        sleep(pause).await;
+        let report = witness.ask(&settings).await;
+        (witness, report)
+    };
+    let (mut questions, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+    while !view.is_closed() {
+        for address in witnesses.addresses() {
+            if asked.insert(address.clone()) {
+                questions.push(ask(Witness::at(address), Duration::ZERO));
+            }
+        }
+        // Reports also grow old while all witnesses are silent.
+        if let Ok(Some((witness, report))) = timeout(ASK_EVERY, questions.next()).await {
+            if witnesses.record(&witness.address, report, Instant::now()) {
+                questions.push(ask(witness, ASK_EVERY));
+            } else {
+                asked.remove(&witness.address);
+            }
+        }
+        let now = Instant::now();
+        let next = match witnesses.choose(now) {
+            Some(address) => MasterView::Found {
+                address,
+                unconfirmed: needs_majority && !witnesses.majority_agrees(now),
+            },
+            None => witnesses
+                .failures(now, COMMAND_TIMEOUT)
+                .map_or(MasterView::Searching, MasterView::NotFound),
+        };
+        view.send_if_modified(|view| std::mem::replace(view, next.clone()) != next);
+    }
+}

@@ -1,0 +1,166 @@
+//! Asks one Sentinel, or one node of a cluster, for the master.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use indexer_store::host_and_port;
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, FromRedisValue, Value};
+
+use crate::error::LinkError;
+use crate::link::{open_connection, unbracketed};
+use crate::server::info_field;
+use crate::settings::{RedisSettings, Topology};
+use crate::stored::Keys;
+
+/// What one witness says.
+#[derive(Debug, Clone)]
+pub(super) struct Report {
+    pub(super) master: String,
+    /// Rises with every failover; 0 if this user may not ask for it.
+    pub(super) epoch: u64,
+    /// Other witnesses, the most useful first.
+    pub(super) peers: Vec<String>,
+}
+
+pub(super) struct Witness {
+    pub(super) address: String,
+    session: Option<Session>,
+}
+
+struct Session {
+    connection: MultiplexedConnection,
+    /// Optional commands that were refused on this connection, by their second word.
+    refused: Vec<&'static str>,
+}
+
+type Fields = BTreeMap<String, String>;
+
+impl Witness {
+    pub(super) fn at(address: String) -> Self {
+        Self {
+            address,
+            session: None,
+        }
+    }
+
+    /// Keeps the connection unless there is an error.
+    pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<Report, LinkError> {
+        let (login, name) = match &settings.topology {
+            Topology::Sentinel { master, .. } => (&settings.sentinel_login, Some(master)),
+            _ => (&settings.login, None),
+        };
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => {
+                let opening = open_connection(settings, &self.address, login, 0, Duration::ZERO);
+                Session {
+                    connection: Box::pin(opening).await?,
+                    refused: Vec::new(),
+                }
+            }
+        };
+        let report = match name {
+            Some(name) => session.ask_sentinel(name).await?,
+            None => session.ask_node(&settings.prefix, &self.address).await?,
+        };
+        self.session = Some(session);
+        Ok(report)
+    }
+}
+
+impl Session {
+    async fn ask_sentinel(&mut self, name: &str) -> Result<Report, LinkError> {
+        // The epoch comes first, so that the address is at least as new. The address in this
+        // answer is not used: it stays the old one until all replicas are reconfigured.
+        let known: Fields = self.optional("SENTINEL", "MASTER", Some(name)).await?;
+        let epoch = known.get("config-epoch").and_then(|it| it.parse().ok());
+        let named = command("SENTINEL", "get-master-addr-by-name", Some(name));
+        let named: Option<(String, u16)> = named.query_async(&mut self.connection).await?;
+        let (host, port) =
+            named.ok_or_else(|| LinkError::Redis(format!("knows no master named {name:?}")))?;
+        let mut peers: Vec<Fields> = self.optional("SENTINEL", "SENTINELS", Some(name)).await?;
+        peers.sort_by_key(|peer| peer.get("flags").is_some_and(|it| it.contains("down")));
+        let address =
+            |peer: &Fields| Some(joined(peer.get("ip")?, peer.get("port")?.parse().ok()?));
+        Ok(Report {
+            master: joined(&host, port),
+            epoch: epoch.unwrap_or(0),
+            peers: peers.iter().filter_map(address).collect(),
+        })
+    }
+
+    async fn ask_node(&mut self, prefix: &str, own_address: &str) -> Result<Report, LinkError> {
+        let info: String = self.optional("CLUSTER", "INFO", None).await?;
+        let epoch = info_field(&info, "cluster_current_epoch").and_then(|it| it.parse().ok());
+        let slot = command("CLUSTER", "KEYSLOT", Some(&Keys::new(prefix).meta()));
+        let slot: i64 = slot.query_async(&mut self.connection).await?;
+        let ranges = command("CLUSTER", "SLOTS", None);
+        let mut ranges: Vec<Vec<Value>> = ranges.query_async(&mut self.connection).await?;
+        // A range is its first slot, its last slot, its master, and then its replicas.
+        let has_slot = |range: &Vec<Value>| match range[..] {
+            [Value::Int(first), Value::Int(last), ..] => (first..=last).contains(&slot),
+            _ => false,
+        };
+        ranges.sort_by_key(|range| !has_slot(range));
+        let own = ranges.first().filter(|range| has_slot(range));
+        let own = own.ok_or_else(|| LinkError::Redis(format!("no node serves slot {slot}")))?;
+        let address = |node| node_address(node, own_address);
+        let master = own.get(2).and_then(address).ok_or(LinkError::Malformed {
+            what: "the answer to CLUSTER SLOTS",
+        })?;
+        let nodes = ranges.iter().flat_map(|range| range.iter().skip(2));
+        Ok(Report {
+            master,
+            epoch: epoch.unwrap_or(0),
+            peers: nodes.filter_map(address).collect(),
+        })
+    }
+
+    /// Runs a command that the user's rights or the service may lack. A refusal gives the default.
+    async fn optional<T: FromRedisValue + Default>(
+        &mut self,
+        first: &str,
+        second: &'static str,
+        argument: Option<&str>,
+    ) -> Result<T, LinkError> {
+        if self.refused.contains(&second) {
+            return Ok(T::default());
+        }
+        let command = command(first, second, argument);
+        match command.query_async::<Value>(&mut self.connection).await {
+            Ok(answer) => Ok(T::from_redis_value(answer).unwrap_or_default()),
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
+                self.refused.push(second);
+                Ok(T::default())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn command(first: &str, second: &str, argument: Option<&str>) -> Cmd {
+    let mut command = redis::cmd(first);
+    command.arg(second).arg(argument);
+    command
+}
+
+/// `host:port` of a node; an empty host means the host of the node that was asked.
+fn node_address(node: &Value, asked: &str) -> Option<String> {
+    let [host, Value::Int(port), ..] = node.as_sequence()? else {
+        return None;
+    };
+    let host = match host {
+        Value::BulkString(host) if !host.is_empty() => std::str::from_utf8(host).ok()?,
+        _ => unbracketed(host_and_port(asked)?.0),
+    };
+    Some(joined(host, u16::try_from(*port).ok()?))
+}
+
+fn joined(host: &str, port: u16) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}

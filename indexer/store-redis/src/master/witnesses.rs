@@ -1,0 +1,222 @@
+//! Chooses the master from the witnesses' reports, which differ during a failover or a partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ask::Report;
+use crate::error::LinkError;
+
+/// How long a report counts.
+const REPORT_TTL: Duration = Duration::from_secs(2);
+
+/// How long the first choice waits for all configured witnesses. The quickest may be outdated.
+const FIRST_WAIT: Duration = Duration::from_millis(500);
+
+/// Most witnesses that are asked besides the configured ones.
+const LEARNT_MAX: usize = 8;
+
+pub(super) struct Witnesses {
+    configured: BTreeSet<String>,
+    /// Addresses that other witnesses have named.
+    learnt: BTreeSet<String>,
+    /// The last report of each witness that has ever answered.
+    reports: BTreeMap<String, (Report, Instant)>,
+    /// The witnesses whose last question failed.
+    errors: BTreeMap<String, String>,
+    /// The master, and the epoch in which it was last named.
+    chosen: Option<(String, u64)>,
+    started: Instant,
+}
+
+impl Witnesses {
+    pub(super) fn new(configured: &[String], now: Instant) -> Self {
+        Self {
+            configured: configured.iter().cloned().collect(),
+            learnt: BTreeSet::new(),
+            reports: BTreeMap::new(),
+            errors: BTreeMap::new(),
+            chosen: None,
+            started: now,
+        }
+    }
+
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.configured.union(&self.learnt).cloned().collect()
+    }
+
+    /// Returns whether the witness is to be asked again.
+    pub(super) fn record(
+        &mut self,
+        address: &str,
+        report: Result<Report, LinkError>,
+        now: Instant,
+    ) -> bool {
+        match report {
+            Ok(report) => {
+                self.errors.remove(address);
+                self.reports.insert(address.to_owned(), (report, now));
+                self.learn(now);
+            }
+            Err(error) => {
+                let before = self.errors.insert(address.to_owned(), error.to_string());
+                if before.is_none() && self.configured.contains(address) {
+                    tracing::warn!(address, %error, "an address of Redis does not name the master");
+                }
+            }
+        }
+        let wanted = |it: &str| self.configured.contains(it) || self.learnt.contains(it);
+        self.reports.retain(|address, _| wanted(address));
+        self.errors.retain(|address, _| wanted(address));
+        wanted(address)
+    }
+
+    fn learn(&mut self, now: Instant) {
+        // A Sentinel does not name itself, and those that named it may have gone silent.
+        let answering = self
+            .reports
+            .iter()
+            .filter(|(_, (_, at))| now < *at + REPORT_TTL);
+        let peers = self.recent(now).flat_map(|report| &report.peers);
+        let peers = peers.chain(answering.map(|(address, _)| address));
+        let mut learnt = BTreeSet::new();
+        for peer in peers.filter(|peer| !self.configured.contains(*peer)) {
+            if learnt.len() < LEARNT_MAX {
+                learnt.insert(peer.clone());
+            }
+        }
+        self.learnt = learnt;
+    }
+
+    /// The master of the newest epoch; within an epoch, the one that most witnesses name. An older
+    /// epoch than the chosen one needs a majority: Sentinels that are set up anew count from 0.
+    pub(super) fn choose(&mut self, now: Instant) -> Option<String> {
+        let current = self.chosen.as_ref().map(|(address, _)| address);
+        let heard = |it: &String| self.reports.contains_key(it) || self.errors.contains_key(it);
+        let early = now < self.started + FIRST_WAIT && !self.configured.iter().all(heard);
+        if current.is_none() && early {
+            return None;
+        }
+        let best = self.recent(now).max_by_key(|report| {
+            let votes = self.votes(&report.master, now);
+            (report.epoch, votes, Some(&report.master) == current)
+        });
+        let epoch = self.chosen.as_ref().map_or(0, |(_, epoch)| *epoch);
+        if let Some(best) = best
+            && (best.epoch >= epoch || self.has_majority(&best.master, now))
+        {
+            if let Some(from) = current.filter(|current| **current != best.master) {
+                tracing::warn!(from, to = best.master, "Redis has another master");
+            }
+            self.chosen = Some((best.master.clone(), best.epoch));
+        }
+        self.chosen.as_ref().map(|(address, _)| address.clone())
+    }
+
+    pub(super) fn majority_agrees(&self, now: Instant) -> bool {
+        let chosen = self.chosen.as_ref();
+        chosen.is_some_and(|(address, _)| self.has_majority(address, now))
+    }
+
+    /// Why no master is known, once every configured witness has failed or been silent for `limit`.
+    pub(super) fn failures(&self, now: Instant, limit: Duration) -> Option<String> {
+        let reason = |address: &String| match self.errors.get(address) {
+            Some(error) => Some(format!("{address}: {error}")),
+            None => (now >= self.started + limit).then(|| format!("{address}: no answer")),
+        };
+        let reasons: Option<Vec<_>> = self.configured.iter().map(reason).collect();
+        reasons.map(|reasons| reasons.join("; "))
+    }
+
+    /// A learnt address that has never answered does not count: it may be behind a NAT.
+    fn has_majority(&self, master: &str, now: Instant) -> bool {
+        let answered = |address: &&String| self.reports.contains_key(*address);
+        let voters = self.configured.len() + self.learnt.iter().filter(answered).count();
+        2 * self.votes(master, now) > voters
+    }
+
+    fn votes(&self, master: &str, now: Instant) -> usize {
+        let names_it = |report: &&Report| report.master == master;
+        self.recent(now).filter(names_it).count()
+    }
+
+    fn recent(&self, now: Instant) -> impl Iterator<Item = &Report> {
+        let reports = self.reports.values();
+        reports.filter_map(move |(report, at)| (now < *at + REPORT_TTL).then_some(report))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Bench {
+        witnesses: Witnesses,
+        now: Instant,
+    }
+
+    impl Bench {
+        fn of(configured: &[&str]) -> Self {
+            let configured: Vec<_> = configured.iter().map(|it| (*it).to_owned()).collect();
+            let now = Instant::now();
+            let witnesses = Witnesses::new(&configured, now);
+            Self { witnesses, now }
+        }
+
+        /// Each of `a`, `b` and `c` names the other two. Returns the choice.
+        fn says(&mut self, witness: &str, master: &str, epoch: u64) -> String {
+            let peers = ["a", "b", "c"].into_iter().filter(|it| *it != witness);
+            let report = Report {
+                master: master.to_owned(),
+                epoch,
+                peers: peers.map(str::to_owned).collect(),
+            };
+            self.witnesses.record(witness, Ok(report), self.now);
+            self.witnesses.choose(self.now).unwrap_or_default()
+        }
+    }
+
+    #[test]
+    fn the_newest_epoch_wins_and_only_a_majority_leads_back() {
+        let mut bench = Bench::of(&["a", "b", "c"]);
+        assert_eq!(bench.says("a", "old", 0), "", "the others may know better");
+        bench.says("b", "old", 0);
+        assert_eq!(bench.says("c", "new", 1), "new");
+        bench.now += REPORT_TTL;
+        assert_eq!(bench.says("a", "old", 0), "new");
+        assert!(!bench.witnesses.majority_agrees(bench.now));
+        assert_eq!(bench.says("b", "old", 0), "old");
+        assert!(bench.witnesses.majority_agrees(bench.now));
+    }
+
+    #[test]
+    fn without_epochs_most_witnesses_decide_and_silent_ones_do_not_count() {
+        let mut bench = Bench::of(&["a"]);
+        assert_eq!(bench.says("a", "old", 0), "old");
+        assert_eq!(bench.witnesses.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.says("b", "new", 0), "old", "a tie changes nothing");
+        assert_eq!(bench.says("c", "new", 0), "new");
+        bench.now += REPORT_TTL;
+        assert_eq!(bench.says("a", "third", 0), "third");
+    }
+
+    #[test]
+    fn a_learnt_witness_is_kept_when_those_that_named_it_go_silent() {
+        let mut bench = Bench::of(&["a"]);
+        bench.says("a", "old", 0);
+        bench.now += REPORT_TTL;
+        bench.says("b", "old", 0);
+        assert_eq!(bench.witnesses.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.says("b", "new", 1), "new");
+    }
+
+    #[test]
+    fn the_search_fails_when_every_address_has_failed_or_stayed_silent() {
+        let Bench { mut witnesses, now } = Bench::of(&["a", "b"]);
+        witnesses.record("a", Err(LinkError::Redis("refused".to_owned())), now);
+        assert_eq!(witnesses.failures(now, REPORT_TTL), None);
+        let reasons = witnesses.failures(now + REPORT_TTL, REPORT_TTL);
+        assert_eq!(reasons.as_deref(), Some("a: refused; b: no answer"));
+    }
+}
