@@ -105,6 +105,10 @@ impl ResponseObserver for RequestOutcome {
             }
         }
         if status < 400 {
+            // Envoy may be set up to show no body. An unstreamed answer's head comes after the work.
+            if status < 300 && !self.awaits_first_token {
+                self.end_attempt(Outcome::Served);
+            }
             return;
         }
         self.in_flight.refused();

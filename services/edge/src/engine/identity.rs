@@ -54,7 +54,12 @@ impl EngineClient {
                     let sources = self.json("/kv_event_sources").await?;
                     sources.and_then(|sources| self.vllm_sources(&sources))
                 }
-                EngineKind::Sglang => about.get("kv_events").map(sglang_sources),
+                EngineKind::Sglang => about.get("kv_events").map(|events| {
+                    let host = events["endpoint_host"].as_str().unwrap_or("*");
+                    let mut sources = sglang_sources(events);
+                    sources.retain(|_| self.listens_at(host));
+                    sources
+                }),
                 _ => None,
             };
             let printable = |text: &str| {
@@ -76,22 +81,27 @@ impl EngineClient {
         Ok(body.and_then(|body| serde_json::from_slice(&body).ok()))
     }
 
-    /// vLLM lists its settings by rank. An `endpoint` with another host is one that it connects to.
+    /// A socket with another host than the engine's is one that the engine connects to. With
+    /// `tcp://*:0` vLLM names the address that it has bound.
+    fn listens_at(&self, host: &str) -> bool {
+        let (own, host) = (self.location(), host.trim_matches(['[', ']']));
+        matches!(host, "*" | "0.0.0.0" | "::")
+            || host.parse() == Ok(own.address.ip())
+            || host == own.url.host()
+    }
+
+    /// vLLM lists its settings by rank.
     fn vllm_sources(&self, by_rank: &Value) -> Option<Vec<EventSource>> {
-        let own = self.location();
         let split = |endpoint: &Value| {
             let endpoint = endpoint.as_str()?.strip_prefix("tcp://")?;
             let (host, port) = endpoint.rsplit_once(':')?;
             let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
-            Some((host.trim_matches(['[', ']']).to_owned(), port))
+            Some((host.to_owned(), port))
         };
         let source = |(rank, settings): (&String, &Value)| {
             let (host, port) = split(&settings["endpoint"])?;
-            let is_any = matches!(host.as_str(), "*" | "0.0.0.0" | "::");
-            // With `tcp://*:0` vLLM names the address that it has bound.
-            let is_own = host.parse() == Ok(own.address.ip()) || host == own.url.host();
             let is_on = settings["enable_kv_cache_events"] != false;
-            ((is_any || is_own) && is_on).then_some(EventSource {
+            (self.listens_at(&host) && is_on).then_some(EventSource {
                 rank: rank.parse().ok()?,
                 port,
                 replay_port: split(&settings["replay_endpoint"]).map(|(_, port)| port),
