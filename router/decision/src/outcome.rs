@@ -113,7 +113,7 @@ impl ResponseObserver for RequestOutcome {
         }
         self.in_flight.refused();
         self.prefill = None;
-        self.end_attempt(if status >= 500 {
+        self.end_attempt(if status >= 500 && !self.engine.is_adapter(&self.model) {
             Outcome::Failed
         } else {
             Outcome::Unknown
@@ -151,7 +151,14 @@ impl ResponseObserver for RequestOutcome {
 
     fn finished(mut self: Box<Self>, end: End, usage: Option<Usage>) {
         if end == End::Complete {
-            self.computed();
+            // Only a front end that sends the request itself is sure to have seen every token.
+            if !(self.is_sent_here && self.awaits_first_token) {
+                self.computed();
+            }
+            let is_success = self.status.is_some_and(|status| status < 300);
+            if let Some(attempt) = self.attempt.as_mut().filter(|_| is_success) {
+                attempt.answer_ended(true);
+            }
         }
         self.end_attempt(Outcome::Abandoned);
         let predicted = self.prediction();

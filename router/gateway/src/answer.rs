@@ -13,7 +13,6 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{
     End, Immediate, ModelNameRestorer, Progress, Refused, ResponseObserver, Routed, UsageTap,
 };
-use router_discovery::Outcome;
 use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -149,9 +148,8 @@ impl PassingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, EngineError>>> {
         if let Some(failure) = self.failure.take() {
             self.upstream.engine.check_soon();
-            // Counts only before the first token.
             if let Some(Some(attempt)) = self.observer.as_mut().and_then(|it| it.attempt()) {
-                attempt.end(Outcome::Failed);
+                attempt.answer_ended(false);
             }
             self.finish(End::Cancelled, Ending::BrokenOff);
             return Poll::Ready(Some(Err(failure)));

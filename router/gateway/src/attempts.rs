@@ -4,8 +4,9 @@
 //! |---|---|
 //! | the connection is refused | the next engine |
 //! | it ends without an answer; 429, 503; another 5xx for a model | the next engine; the last such answer passes |
+//! | 401 for the gateway's own key | the same |
 //! | 400 or 422 with a rank that the decision named | the same engine without it |
-//! | 404 or 400 for a model that the engine does not list | an engine that lists it now |
+//! | 404, 405; 400 for a model that the engine does not list | an engine that lists it now |
 //! | 400 | an engine with a longer context |
 //! | silence | the next engine if the monitor has given this one up; otherwise it may still compute |
 //!
@@ -78,6 +79,13 @@ impl Gateway {
         let answer = tries.run().await;
         let outcome = match &answer {
             Ok((_, status)) if *status < 300 => Outcome::FailedAlone,
+            _ if tries
+                .tried
+                .iter()
+                .any(|it| it.is_adapter(&tries.routed.model)) =>
+            {
+                Outcome::Unknown
+            }
             _ if tries.failed.len() > 1 => Outcome::FailedEverywhere,
             _ => Outcome::Failed,
         };
@@ -127,12 +135,12 @@ impl Tries<'_> {
             let names_model = !self.routed.model.is_empty();
             match status {
                 429 => drop(self.take_attempt()),
-                500.. if status == 503 || names_model => {
+                401 | 500.. if self.is_engines_fault(status) => {
                     engine.check_soon();
                     let attempt = self.take_attempt();
                     self.failed.extend(attempt);
                 }
-                400 | 404 if names_model => {
+                400 | 404 | 405 if names_model => {
                     drop(self.take_attempt());
                     next = self.better_than(&engine, status).await;
                 }
@@ -147,6 +155,15 @@ impl Tries<'_> {
                 "no engine can be reached",
             )),
             None => Err(no_answer()),
+        }
+    }
+
+    fn is_engines_fault(&self, status: u16) -> bool {
+        let names_model = !self.routed.model.is_empty();
+        match status {
+            // The key is the gateway's, not the client's.
+            401 => names_model && self.gateway.settings.engine_key.is_some(),
+            _ => names_model || status == 503,
         }
     }
 
@@ -255,19 +272,17 @@ impl Tries<'_> {
     /// The engines that may serve what `refuser` has refused with `status`, best first.
     async fn better_than(&self, refuser: &Engine, status: u16) -> VecDeque<Arc<Engine>> {
         let (model, engines) = (self.routed.model.clone(), &self.gateway.engines);
-        let listed = refuser.models();
-        let listed = listed.as_ref().and_then(|models| models.find(&model));
-        if status == 404 || listed.is_none_or(|model| model.parent.is_some()) {
+        if status == 404 || self.lists(refuser) == Some(false) || refuser.is_adapter(&model) {
             engines
                 .relist(self.request.headers.get(AUTHORIZATION))
                 .await;
         }
-        if self.lists(refuser) == Some(false) {
+        if status != 400 || self.lists(refuser) != Some(true) {
             let listing = self.others(Standing::Doubted, |it| self.lists(it) == Some(true));
             if !listing.is_empty() {
                 return listing;
             }
-            if status == 404 {
+            if status == 404 && self.lists(refuser) != Some(true) {
                 // An engine with another base model may load the name on demand.
                 let base = |it: &Engine| Some(it.models()?.base_models().next()?.id.clone());
                 let is_new = |it: &Engine| self.tried.iter().all(|old| base(old) != base(it));

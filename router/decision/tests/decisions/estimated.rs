@@ -1,6 +1,5 @@
 //! Estimated routing: by where requests went before.
 
-
 use proto_api::v1;
 use router_discovery::{EstimatedRouting, Strategy};
 

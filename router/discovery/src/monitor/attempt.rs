@@ -109,6 +109,19 @@ impl Attempt {
         });
     }
 
+    /// The engine has ended an answer of status 2xx, whole or not. Without a token it has failed.
+    pub fn answer_ended(&mut self, is_whole: bool) {
+        if !self.has_ended {
+            return self.end(Outcome::Failed);
+        }
+        self.engine.observe(|health, _| {
+            health.broken_off = match is_whole {
+                true => 0,
+                false => health.broken_off.saturating_add(1),
+            };
+        });
+    }
+
     /// Whether the request should stop waiting and go to another engine.
     #[must_use]
     pub fn is_hopeless(&self) -> bool {

@@ -159,7 +159,15 @@ impl Engine {
     }
 
     pub fn context(&self, model: &str) -> Option<u32> {
-        self.models.load().as_ref()?.context(model)
+        let context = self.models.load().as_ref()?.context(model);
+        context.filter(|tokens| *tokens > 0)
+    }
+
+    /// Whether the engine lists the name as an adapter, which may be broken while the engine works.
+    pub fn is_adapter(&self, model: &str) -> bool {
+        let models = self.models.load();
+        let listed = models.as_ref().and_then(|models| models.find(model));
+        listed.is_some_and(|model| model.parent.is_some())
     }
 
     /// Has the models and the health asked for at once.
@@ -216,7 +224,6 @@ impl Engine {
         let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused));
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
         let is_same = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
-        let sleeps = sample.sleeps;
         self.load.store(Some(Arc::new(sample.after(before))));
         self.scrape_failures.store(0, Relaxed);
         if has_restarted {
@@ -226,12 +233,9 @@ impl Engine {
             self.facts.lock().identified_at = None;
             self.shared.describe();
         }
-        self.observe(|health, now| {
-            health.sleeps = sleeps;
-            match has_worked {
-                true => health.worked(now),
-                false => health.heard(now),
-            }
+        self.observe(match has_worked {
+            true => Health::worked,
+            false => Health::heard,
         });
     }
 
@@ -255,7 +259,8 @@ impl Engine {
 
     /// Applies an observation, judges the engine, and logs a change of its state.
     pub(super) fn observe<T>(&self, observe: impl FnOnce(&mut Health, Instant) -> T) -> T {
-        let activity = self.load().map(|sample| Activity {
+        let sample = self.load();
+        let activity = sample.as_ref().map(|sample| Activity {
             running: sample.load.running,
             waiting: sample.load.waiting,
             counts_tokens: sample.counts_tokens,
@@ -264,6 +269,7 @@ impl Engine {
         let (health, last) = &mut *locked;
         let now = Instant::now();
         health.activity = activity;
+        health.sleeps = sample.is_some_and(|sample| sample.sleeps);
         if self.has_worked.swap(false, Relaxed) {
             health.worked(now);
         }

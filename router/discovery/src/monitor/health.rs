@@ -80,6 +80,8 @@ pub(super) struct Health {
     pub(super) is_paused: bool,
     /// Its health route or its list of models answers 5xx.
     pub(super) is_unhealthy: bool,
+    /// Answers in a row that the engine began and did not finish.
+    pub(super) broken_off: u32,
     pub(super) activity: Option<Activity>,
     /// Prompt tokens a second, as measured.
     pub(super) rate: Option<f64>,
@@ -140,7 +142,7 @@ impl Health {
 
     /// What requests met in the old process does not count against the new one.
     pub(super) fn restarted(&mut self, now: Instant) {
-        (self.failures, self.sleeps) = (Failures::default(), false);
+        (self.failures, self.broken_off) = (Failures::default(), 0);
         self.worked(now);
     }
 
@@ -227,7 +229,8 @@ impl Health {
                     true => STALLED_AFTER,
                     false => STALLED_BY_ONE_AFTER,
                 };
-        let cause = match (self.is_stalled, self.failures.is_failing) {
+        let is_failing = self.failures.is_failing || self.broken_off >= SEVERAL;
+        let cause = match (self.is_stalled, is_failing) {
             (true, _) => Cause::NoProgress,
             (_, true) => Cause::RequestsFail,
             _ => {

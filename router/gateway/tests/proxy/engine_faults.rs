@@ -136,3 +136,18 @@ async fn a_name_that_nobody_lists_goes_to_an_engine_of_each_base_model() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_engine_that_breaks_its_answers_off_is_left_out() {
+    async fn one_event(mut asked: Asked) {
+        asked.stream().await;
+        asked.event("{}").await;
+    }
+    let breaks = TestEngine::start("q", one_event).await;
+    let works = TestEngine::start("q", good).await;
+    let gateway = TestGateway::without_scorer(&[breaks.address, works.address]).await;
+    for _ in 0..60 {
+        gateway.chat().await;
+    }
+    assert_eq!(states(&gateway), [EngineState::Failing, EngineState::Up]);
+}

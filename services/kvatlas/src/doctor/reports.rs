@@ -120,6 +120,16 @@ pub(super) async fn pool(ask: &AskArgs, url: &str) -> Vec<Diagnosis> {
                 advice: cause.advice,
             });
         }
+        if endpoint.state == "up" && endpoint.models.is_empty() && endpoint.load.is_none() {
+            return Some(Diagnosis {
+                level: Level::Warning,
+                subject,
+                seen: format!("{url} has neither a list of models nor metrics"),
+                expected: "an inference engine".to_owned(),
+                advice: "check the port; gateway.engine_key names the key that engines want"
+                    .to_owned(),
+            });
+        }
         let path = endpoint
             .kind
             .traits()
