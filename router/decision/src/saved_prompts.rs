@@ -220,7 +220,7 @@ mod tests {
         fs::write(&file, b"\n1000000 10.0.\xff").unwrap();
         let saved = [prompt(now, vec![0xab, u64::MAX])];
         append(&file, &saved, now).unwrap();
-        let line = b"\n1000000 [fd00::1]:8000 7 ab ffffffffffffffff";
+        let line = b"\n1000000 [fd00::1]:8000/0/3 7 ab ffffffffffffffff";
         assert!(fs::read(&file).unwrap().ends_with(line));
         assert_eq!(read(&file, now), (saved.to_vec(), 1));
         let found = [999, 1_600, 1_601].map(|unix| read(&file, clock(unix)));

@@ -262,7 +262,7 @@ mod tests {
         let mut tap = UsageTap::for_response(|name| (name == "content-type").then_some(kind));
         body.as_bytes()
             .chunks(piece)
-            .for_each(|part| tap.feed(part));
+            .for_each(|part| _ = tap.feed(part));
         tap.finish()
     }
 
@@ -361,7 +361,7 @@ mod tests {
                 "content-type" => Some("text/event-stream"),
                 _ => Some(coding),
             });
-            bytes.chunks(7).for_each(|piece| tap.feed(piece));
+            bytes.chunks(7).for_each(|piece| _ = tap.feed(piece));
             assert_eq!(tap.finish(), expected, "{coding}");
         }
     }

@@ -101,7 +101,7 @@ impl Attempt {
                     if outcome == Outcome::FailedEverywhere {
                         shared.blame_requests();
                     }
-                    health.failed(outcome == Outcome::FailedAlone, &shared.peers(), now);
+                    health.failed(outcome, &shared.peers(), now);
                 }
                 (Outcome::Unreachable, _) => health.unreachable(),
                 (Outcome::Abandoned | Outcome::Unknown, _) => {}

@@ -163,11 +163,18 @@ impl Engine {
         context.filter(|tokens| *tokens > 0)
     }
 
-    /// Whether the engine lists the name as an adapter, which may be broken while the engine works.
+    /// Whether the engine lists the name as an adapter or a further model. It may be broken while the
+    /// engine works.
     pub fn is_adapter(&self, model: &str) -> bool {
         let models = self.models.load();
-        let listed = models.as_ref().and_then(|models| models.find(model));
-        listed.is_some_and(|model| model.parent.is_some())
+        let listed = models
+            .as_ref()
+            .and_then(|all| all.find(model).zip(all.iter().next()));
+        listed.is_some_and(|(model, first)| {
+            let is_first =
+                model.id == first.id || (model.root.is_some() && model.root == first.root);
+            model.parent.is_some() || !is_first
+        })
     }
 
     /// Has the models and the health asked for at once.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use services_edge::backoff::Backoff;
 
+use super::Outcome;
 use super::state::{Cause, Standing};
 
 /// An engine that has answered nothing for this long is silent.
@@ -23,6 +24,8 @@ const PROVEN_FAILURES: u32 = 2;
 const OUTDONE_FAILURES: u32 = 8;
 /// How long several failures keep requests away without a verdict.
 const DOUBT: Duration = Duration::from_secs(2);
+/// Older failures lead to no verdict: the requests that caused them may have ended.
+const VERDICT_WITHIN: Duration = Duration::from_secs(10);
 /// Time without a sign of work, beyond what the longest waiting prompt may take.
 const DOUBTED_AFTER: Duration = Duration::from_secs(3);
 const TRIAL_ENDS_AFTER: Duration = Duration::from_secs(5);
@@ -187,10 +190,12 @@ impl Health {
         failures.count > 0 && !failures.is_failing
     }
 
-    /// `is_proven`: another engine has served the same request.
-    pub(super) fn failed(&mut self, is_proven: bool, peers: &Peers, now: Instant) {
+    pub(super) fn failed(&mut self, outcome: Outcome, peers: &Peers, now: Instant) {
         let failures = &mut self.failures;
-        let is_outdone = failures.count > 0 && failures.served != peers.served;
+        let is_proven = outcome == Outcome::FailedAlone;
+        let is_outdone = outcome != Outcome::FailedEverywhere
+            && failures.count > 0
+            && failures.served != peers.served;
         failures.count = failures.count.saturating_add(1);
         failures.proven = failures.proven.saturating_add(is_proven.into());
         failures.outdone = failures.outdone.saturating_add(is_outdone.into());
@@ -217,7 +222,10 @@ impl Health {
         }
         self.has_been_up = true;
         let failures = &mut self.failures;
-        let is_alone = failures.served != peers.served && !peers.has_bad_requests;
+        let is_fresh = failures
+            .last_at
+            .is_some_and(|at| now.duration_since(at) < VERDICT_WITHIN);
+        let is_alone = is_fresh && failures.served != peers.served && !peers.has_bad_requests;
         failures.is_failing |= failures.proven >= PROVEN_FAILURES
             || failures.outdone >= OUTDONE_FAILURES
             || (failures.count >= SEVERAL && is_alone);

@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -146,13 +147,16 @@ impl Engine {
         tokio::join!(scrapes, checks);
     }
 
-    /// A `GET` whose outcome counts for whether the engine answers.
+    /// A `GET` whose outcome counts for whether the engine answers. A URL cannot have a zone.
     async fn ask(
         &self,
         client: &EngineClient,
         path: &str,
         timeout: Duration,
     ) -> Result<Answer, CallError> {
+        if matches!(self.id.address, SocketAddr::V6(address) if address.scope_id() != 0) {
+            return Err(CallError::Address);
+        }
         let asked_at = Instant::now();
         let answer = client.get(path, timeout).await;
         match &answer {

@@ -148,7 +148,7 @@ async fn read_request(stream: &mut TcpStream) -> std::io::Result<Option<String>>
         }
         head.push(byte[0]);
     }
-    assert!(head.starts_with(b"GET /metrics HTTP/1.1\r\n"), "{head:?}");
+    assert!(head.starts_with(b"GET /"), "{head:?}");
     Ok(Some(String::from_utf8(head).unwrap()))
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::super::health::{Activity, Health, Peers};
-use super::super::{Cause, Standing};
+use super::super::{Cause, Outcome, Standing};
 
 struct Watched {
     health: Health,
@@ -34,7 +34,7 @@ impl Watched {
 
     fn fail(&mut self, times: u32) {
         for _ in 0..times {
-            self.health.failed(false, &self.peers, self.now);
+            self.health.failed(Outcome::Failed, &self.peers, self.now);
         }
     }
 }
@@ -53,6 +53,17 @@ fn failures_count_only_beside_an_engine_that_works() {
     engine.health.sent(engine.now);
     assert_eq!(engine.after(3), (failing, Standing::LastResort));
     assert!(!engine.health.served(engine.now));
+    assert_eq!(engine.after(0), (None, Standing::Open));
+}
+
+#[test]
+fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
+    let mut engine = Watched::up(Some(0));
+    engine.peers.has_bad_requests = true;
+    engine.fail(5);
+    engine.peers.served += 1;
+    assert_eq!(engine.after(30).0, None);
+    engine.peers.has_bad_requests = false;
     assert_eq!(engine.after(0), (None, Standing::Open));
 }
 

@@ -39,7 +39,7 @@ impl Pool {
         self.engine(address)?.load()
     }
 
-    fn failures(&self, address: &SocketAddr) -> u32 {
+    pub(super) fn failures(&self, address: &SocketAddr) -> u32 {
         let failures = &self.engine(address).unwrap().scrape_failures;
         failures.load(std::sync::atomic::Ordering::Relaxed)
     }
