@@ -207,7 +207,8 @@ impl ResponseObserver for RequestOutcome {
 
 impl Drop for RequestOutcome {
     fn drop(&mut self) {
-        if self.is_sent_here {
+        // Envoy closes its stream without a word when a client leaves before the response.
+        if self.is_sent_here || self.status.is_none() {
             self.end_attempt(Outcome::Abandoned);
         }
         self.stats.ended.inc();
