@@ -117,6 +117,7 @@ fn as_table(pool: &Pool) -> String {
     ]);
     for endpoint in &pool.endpoints {
         let state = match endpoint.state.as_str() {
+            "" | "draining" if endpoint.drained && endpoint.requests == 0 => "drained",
             "" if endpoint.drained => "draining",
             "" => "open",
             state => state,

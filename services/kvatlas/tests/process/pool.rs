@@ -44,7 +44,7 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
     assert_eq!(listed(&url), [format!("{first} false operator")]);
     let (code, said) = change("add", &format!("http://{second}=two"));
     assert!(
-        code == Some(0) && said.contains("two") && said.contains("open"),
+        code == Some(0) && said.contains("two") && !said.contains("drain"),
         "{said}"
     );
     let (code, said) = change("drain", &first);
