@@ -136,7 +136,7 @@ impl EchoEngine {
         self.state.left.load(Ordering::Relaxed)
     }
 
-    /// Requests that have arrived whole, other than for metrics.
+    /// Requests that have arrived whole, other than the engine monitor's.
     pub fn served(&self) -> u64 {
         self.state.served.load(Ordering::Relaxed)
     }
@@ -178,6 +178,10 @@ pub(crate) async fn serve<A>(
 async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Response<Body>, Failure> {
     if request.uri().path() == "/metrics" {
         return Ok(Response::new(full(state.metrics())));
+    }
+    // A question of the engine monitor. Envoy and the gateway give each client's request an id.
+    if request.method() == "GET" && !request.headers().contains_key("x-request-id") {
+        return Ok(state.completion(&Value::Null, StatusCode::NOT_FOUND));
     }
     let (head, body) = request.into_parts();
     let body = body.collect().await?;

@@ -72,3 +72,8 @@ async fn the_gateway_leaves_out_a_broken_or_halted_engine() {
 async fn envoy_leaves_out_a_broken_or_halted_engine() {
     is_left_out_until_it_is_back(FrontEnd::Envoy, &QUICKLY_NOTICED).await;
 }
+
+#[tokio::test]
+async fn envoy_leaves_out_a_stalled_engine() {
+    is_left_out_until_it_is_back(FrontEnd::Envoy, &[Outage::Stalled]).await;
+}
