@@ -6,8 +6,8 @@
 use std::iter::once;
 
 use proto_model::{
-    BlockKey, EngineHash, Holder, Incarnation, KeySpace, Medium, MediumSet, Publisher, RouteKind,
-    StreamId, Timestamp, Trust,
+    BlockKey, Configuration, EngineHash, Holder, Incarnation, KeySpace, Medium, MediumSet,
+    Publisher, RouteKind, StreamId, Timestamp, Trust,
 };
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -21,7 +21,7 @@ use crate::table::SlotId;
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
 
-/// A piece of an image. They come in this order: one `Begin`; per publisher one `Publisher`, its
+/// A piece of an image. They come in this order: one `Begin`; `Configured` if there is a configuration; per publisher one `Publisher`, its
 /// `Blocks`, its `Parked`; if there are tables of routes one `RecordedRoutes`, and per table one
 /// `RouteTable` and its `RouteKeys`; one `End`.
 ///
@@ -46,6 +46,12 @@ pub enum ImagePiece {
     RouteTable(Box<RouteTableImage>),
     /// The least recently used first.
     RouteKeys(Vec<RouteKeyImage>),
+    Configured {
+        configuration: Configuration,
+        hash: u64,
+        /// The holders of publishers that are restored and not confirmed.
+        unconfirmed: Vec<Holder>,
+    },
 }
 
 /// A publisher without its blocks. `docs/state.md` says what the fields mean.
@@ -116,9 +122,19 @@ impl State {
         let publishers = self.publishers.iter();
         let publishers = publishers.flat_map(|(name, state)| publisher_pieces(name, state));
         once(begin)
+            .chain(self.configured_piece())
             .chain(publishers)
             .chain(route_pieces(&self.routes))
             .chain(once(ImagePiece::End))
+    }
+
+    fn configured_piece(&self) -> Option<ImagePiece> {
+        let unconfirmed = self.publishers.values().filter(|it| it.is_unconfirmed);
+        Some(ImagePiece::Configured {
+            configuration: self.configuration()?,
+            hash: self.fingerprint?.hash,
+            unconfirmed: unconfirmed.map(|state| state.holder).collect(),
+        })
     }
 }
 

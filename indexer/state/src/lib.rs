@@ -22,10 +22,12 @@
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  routes                       what routing decisions say of caches
 //!  state                        all publishers, and every command
+//!  configure                    rules and limit from the log; the fingerprint
 //!  view, image, restore         the state as deltas; the state as bytes, and back
 //! ```
 
 mod changes;
+mod configure;
 mod deltas;
 mod groups;
 mod image;

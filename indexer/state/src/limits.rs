@@ -1,5 +1,6 @@
 //! The limits, counters and statistics of a state.
 
+use proto_model::Rules;
 use serde::{Deserialize, Serialize};
 
 /// Most key spaces of one publisher: slots name them in ten bits.
@@ -7,10 +8,12 @@ pub(crate) const SPACES_MAX: usize = 1024;
 
 /// Bounds on what publishers can make the state hold.
 ///
-/// Every copy of a replicated state needs the same limits, because they decide outcomes.
+/// They decide outcomes, so `Configure` replaces `rules` and `blocks` in every copy. Another default
+/// of any other limit needs another version of the rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StateLimits {
+    pub rules: Rules,
     /// Publishers known by their events. Events of further publishers are refused.
     pub publishers: usize,
     /// Publishers known by routes only. A further one evicts the least recently used.
@@ -41,6 +44,7 @@ pub struct StateLimits {
 impl Default for StateLimits {
     fn default() -> Self {
         Self {
+            rules: Rules::FIRST,
             publishers: 100_000,
             routed_publishers: 16_384,
             blocks_per_publisher: 16 << 20,

@@ -24,9 +24,15 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
         match verdict {
             OrderVerdict::Apply => {
                 changes.message(message);
+                changes.state.is_unconfirmed = false;
                 outcome.applied += 1;
             }
-            OrderVerdict::Duplicate => outcome.duplicates += 1,
+            OrderVerdict::Duplicate => {
+                // A replay begins with the newest message that the state has.
+                let state = &mut changes.state;
+                state.is_unconfirmed &= message.sequence + 1 != state.position.next;
+                outcome.duplicates += 1;
+            }
             OrderVerdict::Stale => outcome.stale += 1,
             OrderVerdict::Gap | OrderVerdict::Restart => {
                 outcome.gap = Some(SequenceGap {

@@ -41,6 +41,8 @@ pub(crate) struct PublisherState {
     pub(crate) incarnation: Incarnation,
     pub(crate) position: PublisherPosition,
     pub(crate) trust: Trust,
+    /// Restored from a backup, and no message has shown yet that the position is the engine's.
+    pub(crate) is_unconfirmed: bool,
     pub(crate) lost: u64,
     pub(crate) model: String,
     pub(crate) spaces: Vec<KnownSpace>,
@@ -72,6 +74,7 @@ impl PublisherState {
             incarnation: Incarnation(1),
             position: PublisherPosition::default(),
             trust: Trust::Exact,
+            is_unconfirmed: false,
             lost: 0,
             model: String::new(),
             spaces: Vec::new(),
@@ -87,7 +90,10 @@ impl PublisherState {
             incarnation: self.incarnation,
             next: self.position.next,
             timestamp: self.position.last.unwrap_or_default(),
-            trust: self.trust,
+            trust: match self.is_unconfirmed {
+                true => self.trust.min(Trust::Suspect),
+                false => self.trust,
+            },
         }
     }
 
@@ -139,6 +145,7 @@ impl PublisherState {
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
         self.trust = Trust::Exact;
+        self.is_unconfirmed = false;
         self.lost = 0;
         context.counters.restarts += 1;
     }

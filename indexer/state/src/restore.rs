@@ -1,8 +1,9 @@
 //! Restores a state from its image.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use proto_model::{Publisher, RouteKind};
+use proto_model::{Holder, Publisher, RouteKind, Rules};
 
 use crate::groups::{EXCLUDED_MAX, Group};
 use crate::image::{BlockImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage};
@@ -39,6 +40,8 @@ pub enum RestoreError {
         announced: u64,
         found: u64,
     },
+    #[error("image has version {} of the rules, which needs a newer release", .0.0)]
+    Rules(Rules),
 }
 
 /// Builds a state from the pieces of an image.
@@ -52,11 +55,12 @@ pub struct Restorer {
     tables: Option<(u64, u64)>,
     open_table: Option<(RouteTableImage, RouteTable)>,
     last_table: Option<(Publisher, RouteKind)>,
+    unconfirmed: BTreeSet<Holder>,
     ended: bool,
 }
 
 impl Restorer {
-    /// The limits do not drop anything that the image holds.
+    /// The image's configuration takes precedence. No limit drops anything that the image holds.
     #[must_use]
     pub fn new(limits: StateLimits) -> Self {
         Self {
@@ -66,6 +70,7 @@ impl Restorer {
             tables: None,
             open_table: None,
             last_table: None,
+            unconfirmed: BTreeSet::new(),
             ended: false,
         }
     }
@@ -87,6 +92,17 @@ impl Restorer {
             }
             ImagePiece::Begin { .. } => return Err(expect("Publisher")),
             _ if self.announced.is_none() => return Err(expect("Begin")),
+            ImagePiece::Configured { configuration, .. } if configuration.rules > Rules::NEWEST => {
+                return Err(RestoreError::Rules(configuration.rules));
+            }
+            ImagePiece::Configured {
+                configuration,
+                hash,
+                unconfirmed,
+            } => {
+                self.state.adopt(configuration, hash);
+                self.unconfirmed = unconfirmed.into_iter().collect();
+            }
             ImagePiece::Publisher(_) | ImagePiece::Blocks(_) | ImagePiece::Parked(_)
                 if self.tables.is_some() =>
             {
@@ -94,7 +110,8 @@ impl Restorer {
             }
             ImagePiece::Publisher(image) => {
                 self.close_publisher()?;
-                let state = open_publisher(&image, self.holders())?;
+                let mut state = open_publisher(&image, self.holders())?;
+                state.is_unconfirmed = self.unconfirmed.contains(&image.holder);
                 self.open = Some((*image, state));
             }
             ImagePiece::Blocks(blocks) => {
@@ -362,5 +379,6 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::Routes { .. } => "Routes",
         ImagePiece::RouteTable(_) => "RouteTable",
         ImagePiece::RouteKeys(_) => "RouteKeys",
+        ImagePiece::Configured { .. } => "Configured",
     }
 }

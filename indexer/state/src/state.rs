@@ -5,8 +5,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use proto_model::{
-    Command, Cursor, Delta, Endpoint, EventsCommand, Incarnation, Medium, Outcome, Publisher, Rank,
-    Refusal, RouteRecorded, Source, Timestamp, Trust,
+    Command, Cursor, Delta, Endpoint, EventsCommand, Fingerprint, Incarnation, Medium, Outcome,
+    Publisher, Rank, Refusal, RouteRecorded, Source, Timestamp, Trust,
 };
 
 use crate::changes::Changes;
@@ -28,6 +28,7 @@ pub struct State {
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
     pub(crate) routes: RecordedRoutes,
+    pub(crate) fingerprint: Option<Fingerprint>,
     counters: Counters,
 }
 
@@ -41,12 +42,14 @@ impl State {
             parked_total: 0,
             blocks_total: 0,
             routes: RecordedRoutes::default(),
+            fingerprint: None,
             counters: Counters::default(),
         }
     }
 
     /// Applies one command and appends to `deltas` what changed for readers.
     pub fn apply(&mut self, command: &Command, deltas: &mut Vec<Delta>) -> Outcome {
+        let from = deltas.len();
         let outcome = match command {
             Command::Events(events) => self.apply_events(events, deltas),
             Command::Gap {
@@ -67,7 +70,22 @@ impl State {
                 self.expire_routes(*until, deltas);
                 Outcome::default()
             }
+            Command::Configure {
+                configuration,
+                is_restored,
+            } => {
+                self.configure(*configuration);
+                if *is_restored {
+                    self.doubt_all(deltas);
+                }
+                Outcome::default()
+            }
         };
+        if let Some(fingerprint) = &mut self.fingerprint {
+            deltas[from..]
+                .iter()
+                .for_each(|delta| fingerprint.add(delta));
+        }
         self.counters.refused += u64::from(outcome.refused.is_some());
         outcome
     }
@@ -301,7 +319,7 @@ impl State {
     }
 
     /// Changes a known publisher, then brings its routes and its status up to date.
-    fn change(
+    pub(crate) fn change(
         &mut self,
         publisher: &Publisher,
         deltas: &mut Vec<Delta>,

@@ -44,7 +44,7 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
             Some(&publisher.endpoint)
         }
         Command::EndpointRemoved { endpoint, .. } => Some(endpoint),
-        Command::RouteRecorded(_) | Command::Expire { .. } => None,
+        Command::RouteRecorded(_) | Command::Expire { .. } | Command::Configure { .. } => None,
     })
 }
 
@@ -119,7 +119,9 @@ impl<'a> Judge<'a> {
                 }
                 Ok((Outcome::default(), None))
             }
-            Command::RouteRecorded(_) | Command::Expire { .. } => Ok((Outcome::default(), None)),
+            Command::RouteRecorded(_) | Command::Expire { .. } | Command::Configure { .. } => {
+                Ok((Outcome::default(), None))
+            }
         }
     }
 

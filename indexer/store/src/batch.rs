@@ -28,6 +28,7 @@ fn command(command: &Command) -> usize {
             publisher_weight(&route.publisher) + (7 + route.keys.len()) * FIELD
         }
         Command::Expire { .. } => 2 * FIELD,
+        Command::Configure { .. } => 5 * FIELD,
     }
 }
 

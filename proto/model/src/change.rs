@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Endpoint, EngineHash, Incarnation, KeySpace, LocalHash, Medium, Publisher, Rank, RouteRecorded,
-    StreamId, Timestamp, Trust,
+    Configuration, Endpoint, EngineHash, Incarnation, KeySpace, LocalHash, Medium, Publisher, Rank,
+    RouteRecorded, StreamId, Timestamp, Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.
@@ -13,7 +13,8 @@ pub struct Batch {
     pub commands: Vec<Command>,
 }
 
-/// One step of the replicated state.
+/// One step of the replicated state. Commands are stored, so the position and the fields of a
+/// variant must never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Events(EventsCommand),
@@ -49,6 +50,13 @@ pub enum Command {
     Expire {
         /// By the store's clock. [`RouteRecorded::BY_STORE`] means now.
         until: Timestamp,
+    },
+    /// Sets the rules and the limit for all later commands. Only a store itself appends it.
+    Configure {
+        configuration: Configuration,
+        /// The state comes from a backup: every publisher is `suspect` until its engine confirms
+        /// its position.
+        is_restored: bool,
     },
 }
 

@@ -6,6 +6,7 @@
 //! on one medium.
 
 mod change;
+mod configuration;
 mod content;
 mod delta;
 mod endpoint;
@@ -23,6 +24,7 @@ pub use change::{
     Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
     StoredBlock,
 };
+pub use configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
 pub use delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use endpoint::{Endpoint, EndpointError, Publisher, Rank, Trust};

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod changes;
+mod configure;
 mod history;
 mod naive;
 mod naive_blocks;

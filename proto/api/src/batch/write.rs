@@ -48,6 +48,8 @@ impl From<&Command> for v1::Command {
                 keys: route.keys.iter().map(|key| key.0).collect(),
             }),
             Command::Expire { until } => WireCommand::Expire(v1::Expire { until_us: until.0 }),
+            // Only a store itself appends it. A node refuses the empty command.
+            Command::Configure { .. } => return Self::default(),
         };
         Self {
             command: Some(command),

@@ -1,0 +1,65 @@
+//! The configuration that the log gives a state, and the state's fingerprint.
+
+use std::sync::Arc;
+
+use proto_model::{Configuration, Delta, Fingerprint, Medium, Outcome, Publisher};
+
+use crate::state::State;
+
+impl State {
+    /// `None` until the first `Configure`. Until then the limits are those of this process.
+    #[must_use]
+    pub fn configuration(&self) -> Option<Configuration> {
+        Some(Configuration {
+            history: self.fingerprint?.history,
+            rules: self.limits.rules,
+            blocks: self.limits.blocks as u64,
+        })
+    }
+
+    /// `None` until the first `Configure`.
+    #[must_use]
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        self.fingerprint
+    }
+
+    /// A lower limit drops nothing that is held. The rules never go back.
+    pub(crate) fn configure(&mut self, new: Configuration) {
+        let rules = new.rules.max(self.limits.rules);
+        let new = Configuration { rules, ..new };
+        if self.configuration() == Some(new) {
+            return;
+        }
+        let mut fingerprint = Fingerprint {
+            history: new.history,
+            hash: self.fingerprint.map_or(0, |before| before.hash),
+        };
+        let next_holder = self.holders.next.into();
+        fingerprint.add_words([new.history.0, rules.0.into(), new.blocks, next_holder]);
+        // Copies may have diverged before there was a hash.
+        for (publisher, state) in &self.publishers {
+            fingerprint.add(&Delta::Status(state.status(publisher)));
+            let members = Medium::ALL.map(|medium| state.table.members(medium));
+            fingerprint.add_words(members.into_iter().chain([state.holder.0.into()]));
+        }
+        self.adopt(new, fingerprint.hash);
+    }
+
+    pub(crate) fn adopt(&mut self, configuration: Configuration, hash: u64) {
+        self.limits.rules = configuration.rules;
+        self.limits.blocks = usize::try_from(configuration.blocks).unwrap_or(usize::MAX);
+        let history = configuration.history;
+        self.fingerprint = Some(Fingerprint { history, hash });
+    }
+
+    /// Makes every publisher `suspect` until its engine confirms its position.
+    pub(crate) fn doubt_all(&mut self, deltas: &mut Vec<Delta>) {
+        let publishers: Vec<Arc<Publisher>> = self.publishers.keys().cloned().collect();
+        for publisher in publishers {
+            self.change(&publisher, deltas, |state, _| {
+                state.is_unconfirmed = true;
+                Outcome::default()
+            });
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! What all copies of a state must agree on, and how two copies are compared.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::{Delta, Publisher};
+
+/// A version of the rules by which commands are applied, and of what may be stored.
+/// `docs/state.md` lists the versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Rules(pub u32);
+
+impl Rules {
+    /// The rules of a history without a [`Configuration`], and of a process that reports none.
+    pub const FIRST: Self = Self(1);
+    pub const SECOND: Self = Self(2);
+    /// The highest version that this program can apply.
+    pub const NEWEST: Self = Self::SECOND;
+}
+
+/// The identity of a history. A store that is restored from a backup gets another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct HistoryId(pub u64);
+
+impl fmt::Display for HistoryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Everything besides the commands that decides an outcome. The other limits are constants of the
+/// rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Configuration {
+    pub history: HistoryId,
+    pub rules: Rules,
+    /// The limit on the blocks of all publishers together.
+    pub blocks: u64,
+}
+
+/// Identifies a state: two copies at one revision are equal if their fingerprints are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fingerprint {
+    pub history: HistoryId,
+    /// A running XXH3 of all deltas. It is stored, so other input needs other [`Rules`].
+    pub hash: u64,
+}
+
+/// XXH3 takes a seed at no cost up to 240 bytes.
+const WORDS_AT_ONCE: usize = 30;
+
+impl Fingerprint {
+    /// Continues the hash with a delta.
+    pub fn add(&mut self, delta: &Delta) {
+        match delta {
+            Delta::Stored {
+                holder,
+                medium,
+                keys,
+            }
+            | Delta::Removed {
+                holder,
+                medium,
+                keys,
+            } => {
+                let is_stored = matches!(delta, Delta::Stored { .. });
+                let kind = u64::from(holder.0) << 32 | (*medium as u64) << 8 | u64::from(is_stored);
+                self.add_words(std::iter::once(kind).chain(keys.iter().map(|key| key.0)));
+            }
+            Delta::HolderBegan {
+                holder,
+                publisher,
+                source,
+            } => self.add_about(publisher, [2, holder.0.into(), *source as u64]),
+            Delta::HolderEnded { holder } => self.add_words([3, holder.0.into()]),
+            Delta::Status(status) => {
+                let cursor = status.cursor;
+                let words = [
+                    4,
+                    cursor.incarnation.0,
+                    cursor.next,
+                    cursor.timestamp.0,
+                    cursor.trust as u64,
+                    status.parked,
+                    status.lost,
+                ];
+                self.add_about(&status.publisher, words);
+            }
+            Delta::Space(announced) => {
+                self.add_about(&announced.publisher, [5, announced.space.scope().0]);
+            }
+            Delta::PublisherRemoved { publisher } => self.add_about(publisher, [6]),
+        }
+    }
+
+    /// Continues the hash with numbers.
+    pub fn add_words(&mut self, words: impl IntoIterator<Item = u64>) {
+        let (mut buffer, mut filled) = ([[0_u8; 8]; WORDS_AT_ONCE], 0);
+        for word in words {
+            if filled == WORDS_AT_ONCE {
+                self.add_bytes(buffer.as_flattened());
+                filled = 0;
+            }
+            buffer[filled] = word.to_le_bytes();
+            filled += 1;
+        }
+        self.add_bytes(buffer[..filled].as_flattened());
+    }
+
+    fn add_about<const N: usize>(&mut self, publisher: &Publisher, words: [u64; N]) {
+        self.add_words(words.into_iter().chain([publisher.rank.0.into()]));
+        self.add_bytes(publisher.endpoint.cluster().as_bytes());
+        self.add_bytes(publisher.endpoint.address().as_bytes());
+    }
+
+    fn add_bytes(&mut self, bytes: &[u8]) {
+        self.hash = xxh3_64_with_seed(bytes, self.hash);
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "hash {:016x} of history {}", self.hash, self.history)
+    }
+}
