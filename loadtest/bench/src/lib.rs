@@ -12,6 +12,7 @@ mod publishers;
 mod quantiles;
 mod report;
 mod score;
+mod soak;
 mod store;
 mod usage;
 
@@ -43,6 +44,8 @@ struct Args {
 enum Benchmark {
     /// Engines' events through each store into a scorer: rate, delay, cold start.
     Store(store::Args),
+    /// Steady churn of a large index: memory and disk over time, and a scorer that starts late.
+    Soak(soak::Args),
     /// Score over the wire, alone and while events are applied.
     Score(score::Args),
     /// The endpoint picker behind a real Envoy: what it costs, and what must hold.
@@ -81,6 +84,7 @@ pub fn run() -> Result<ExitCode> {
 async fn reports(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Report>> {
     match benchmark {
         Benchmark::Store(args) => store::run(args, &binary(kvatlas)?).await,
+        Benchmark::Soak(args) => Box::pin(soak::run(args, &binary(kvatlas)?)).await,
         Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,

@@ -1,5 +1,4 @@
-//! Simulated engines with full caches, which send vLLM's messages for a prefill step. The messages
-//! are built beforehand, so that sending is cheap.
+//! Simulated engines with full caches, which send vLLM's messages for a prefill step.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,7 @@ pub(crate) const MODEL: &str = "bench";
 
 /// Blocks of a prompt. A message stores one prompt as one event; once the cache is full,
 /// it also removes the oldest prompt, with an event per block.
-const PROMPT_BLOCKS: usize = 64;
+pub(crate) const PROMPT_BLOCKS: usize = 64;
 
 /// Groups of engines that run the same prompts.
 const GROUPS: usize = 8;
@@ -24,7 +23,7 @@ const TICK: Duration = Duration::from_millis(1);
 pub(crate) struct Fleet {
     /// Prompts that one engine's cache holds.
     prompts_held: usize,
-    /// By group, then by prompt.
+    /// By group, then by prompt. Empty if no prompt ever repeats.
     messages: Vec<Vec<PromptMessages>>,
     engines: Vec<Connected>,
     /// The engine that sends next.
@@ -46,6 +45,8 @@ struct PromptMessages {
 }
 
 impl Fleet {
+    /// Engines that repeat their prompts. The messages are built beforehand, so that sending is
+    /// cheap.
     pub(crate) async fn connect(
         subscriber: &str,
         engines: usize,
@@ -53,6 +54,16 @@ impl Fleet {
     ) -> Result<Self> {
         let messages = (0..GROUPS.min(engines)).map(|group| messages(group, prompts_held));
         let messages = messages.collect::<Result<_>>().context("make messages")?;
+        let fleet = Self::with_new_prompts(subscriber, engines, prompts_held).await?;
+        Ok(Self { messages, ..fleet })
+    }
+
+    /// Engines whose every prompt is new, so that whatever is kept of a removed block adds up.
+    pub(crate) async fn with_new_prompts(
+        subscriber: &str,
+        engines: usize,
+        prompts_held: usize,
+    ) -> Result<Self> {
         let mut connected = Vec::new();
         for number in 0..engines {
             connected.push(Connected {
@@ -62,7 +73,7 @@ impl Fleet {
         }
         Ok(Self {
             prompts_held,
-            messages,
+            messages: Vec::new(),
             engines: connected,
             next: 0,
         })
@@ -122,25 +133,30 @@ impl Fleet {
     async fn send_next(&mut self, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
         let number = self.next;
         self.next = (number + 1) % self.engines.len();
-        let sharing = self.engines.len().div_ceil(GROUPS);
+        let step = usize::try_from(self.engines[number].feed.sequence)?;
+        let mut payload = self.payload(number, step)?;
+        let events = PROMPT_BLOCKS * if step < self.prompts_held { 1 } else { 2 };
         let engine = &mut self.engines[number];
-        let group = &self.messages[number % self.messages.len()];
-        // Engines of a group run the same prompts at different times.
-        let offset = number / GROUPS * group.len() / sharing;
-        let step = usize::try_from(engine.feed.sequence)?;
-        let made = &group[(step + offset) % group.len()];
-        let (made, events) = if step < self.prompts_held {
-            (&made.filling, PROMPT_BLOCKS)
-        } else {
-            (&made.full, 2 * PROMPT_BLOCKS)
-        };
         // An engine's timestamps are unique.
         engine.timestamp_us = now_micros().max(engine.timestamp_us + 1);
-        let mut payload = made.clone();
         stamp(&mut payload, engine.timestamp_us as f64 / 1e6);
         on_send(number, engine.timestamp_us);
         engine.feed.publish(payload.into()).await?;
         Ok(events as u64)
+    }
+
+    /// The engine's message of this step, without a time.
+    fn payload(&self, engine: usize, step: usize) -> Result<Vec<u8>> {
+        let oldest = step.checked_sub(self.prompts_held);
+        if self.messages.is_empty() {
+            let number = |step| step * self.engines.len() + engine;
+            return prefill(number(step), oldest.map(number));
+        }
+        let group = &self.messages[engine % self.messages.len()];
+        // Engines of a group run the same prompts at different times.
+        let offset = engine / GROUPS * group.len() / self.engines.len().div_ceil(GROUPS);
+        let made = &group[(step + offset) % group.len()];
+        Ok(oldest.map_or(&made.filling, |_| &made.full).clone())
     }
 }
 
@@ -148,23 +164,27 @@ impl Fleet {
 /// repeats, so the messages can be cycled for ever.
 fn messages(group: usize, prompts_held: usize) -> Result<Vec<PromptMessages>> {
     let count = 2 * prompts_held;
-    let prompt = |number: usize| {
-        let number = group * count + number % count;
-        Prompt::unique(number as u32, PROMPT_BLOCKS as u32)
-    };
+    let prompt = |number: usize| group * count + number % count;
     let messages = (0..count).map(|number| {
         let (new, oldest) = (prompt(number), prompt(number + count - prompts_held));
-        let stored = new.stored(&new.hashes(), 0..PROMPT_BLOCKS);
-        // Engines free a prompt's last block first.
-        let removed = oldest.hashes().into_iter().rev();
-        let removed = removed.map(|hash| CacheEvent::Removed(hash.into()));
-        let all: Vec<_> = removed.chain([stored.clone()]).collect();
         Ok(PromptMessages {
-            filling: payload(0.0, &[stored])?,
-            full: payload(0.0, &all)?,
+            filling: prefill(new, None)?,
+            full: prefill(new, Some(oldest))?,
         })
     });
     messages.collect()
+}
+
+/// The message that removes the prompt numbered `oldest` and stores the one numbered `new`.
+fn prefill(new: usize, oldest: Option<usize>) -> Result<Vec<u8>> {
+    let prompt = |number| Prompt::unique(number as u32, PROMPT_BLOCKS as u32);
+    let new = prompt(new);
+    let stored = new.stored(&new.hashes(), 0..PROMPT_BLOCKS);
+    // Engines free a prompt's last block first.
+    let removed = oldest.map(|oldest| prompt(oldest).hashes());
+    let removed = removed.into_iter().flatten().rev();
+    let removed = removed.map(|hash| CacheEvent::Removed(hash.into()));
+    payload(0.0, &removed.chain([stored]).collect::<Vec<_>>())
 }
 
 /// This machine's clock, in microseconds since the Unix epoch.

@@ -1,11 +1,53 @@
 //! Resource usage of processes and the machine's description, from `/proc`.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
 /// Ticks per second of processor times in `/proc`: fixed by Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
+
+/// What a process uses at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Usage {
+    pub(crate) resident_bytes: u64,
+    /// The most since its start, as the kernel saw it.
+    pub(crate) peak_resident_bytes: u64,
+    pub(crate) disk_bytes: u64,
+    pub(crate) processor_seconds: f64,
+}
+
+impl Usage {
+    /// `data` is the folder of its files, which need not exist.
+    pub(crate) fn of(process: u32, data: &Path) -> Result<Self> {
+        let status = fs::read_to_string(format!("/proc/{process}/status"))
+            .with_context(|| format!("process {process} has ended"))?;
+        let bytes = |name: &str| -> Result<u64> {
+            let line = status.lines().find_map(|line| line.strip_prefix(name));
+            let kib = line.and_then(|line| line.split_whitespace().next());
+            Ok(kib.with_context(|| format!("no {name}"))?.parse::<u64>()? << 10)
+        };
+        Ok(Self {
+            resident_bytes: bytes("VmRSS:")?,
+            peak_resident_bytes: bytes("VmHWM:")?,
+            disk_bytes: disk_bytes(data),
+            processor_seconds: processor_seconds(process)?,
+        })
+    }
+}
+
+/// Allocated bytes, as `du` counts them. Files may vanish meanwhile.
+fn disk_bytes(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(file) if file.is_dir() => disk_bytes(&entry.path()),
+        Ok(file) => file.blocks() * 512,
+        Err(_) => 0,
+    };
+    entries.map(bytes).sum()
+}
 
 /// Processor time that a process has used, in seconds.
 pub(crate) fn processor_seconds(process: u32) -> Result<f64> {

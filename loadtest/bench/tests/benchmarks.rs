@@ -34,6 +34,16 @@ fn a_store_has_what_the_engines_hold_and_is_started_over() {
 }
 
 #[test]
+fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
+    // The history is still filling in so short a run.
+    let arguments = "soak --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 --growth 1000";
+    let tables = tables(arguments);
+    let peaks = &tables[0]["rows"];
+    assert!(peaks[0]["disk peak MiB"].as_f64() > Some(0.0), "{peaks}");
+    assert_eq!(peaks[5]["process"], "late-scorer", "{peaks}");
+}
+
+#[test]
 fn scores_are_compared_before_they_are_timed() {
     let arguments =
         "score --engines 9 --memberships 20000 --tokens 960 --seconds 0.3 --turns 1 --callers 2";

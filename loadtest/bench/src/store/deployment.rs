@@ -4,14 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use loadtest_engines::{Process, Program, free_ports, loopback, wait_for_port};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use crate::credentials::{self, Credentials};
-use crate::usage::processor_seconds;
+use crate::usage::{Usage, processor_seconds};
 
 /// How long a process may take to become ready or to exit.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -49,6 +49,8 @@ pub(crate) struct Deployment {
     /// If set, all ports have TLS and allow known clients only.
     pub(crate) credentials: Option<Credentials>,
     store: Store,
+    /// The section `store` of ingestor and scorer. `None` with a standalone.
+    source: Option<Value>,
     members: Vec<Member>,
     kvatlas: PathBuf,
     cores: Option<usize>,
@@ -89,6 +91,7 @@ impl Deployment {
             http,
             credentials: credentials.cloned(),
             store,
+            source: None,
             members: Vec::new(),
             kvatlas: kvatlas.to_owned(),
             cores,
@@ -100,7 +103,7 @@ impl Deployment {
             Store::Embedded | Store::EmbeddedDisk => {
                 let mut settings = json!({ "ingest": ingest, "scorer": scorer });
                 if store == Store::EmbeddedDisk {
-                    settings["store"] = json!({ "data": started.folder.path().join("data") });
+                    settings["store"] = json!({ "data": started.folder.path().join("standalone") });
                 }
                 started.role("standalone", "standalone", settings, http)?;
                 return started.ready().await;
@@ -116,6 +119,7 @@ impl Deployment {
         started.role("ingestor", "ingestor", settings, ingestor)?;
         let settings = json!({ "scorer": scorer, "store": source });
         started.role("scorer", "scorer", settings, http)?;
+        started.source = Some(source);
         started.ready().await
     }
 
@@ -128,6 +132,34 @@ impl Deployment {
                 Ok((member.process.name().to_owned(), used))
             })
             .collect()
+    }
+
+    /// What each process uses. Its data is in the folder of its name.
+    pub(crate) fn usage(&mut self) -> Result<Vec<(String, Usage)>> {
+        let members = self.members.iter_mut();
+        members
+            .map(|Member { process, .. }| {
+                let name = process.name().to_owned();
+                if let Some(status) = process.ended() {
+                    bail!("{name} ended with {status}{}", process.log_end());
+                }
+                let usage = Usage::of(process.id(), &self.folder.path().join(&name))?;
+                Ok((name, usage))
+            })
+            .collect()
+    }
+
+    /// Starts one more scorer without waiting for it, and returns its gRPC and HTTP ports. `None`
+    /// with a standalone.
+    pub(crate) async fn add_scorer(&mut self, name: &str) -> Result<Option<[u16; 2]>> {
+        let Some(source) = &self.source else {
+            return Ok(None);
+        };
+        let [grpc, http] = free_ports().await?;
+        let scorer = json!({ "grpc": loopback(grpc), "http": loopback(http) });
+        let settings = json!({ "scorer": scorer, "store": source });
+        self.role(name, "scorer", settings, http)?;
+        Ok(Some([grpc, http]))
     }
 
     /// The scorer's process id.
@@ -184,7 +216,7 @@ impl Deployment {
 
     async fn redis(&mut self, server: &Path) -> Result<Value> {
         let [port] = free_ports().await?;
-        let data = self.folder.path().join("redis");
+        let data = self.folder.path().join("redis-server");
         fs::create_dir(&data)?;
         let args =
             format!("--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync everysec");

@@ -1,0 +1,233 @@
+//! Steady churn of a large index: memory and disk of every process over time, and a scorer that
+//! starts meanwhile.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use loadtest_engines::readyz;
+
+use crate::Report;
+use crate::publishers::{Fleet, PROMPT_BLOCKS};
+use crate::store::{Deployment, ScorerView, Store};
+use crate::usage::{Usage, machine};
+
+const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Lines of progress in a run.
+const LINES: u32 = 60;
+
+/// The part of the run after which the late scorer starts.
+const LATE: f64 = 0.3;
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+
+/// Growth below this is not judged: allocators and files grow in steps.
+const GROWTH_SLACK_BYTES: f64 = (16 << 20) as f64;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Its files are in the folder for temporary files, which TMPDIR sets.
+    #[arg(long, value_enum, default_value_t = Store::Raft)]
+    store: Store,
+    /// Minutes of churn, after the caches are full.
+    #[arg(long, default_value_t = 60.0)]
+    minutes: f64,
+    /// Blocks in all caches together. No two are equal.
+    #[arg(long, default_value_t = 20_000_000)]
+    memberships: usize,
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
+    engines: u16,
+    /// Block events a second: half are stored, half removed.
+    #[arg(long, default_value_t = 150_000.0)]
+    rate: f64,
+    /// Percent by which the peak of the last quarter may exceed that of the third.
+    #[arg(long, default_value_t = 10.0)]
+    growth: f64,
+    /// The Redis or Valkey server.
+    #[arg(long, default_value = "redis-server")]
+    redis_server: PathBuf,
+}
+
+/// One process during the churn.
+#[derive(Default)]
+struct Series {
+    name: String,
+    first: Usage,
+    last: Usage,
+    /// The most bytes in each quarter of the run.
+    memory: [u64; 4],
+    disk: [u64; 4],
+}
+
+struct LateScorer {
+    grpc: u16,
+    http: u16,
+    started: Instant,
+    ready_after: Option<Duration>,
+}
+
+const PEAKS: &[&str] = &[
+    "process",
+    "memory by quarter MiB",
+    "memory peak MiB",
+    "memory bytes per membership",
+    "disk by quarter MiB",
+    "disk peak MiB",
+    "disk bytes per membership",
+    "cores",
+];
+
+pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
+    let time = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
+    let mut deployment =
+        Deployment::start(args.store, kvatlas, &args.redis_server, None, None).await?;
+    let engines = usize::from(args.engines);
+    let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
+    let mut fleet = Fleet::with_new_prompts(&deployment.events, engines, prompts).await?;
+    let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
+    let held = fleet.memberships();
+    fleet.send_while(|sent| sent < held).await?;
+    scorer.caught_up(&fleet).await.context("fill the caches")?;
+
+    let sending = fleet.send_paced(args.rate, time, |_, _| {});
+    let (sent, (all, late)) = tokio::try_join!(sending, watch(&mut deployment, time))?;
+    let rate = sent as f64 / time.as_secs_f64();
+    let title = format!(
+        "{} minutes of {rate:.0} block events a second over {held} memberships, {} ({})",
+        args.minutes,
+        args.store.name(),
+        machine()
+    );
+    let mut peaks = Report::new(title, PEAKS);
+    for series in &all {
+        peaks.row(series.row(held, time));
+        for (what, [_, _, third, last]) in [("memory", series.memory), ("disk", series.disk)] {
+            let allowed = third as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
+            peaks.check(third == 0 || last as f64 <= allowed, || {
+                let (name, third, last) = (&series.name, mib(third), mib(last));
+                format!("the {what} of {name} grew from {third} to {last} MiB in the second half")
+            });
+        }
+    }
+
+    let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
+    if let Err(error) = compare(deployment.grpc, &fleet).await {
+        scorers.finding(format!("scorer: {error:#}"));
+    }
+    if let Some(mut late) = late {
+        if let Err(error) = late.compare(&fleet).await {
+            scorers.finding(format!("late-scorer: {error:#}"));
+        }
+        let seconds = late
+            .ready_after
+            .map(|time| format!("{:.1}", time.as_secs_f64()));
+        scorers.row(["late-scorer".to_owned(), seconds.unwrap_or_default()]);
+    }
+    Ok(vec![peaks, scorers])
+}
+
+/// Samples all processes for `time`, and starts the late scorer.
+#[expect(clippy::print_stderr, reason = "progress of a long run")]
+async fn watch(
+    deployment: &mut Deployment,
+    time: Duration,
+) -> Result<(Vec<Series>, Option<LateScorer>)> {
+    let (started, mut next_line) = (Instant::now(), Duration::ZERO);
+    let (mut all, mut late) = (Vec::<Series>::new(), None::<LateScorer>);
+    loop {
+        let elapsed = started.elapsed();
+        let part = elapsed.div_duration_f64(time);
+        match &mut late {
+            Some(late) => late.probe().await,
+            None if part >= LATE => late = LateScorer::start(deployment).await?,
+            None => {}
+        }
+        for (index, (name, usage)) in deployment.usage()?.into_iter().enumerate() {
+            if index == all.len() {
+                all.push(Series {
+                    name,
+                    first: usage,
+                    ..Series::default()
+                });
+            }
+            all[index].record(usage, ((part * 4.0) as usize).min(3));
+        }
+        if elapsed >= next_line {
+            next_line += time / LINES;
+            let each = all.iter().map(|Series { name, last, .. }| {
+                let (memory, disk) = (mib(last.resident_bytes), mib(last.disk_bytes));
+                format!("{name} {memory}/{disk}")
+            });
+            let (seconds, each) = (elapsed.as_secs(), each.collect::<Vec<_>>().join(", "));
+            eprintln!("{seconds:>5} s, MiB of memory/disk: {each}");
+        }
+        if elapsed >= time {
+            return Ok((all, late));
+        }
+        tokio::time::sleep(SAMPLE_PAUSE).await;
+    }
+}
+
+async fn compare(grpc: u16, fleet: &Fleet) -> Result<()> {
+    let mut scorer = ScorerView::connect(grpc, None).await?;
+    scorer.caught_up(fleet).await?;
+    scorer.check(fleet).await
+}
+
+impl LateScorer {
+    async fn start(deployment: &mut Deployment) -> Result<Option<Self>> {
+        let ports = deployment.add_scorer("late-scorer").await?;
+        Ok(ports.map(|[grpc, http]| Self {
+            grpc,
+            http,
+            started: Instant::now(),
+            ready_after: None,
+        }))
+    }
+
+    async fn probe(&mut self) {
+        if self.ready_after.is_none() && readyz(self.http).await.is_ok() {
+            self.ready_after = Some(self.started.elapsed());
+        }
+    }
+
+    /// A run may be shorter than the start of a process, so the scorer has [`START_LIMIT`] at least.
+    async fn compare(&mut self, fleet: &Fleet) -> Result<()> {
+        while self.ready_after.is_none() {
+            let waited = self.started.elapsed();
+            ensure!(waited < START_LIMIT, "not ready after {waited:.0?}");
+            tokio::time::sleep(SAMPLE_PAUSE).await;
+            self.probe().await;
+        }
+        compare(self.grpc, fleet).await
+    }
+}
+
+impl Series {
+    fn record(&mut self, usage: Usage, quarter: usize) {
+        self.memory[quarter] = self.memory[quarter].max(usage.resident_bytes);
+        self.disk[quarter] = self.disk[quarter].max(usage.disk_bytes);
+        self.last = usage;
+    }
+
+    fn row(&self, memberships: u64, time: Duration) -> [String; 8] {
+        let memory = self.last.peak_resident_bytes;
+        let disk = self.disk.into_iter().max().unwrap_or(0);
+        let seconds = self.last.processor_seconds - self.first.processor_seconds;
+        [
+            self.name.clone(),
+            self.memory.map(mib).join(", "),
+            mib(memory),
+            (memory / memberships).to_string(),
+            self.disk.map(mib).join(", "),
+            mib(disk),
+            (disk / memberships).to_string(),
+            format!("{:.3}", seconds / time.as_secs_f64()),
+        ]
+    }
+}
+
+fn mib(bytes: u64) -> String {
+    bytes.div_ceil(1 << 20).to_string()
+}
