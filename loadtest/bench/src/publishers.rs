@@ -1,5 +1,6 @@
 //! Simulated engines with full caches, which send vLLM's messages for a prefill step.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -52,7 +53,16 @@ impl Fleet {
         engines: usize,
         prompts_held: usize,
     ) -> Result<Self> {
-        let messages = (0..GROUPS.min(engines)).map(|group| messages(group, prompts_held));
+        Self::numbered(subscriber, 0..engines, prompts_held).await
+    }
+
+    /// The same beside another fleet, which has the other numbers.
+    pub(crate) async fn numbered(
+        subscriber: &str,
+        engines: Range<usize>,
+        prompts_held: usize,
+    ) -> Result<Self> {
+        let messages = (0..GROUPS.min(engines.len())).map(|group| messages(group, prompts_held));
         let messages = messages.collect::<Result<_>>().context("make messages")?;
         let fleet = Self::with_new_prompts(subscriber, engines, prompts_held).await?;
         Ok(Self { messages, ..fleet })
@@ -61,11 +71,11 @@ impl Fleet {
     /// Engines whose every prompt is new, so that whatever is kept of a removed block adds up.
     pub(crate) async fn with_new_prompts(
         subscriber: &str,
-        engines: usize,
+        engines: Range<usize>,
         prompts_held: usize,
     ) -> Result<Self> {
         let mut connected = Vec::new();
-        for number in 0..engines {
+        for number in engines {
             connected.push(Connected {
                 feed: Feed::connect(subscriber, number, MODEL).await?,
                 timestamp_us: 0,

@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         Deployment::start(args.store, kvatlas, &args.redis_server, None, None).await?;
     let engines = usize::from(args.engines);
     let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
-    let mut fleet = Fleet::with_new_prompts(&deployment.events, engines, prompts).await?;
+    let mut fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts).await?;
     let mut scorer = ScorerView::connect(deployment.grpc, None).await?;
     let held = fleet.memberships();
     fleet.send_while(|sent| sent < held).await?;

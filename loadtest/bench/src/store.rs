@@ -1,5 +1,5 @@
 //! Engines' events through a store into a scorer: throughput, the delay until an answer counts an
-//! event, and a scorer's cold start.
+//! event, also beside one engine's flood, and a scorer's cold start.
 
 mod deployment;
 mod scorer;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use tokio::task::JoinSet;
 
 pub(crate) use self::deployment::{Deployment, Store};
 pub(crate) use self::scorer::ScorerView;
@@ -23,6 +24,9 @@ const PROMPTS_HELD: usize = 128;
 
 /// Load before delays are measured.
 const WARM_UP: Duration = Duration::from_secs(1);
+
+/// Block events a second of the engine beside a flood.
+const QUIET_RATE: f64 = 2_000.0;
 
 /// Between two polls of the scorer's position.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
@@ -43,7 +47,7 @@ pub(crate) struct Args {
     /// Block events that are sent as fast as they are taken.
     #[arg(long, default_value_t = 10_000_000)]
     events: u64,
-    /// Seconds at half that rate, for the delay.
+    /// Seconds at half that rate, for the delay; and as many beside a flood.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// The Redis or Valkey server.
@@ -59,6 +63,8 @@ const COLUMNS: &[&str] = &[
     "delay p50 ms",
     "delay p99 ms",
     "scorer started s",
+    "delay beside a flood, p50 ms",
+    "delay beside a flood, most ms",
     "processor s per million block events",
 ];
 
@@ -75,7 +81,12 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     Ok(vec![report])
 }
 
-async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> Result<[String; 8]> {
+async fn measure(
+    args: &Args,
+    kvatlas: &Path,
+    store: Store,
+    engines: usize,
+) -> Result<[String; 10]> {
     let mut deployment =
         Deployment::start(store, kvatlas, &args.redis_server, args.cores, None).await?;
     let mut fleet = Fleet::connect(&deployment.events, engines, PROMPTS_HELD).await?;
@@ -108,6 +119,8 @@ async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> R
         }
         None => "-".to_owned(),
     };
+    let flooded = beside_flood(&deployment, engines, time);
+    let flooded = Quantiles::of(Box::pin(flooded).await.context("flood")?);
     Ok([
         store.name(),
         engines.to_string(),
@@ -116,8 +129,24 @@ async fn measure(args: &Args, kvatlas: &Path, store: Store, engines: usize) -> R
         format!("{:.1}", delays.at(0.5) / 1e3),
         format!("{:.1}", delays.at(0.99) / 1e3),
         started,
+        format!("{:.1}", flooded.at(0.5) / 1e3),
+        format!("{:.1}", flooded.at(1.0) / 1e3),
         used.join(", "),
     ])
+}
+
+/// A quiet engine's delays while another sends as fast as the ingestor reads. Both are new, and
+/// are numbered from `first`.
+async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> Result<Vec<f64>> {
+    let engine = |number| Fleet::numbered(&deployment.events, number..number + 1, PROMPTS_HELD);
+    let (mut quiet, mut flood) = (engine(first).await?, engine(first + 1).await?);
+    let scorer = ScorerView::connect(deployment.grpc, None).await?;
+    let mut flooding = JoinSet::new();
+    flooding.spawn(async move { flood.send_while(|_| true).await });
+    let (_, delays) = delays(&mut quiet, &scorer, QUIET_RATE, time).await?;
+    let ended = flooding.try_join_next();
+    ensure!(ended.is_none(), "the flood ended early: {ended:?}");
+    Ok(delays)
 }
 
 /// Returns the rate reached, which is below `rate` on a busy machine, and the delays. A delay is

@@ -70,7 +70,10 @@ impl ScorerView {
             if positions.all(|(address, _, last)| seen(address) >= last) {
                 return Ok(());
             }
-            let sum = newest.values().sum::<u64>();
+            let sum = fleet
+                .positions()
+                .map(|(address, ..)| seen(address))
+                .sum::<u64>();
             if sum > best {
                 (best, since) = (sum, Instant::now());
             }
