@@ -50,6 +50,8 @@ pub enum FindingKind {
     SharedName,
     /// Only some of an engine's data-parallel ranks publish to this ingestor.
     RanksUnheard,
+    /// Offloaded blocks expire before their lifetime, for lack of memory to track them.
+    ExpiredEarly,
 }
 
 impl FindingKind {
@@ -71,6 +73,7 @@ impl FindingKind {
             Self::SharedSocket => "shared_socket",
             Self::SharedName => "shared_name",
             Self::RanksUnheard => "ranks_unheard",
+            Self::ExpiredEarly => "expired_early",
         }
     }
 }

@@ -145,10 +145,7 @@ impl Ingestor {
         let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
         let health = Arc::new(StoreHealth::default());
         let probe = SettingsProbe::new(config.hash_rules());
-        let offloaded = OffloadedLimits {
-            lifetimes: config.lifetimes,
-            memory: Budget::new(config.bounds.offloaded_bytes.get()),
-        };
+        let offloaded = OffloadedLimits::new(config.lifetimes, config.bounds.offloaded_bytes.get());
         let mut context =
             TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
         context.older_readers = config.older_readers;

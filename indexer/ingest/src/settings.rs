@@ -155,8 +155,8 @@ pub struct Bounds {
     pub connections: NonZeroUsize,
     /// The most publishers at a time. Messages of further publishers are refused.
     pub publishers: NonZeroUsize,
-    /// Memory for the hashes of blocks with a TTL, 32 bytes each. Blocks beyond the limit stay
-    /// until their engine restarts.
+    /// Memory for the hashes of blocks with a TTL, 64 bytes each. Each tier of each publisher has
+    /// an equal share, beyond which its oldest blocks expire early.
     pub offloaded_bytes: NonZeroUsize,
 }
 

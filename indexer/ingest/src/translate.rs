@@ -157,6 +157,7 @@ impl Translator {
             return pending;
         }
         self.groups.since_start |= received.sequence == 0;
+        let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
             self.offloaded = OffloadedBlocks::default();
         }
@@ -174,6 +175,7 @@ impl Translator {
         }
         let changes = &pending.message.changes;
         self.offloaded.follow(changes, now, &context.offloaded);
+        self.report_early_expiry(was_short, context);
         if !message.errors.is_empty() {
             pending.message.changes.push(Change::Unreadable);
         }

@@ -75,7 +75,7 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
     let buffers = memory::share(32).max(section.message_bytes.as_usize());
     let queue_bytes = section.queue_bytes.map_or(buffers, ByteSize::as_usize);
     ingest.bounds.queue_bytes = at_least_one(queue_bytes);
-    ingest.bounds.offloaded_bytes = at_least_one(buffers);
+    ingest.bounds.offloaded_bytes = at_least_one(memory::share(8));
     ingest.older_readers = section.older_readers;
     ingest.lifetimes = MediumLifetimes {
         cpu: section.medium_lifetimes.cpu.duration(),

@@ -2,32 +2,34 @@
 //!
 //! Some engines report what they put into host memory, onto disks or into shared stores, but not
 //! what they evict there. Such a block expires once it has not been announced on any medium for its
-//! medium's lifetime, and at the latest after twice that. Time comes from the engine's messages,
-//! and the removals are added to a message, so several ingestors remove the same blocks.
+//! medium's lifetime, and at the latest after twice that. Every tier has an equal share of the
+//! memory, and beyond it the oldest blocks expire early. Time comes from the engine's messages, and
+//! the removals are added to a message, so ingestors that hear the same remove the same blocks.
 
-use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::iter::repeat_n;
+use std::sync::{Arc, Weak};
 
 use proto_model::{Change, EngineHash, Medium, MediumSet, Timestamp};
 
 use crate::settings::MediumLifetimes;
-use crate::zmtp::{Budget, Room};
 
-/// The most blocks that one message removes.
+/// The most blocks that one message removes from a tier, besides as many as the last one added.
 const REMOVED_AT_ONCE: usize = 16_384;
 
-/// Blocks that are tracked per MiB of the budget.
-const PER_MIB: usize = 32_768;
+/// Memory for one block in a tier's map and queue, with their spare capacity.
+const BLOCK_BYTES: usize = 64;
 
 /// The most copies of a block that are removed. The state counts no higher.
-const COPIES: u32 = 2_047;
+const COPIES: u16 = 2_047;
 
 /// The limits that all publishers share.
 #[derive(Debug, Clone)]
 pub(crate) struct OffloadedLimits {
-    pub(crate) lifetimes: MediumLifetimes,
-    /// Budget for the hashes of blocks. Blocks beyond it stay until the engine restarts.
-    pub(crate) memory: Budget,
+    lifetimes: MediumLifetimes,
+    /// Blocks of all tiers together. Each tier holds a weak reference, which counts the tiers.
+    blocks: Arc<usize>,
 }
 
 /// One publisher's blocks off the GPU.
@@ -38,46 +40,60 @@ pub(super) struct OffloadedBlocks {
     reports_evictions: MediumSet,
 }
 
-/// The number of copies of each block.
-type Copies = HashMap<EngineHash, u32>;
-
 #[derive(Debug)]
 struct Tier {
     medium: Medium,
     group: u16,
-    since: Timestamp,
-    /// Announced after `since`.
-    recent: Copies,
-    /// Announced within the lifetime before `since`.
-    older: Copies,
-    /// To be removed.
-    expired: Copies,
-    reservations: Vec<Room>,
+    blocks: HashMap<EngineHash, TrackedBlock>,
+    /// Each block once, oldest first. A renewed block moves to the back when it reaches the front.
+    queue: VecDeque<EngineHash>,
+    /// Blocks added by the last message.
+    added: usize,
+    /// The tier's share, if the last block that expired did so early.
+    exceeded_share: Option<usize>,
+    _counted: Weak<usize>,
+}
+
+#[derive(Debug)]
+struct TrackedBlock {
+    announced: Timestamp,
+    copies: u16,
+    /// Whether it was announced again since it was queued.
+    renewed: bool,
+}
+
+impl OffloadedLimits {
+    pub(crate) fn new(lifetimes: MediumLifetimes, bytes: usize) -> Self {
+        let blocks = Arc::new(bytes / BLOCK_BYTES);
+        Self { lifetimes, blocks }
+    }
+
+    /// The blocks that one tier may keep.
+    fn share(&self) -> usize {
+        *self.blocks / Arc::weak_count(&self.blocks).max(1)
+    }
 }
 
 impl OffloadedBlocks {
     /// The removals of expired blocks. They must precede the message's own changes.
     pub(super) fn expire(&mut self, now: Timestamp, limits: &OffloadedLimits) -> Vec<Change> {
-        let expired = self.tiers.iter_mut().map(|tier| {
-            let lifetime = limits.lifetimes.of(tier.medium).as_micros();
-            if u128::from(now.0.saturating_sub(tier.since.0)) >= lifetime {
-                let recent = std::mem::take(&mut tier.recent);
-                tier.expired
-                    .extend(std::mem::replace(&mut tier.older, recent));
-                tier.since = now;
-            }
-            let expired = tier.expired.extract_if(|_, _| true).take(REMOVED_AT_ONCE);
-            let copies =
-                expired.flat_map(|(hash, copies)| repeat_n(hash, copies.min(COPIES) as usize));
-            Change::Removed {
+        let removals = self.tiers.iter_mut().filter_map(|tier| {
+            let hashes = tier.expire(now, limits);
+            (!hashes.is_empty()).then_some(Change::Removed {
                 medium: tier.medium,
                 group: tier.group,
-                hashes: copies.collect(),
-            }
+                hashes,
+            })
         });
-        let is_empty =
-            |change: &Change| matches!(change, Change::Removed { hashes, .. } if hashes.is_empty());
-        expired.filter(|change| !is_empty(change)).collect()
+        let removals = removals.collect();
+        self.tiers.retain(|tier| !tier.queue.is_empty());
+        removals
+    }
+
+    /// A medium whose blocks expire early, and its share in blocks.
+    pub(super) fn exceeded_share(&self) -> Option<(Medium, usize)> {
+        let mut tiers = self.tiers.iter();
+        tiers.find_map(|tier| Some((tier.medium, tier.exceeded_share?)))
     }
 
     /// Tracks the blocks that a message stores and clears.
@@ -125,7 +141,7 @@ impl OffloadedBlocks {
         limits: &OffloadedLimits,
     ) {
         for tier in &mut self.tiers {
-            hashes.clone().for_each(|hash| tier.renew(hash));
+            hashes.clone().for_each(|hash| tier.renew(hash, now));
         }
         let is_kept =
             limits.lifetimes.of(medium).is_zero() || self.reports_evictions.contains(medium);
@@ -134,49 +150,75 @@ impl OffloadedBlocks {
         }
         let same = |tier: &Tier| tier.medium == medium && tier.group == group;
         let known = self.tiers.iter().position(same).unwrap_or_else(|| {
-            self.tiers.push(Tier::new(medium, group, now));
+            self.tiers.push(Tier::new(medium, group, limits));
             self.tiers.len() - 1
         });
         for hash in hashes {
-            self.tiers[known].add(hash, &limits.memory);
+            self.tiers[known].add(hash, now);
         }
     }
 }
 
 impl Tier {
-    fn new(medium: Medium, group: u16, since: Timestamp) -> Self {
+    fn new(medium: Medium, group: u16, limits: &OffloadedLimits) -> Self {
         Self {
             medium,
             group,
-            since,
-            recent: Copies::new(),
-            older: Copies::new(),
-            expired: Copies::new(),
-            reservations: Vec::new(),
+            blocks: HashMap::new(),
+            queue: VecDeque::new(),
+            added: 0,
+            exceeded_share: None,
+            _counted: Arc::downgrade(&limits.blocks),
         }
     }
 
     /// Restarts the lifetime of a block that is in use.
-    fn renew(&mut self, hash: EngineHash) {
-        let copies = self.older.remove(&hash);
-        if let Some(copies) = copies.or_else(|| self.expired.remove(&hash)) {
-            self.recent.insert(hash, copies);
+    fn renew(&mut self, hash: EngineHash, now: Timestamp) {
+        if let Some(block) = self.blocks.get_mut(&hash) {
+            (block.announced, block.renewed) = (now, true);
         }
     }
 
-    fn add(&mut self, hash: EngineHash, memory: &Budget) {
-        let blocks = self.recent.len() + self.older.len() + self.expired.len();
-        if blocks >= self.reservations.len() * PER_MIB {
-            let Some(reservation) = memory.try_take(1 << 20) else {
-                // Another copy of a tracked block needs no memory. `renew` has made it recent.
-                if let Some(copies) = self.recent.get_mut(&hash) {
-                    *copies += 1;
-                }
-                return;
-            };
-            self.reservations.push(reservation);
+    fn add(&mut self, hash: EngineHash, now: Timestamp) {
+        let block = self.blocks.entry(hash).or_insert_with(|| {
+            self.queue.push_back(hash);
+            self.added += 1;
+            TrackedBlock {
+                announced: now,
+                copies: 0,
+                renewed: false,
+            }
+        });
+        block.copies = COPIES.min(block.copies + 1);
+    }
+
+    /// Forgets the blocks that are too old or too many. Returns a hash for each of their copies.
+    fn expire(&mut self, now: Timestamp, limits: &OffloadedLimits) -> Vec<EngineHash> {
+        let (lifetime, share) = (limits.lifetimes.of(self.medium), limits.share());
+        let most = REMOVED_AT_ONCE + std::mem::take(&mut self.added);
+        let mut hashes = Vec::new();
+        while hashes.len() < most
+            && let Some(&hash) = self.queue.front()
+            && let Entry::Occupied(mut block) = self.blocks.entry(hash)
+        {
+            if std::mem::take(&mut block.get_mut().renewed) {
+                self.queue.rotate_left(1);
+                continue;
+            }
+            let age = now.0.saturating_sub(block.get().announced.0);
+            let is_early = u128::from(age) < lifetime.as_micros();
+            if is_early && self.queue.len() <= share {
+                break;
+            }
+            self.exceeded_share = is_early.then_some(share);
+            hashes.extend(repeat_n(hash, block.remove().copies.into()));
+            self.queue.pop_front();
         }
-        *self.recent.entry(hash).or_default() += 1;
+        if self.queue.len() < self.queue.capacity() / 4 {
+            self.queue.shrink_to_fit();
+            self.blocks.shrink_to_fit();
+        }
+        hashes
     }
 }
 
@@ -197,16 +239,20 @@ mod tests {
         }]
     }
 
-    fn limits(bytes: usize) -> OffloadedLimits {
-        let hour = Duration::from_secs(3600);
-        OffloadedLimits {
-            lifetimes: MediumLifetimes {
-                cpu: hour,
-                disk: hour,
-                remote: Duration::ZERO,
-            },
-            memory: Budget::new(bytes),
-        }
+    fn limits(blocks: usize) -> OffloadedLimits {
+        let two_hours = Duration::from_secs(7200);
+        let lifetimes = MediumLifetimes {
+            cpu: two_hours,
+            disk: two_hours,
+            remote: Duration::ZERO,
+        };
+        OffloadedLimits::new(lifetimes, blocks * BLOCK_BYTES)
+    }
+
+    fn holding(hashes: std::ops::Range<u64>, limits: &OffloadedLimits) -> OffloadedBlocks {
+        let (mut blocks, hashes) = (OffloadedBlocks::default(), Vec::from_iter(hashes));
+        blocks.follow(&stored(Medium::Cpu, &hashes), Timestamp(0), limits);
+        blocks
     }
 
     /// The hashes that are removed at this hour, ascending.
@@ -241,33 +287,46 @@ mod tests {
         blocks.follow(&both, Timestamp(0), &limits);
         blocks.taken_back(Medium::Cpu);
         blocks.follow(&stored(Medium::Cpu, &[3]), Timestamp(0), &limits);
-        removed(&mut blocks, 1, &limits);
         assert_eq!(removed(&mut blocks, 2, &limits), [2]);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let (mut blocks, limits) = (OffloadedBlocks::default(), limits(1 << 20));
-        let many: Vec<u64> = (0..2 * PER_MIB as u64).collect();
-        blocks.follow(&stored(Medium::Cpu, &many), Timestamp(0), &limits);
-        removed(&mut blocks, 1, &limits);
-        let mut expired = 0;
-        while let count @ 1.. = removed(&mut blocks, 2, &limits).len() {
-            assert!(count <= REMOVED_AT_ONCE);
-            expired += count;
-        }
-        assert_eq!(expired, PER_MIB);
-        drop(blocks);
-        assert!(limits.memory.try_take(1 << 20).is_some());
+    fn beyond_its_share_a_tier_loses_its_oldest_blocks_and_others_lose_none() {
+        let limits = limits(10);
+        let (mut large, mut small) = (holding(0..8, &limits), holding(0..3, &limits));
+        large.follow(&stored(Medium::Gpu, &[1]), Timestamp(0), &limits);
+        assert_eq!(removed(&mut large, 0, &limits), [0, 2, 3]);
+        assert_eq!(large.exceeded_share(), Some((Medium::Cpu, 5)));
+        assert_eq!(removed(&mut small, 0, &limits), [0; 0]);
+        assert_eq!(small.exceeded_share(), None);
+
+        // An empty tier has no share.
+        assert_eq!(removed(&mut small, 2, &limits), [0, 1, 2]);
+        large.follow(&stored(Medium::Cpu, &[8, 9]), Timestamp(HOUR), &limits);
+        assert_eq!(removed(&mut large, 1, &limits), [0; 0]);
+        assert_eq!(removed(&mut large, 2, &limits), [1, 4, 5, 6, 7]);
+        assert_eq!(large.exceeded_share(), None);
     }
 
     #[test]
-    fn copies_of_tracked_blocks_are_counted_when_the_budget_is_exhausted() {
-        let (mut blocks, limits) = (OffloadedBlocks::default(), limits(1 << 20));
-        let many: Vec<u64> = (0..PER_MIB as u64).collect();
-        blocks.follow(&stored(Medium::Cpu, &many), Timestamp(0), &limits);
-        blocks.follow(&stored(Medium::Cpu, &[7]), Timestamp(0), &limits);
-        let expired = (1..10).flat_map(|hour| removed(&mut blocks, hour, &limits));
-        assert_eq!(expired.filter(|hash| *hash == 7).count(), 2);
+    fn blocks_of_any_number_of_publishers_expire() {
+        let limits = limits(2_000);
+        let mut all: Vec<_> = (0..1_000).map(|_| holding(0..2, &limits)).collect();
+        for blocks in &mut all {
+            assert_eq!(removed(blocks, 1, &limits), [0; 0]);
+            assert_eq!(removed(blocks, 2, &limits), [0, 1]);
+        }
+    }
+
+    #[test]
+    fn removals_come_in_bounded_steps_that_keep_up_with_stores() {
+        let step = REMOVED_AT_ONCE as u64;
+        let (ample, scarce) = (limits(1 << 20), limits(1));
+        let mut blocks = holding(0..2 * step, &ample);
+        removed(&mut blocks, 1, &ample);
+        assert_eq!(removed(&mut blocks, 2, &ample), Vec::from_iter(0..step));
+        assert_eq!(removed(&mut blocks, 2, &ample).len(), REMOVED_AT_ONCE);
+        let mut blocks = holding(0..2 * step + 1, &scarce);
+        assert_eq!(removed(&mut blocks, 0, &scarce).len(), 2 * REMOVED_AT_ONCE);
     }
 }

@@ -43,6 +43,22 @@ impl Translator {
         });
     }
 
+    /// `was_short`: offloaded blocks expired early before this message.
+    pub(super) fn report_early_expiry(&self, was_short: bool, context: &TranslateContext) {
+        let kind = FindingKind::ExpiredEarly;
+        match self.offloaded.exceeded_share() {
+            Some((medium, share)) => self.report(kind, context, || Description {
+                seen: format!(
+                    "more than {share} blocks on {medium} and no removal; the oldest are left out"
+                ),
+                expected: "memory to track these blocks for ingest.medium_lifetimes".to_owned(),
+                advice: "raise ingest.offloaded_bytes, or shorten the lifetime".to_owned(),
+            }),
+            None if was_short => context.findings.clear(kind, &self.subject),
+            None => {}
+        }
+    }
+
     /// Remembers the block size and compares it with the configured one.
     pub(super) fn note_block_size(&mut self, seen: u32, context: &TranslateContext) {
         self.block_size = Some(seen);

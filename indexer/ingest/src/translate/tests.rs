@@ -7,10 +7,10 @@ use crate::ModelSettings;
 use crate::decode::{BlockRemoved, BlockStored, ExtraKeys, SpecKind, Visit};
 use crate::models::Models;
 use crate::settings::MediumLifetimes;
-use crate::zmtp::Budget;
 
 mod hash_check;
 mod hashes;
+mod offloaded;
 
 fn context() -> TranslateContext {
     context_with(SettingsProbe::default())
@@ -19,10 +19,7 @@ fn context() -> TranslateContext {
 fn context_with(probe: SettingsProbe) -> TranslateContext {
     let metrics = IngestMetrics::register(&mut Registry::default());
     let findings = Findings::new(10, metrics.findings.clone());
-    let offloaded = OffloadedLimits {
-        lifetimes: MediumLifetimes::default(),
-        memory: Budget::new(1 << 20),
-    };
+    let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
     TranslateContext::new(findings, metrics, probe, offloaded)
 }
 
