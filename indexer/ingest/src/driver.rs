@@ -2,8 +2,8 @@
 //!
 //! Several appends are in flight at a time, so that a message need not wait until an earlier one is
 //! durable. A publisher is in at most one of them, and its further messages collect in its
-//! sequencer. When too many bytes are pending, the driver stops reading the queue, and connections
-//! stop reading their sockets.
+//! sequencer. A connection that has used up its share stops reading its socket. When too many bytes
+//! are pending in all, the driver stops reading the queue.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -16,6 +16,7 @@ use crate::order::{Note, Sequencer, SequencerSettings};
 use crate::queue::ConnectionId;
 use crate::source::Stream;
 use crate::translate::{TranslateContext, Translator};
+use crate::zmtp::Room;
 
 /// Tries of a replay before the missing messages are given up as lost.
 const REPLAY_ATTEMPTS: u32 = 4;
@@ -66,6 +67,8 @@ pub(crate) struct TrackedPublisher {
     pub(crate) translator: Translator,
     /// Each with its [`Stream::named_by`].
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
+    /// What its messages take of their connections' shares, until none waits for a batch.
+    pub(crate) shares: Vec<Room>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     /// The engine's replay socket.
@@ -121,6 +124,7 @@ impl TrackedPublisher {
             }),
             translator: Translator::new(name, model),
             connections: Vec::new(),
+            shares: Vec::new(),
             queued: false,
             replay,
             replay_task: None,

@@ -27,6 +27,9 @@ const INGESTOR: &str = "ingestor";
 /// Estimated bytes of messages held back while replays run, for all publishers together.
 const HELD_BYTES: usize = 64 << 20;
 
+/// Estimated bytes of one publisher in a batch. Others wait while the store applies them.
+const COMMAND_BYTES: usize = 256 << 10;
+
 /// Publishers without a connection that are looked at to make room for a new one.
 const EVICTION_CANDIDATES: usize = 16;
 
@@ -109,6 +112,7 @@ impl Publishers {
             stream,
             received,
             permit,
+            share,
         } = live;
         let publisher = match self.admit(connection, &stream) {
             Ok(publisher) => publisher,
@@ -121,6 +125,7 @@ impl Publishers {
             let pending = known.translator.translate(received, context);
             let alone = known.connections.len() <= 1;
             known.sequencer.live(pending, alone, room);
+            known.shares.push(share);
             clashes::check_voice(known, &publisher, (connection, sequence), &context.findings);
         });
         drop(permit);
@@ -172,9 +177,10 @@ impl Publishers {
             let taken = self.update(&publisher, |known, _| {
                 known.queued = false;
                 let (name, model) = (Publisher::clone(&publisher), &known.translator.model().name);
+                let bytes = left.bytes.min(COMMAND_BYTES);
                 known
                     .sequencer
-                    .take_command(name, model, left.messages, left.bytes)
+                    .take_command(name, model, left.messages, bytes)
             });
             let Some((command, work)) = taken.flatten() else {
                 continue;
@@ -331,6 +337,9 @@ impl Publishers {
         let recovering = known.sequencer.recovering();
         let result = change(known, &self.context);
         let (now_ready, now_held) = sums(&known.sequencer);
+        if now_ready == 0 {
+            known.shares.clear();
+        }
         self.pending_bytes = (self.pending_bytes + now_ready).saturating_sub(ready);
         self.held_bytes = (self.held_bytes + now_held).saturating_sub(held);
         let gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);

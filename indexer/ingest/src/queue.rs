@@ -1,4 +1,7 @@
 //! The bounded queue between connections and the driver.
+//!
+//! Each connection has a share. Its messages count against that share until they go into a batch,
+//! so a flood waits in its own socket, and not in front of other connections' messages.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -14,6 +17,10 @@ use crate::settings::Bounds;
 use crate::source::Stream;
 use crate::translate::ReceivedMessage;
 use crate::zmtp::{Budget, Room};
+
+/// Bytes on the wire of one connection's messages that wait for a batch. A message counts as 1 KiB
+/// at least, and a larger one than the share waits alone.
+const SHARE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
@@ -44,6 +51,8 @@ pub(crate) struct LiveMessage {
     pub(crate) stream: Arc<Stream>,
     pub(crate) received: ReceivedMessage,
     pub(crate) permit: QueuePermit,
+    /// Its part of the connection's share.
+    pub(crate) share: Room,
 }
 
 /// Capacity in the queue, released on drop.
@@ -68,6 +77,7 @@ impl Drop for QueuePermit {
 pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
     bytes: Budget,
+    share_bytes: usize,
     metrics: IngestMetrics,
 }
 
@@ -77,20 +87,21 @@ impl QueueSender {
         let sender = Self {
             queue,
             bytes: Budget::new(bounds.queue_bytes.get()),
+            share_bytes: SHARE_BYTES.min(bounds.queue_bytes.get() / 4),
             metrics: metrics.clone(),
         };
         (sender, receiver)
     }
 
-    /// Waits for room for a message of `size` bytes.
-    pub(crate) async fn admit(&self, size: usize) -> Option<QueuePermit> {
-        let room = match self.bytes.try_take(size) {
-            Some(room) => room,
-            None => {
-                self.metrics.queue_waits.inc();
-                self.bytes.take(size).await?
-            }
-        };
+    /// The share of a new connection.
+    pub(crate) fn share(&self) -> Budget {
+        Budget::new(self.share_bytes)
+    }
+
+    /// Waits for room for a message of `size` bytes, in its connection's share and in the queue.
+    pub(crate) async fn admit(&self, share: &Budget, size: usize) -> Option<(Room, QueuePermit)> {
+        let share = self.reserve(share, size).await?;
+        let room = self.reserve(&self.bytes, size).await?;
         let permit = QueuePermit {
             _room: room,
             size: i64::try_from(size).unwrap_or(i64::MAX),
@@ -99,7 +110,15 @@ impl QueueSender {
         };
         permit.messages.inc();
         permit.bytes.inc_by(permit.size);
-        Some(permit)
+        Some((share, permit))
+    }
+
+    async fn reserve(&self, budget: &Budget, size: usize) -> Option<Room> {
+        if let Some(room) = budget.try_take(size) {
+            return Some(room);
+        }
+        self.metrics.queue_waits.inc();
+        budget.take(size).await
     }
 
     /// False if the driver has ended.
@@ -152,9 +171,10 @@ mod tests {
             ..Bounds::default()
         };
         let (queue, _receiver) = QueueSender::new(&bounds, &metrics);
-        let first = queue.admit(4096).await.unwrap();
+        let shares = [queue.share(), queue.share()];
+        let first = queue.admit(&shares[0], 4096).await.unwrap();
         assert_eq!(metrics.queue_bytes.get(), 4096);
-        let second = queue.admit(1);
+        let second = queue.admit(&shares[1], 1);
         tokio::pin!(second);
         assert!(futures::poll!(second.as_mut()).is_pending());
         assert_eq!(metrics.queue_waits.get(), 1);

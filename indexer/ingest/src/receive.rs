@@ -135,6 +135,7 @@ impl ReceiveContext {
             context: self,
             source,
             id,
+            share: self.queue.share(),
             cache: StreamCache::default(),
             payloads: PayloadReader::new(self.payloads.clone()),
         };
@@ -156,6 +157,7 @@ struct Receiver<'a> {
     context: &'a ReceiveContext,
     source: &'a Source,
     id: ConnectionId,
+    share: Budget,
     cache: StreamCache,
     payloads: PayloadReader,
 }
@@ -193,7 +195,7 @@ impl Receiver<'_> {
                 return true;
             }
         };
-        let Some(permit) = self.context.queue.admit(size).await else {
+        let Some((share, permit)) = self.context.queue.admit(&self.share, size).await else {
             return false;
         };
         // From here on the queue's permit counts the message.
@@ -227,6 +229,7 @@ impl Receiver<'_> {
             stream,
             received,
             permit,
+            share,
         };
         self.context.queue.send(Inbound::Live(Box::new(live))).await
     }

@@ -1,15 +1,18 @@
 //! Many publishers on one bound socket, from libzmq and from the zeromq crate.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto_model::{LocalHash, Trust};
+use indexer_store::{AppendError, Appended, EmbeddedStore, IndexWriter};
+use proto_model::{Batch, Command, LocalHash, Trust};
 use serde_json::json;
+use tokio::sync::Semaphore;
 use zeromq::{Socket, SocketSend, ZmqMessage};
 
 use crate::engine::{Engine, Peers};
-use crate::support::{Rig, bound, eventually};
+use crate::support::{Rig, bound, eventually, publisher, store};
 
 /// 200, or as many as `KVATLAS_INGEST_PUBLISHERS` says (1,000 is the goal).
 fn publishers() -> usize {
@@ -69,14 +72,65 @@ async fn a_burst_beyond_the_queue_waits_in_the_sockets_and_loses_nothing() {
     config.batching.messages = NonZeroUsize::MIN.saturating_add(99);
     let rig = Rig::start(config).await;
     let mut peers = Peers::start().await;
-    let mut engine = Engine::new("burst", 1);
-    let open = json!({
-        "op": "open", "name": engine.name, "topic": engine.topic(), "connect": rig.address(),
-    });
+    let mut engine = subscribed("burst", &rig, &mut peers).await;
+    burst(&mut engine, &mut peers).await;
+    rig.expect(&engine, Trust::Exact).await;
+    assert!(rig.metric("kvatlas_ingest_queue_waits_total") > 0);
+}
+
+#[tokio::test]
+async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
+    let (store, gate) = (store(), Arc::new(Semaphore::new(0)));
+    let writer = Arc::new(SlowForFlood(Arc::clone(&store), Arc::clone(&gate)));
+    let rig = Rig::through(writer, store, bound()).await;
+    let mut peers = Peers::start().await;
+    let mut flood = subscribed("flood", &rig, &mut peers).await;
+    let mut quiet = subscribed("quiet", &rig, &mut peers).await;
+    burst(&mut flood, &mut peers).await;
+    // One batch is in flight, and a share of 1,024 messages waits behind it.
+    let heard = || async {
+        let views = rig.ingestor.publishers().await;
+        views.first().and_then(|view| view.heard).unwrap_or(0)
+    };
+    let is_stopped = || async { heard().await >= 1024 };
+    eventually(is_stopped, || "the flood fills its share".to_owned()).await;
+    for _ in 0..10 {
+        quiet.store(&mut peers, true).await;
+        rig.expect(&quiet, Trust::Exact).await;
+    }
+    assert!(heard().await < 2 * 1024);
+    gate.add_permits(1);
+    rig.expect(&flood, Trust::Exact).await;
+}
+
+/// Holds back the batches of the engine `flood` until the semaphore has a permit.
+struct SlowForFlood(Arc<EmbeddedStore>, Arc<Semaphore>);
+
+#[async_trait::async_trait]
+impl IndexWriter for SlowForFlood {
+    async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
+        let flood = publisher(&Engine::new("flood", 1));
+        let of_flood = |it: &Command| matches!(it, Command::Events(it) if it.publisher == flood);
+        if batch.commands.iter().any(of_flood) {
+            drop(self.1.acquire().await);
+        }
+        self.0.append(batch).await
+    }
+}
+
+async fn subscribed(name: &str, rig: &Rig, peers: &mut Peers) -> Engine {
+    let engine = Engine::new(name, 1);
+    let open =
+        json!({ "op": "open", "name": name, "topic": engine.topic(), "connect": rig.address() });
     peers.call(&open).await;
     peers
-        .call(&json!({ "op": "await_subscriber", "name": engine.name }))
+        .call(&json!({ "op": "await_subscriber", "name": name }))
         .await;
+    engine
+}
+
+/// 20,000 messages of one block each.
+async fn burst(engine: &mut Engine, peers: &mut Peers) {
     let count = 20_000_u32;
     let burst = json!({ "op": "burst", "name": engine.name, "first": 1, "count": count });
     peers.call(&burst).await;
@@ -84,8 +138,6 @@ async fn a_burst_beyond_the_queue_waits_in_the_sockets_and_loses_nothing() {
     engine.held = (1..=count)
         .map(|hash| (u64::from(hash), LocalHash::of(&[hash, 1, 2, 3], &[]).0))
         .collect();
-    rig.expect(&engine, Trust::Exact).await;
-    assert!(rig.metric("kvatlas_ingest_queue_waits_total") > 0);
 }
 
 #[tokio::test]

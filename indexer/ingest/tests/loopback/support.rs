@@ -64,8 +64,16 @@ impl Rig {
     }
 
     pub(crate) async fn on(store: Arc<EmbeddedStore>, config: IngestSettings) -> Self {
+        Self::through(Arc::clone(&store) as Arc<dyn IndexWriter>, store, config).await
+    }
+
+    /// `writer` leads to the store.
+    pub(crate) async fn through(
+        writer: Arc<dyn IndexWriter>,
+        store: Arc<EmbeddedStore>,
+        config: IngestSettings,
+    ) -> Self {
         let mut registry = Registry::default();
-        let writer: Arc<dyn IndexWriter> = Arc::clone(&store) as Arc<dyn IndexWriter>;
         let ingestor = Ingestor::start(config, writer, &mut registry)
             .await
             .expect("starts");
