@@ -3,18 +3,19 @@
 #
 #   ./test.sh             everything
 #   ./test.sh --prepare   only what the tests need; prints the variables to set
-#   ./test.sh --scripts   only the lints of Python and shell files
+#   ./test.sh --scripts   only the lints of Python, JavaScript and shell files
 #   ./test.sh --alone     checks every crate by itself, with its own features only
 #
 # Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, missing
-# packages of the system are installed, with sudo where that asks for no password. The
-# Python packages go below target/. Uses cargo-nextest where it is installed.
+# packages of the system are installed, with sudo where that asks for no password. All
+# other tools go below target/. Uses cargo-nextest where it is installed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
 requirements=services/kvatlas/tests/peers/requirements.txt
 peers="${CARGO_TARGET_DIR:-target}/peers"
 linters="${CARGO_TARGET_DIR:-target}/linters"
+tools="${CARGO_TARGET_DIR:-target}/tools"
 # Debug information and incremental builds are of no use here, and take time and disk.
 export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-0}" CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 # Property tests try the same cases everywhere. Another number tries others.
@@ -38,6 +39,7 @@ missing_packages() {
   command -v openssl >/dev/null 2>&1 || echo openssl
   command -v curl >/dev/null 2>&1 || echo curl
   [ -z "$(scripts sh)" ] || command -v shellcheck >/dev/null 2>&1 || echo shellcheck
+  [ -z "$(scripts js)" ] || command -v npm >/dev/null 2>&1 || echo npm
   # The page for operators is tested in a browser.
   command -v chromedriver >/dev/null 2>&1 || echo chromium-driver
   # Tests send signals with the program; the shell's own would hide that it is missing.
@@ -77,6 +79,16 @@ prepare_peers() {
   export KVATLAS_PYTHON
 }
 
+# conda-forge has the program ready; compiling it takes minutes.
+prepare_deny() {
+  PATH="$PATH:$(mkdir -p "$tools" && cd "$tools" && pwd)/bin"
+  command -v cargo-deny >/dev/null 2>&1 ||
+    { command -v micromamba >/dev/null 2>&1 && rm -rf "$tools" &&
+      micromamba create --quiet --yes --prefix "$tools" --channel conda-forge 'cargo-deny=0.19'; } ||
+    cargo install --quiet --locked --debug --root "$tools" --version '^0.19' cargo-deny ||
+    fail "cargo-deny could not be installed; put it on the PATH"
+}
+
 # Prints the files with this ending, except for those in lint/unchecked.txt.
 scripts() {
   find . -type d \( -name target -o -name '.?*' -o -exec test -e '{}/CACHEDIR.TAG' -o -e '{}/pyvenv.cfg' \; \) -prune \
@@ -94,6 +106,13 @@ lint_scripts() {
       xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache/$folder"
   done
   scripts sh | xargs -r shellcheck
+  mapfile -t files < <(scripts js)
+  if [ "${#files[@]}" -gt 0 ]; then
+    # The configuration lies beside the packages that it imports.
+    cp lint/eslint.config.mjs "$linters"
+    npm install --silent --prefix "$linters" eslint@9 @eslint/js@9 globals@16
+    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}"
+  fi
 }
 
 command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or newer, https://rustup.rs"
@@ -125,6 +144,10 @@ lint_scripts
 if [ "${1:-}" = --scripts ]; then
   exit 0
 fi
+
+section "Dependencies"
+prepare_deny
+cargo deny --locked check --hide-inclusion-graph licenses bans sources
 
 section "Format"
 cargo fmt --all --check

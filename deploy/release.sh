@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
-# Packs a program that is built already, stripped, with its licence and a checksum:
+# Packs a program that is built already, with its licence and a checksum:
 #
 #   deploy/release.sh [DIR]        default: target/dist
 #
-# KVATLAS names another program than target/release/kvatlas. It must run here.
+# KVATLAS names another program than target/dist/kvatlas. It must run here.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-kvatlas="${KVATLAS:-target/release/kvatlas}"
+kvatlas="${KVATLAS:-target/dist/kvatlas}"
+if [ -z "${KVATLAS:-}" ] && [ target/release/kvatlas -nt "$kvatlas" ]; then
+  kvatlas=target/release/kvatlas
+  echo "packing $kvatlas; for a faster program run: cargo build --profile dist --bin kvatlas" >&2
+fi
 dir="${1:-target/dist}"
 
 version="$("$kvatlas" --version | cut -d' ' -f2)"
@@ -14,7 +18,7 @@ name="kvatlas-$version-$(uname -m)-linux"
 packed="$(mktemp -d)"
 trap 'rm -rf "$packed"' EXIT
 mkdir -p "$dir" "$packed/$name"
-strip -o "$packed/$name/kvatlas" "$kvatlas"
+cp "$kvatlas" "$packed/$name/kvatlas"
 cp LICENSE README.md "$packed/$name"
 # Equal programs make equal archives.
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -C "$packed" -c "$name" |

@@ -9,7 +9,7 @@
 #
 # A program that is there already, built for Debian 12 or older, needs no compiler:
 #
-#   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg BINARY=target/release/kvatlas .
+#   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg BINARY=target/dist/kvatlas .
 #
 # BUILDER may then be any image with a shell.
 ARG BUILDER=docker.io/library/rust:1.90-bookworm
@@ -18,12 +18,12 @@ ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 FROM ${BUILDER} AS build
 ARG BINARY=""
 ARG COMMIT=""
-ENV CARGO_PROFILE_RELEASE_STRIP=symbols KVATLAS_COMMIT=${COMMIT}
+ENV KVATLAS_COMMIT=${COMMIT}
 WORKDIR /src
 COPY . .
 # Group 0 may write to the folder, because OpenShift chooses the user.
 RUN if [ -z "$BINARY" ]; then \
-      cargo build --release --locked --bin kvatlas && BINARY=target/release/kvatlas; \
+      cargo build --profile dist --locked --bin kvatlas && BINARY=target/dist/kvatlas; \
     fi \
  && cp "$BINARY" /kvatlas \
  && mkdir -p /writable/kvatlas && chmod 0775 /writable/kvatlas
