@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use crate::parked::ParkedCopy;
 use crate::publisher::{ApplyContext, KnownSpace, PublisherState};
 use crate::routes::MEDIUM;
-use crate::table::PREFETCHED;
+use crate::table::RUN;
 
 /// One publisher while the messages of one command are applied to it.
 pub(crate) struct Changes<'a, 'c> {
@@ -81,23 +81,29 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, hashes: &[EngineHash], medium: Medium, group: u16) {
+    fn removed(&mut self, mut hashes: &[EngineHash], medium: Medium, group: u16) {
         self.context.deltas.reserve(hashes.len());
         let is_first_group = self.state.groups.index(group) == Some(0);
-        for hashes in hashes.chunks(PREFETCHED) {
-            let numbers = hashes.iter().map(|hash| hash.0);
-            self.state.table.prefetch_held(numbers);
-            for hash in hashes {
-                if is_first_group
-                    && let Some(id) = self.state.table.find(hash.0)
-                    && !self.state.is_marker(id)
-                    && let Some(key) = self.state.table.take_only_copy(id, medium)
-                {
-                    self.context.deltas.removed(medium, key);
-                } else {
+        let mut keys = [0; RUN];
+        while !hashes.is_empty() {
+            let run = &hashes[..hashes.len().min(RUN)];
+            let PublisherState { table, spaces, .. } = &mut *self.state;
+            let is_plain = |space: u16| is_first_group && !spaces[usize::from(space)].is_group;
+            let keys = table.remove_run(run, medium, is_plain, &mut keys);
+            for key in keys {
+                self.context.deltas.removed(medium, *key);
+            }
+            if keys.is_empty() {
+                // Unusual blocks come in runs too.
+                for hash in run {
                     self.remove_copy(*hash, medium, group);
                 }
             }
+            hashes = &hashes[if keys.is_empty() {
+                run.len()
+            } else {
+                keys.len()
+            }..];
         }
     }
 

@@ -16,7 +16,7 @@
 //!
 //! ```text
 //!  limits, order                what may be held; which message is next
-//!  slot_meta, slot_index        a block in eight bytes; where a block is found
+//!  slot_index                   where a block is found
 //!  table, groups, parked        one publisher's blocks, KV-cache groups, copies without a key
 //!  deltas, publisher            what readers receive; everything about one publisher
 //!  changes, stored, messages    one change, one store, the messages of one command
@@ -39,7 +39,6 @@ mod publisher;
 mod restore;
 mod routes;
 mod slot_index;
-mod slot_meta;
 mod state;
 mod stored;
 mod table;

@@ -21,7 +21,7 @@ use proto_model::{
 
 use crate::deltas::{DeltaWriter, HolderNumbers, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
-use crate::table::PREFETCHED;
+use crate::table::RUN;
 pub(crate) use table::RouteTable;
 use table::{RouteTables, RoutedOnly};
 
@@ -231,7 +231,7 @@ impl RecordedRoutes {
         };
         let dropped: Vec<u64> = deltas[from..]
             .iter()
-            .flat_map(|delta| removed_keys(delta).chunks(PREFETCHED))
+            .flat_map(|delta| removed_keys(delta).chunks(RUN))
             .flat_map(|keys| known.keys.among(keys))
             .collect();
         if dropped.is_empty() {

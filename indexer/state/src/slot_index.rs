@@ -11,14 +11,13 @@
 
 use std::hint::black_box;
 
+use proto_model::processor::{equal_bytes, prefetch};
+
 /// Entries of a bucket.
 const WIDTH: usize = 12;
 
 /// Entries per bucket, on average, at which the table grows by half.
 const FILL_MAX: usize = 8;
-
-/// One in the byte of every tag.
-const ONES: u128 = 0x0101_0101_0101_0101_0101_0101;
 
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C, align(64))]
@@ -36,6 +35,21 @@ pub(crate) struct SlotIndex {
     len: usize,
 }
 
+/// Where the search for a value begins. Valid until the table grows.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Probe {
+    home: u32,
+    tag: u8,
+}
+
+/// Where an entry lies. Valid until the table changes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Found {
+    pub(crate) slot: u32,
+    bucket: usize,
+    position: usize,
+}
+
 impl SlotIndex {
     pub(crate) fn len(&self) -> usize {
         self.len
@@ -45,74 +59,101 @@ impl SlotIndex {
         self.buckets.capacity() * size_of::<Bucket>()
     }
 
-    /// Loads the value's bucket into the processor's cache. Several such loads overlap, because
-    /// nothing depends on them.
     #[inline]
-    pub(crate) fn prefetch(&self, value: u64) {
-        let (home, _) = self.home_and_tag(value);
-        if let Some(bucket) = self.buckets.get(home) {
-            black_box(bucket.overflows);
+    pub(crate) fn probe(&self, value: u64) -> Probe {
+        let hash = mix(value);
+        Probe {
+            home: (((hash >> 32) * self.buckets.len() as u64) >> 32) as u32,
+            tag: (hash as u8).max(1),
         }
+    }
+
+    /// [`Self::probe`], and begins to load the bucket into the processor's cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, value: u64) -> Probe {
+        let probe = self.probe(value);
+        if let Some(bucket) = self.buckets.get(probe.home as usize) {
+            bucket.prefetch();
+        }
+        probe
     }
 
     #[inline]
     pub(crate) fn find(&self, value: u64, matches: impl Fn(u32) -> bool) -> Option<u32> {
-        let (bucket, position) = self.locate(value, matches)?;
-        Some(self.buckets[bucket].slots[position])
+        Some(self.locate(self.probe(value), matches)?.slot)
     }
 
     /// Adds a slot that is not in the table. `value_of` gives the value of any other one.
-    #[inline]
     pub(crate) fn insert(&mut self, value: u64, slot: u32, value_of: impl Fn(u32) -> u64) {
-        if self.len >= self.buckets.len() * FILL_MAX {
-            self.grow(value_of);
-        }
-        self.put(value, slot);
+        self.reserve(1, value_of);
+        self.put(self.probe(value), slot);
     }
 
     #[inline]
-    pub(crate) fn remove(&mut self, value: u64, slot: u32) {
-        let Some((bucket, position)) = self.locate(value, |other| other == slot) else {
-            return;
-        };
-        self.buckets[bucket].tags[position] = 0;
-        self.len -= 1;
-        let (mut passed, _) = self.home_and_tag(value);
-        while passed != bucket {
-            self.buckets[passed].overflows -= 1;
-            passed = self.after(passed);
+    pub(crate) fn remove(&mut self, probe: Probe, slot: u32) {
+        if let Some(found) = self.locate(probe, |other| other == slot) {
+            self.take(probe, found);
         }
     }
 
-    /// The bucket, and the position in it.
+    /// Makes room for `more` calls of [`Self::put`].
     #[inline]
-    fn locate(&self, value: u64, matches: impl Fn(u32) -> bool) -> Option<(usize, usize)> {
-        let (mut at, tag) = self.home_and_tag(value);
-        for _ in 0..self.buckets.len() {
-            let bucket = &self.buckets[at];
-            if let Some(position) = bucket.with_tag(tag).find(|at| matches(bucket.slots[*at])) {
-                return Some((at, position));
-            }
-            if bucket.overflows == 0 {
-                break;
+    pub(crate) fn reserve(&mut self, more: usize, value_of: impl Fn(u32) -> u64) {
+        while self.len + more > self.buckets.len() * FILL_MAX {
+            self.grow(&value_of);
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn locate(&self, probe: Probe, matches: impl Fn(u32) -> bool) -> Option<Found> {
+        let mut at = probe.home as usize;
+        loop {
+            let bucket = self.buckets.get(at)?;
+            let mut positions = bucket.with_tag(probe.tag);
+            while positions != 0 {
+                let position = positions.trailing_zeros() as usize;
+                let slot = bucket.slots[position];
+                if matches(slot) {
+                    return Some(Found {
+                        slot,
+                        bucket: at,
+                        position,
+                    });
+                }
+                positions &= positions - 1;
             }
             at = self.after(at);
+            if bucket.overflows == 0 || at == probe.home as usize {
+                return None;
+            }
         }
-        None
     }
 
-    #[inline]
-    fn put(&mut self, value: u64, slot: u32) {
-        let (mut at, tag) = self.home_and_tag(value);
+    #[inline(always)]
+    pub(crate) fn put(&mut self, probe: Probe, slot: u32) {
+        let mut at = probe.home as usize;
         loop {
             let bucket = &mut self.buckets[at];
-            if let Some(vacant) = bucket.with_tag(0).next() {
-                (bucket.tags[vacant], bucket.slots[vacant]) = (tag, slot);
+            let vacant = bucket.with_tag(0).trailing_zeros() as usize;
+            if vacant < WIDTH {
+                (bucket.tags[vacant], bucket.slots[vacant]) = (probe.tag, slot);
                 self.len += 1;
                 return;
             }
             bucket.overflows += 1;
             at = self.after(at);
+        }
+    }
+
+    /// Removes what [`Self::locate`] has just found with this probe.
+    #[inline(always)]
+    pub(crate) fn take(&mut self, probe: Probe, found: Found) {
+        self.buckets[found.bucket].tags[found.position] = 0;
+        self.len -= 1;
+        let mut passed = probe.home as usize;
+        while passed != found.bucket {
+            self.buckets[passed].overflows -= 1;
+            passed = self.after(passed);
         }
     }
 
@@ -123,38 +164,39 @@ impl SlotIndex {
         for bucket in &old.buckets {
             let entries = bucket.tags.into_iter().zip(bucket.slots);
             for (_, slot) in entries.filter(|(tag, _)| *tag != 0) {
-                self.put(value_of(slot), slot);
+                self.put(self.probe(value_of(slot)), slot);
             }
         }
     }
 
     #[inline]
-    fn home_and_tag(&self, value: u64) -> (usize, u8) {
-        let hash = mix(value);
-        let home = ((hash >> 32) * self.buckets.len() as u64) >> 32;
-        (home as usize, (hash as u8).max(1))
-    }
-
     fn after(&self, bucket: usize) -> usize {
-        (bucket + 1) % self.buckets.len()
+        match bucket + 1 {
+            next if next < self.buckets.len() => next,
+            _ => 0,
+        }
     }
 }
 
 impl Bucket {
-    /// The positions that have the tag, found by comparing all of them at once.
+    /// A bit for each position that has the tag.
+    #[inline(always)]
+    fn with_tag(&self, tag: u8) -> u16 {
+        // With the neighbouring field, this is one load.
+        let mut bytes = [0; 16];
+        bytes[..WIDTH].copy_from_slice(&self.tags);
+        bytes[WIDTH..].copy_from_slice(&self.overflows.to_ne_bytes());
+        equal_bytes(u128::from_le_bytes(bytes), tag) & ((1 << WIDTH) - 1)
+    }
+
     #[inline]
-    fn with_tag(&self, tag: u8) -> impl Iterator<Item = usize> + use<> {
-        let mut tags = [0; 16];
-        tags[..WIDTH].copy_from_slice(&self.tags);
-        let wanted = u128::from_le_bytes([tag; 16]);
-        let (differences, low_bits) = (u128::from_le_bytes(tags) ^ wanted, ONES * 0x7f);
-        // The high bit of every byte that is 0.
-        let mut equal = !(((differences & low_bits) + low_bits) | differences) & (ONES << 7);
-        std::iter::from_fn(move || {
-            let position = (equal != 0).then(|| equal.trailing_zeros() as usize / 8);
-            equal &= equal.wrapping_sub(1);
-            position
-        })
+    fn prefetch(&self) {
+        if cfg!(target_arch = "x86_64") {
+            prefetch(self);
+        } else {
+            // Several such loads overlap, because nothing depends on them.
+            black_box(self.overflows);
+        }
     }
 }
 
@@ -188,14 +230,14 @@ mod tests {
                     index.insert(value_of(slot), slot, value_of);
                 } else {
                     expected.remove(&slot);
-                    index.remove(value_of(slot), slot);
+                    index.remove(index.probe(value_of(slot)), slot);
                 }
             }
             let found = (0..150).filter_map(|slot| index.find(value_of(slot), |it| it == slot));
             prop_assert_eq!(&found.collect::<BTreeSet<_>>(), &expected);
             prop_assert_eq!(index.len(), expected.len());
             for slot in expected {
-                index.remove(value_of(slot), slot);
+                index.remove(index.probe(value_of(slot)), slot);
             }
             prop_assert!(index.buckets.iter().all(|bucket| bucket.overflows == 0));
         }

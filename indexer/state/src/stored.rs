@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
-    StoredBlock, Trust, marker_hash,
+    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, StoredBlock,
+    Trust, marker_hash,
 };
 
 use crate::changes::Changes;
 use crate::groups::GroupEffect;
 use crate::parked::ParkedCopy;
 use crate::publisher::KnownSpace;
-use crate::table::{PREFETCHED, SlotId};
+use crate::table::{NewBlock, RUN, SlotId};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
@@ -48,51 +48,70 @@ impl Changes<'_, '_> {
         let KnownSpace { space, scope, .. } = self.space_at(target);
         let (scope, profile, extras) = (*scope, space.profile, space.extras);
         if profile == Profile::Engine {
-            return self.stored_engine(target, blocks.iter().map(|block| block.hash));
+            return self.stored_engine(target, blocks, |block| block.hash);
         }
         self.context.deltas.reserve(blocks.len());
         let may_be_copy = medium != Medium::Gpu && extras == Extras::Hidden;
         let mut parent = parent;
-        // The parent's chain value, if the previous iteration computed it.
-        let mut value = None;
-        for (at, block) in blocks.iter().enumerate() {
-            if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
-                // The event hides the block's extras, but its key is already known.
-                self.add_copy(id, target);
-                (value, parent) = (None, Some(block.hash));
-                continue;
-            }
-            let chain = match (value, parent) {
-                (Some(value), _) => Some(ContentChain::after(value)),
-                (None, None) => Some(ContentChain::root()),
-                (None, Some(hash)) => self.chain_after(hash, target.space),
-            };
-            value = match chain {
-                Some(mut chain) => {
-                    if at % PREFETCHED == 0 {
-                        self.prefetch(&blocks[at..], chain, scope);
-                    }
-                    let value = chain.push(block.local);
-                    let key = scope.key(value).0;
-                    self.add_and_resolve(block.hash, key, target)
-                        .filter(|held| *held == key)
-                        .map(|_| value)
-                }
-                None => {
+        for blocks in blocks.chunks(RUN) {
+            let added = self
+                .chain_after(parent, target.space)
+                .map_or(0, |mut chain| {
+                    let keyed =
+                        |block: &StoredBlock| (block.hash, scope.key(chain.push(block.local)));
+                    self.add_run(blocks.iter().map(keyed), target)
+                });
+            let (added, others) = blocks.split_at(added);
+            parent = added.last().map(|block| block.hash).or(parent);
+            // The chain after the parent, if the previous iteration computed it.
+            let mut known = None;
+            for block in others {
+                let parent = parent.replace(block.hash);
+                let chain = known.take();
+                if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
+                    // The event hides the block's extras, but its key is already known.
+                    self.add_copy(id, target);
+                } else if let Some(mut chain) =
+                    chain.or_else(|| self.chain_after(parent, target.space))
+                {
+                    let key = scope.key(chain.push(block.local)).0;
+                    let held = self.add_and_resolve(block.hash, key, target);
+                    known = (held == Some(key)).then_some(chain);
+                } else {
                     let needs = parent.unwrap_or(block.hash);
                     self.park(block.hash, needs, Some(block.local), target);
-                    None
                 }
-            };
-            parent = Some(block.hash);
+            }
         }
     }
 
-    fn prefetch(&self, blocks: &[StoredBlock], mut chain: ContentChain, scope: Scope) {
-        for block in blocks.iter().take(PREFETCHED) {
-            let key = scope.key(chain.push(block.local));
-            self.state.table.prefetch_new(block.hash.0, key.0);
+    /// Adds the leading blocks that need no more than a slot, and returns their number. For the
+    /// others, the table's buckets are prefetched.
+    #[inline]
+    fn add_run(
+        &mut self,
+        blocks: impl Iterator<Item = (EngineHash, BlockKey)>,
+        target: CopyTarget,
+    ) -> usize {
+        let (mut run, mut length) = ([NewBlock::default(); RUN], 0);
+        for (new, (hash, key)) in run.iter_mut().zip(blocks) {
+            (new.hash, new.key) = (hash.0, key.0);
+            length += 1;
         }
+        let (run, parked) = (&run[..length], &self.state.parked);
+        let is_awaited = |block: &NewBlock| !parked.needing(EngineHash(block.hash)).is_empty();
+        if !target.decides_alone
+            || self.room() < length
+            || (!parked.is_empty() && run.iter().any(is_awaited))
+        {
+            self.state.table.prefetch_run(run);
+            return 0;
+        }
+        let added = self.state.table.add_run(run, target.space, target.medium);
+        for block in &run[..added] {
+            self.context.deltas.stored(target.medium, block.key);
+        }
+        added
     }
 
     pub(crate) fn stored_by_hash(
@@ -110,7 +129,7 @@ impl Changes<'_, '_> {
             return;
         };
         if self.space_at(target).space.profile == Profile::Engine {
-            return self.stored_engine(target, hashes.iter().copied());
+            return self.stored_engine(target, hashes, |hash| *hash);
         }
         for hash in hashes {
             match self.state.table.find(hash.0) {
@@ -155,21 +174,20 @@ impl Changes<'_, '_> {
         Some(space.marker_key(*scope, group, key).0)
     }
 
-    fn stored_engine(
+    fn stored_engine<B>(
         &mut self,
         target: CopyTarget,
-        mut hashes: impl Iterator<Item = EngineHash> + Clone,
+        blocks: &[B],
+        hash_of: fn(&B) -> EngineHash,
     ) {
         let scope = self.space_at(target).scope;
-        for at in 0.. {
-            if at % PREFETCHED == 0 {
-                for hash in hashes.clone().take(PREFETCHED) {
-                    let key = scope.engine_key(hash);
-                    self.state.table.prefetch_new(hash.0, key.0);
-                }
+        for blocks in blocks.chunks(RUN) {
+            let keyed = blocks.iter().map(hash_of);
+            let keyed = keyed.map(|hash| (hash, scope.engine_key(hash)));
+            let added = self.add_run(keyed.clone(), target);
+            for (hash, key) in keyed.skip(added) {
+                self.add_and_resolve(hash, key.0, target);
             }
-            let Some(hash) = hashes.next() else { break };
-            self.add_and_resolve(hash, scope.engine_key(hash).0, target);
         }
     }
 
@@ -214,7 +232,10 @@ impl Changes<'_, '_> {
 
     /// The chain that continues after `parent`, if its key is known and belongs to the same key
     /// space.
-    fn chain_after(&self, parent: EngineHash, space: u16) -> Option<ContentChain> {
+    fn chain_after(&self, parent: Option<EngineHash>, space: u16) -> Option<ContentChain> {
+        let Some(parent) = parent else {
+            return Some(ContentChain::root());
+        };
         let id = self.state.table.find(parent.0)?;
         let scope = self.state.spaces[usize::from(space)].scope;
         let key = BlockKey(self.state.table.key(id));
@@ -251,10 +272,6 @@ impl Changes<'_, '_> {
             return None;
         }
         let id = self.state.table.insert(hash.0, key, target.space);
-        if target.decides_alone && self.state.table.add_only_copy(id, target.medium) {
-            self.context.deltas.stored(target.medium, key);
-            return Some(AddedBlock { key, new: true });
-        }
         self.add_copy(id, target);
         let kept = !self.state.table.release(id);
         kept.then_some(AddedBlock { key, new: true })
@@ -303,7 +320,7 @@ impl Changes<'_, '_> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {
             Some(local) => {
-                let mut chain = self.chain_after(copy.needs, copy.space)?;
+                let mut chain = self.chain_after(Some(copy.needs), copy.space)?;
                 Some(known.scope.key(chain.push(local)).0)
             }
             None if known.is_group => self.marker_key(copy.needs, copy.group),
@@ -346,10 +363,16 @@ impl Changes<'_, '_> {
         *self.context.parked_total += 1;
     }
 
+    /// How many more blocks the limits allow.
+    fn room(&self) -> usize {
+        let limits = self.context.limits;
+        let left = limits.blocks.saturating_sub(self.context.blocks_elsewhere);
+        let allowed = left.min(limits.blocks_per_publisher);
+        allowed.saturating_sub(self.state.table.weight())
+    }
+
     fn is_full(&self) -> bool {
-        let (own, limits) = (self.state.table.weight(), self.context.limits);
-        own >= limits.blocks_per_publisher
-            || own.saturating_add(self.context.blocks_elsewhere) >= limits.blocks
+        self.room() == 0
     }
 
     fn refuse_block(&mut self) {

@@ -13,19 +13,20 @@
 //! hash of a key. When a second one comes, the key moves to `shared`, which counts, and stays
 //! there until no hash has it.
 
+mod runs;
+
+mod slot_meta;
+
 use hashbrown::HashMap;
 use proto_model::Medium;
 
+pub(crate) use self::runs::{NewBlock, RUN};
+use self::slot_meta::SlotMeta;
+pub(crate) use self::slot_meta::{COPIES_MAX, GROUPS_MAX};
 use crate::slot_index::{SlotIndex, mix};
-use crate::slot_meta::SlotMeta;
-pub(crate) use crate::slot_meta::{COPIES_MAX, GROUPS_MAX};
 
 /// Ends the free list.
 const NONE: u32 = u32::MAX;
-
-/// Blocks that are prefetched together: enough to wait for memory once, and few enough to stay
-/// in the cache until they are used.
-pub(crate) const PREFETCHED: usize = 64;
 
 /// Names a slot until it is freed.
 pub(crate) type SlotId = u32;
@@ -113,21 +114,6 @@ impl Table {
         self.by_hash.find(hash, matches)
     }
 
-    /// Loads what storing a block will read into the processor's cache.
-    #[inline]
-    pub(crate) fn prefetch_new(&self, hash: u64, key: u64) {
-        self.by_hash.prefetch(hash);
-        self.by_key.prefetch(key);
-    }
-
-    /// The same for removing blocks.
-    pub(crate) fn prefetch_held(&self, hashes: impl Iterator<Item = u64> + Clone) {
-        hashes.clone().for_each(|hash| self.by_hash.prefetch(hash));
-        for id in hashes.filter_map(|hash| self.find(hash)) {
-            self.by_key.prefetch(self.key(id));
-        }
-    }
-
     pub(crate) fn hash(&self, id: SlotId) -> u64 {
         self.slots[id as usize].hash
     }
@@ -166,34 +152,6 @@ impl Table {
         self.by_hash.insert(hash, id, hash_of);
         self.link_key(id, key);
         id
-    }
-
-    /// Gives a new block one copy in the first group and makes it a member, which is the usual
-    /// case. False, and no change, if another hash has its key.
-    #[inline]
-    pub(crate) fn add_only_copy(&mut self, id: SlotId, medium: Medium) -> bool {
-        let meta = &mut self.slots[id as usize].meta;
-        if meta.shared() {
-            return false;
-        }
-        *meta = SlotMeta::only_copy(meta.space(), medium);
-        self.copies[medium as usize] += 1;
-        self.members[medium as usize] += 1;
-        true
-    }
-
-    /// Undoes [`add_only_copy`](Self::add_only_copy): frees the block and returns its key. `None`,
-    /// and no change, for a block in any other state.
-    #[inline]
-    pub(crate) fn take_only_copy(&mut self, id: SlotId, medium: Medium) -> Option<u64> {
-        let slot = self.slots[id as usize];
-        if slot.meta != SlotMeta::only_copy(slot.meta.space(), medium) {
-            return None;
-        }
-        self.copies[medium as usize] -= 1;
-        self.members[medium as usize] -= 1;
-        self.free_slot(id, slot);
-        Some(slot.key)
     }
 
     /// Frees the slot if no copy is left, and returns whether it did.
@@ -300,15 +258,20 @@ impl Table {
 
     #[inline]
     fn free_slot(&mut self, id: SlotId, slot: Slot) {
-        self.by_hash.remove(slot.hash, id);
+        self.by_hash.remove(self.by_hash.probe(slot.hash), id);
         if !slot.meta.shared() {
-            self.by_key.remove(slot.key, id);
+            self.by_key.remove(self.by_key.probe(slot.key), id);
         } else if let Some(shared) = self.shared.get_mut(&slot.key) {
             shared.slots -= 1;
             if shared.slots == 0 {
                 self.shared.remove(&slot.key);
             }
         }
+        self.return_slot(id);
+    }
+
+    #[inline]
+    fn return_slot(&mut self, id: SlotId) {
         self.slots[id as usize] = Slot {
             hash: u64::from(self.free),
             key: 0,
@@ -331,7 +294,7 @@ impl Table {
     fn share_key(&mut self, id: SlotId, key: u64, first: Option<SlotId>) {
         let shared = self.shared.entry(key).or_default();
         if let Some(first) = first {
-            self.by_key.remove(key, first);
+            self.by_key.remove(self.by_key.probe(key), first);
             let meta = &mut self.slots[first as usize].meta;
             meta.set_shared();
             shared.slots = 1;

@@ -16,6 +16,7 @@ mod group;
 mod ids;
 mod keys;
 mod medium;
+pub mod processor;
 mod route;
 mod space;
 mod text;

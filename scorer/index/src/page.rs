@@ -15,6 +15,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use proto_model::BlockKey;
+use proto_model::processor::prefetch;
 
 use crate::lanes::SetId;
 
@@ -259,34 +260,4 @@ impl GroupChecksum {
 fn term(secret: u64, key: u64) -> u64 {
     let mixed = key ^ secret;
     (mixed & 0xffff_ffff) * (mixed >> 32)
-}
-
-/// Prefetches the first cache line of `target`. A table search nearly always misses the cache;
-/// prefetching overlaps the misses of the next keys with the work on the current one.
-#[inline]
-pub(crate) fn prefetch<T>(target: &T) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    prefetch_with_hint::<T, { std::arch::x86_64::_MM_HINT_T0 }>(target);
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _unused = target;
-}
-
-/// Prefetches with exclusive ownership of the line, so that the write does not stall again.
-#[inline]
-pub(crate) fn prefetch_to_write<T>(target: &T) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    prefetch_with_hint::<T, { std::arch::x86_64::_MM_HINT_ET0 }>(target);
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _unused = target;
-}
-
-#[cfg(all(target_arch = "x86_64", not(miri)))]
-#[inline]
-fn prefetch_with_hint<T, const HINT: i32>(target: &T) {
-    #[expect(unsafe_code, reason = "the only way to name the instruction")]
-    // SAFETY: every x86-64 processor accepts both instructions (those without `PREFETCHW` treat it
-    // as a no-op). They have no visible effect and cannot fault, whatever the address.
-    unsafe {
-        std::arch::x86_64::_mm_prefetch::<HINT>(std::ptr::from_ref(target).cast());
-    }
 }

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::page::{prefetch, prefetch_to_write};
+use proto_model::processor::{prefetch, prefetch_to_write};
 
 pub(crate) const SUB_TABLES: usize = 256;
 

@@ -120,6 +120,12 @@ impl<'a> Reader<'a> {
         &self.bytes[self.at..]
     }
 
+    /// `N` bytes from `before` bytes before here, if the payload has them.
+    #[inline]
+    pub(super) fn window<const N: usize>(&self, before: usize) -> Option<&'a [u8; N]> {
+        self.bytes[self.at.checked_sub(before)?..].first_chunk()
+    }
+
     /// Skips `expected` if it comes next, and returns whether it did.
     #[inline]
     pub(super) fn skip_exactly(&mut self, expected: &[u8]) -> bool {

@@ -1,5 +1,6 @@
 //! Values of one type each, under limits. A nil is `None` where a field may be nil.
 
+use proto_model::processor::{equal_bytes, high_bits};
 use proto_model::{EngineHash, TokenId};
 use rmp::Marker;
 
@@ -13,9 +14,11 @@ const U16: u8 = 0xcd;
 const U32: u8 = 0xce;
 const U64: u8 = 0xcf;
 
-/// The output is zeroed for this many token ids at a time, so that little work is wasted when the
-/// fast path stops early.
-const TOKENS_AT_ONCE: usize = 256;
+/// Bytes of token ids that are read at a time: a bit for each is a `u64`.
+const WINDOW: usize = 64;
+
+/// The bytes of the longest token id, after its marker.
+const TOKEN_BYTES: usize = size_of::<TokenId>();
 
 pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Marker) -> FieldError {
     FieldError::WrongType {
@@ -270,9 +273,10 @@ pub(super) fn read_tokens(
     let end = tokens.len() + count;
     while tokens.len() < end {
         let missing = end - tokens.len();
-        let read = plain_tokens(reader.rest(), missing, tokens);
+        let window = reader.window(TOKEN_BYTES);
+        let read = window.map_or(0, |window| plain_tokens(window, missing, tokens));
         reader.take(read)?;
-        if tokens.len() < end {
+        if read == 0 {
             let marker = reader.marker()?;
             let limit = TokenId::MAX.into();
             tokens.push(integer(reader, field, "integer", marker, limit)?);
@@ -281,25 +285,90 @@ pub(super) fn read_tokens(
     Ok(())
 }
 
-/// The fast path for most of a payload: reads the leading unsigned numbers of at most 32 bits,
-/// except those at the very end of `bytes`. Returns the bytes consumed.
-fn plain_tokens(bytes: &[u8], most: usize, tokens: &mut Vec<TokenId>) -> usize {
-    let (mut rest, mut end) = (bytes, tokens.len());
-    tokens.resize(end + most.min(TOKENS_AT_ONCE), 0);
-    for token in &mut tokens[end..] {
-        let Some(word) = rest.first_chunk::<5>() else {
-            break;
-        };
-        // One branch per width lets the processor speculate past the marker.
-        (*token, rest) = match *word {
-            [U16, a, b, ..] => (u16::from_be_bytes([a, b]).into(), &rest[3..]),
-            [U32, number @ ..] => (u32::from_be_bytes(number), &rest[5..]),
-            [small @ 0..0x80, ..] => (small.into(), &rest[1..]),
-            [U8, number, ..] => (number.into(), &rest[2..]),
-            _ => break,
-        };
-        end += 1;
+/// The fast path for most of a payload: reads the leading unsigned numbers of at most 32 bits in a
+/// window, which `bytes` has after [`TOKEN_BYTES`] others. Returns the bytes consumed.
+///
+/// The widths of a text's token ids cannot be predicted, so no branch depends on them.
+#[inline]
+fn plain_tokens(
+    bytes: &[u8; TOKEN_BYTES + WINDOW],
+    most: usize,
+    tokens: &mut Vec<TokenId>,
+) -> usize {
+    /// By width, the bits that belong to the number among the four bytes that end with it.
+    const BITS: [u32; 8] = [0, 0xff, 0xff, 0xffff, 0, u32::MAX, 0, 0];
+    let (mut one, mut two, mut four, mut high) = (0, 0, 0, 0);
+    for (at, part) in bytes[TOKEN_BYTES..].as_chunks().0.iter().enumerate() {
+        let part = u128::from_le_bytes(*part);
+        let placed = |bits: u16| u64::from(bits) << (16 * at);
+        one |= placed(equal_bytes(part, U8));
+        two |= placed(equal_bytes(part, U16));
+        four |= placed(equal_bytes(part, U32));
+        high |= placed(high_bits(part));
     }
-    tokens.truncate(end);
-    bytes.len() - rest.len()
+    // A number starts at each byte that no marker at another start covers. A number's own bytes
+    // may look like markers, so this is repeated; every round settles at least one more number.
+    let uncovered = |starts: u64| {
+        let (one, two, four) = (one & starts, two & starts, four & starts);
+        !((one | two | four) << 1 | (two | four) << 2 | four << 3 | four << 4)
+    };
+    let mut starts = uncovered(uncovered(u64::MAX));
+    while uncovered(starts) != starts {
+        starts = uncovered(starts);
+    }
+    // Each start ends the number before it, up to the first value of another type.
+    let others = starts & high & !(one | two | four);
+    let mut ends = starts & !1 & (others ^ others.wrapping_sub(1));
+    let mut read = 0;
+    let count = most.min(ends.count_ones() as usize);
+    tokens.extend((0..count).map(|_| {
+        let end = ends.trailing_zeros() as usize % WINDOW;
+        ends &= ends.wrapping_sub(1);
+        let width = end.wrapping_sub(std::mem::replace(&mut read, end));
+        let last = bytes[end..].first_chunk().copied();
+        last.map_or(0, u32::from_be_bytes) & BITS[width % BITS.len()]
+    }));
+    read
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::decode::{Limits, Spare};
+
+    /// Ids of every width, also with bytes that look like markers, and signed ones among them.
+    fn encoded_id() -> impl Strategy<Value = (TokenId, Vec<u8>)> {
+        let bytes = prop::array::uniform4(prop_oneof![any::<u8>(), U8..=U64]);
+        (bytes, 0_u32..32, 0..40).prop_map(|(bytes, shift, form)| {
+            let (id, mut out) = (u32::from_be_bytes(bytes) >> shift, Vec::new());
+            match form {
+                0 => rmp::encode::write_i64(&mut out, id.into()).unwrap(),
+                1 => rmp::encode::write_u32(&mut out, id).unwrap(),
+                _ => drop(rmp::encode::write_uint(&mut out, id.into()).unwrap()),
+            }
+            (id, out)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn token_ids_of_mixed_widths_are_read_up_to_their_last_byte(
+            ids in prop::collection::vec(encoded_id(), 1..400),
+            following in prop::collection::vec(any::<u8>(), 0..80),
+        ) {
+            let (ids, bytes): (Vec<_>, Vec<_>) = ids.into_iter().unzip();
+            let bytes = bytes.concat();
+            let read = |bytes: &[u8]| {
+                let (mut spare, mut tokens) = (Spare::default(), Vec::new());
+                let mut reader = Reader::new(bytes, &Limits::DEFAULT, &mut spare);
+                read_tokens(&mut reader, "token_ids", ids.len(), &mut tokens).ok()?;
+                Some((tokens, reader.position()))
+            };
+            let followed = [bytes.clone(), following].concat();
+            prop_assert_eq!(read(&followed), Some((ids.clone(), bytes.len())));
+            prop_assert_eq!(read(&bytes[..bytes.len() - 1]), None);
+        }
+    }
 }

@@ -86,7 +86,9 @@ impl RouteKeys {
 
     /// Those of a few keys that are here.
     pub(crate) fn among(&self, keys: &[BlockKey]) -> impl Iterator<Item = u64> {
-        keys.iter().for_each(|key| self.by_key.prefetch(key.0));
+        for key in keys {
+            self.by_key.prefetch(key.0);
+        }
         let keys = keys.iter().map(|key| key.0);
         keys.filter(|key| self.find(*key).is_some())
     }
@@ -253,7 +255,7 @@ impl RouteKeys {
         let key = self.slots[at as usize].key;
         self.unlink(at);
         self.unschedule(at);
-        self.by_key.remove(key, at);
+        self.by_key.remove(self.by_key.probe(key), at);
         self.slots[at as usize].newer = self.free;
         (self.free, self.expected) = (at, NONE);
         if self.by_key.len() == 0 {
