@@ -85,8 +85,10 @@ scorer:
     requests: {cpu: "1", memory: 8Gi}
     limits: {memory: 8Gi}
 store:
-  # Nodes of the first cluster; more are joined by hand (docs/install.md#store-nodes).
+  # Added nodes join by themselves. Fewer need `shrinkTo` (docs/install.md#store-nodes).
   replicas: 3
+  # Set it to a lower `replicas` once the nodes above that number are removed from the store.
+  shrinkTo: null
   resources:
     requests: {cpu: "1", memory: 8Gi}
     limits: {memory: 8Gi}

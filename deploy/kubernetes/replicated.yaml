@@ -534,7 +534,6 @@ spec:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        - {name: KVATLAS_STORE, value: "vllm-qwen3-32b-store-1.vllm-qwen3-32b-store:7400"}
         - name: KVATLAS__STORE__NODE_ID
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
         # For commands in this container.

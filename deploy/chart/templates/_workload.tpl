@@ -57,7 +57,6 @@ spec:
       valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
     {{- $name := .root.Release.Name }}
     {{- if eq .role "store" }}
-    - {name: KVATLAS_STORE, value: "{{ $name }}-store-1.{{ $name }}-store:7400"}
     - name: KVATLAS__STORE__NODE_ID
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
     {{- end }}
