@@ -4,28 +4,22 @@
 //! message carries its sender's address, and every status report the addresses that the reporting
 //! node uses. A new address is adopted once the node answers there and not at the old one. The
 //! leader then writes it into the membership, so that every node has it on disk. If all nodes have
-//! moved, `kvatlas store update` supplies one address by hand.
+//! moved, they find each other at the addresses of `peers`, or `kvatlas store update` names them.
 //!
 //! During a rolling upgrade, older nodes neither send nor read these addresses. They learn them
 //! from the membership, whose format is the same. So a moved node is found only while an upgraded
 //! node leads.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::ChangeMembers;
 
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::peers::Peer;
-use crate::types::RaftNode;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// How long a membership change may take to commit before it is retried.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Finds nodes that have moved, this one included, until the node stops.
 pub(crate) async fn follow_addresses(node: Arc<Node>) {
@@ -42,11 +36,9 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
         }
         let members = cluster.members();
         cluster.peers.addresses.retain(&members);
-        for member in &members {
-            check_claim(cluster, member).await;
-        }
-        if cluster.leads() {
-            record(cluster).await;
+        join_all(members.iter().map(|member| look_for(cluster, member))).await;
+        if let Err(refusal) = node.membership.record_addresses().await {
+            tracing::debug!("new addresses are not recorded yet: {}", refusal.message);
         }
     }
 }
@@ -66,43 +58,24 @@ async fn ask_others(cluster: &Cluster) {
     }
 }
 
-async fn check_claim(cluster: &Cluster, member: &Peer) {
+/// Adopts the member's claimed address, or else its address in `peers`, if it has moved there.
+async fn look_for(cluster: &Cluster, member: &Peer) {
     let addresses = &cluster.peers.addresses;
-    let Some(claimed) = addresses.claimed(member) else {
-        return;
-    };
     let current = addresses.current(member);
-    if cluster.is_at(member, &current).await || !cluster.is_at(member, &claimed).await {
+    let configured = cluster.settings.peers.get(&member.id).cloned();
+    let configured = configured.filter(|configured| *configured != current);
+    let candidates: Vec<_> = addresses
+        .claimed(member)
+        .into_iter()
+        .chain(configured)
+        .collect();
+    if candidates.is_empty() || cluster.is_at(member, &current).await {
         return;
     }
-    tracing::info!(
-        node = member.id,
-        from = current,
-        to = claimed,
-        "a node has moved"
-    );
-    addresses.relocate(member, claimed);
-}
-
-/// Writes the addresses in use into the membership. Directory ids and voters do not change, so no
-/// other node can take over a member's identity.
-async fn record(cluster: &Cluster) {
-    let addresses = &cluster.peers.addresses;
-    let moved = cluster.members().into_iter().filter_map(|member| {
-        let addr = addresses.current(&member);
-        let directory = member.directory;
-        (addr != member.address).then_some((member.id, RaftNode { addr, directory }))
-    });
-    let moved: BTreeMap<_, _> = moved.collect();
-    if moved.is_empty() {
-        return;
-    }
-    let change = cluster
-        .raft
-        .change_membership(ChangeMembers::SetNodes(moved), true);
-    match tokio::time::timeout(RECORD_TIMEOUT, Box::pin(change)).await {
-        Ok(Ok(_)) => tracing::info!("the membership has the new addresses"),
-        Ok(Err(error)) => tracing::debug!("new addresses are not recorded yet: {error}"),
-        Err(_) => tracing::debug!("new addresses are not recorded yet: no majority answers"),
+    for to in candidates {
+        if cluster.is_at(member, &to).await {
+            tracing::info!(node = member.id, from = current, to, "a node has moved");
+            return addresses.relocate(member, to);
+        }
     }
 }

@@ -1,25 +1,22 @@
-//! The cluster's administration over gRPC: the operators' client, and the service.
+//! The cluster's administration over gRPC: the client.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use indexer_store::grpc::{call_failure, connect_lazy};
+use indexer_store::grpc::call_failure;
 use proto_api::v1;
 use proto_api::v1::store_admin_client::StoreAdminClient;
-use proto_api::v1::store_admin_server::StoreAdmin;
 use proto_api::v1::{
     InitialiseStoreRequest, JoinStoreRequest, StoreAdminReply, StoreNodeRequest, StoreStatus,
     StoreStatusRequest, UpdateStoreRequest,
 };
 use serde::Serialize;
-use services_edge::audit::Caller;
 use services_edge::tls::TlsClient;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Response, Status};
 
-use crate::membership::Changed;
-use crate::node::Node;
+use crate::host::{self, Channel};
 use crate::peers::endpoint;
+use crate::settings::RaftSettings;
 use crate::status::NodeStatus;
 use crate::types::NodeId;
 
@@ -39,6 +36,8 @@ const HOP_PAUSE: Duration = Duration::from_millis(250);
 pub struct AdminClient {
     address: String,
     tls: Option<TlsClient>,
+    /// The node that calls; `None` for an operator.
+    caller: Option<Arc<RaftSettings>>,
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -59,6 +58,25 @@ pub struct ClusterStatus {
     /// The leader according to the queried node.
     pub leader_id: Option<NodeId>,
     pub nodes: Vec<MemberStatus>,
+    /// Set while the voters change.
+    pub joint: Option<JointVoters>,
+}
+
+/// A joint configuration. A majority of each set of voters must answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct JointVoters {
+    pub old_voters: Vec<NodeId>,
+    pub new_voters: Vec<NodeId>,
+}
+
+impl ClusterStatus {
+    /// Whether a node of another cluster answers at this member's address.
+    #[must_use]
+    pub fn is_foreign(&self, member: &MemberStatus) -> bool {
+        let theirs = member.node.as_ref().and_then(|node| node.cluster.as_ref());
+        let clusters = self.cluster.as_ref().zip(theirs);
+        clusters.is_some_and(|(ours, theirs)| ours != theirs)
+    }
 }
 
 /// A member as the queried node sees it, with the member's own report.
@@ -82,6 +100,14 @@ impl AdminClient {
         Self {
             address: address.into(),
             tls,
+            caller: None,
+        }
+    }
+
+    pub(crate) fn of_node(caller: &Arc<RaftSettings>, address: &str) -> Self {
+        Self {
+            caller: Some(Arc::clone(caller)),
+            ..Self::new(address, caller.tls.clone())
         }
     }
 
@@ -98,7 +124,7 @@ impl AdminClient {
         self.outcome(&self.address, client.initialise(request).await)
     }
 
-    /// Adds a node as a learner.
+    /// Adds a node as a learner. Succeeds if it is a member already.
     ///
     /// # Errors
     /// If no leader can be reached, or it refuses.
@@ -111,6 +137,26 @@ impl AdminClient {
             async move { client.join(request).await }
         })
         .await
+    }
+
+    /// As [`join`](Self::join), asked by the node itself.
+    pub(crate) async fn admit(&self, id: NodeId, address: &str) -> Result<(), AdminError> {
+        self.at_leader(|mut client| async move {
+            let member = Some(member(&(id, address.to_owned())));
+            client.admit(JoinStoreRequest { member }).await
+        })
+        .await
+    }
+
+    /// Moves the leadership to the voter `to`, or to the one with the longest log.
+    ///
+    /// # Errors
+    /// If no leader can be reached, or it refuses.
+    pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), AdminError> {
+        let node_id = to.unwrap_or(0);
+        let request = StoreNodeRequest { node_id };
+        self.at_leader(|mut client| async move { client.transfer(request).await })
+            .await
     }
 
     /// Gives the contacted node a member's new address.
@@ -205,9 +251,10 @@ impl AdminClient {
     fn client(&self, address: &str) -> Result<StoreAdminClient<Channel>, AdminError> {
         let endpoint = endpoint(address);
         let endpoint = endpoint.map_err(|status| self.unreachable(address, &status))?;
-        Ok(StoreAdminClient::new(connect_lazy(
-            &endpoint.timeout(CALL_TIMEOUT),
+        Ok(StoreAdminClient::new(host::connect(
+            endpoint.timeout(CALL_TIMEOUT),
             self.tls.as_ref(),
+            self.caller.as_deref(),
         )))
     }
 
@@ -227,10 +274,12 @@ impl AdminClient {
     }
 
     fn unreachable(&self, address: &str, status: &Status) -> AdminError {
-        AdminError::Unreachable {
-            address: address.to_owned(),
-            reason: call_failure(status, self.tls.is_some()),
-        }
+        let reason = match status.code() {
+            Code::Unimplemented => "it does not know this call; is it of an older release?".into(),
+            _ => call_failure(status, self.tls.is_some()),
+        };
+        let address = address.to_owned();
+        AdminError::Unreachable { address, reason }
     }
 }
 
@@ -258,95 +307,10 @@ impl From<StoreStatus> for ClusterStatus {
             cluster: status.cluster.map(|cluster| format!("{cluster:016x}")),
             leader_id: status.leader_id,
             nodes: status.nodes.into_iter().map(member).collect(),
+            joint: (!status.new_voters.is_empty()).then_some(JointVoters {
+                old_voters: status.old_voters,
+                new_voters: status.new_voters,
+            }),
         }
-    }
-}
-
-pub(crate) struct AdminService {
-    pub(crate) node: Arc<Node>,
-}
-
-fn reply(changed: Changed) -> Response<StoreAdminReply> {
-    Response::new(StoreAdminReply {
-        refusal: changed.err(),
-    })
-}
-
-/// Replies, and writes the change to the audit log. A redirect to the leader is not audited.
-fn audited(caller: &Caller, change: &str, changed: Changed) -> Response<StoreAdminReply> {
-    let reason = changed.as_ref().err().map(|refusal| refusal.reason());
-    if reason != Some(RefusalReason::NotLeader) {
-        caller.audit(change, changed.is_ok());
-    }
-    reply(changed)
-}
-
-#[tonic::async_trait]
-impl StoreAdmin for AdminService {
-    async fn initialise(
-        &self,
-        request: Request<InitialiseStoreRequest>,
-    ) -> Result<Response<StoreAdminReply>, Status> {
-        let caller = Caller::of(request.extensions());
-        let members = request.into_inner().members;
-        let change = format!("store: initialise {} nodes", members.len().max(1));
-        let changed = self.node.membership.initialise(members).await;
-        // Refusals are not audited: with `store.bootstrap` a node calls this every second until all
-        // others are up.
-        if changed.is_ok() {
-            caller.audit(&change, true);
-        }
-        Ok(reply(changed))
-    }
-
-    async fn join(
-        &self,
-        request: Request<JoinStoreRequest>,
-    ) -> Result<Response<StoreAdminReply>, Status> {
-        let caller = Caller::of(request.extensions());
-        let member = request.into_inner().member.unwrap_or_default();
-        let change = format!("store: join node {} at {}", member.node_id, member.address);
-        let changed = self.node.membership.join(member).await;
-        Ok(audited(&caller, &change, changed))
-    }
-
-    async fn update(
-        &self,
-        request: Request<UpdateStoreRequest>,
-    ) -> Result<Response<StoreAdminReply>, Status> {
-        let caller = Caller::of(request.extensions());
-        let member = request.into_inner().member.unwrap_or_default();
-        let change = format!("store: node {} is at {}", member.node_id, member.address);
-        let changed = self.node.membership.update(member).await;
-        Ok(audited(&caller, &change, changed))
-    }
-
-    async fn promote(
-        &self,
-        request: Request<StoreNodeRequest>,
-    ) -> Result<Response<StoreAdminReply>, Status> {
-        let caller = Caller::of(request.extensions());
-        let id = request.into_inner().node_id;
-        let changed = self.node.membership.promote(id).await;
-        let change = format!("store: promote node {id}");
-        Ok(audited(&caller, &change, changed))
-    }
-
-    async fn remove(
-        &self,
-        request: Request<StoreNodeRequest>,
-    ) -> Result<Response<StoreAdminReply>, Status> {
-        let caller = Caller::of(request.extensions());
-        let id = request.into_inner().node_id;
-        let changed = self.node.membership.remove(id).await;
-        let change = format!("store: remove node {id}");
-        Ok(audited(&caller, &change, changed))
-    }
-
-    async fn status(
-        &self,
-        _: Request<StoreStatusRequest>,
-    ) -> Result<Response<StoreStatus>, Status> {
-        Ok(Response::new(self.node.cluster_status().await))
     }
 }

@@ -90,7 +90,7 @@ impl AdmittedService {
         let id = cluster.settings.node_id;
         let theirs = number(request, CLUSTER).map(ClusterId);
         if let (Some(mine), Some(theirs)) = (cluster.health.cluster(), theirs)
-            && self.node.machine.disk.recovered_from() == Some(theirs.to_string())
+            && self.node.replaces(theirs)
         {
             return replaced(theirs, mine, id);
         }

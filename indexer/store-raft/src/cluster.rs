@@ -51,6 +51,26 @@ impl Cluster {
         self.membership().membership().voter_ids().collect()
     }
 
+    /// Whether this node votes. A node that catches up passes through old memberships, in which its
+    /// id may be that of a voter with another directory.
+    pub(crate) fn is_voter(&self) -> bool {
+        let (id, membership) = (self.settings.node_id, self.membership());
+        let own = membership.membership().get_node(&id);
+        own.is_some_and(|own| own.directory == self.peers.disk.identity())
+            && membership.voter_ids().any(|voter| voter == id)
+    }
+
+    /// The voters once a joint configuration is completed.
+    pub(crate) fn final_voters(&self) -> BTreeSet<NodeId> {
+        let membership = self.membership();
+        let last = membership.membership().get_joint_config().last();
+        last.cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn is_joint(&self) -> bool {
+        self.membership().membership().get_joint_config().len() > 1
+    }
+
     pub(crate) fn others(&self) -> Vec<Peer> {
         let mut members = self.members();
         members.retain(|member| member.id != self.settings.node_id);
@@ -104,7 +124,9 @@ impl Cluster {
         let mine = self.health.cluster().map(|cluster| cluster.0);
         report.is_ok_and(|report| {
             let known = mine.zip(report.cluster);
-            report.node_id == member.id && known.is_none_or(|(mine, theirs)| mine == theirs)
+            report.node_id == member.id
+                && known.is_none_or(|(mine, theirs)| mine == theirs)
+                && report.directory.is_none_or(|id| id == member.directory.0)
         })
     }
 }

@@ -12,6 +12,7 @@
 //!
 //! All durable changes go through one writer, in order. `docs/state.md` lists the stored formats.
 
+mod database;
 mod error;
 mod head;
 mod index;
@@ -30,12 +31,16 @@ use std::time::Duration;
 use indexer_state::StateLimits;
 use indexer_store::LoadProgress;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+pub(crate) use self::database::Database;
+#[cfg(test)]
+pub(crate) use self::database::{Records, Tree};
 pub use self::error::{DiskError, OpenError};
 use self::head::Memory;
 pub use self::head::StoredSnapshot;
 pub use self::marker::FORMAT;
+pub(crate) use self::open::{copy, is_node};
 use self::writer::DiskWriter;
 use crate::types::{ClusterId, DirectoryId, NodeId};
 
@@ -54,6 +59,9 @@ pub struct DiskSettings {
     pub limits: StateLimits,
     /// Counts the bytes read at start-up.
     pub progress: LoadProgress,
+    /// Whether a purge waits for a snapshot that covers it. A node needs this; openraft's suite for
+    /// storages purges without snapshots.
+    pub purge_waits: bool,
 }
 
 impl Default for DiskSettings {
@@ -65,6 +73,7 @@ impl Default for DiskSettings {
             lock_wait: Duration::from_secs(10),
             limits: StateLimits::default(),
             progress: LoadProgress::default(),
+            purge_waits: true,
         }
     }
 }
@@ -89,33 +98,22 @@ pub struct Disk {
 struct Storage {
     directory: PathBuf,
     settings: DiskSettings,
-    trees: Trees,
+    database: Arc<dyn Database>,
     memory: Arc<Mutex<Memory>>,
     writer: Mutex<DiskWriter>,
     /// Set to the reason when the disk has failed.
     failed: watch::Sender<Option<String>>,
     /// Held while a snapshot is written or read.
     snapshot_lock: Mutex<()>,
+    snapshot_saved: Notify,
 }
 
-#[derive(Debug, Clone)]
-struct Trees {
-    db: sled::Db,
-    node: sled::Tree,
-    log: sled::Tree,
-    snapshots: [sled::Tree; 2],
-}
-
-impl Trees {
-    /// The tree of the snapshot of this generation.
-    fn snapshot(&self, generation: u64) -> &sled::Tree {
-        &self.snapshots[(generation % 2) as usize]
-    }
-}
-
-/// Prefix of the id of a recovered node's first snapshot; the old cluster's id follows. Ids of
-/// later snapshots end with both.
+/// Prefix of the id of a recovered node's first snapshot; the old cluster's id follows, or
+/// [`BACKUP`]. Ids of later snapshots end with both.
 pub(crate) const RECOVERED_FROM: &str = "recovered-from-";
+
+/// The origin of a cluster that was made from a backup or a standalone. These name no cluster.
+pub(crate) const BACKUP: &str = "backup";
 
 impl Disk {
     /// The id of the cluster that this node's cluster was recovered from.
@@ -132,7 +130,18 @@ impl Disk {
     /// If the directory is unusable, belongs to another node, is in use, or lacks acknowledged
     /// data. Nothing is repaired.
     pub fn open(directory: &Path, settings: DiskSettings, node: NodeId) -> Result<Self, OpenError> {
-        let storage = Arc::new(open::open(directory, settings, node)?);
+        let storage = Arc::new(open::open(directory, &settings, node)?);
+        Ok(Self { storage })
+    }
+
+    /// As [`open`](Self::open), on another database than sled. It may be empty.
+    #[cfg(test)]
+    pub(crate) fn on(
+        database: Arc<dyn Database>,
+        settings: &DiskSettings,
+        node: NodeId,
+    ) -> Result<Self, OpenError> {
+        let storage = Arc::new(open::on(database, settings, node)?);
         Ok(Self { storage })
     }
 
@@ -176,6 +185,13 @@ impl Disk {
                 Ok(())
             }),
         }
+    }
+
+    /// From here on nothing is written or acknowledged.
+    pub(crate) fn fail(&self, reason: String) -> DiskError {
+        tracing::error!(reason, "the disk failed; nothing is acknowledged any more");
+        self.storage.failed.send_replace(Some(reason.clone()));
+        DiskError::Failed { reason }
     }
 
     /// Waits until the disk fails, and returns the reason. From then on nothing is acknowledged.

@@ -14,17 +14,19 @@
 //! oversleeps its timer by much was suspended, and waits again.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use openraft::LogId;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::cluster::Cluster;
 use crate::peers::{Peer, within};
-use crate::types::NodeId;
+use crate::types::{NodeId, jitter};
 use crate::wire;
 
 /// The answer to a pre-vote.
@@ -34,7 +36,7 @@ pub(crate) enum PreVote {
     LeaderHeard,
     /// The candidate's log is shorter than the voter's.
     LogBehind,
-    /// The candidate is not a voter in the responder's membership.
+    /// Of older releases: the candidate is not a voter in the responder's membership.
     NoVoter,
 }
 
@@ -45,7 +47,7 @@ pub(crate) async fn campaign(cluster: Cluster) {
     // The start counts as a leader's message, so that a restart triggers no election.
     let mut since = Instant::now();
     loop {
-        let wait = settings.timeout_min + spread.mul_f64(rand::random_range(0.0..=1.0));
+        let wait = settings.timeout_min + jitter(spread);
         let heard_since = |since: Instant| {
             let heard = cluster.health.leader_heard_at();
             heard.map_or(since, |at| at.max(since))
@@ -78,20 +80,15 @@ fn can_campaign(cluster: &Cluster) -> bool {
         && !cluster.health.appends_paused()
         && !cluster.health.removed()
         && cluster.health.ended().is_none()
-        && cluster.voters().contains(&cluster.settings.node_id)
+        && cluster.is_voter()
 }
 
-/// The answer to a candidate whose log ends at `last`.
-pub(crate) fn answer_pre_vote(
-    cluster: &Cluster,
-    from: NodeId,
-    last: Option<LogId<NodeId>>,
-) -> PreVote {
+/// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
+/// openraft's votes: this node may have missed the change that made the candidate a voter.
+pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
     let heard = cluster.health.leader_heard_at();
     if heard.is_some_and(|at| at.elapsed() < cluster.settings.elections.timeout_min) {
         PreVote::LeaderHeard
-    } else if !cluster.voters().contains(&from) {
-        PreVote::NoVoter
     } else if last < cluster.last_log() {
         PreVote::LogBehind
     } else {
@@ -103,8 +100,10 @@ pub(crate) fn answer_pre_vote(
 async fn pre_vote(cluster: &Cluster) -> bool {
     let membership = cluster.membership();
     let last = cluster.last_log();
+    let limit = cluster.settings.elections.timeout_min / 2;
     let others = cluster.other_voters().into_iter();
-    let asked = others.map(|other| async move { (other.id, ask(cluster, &other, last).await) });
+    let asked =
+        others.map(|other| async move { (other.id, ask(cluster, &other, last, limit).await) });
     let mut asked: FuturesUnordered<_> = asked.collect();
     let mut granted = BTreeSet::from([cluster.settings.node_id]);
     loop {
@@ -120,12 +119,24 @@ async fn pre_vote(cluster: &Cluster) -> bool {
     }
 }
 
+/// The members that answer from the directory that they were added with, this node included. A
+/// pre-vote for an empty log checks that, changes nothing, and is known to every release.
+pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let limit = cluster.settings.elections.timeout_max * 2;
+    let asked = cluster.others().into_iter().map(|other| async move {
+        let answer = ask(cluster, &other, None, limit).await;
+        answer.ok().map(|_| other.id)
+    });
+    let others = join_all(asked).await.into_iter().flatten();
+    others.chain([cluster.settings.node_id]).collect()
+}
+
 async fn ask(
     cluster: &Cluster,
     voter: &Peer,
     last: Option<LogId<NodeId>>,
+    limit: Duration,
 ) -> Result<PreVote, Status> {
-    let limit = cluster.settings.elections.timeout_min / 2;
     let (mut client, call) = cluster.peers.call(voter, wire::encode(&last))?;
     let reply = within(limit, client.canvass(call)).await;
     let reply = reply.inspect_err(|status| cluster.peers.end_if_replaced(status))?;
@@ -148,7 +159,7 @@ pub(crate) async fn take_over(
     let mut metrics = raft.data_metrics();
     let caught_up = metrics.wait_for(|metrics| metrics.last_log >= last);
     let limit = cluster.settings.elections.timeout_max;
-    if !matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_))) {
+    if !matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_))) || !cluster.is_voter() {
         return Err(Status::failed_precondition("not caught up"));
     }
     tracing::info!(leader = from, "the leader goes; standing for election");

@@ -1,10 +1,11 @@
 //! A node's health: whether its history has begun, how current its state is, whether it accepts
 //! appends, and why it ended.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::types::ClusterId;
 

@@ -1,4 +1,4 @@
-//! Leadership transfer, before a leader shuts down or is removed.
+//! Leadership transfer, before a leader shuts down or is removed, and by command.
 //!
 //! ```text
 //!  refuse new appends ─▶ finish those in flight ─▶ ask the follower with the longest log
@@ -18,6 +18,7 @@ use tonic::Status;
 use crate::cluster::Cluster;
 use crate::peers::{Peer, within};
 use crate::proposals::Proposals;
+use crate::types::NodeId;
 use crate::wire;
 
 pub(crate) struct LeadershipTransfer {
@@ -29,20 +30,23 @@ impl LeadershipTransfer {
     /// Refuses appends from now on, and transfers the leadership within `limit`.
     pub(crate) async fn drain(&self, limit: Duration) {
         self.cluster.health.pause_appends();
-        if tokio::time::timeout(limit, self.transfer()).await.is_err() {
+        if tokio::time::timeout(limit, self.transfer(None))
+            .await
+            .is_err()
+        {
             tracing::warn!("nobody took the leadership over within {limit:?}");
         }
     }
 
     /// Refuses appends until another node leads or `limit` has passed. Returns whether
     /// another node leads.
-    pub(crate) async fn step_down(&self, limit: Duration) -> bool {
-        let transferred = tokio::time::timeout(limit, self.transfer()).await;
+    pub(crate) async fn step_down(&self, limit: Duration, to: Option<NodeId>) -> bool {
+        let transferred = tokio::time::timeout(limit, self.transfer(to)).await;
         transferred.is_ok() && !self.cluster.leads()
     }
 
     /// Returns when this node does not lead, or when there is no other voter.
-    async fn transfer(&self) {
+    async fn transfer(&self, to: Option<NodeId>) {
         let _attempt = Attempt::begin(self);
         self.proposals.idle().await;
         if !self.cluster.leads() || self.cluster.other_voters().is_empty() {
@@ -54,9 +58,9 @@ impl LeadershipTransfer {
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
         let mut round = 0_usize;
         while self.cluster.leads() {
-            let successors = self.successors();
+            let successors = self.successors(to);
             if successors.is_empty() {
-                break;
+                return;
             }
             if self.cluster.voters().len() > 3 || round > 0 {
                 self.cluster.raft.runtime_config().heartbeat(false);
@@ -75,12 +79,17 @@ impl LeadershipTransfer {
             }
             round += 1;
         }
+        // This node stops leading when the election begins. Callers need the winner's address.
+        let limit = self.cluster.settings.elections.timeout_max * 3;
+        self.wait_for_other_leader(limit).await;
     }
 
-    /// The other voters, the one with the longest log first.
-    fn successors(&self) -> Vec<Peer> {
+    /// `to`, or else the other voters that stay, the one with the longest log first.
+    fn successors(&self, to: Option<NodeId>) -> Vec<Peer> {
         let lags = self.cluster.replication_lags();
         let mut successors = self.cluster.other_voters();
+        let staying = self.cluster.final_voters();
+        successors.retain(|peer| staying.contains(&peer.id) && to.is_none_or(|to| to == peer.id));
         successors.sort_by_key(|peer| lags.get(&peer.id).copied().flatten().unwrap_or(u64::MAX));
         successors
     }

@@ -5,9 +5,9 @@
 //! forms and changes their cluster. Modules, from the lowest layer:
 //!
 //! ```text
-//!  types ─ disk ─ health ─ peers ─ network, state_machine                    what openraft needs
+//!  host ─ types ─ disk ─ health ─ peers ─ network, position, state_machine   what openraft needs
 //!  cluster ─ proposals, elections, leadership_transfer, membership, watch    what a node does
-//!  node ─ tasks, addresses, service, admission, admin ─ store                wiring and gRPC
+//!  node ─ tasks, addresses, service, admission, admin ─ enrolment ─ store    wiring and gRPC
 //!  recovery                                                                  one node, a new cluster
 //! ```
 //!
@@ -15,23 +15,30 @@
 
 mod addresses;
 mod admin;
+mod admin_service;
 mod admission;
 mod cluster;
 pub mod disk;
 mod elections;
+mod enrolment;
 #[cfg(test)]
 mod golden;
 mod health;
+#[cfg(not(test))]
+mod host;
 mod leadership_transfer;
 mod membership;
 mod metrics;
 mod network;
 mod node;
 mod peers;
+mod position;
 mod proposals;
 mod recovery;
 mod service;
 mod settings;
+#[cfg(test)]
+mod simulation;
 mod state_machine;
 mod status;
 mod store;
@@ -40,10 +47,12 @@ pub mod types;
 mod watch;
 mod wire;
 
-pub use admin::{AdminClient, AdminError, ClusterStatus, MemberStatus, RefusalReason};
+pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
 pub use peers::server;
-pub use recovery::{Recovered, recover};
+pub use recovery::{BackupSummary, Recovered, check_backup, recover};
 pub use settings::{ElectionSettings, RaftSettings};
+#[cfg(test)]
+use simulation::host;
 pub use status::{NodeStatus, Role};
 pub use store::{RaftStore, StartError};
 pub use types::NodeId;

@@ -1,31 +1,38 @@
 //! Changes of the membership, and what each one requires.
+//!
+//! A leader makes one change at a time, and only if a majority of the voters answers, before the
+//! change and after it.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod change;
+mod joining;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use indexer_store::host_and_port;
 use openraft::ChangeMembers;
-use openraft::error::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
+use self::change::Change;
+pub(crate) use self::joining::Requester;
 use crate::cluster::Cluster;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::peers::{Peer, within};
-use crate::types::{DirectoryId, NodeId, RaftNode};
+use crate::state_machine::MachineShared;
+use crate::types::{DirectoryId, NodeId, RaftNode, random_id};
 
-/// How long a change may take to be committed.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a change waits for a node to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long notifying a removed node may take.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A learner that lags by more log entries is not promoted.
 const LAG_MAX: u64 = 256;
-
-/// A larger cluster is slower without being safer.
-const NODES_MAX: usize = 16;
 
 /// The outcome of a change; an error is sent to the operator.
 pub(crate) type Changed = Result<(), StoreRefusal>;
@@ -45,110 +52,12 @@ fn refuse<T>(reason: StoreRefusalReason, message: impl Into<String>) -> Result<T
 pub(crate) struct MembershipChanges {
     pub(crate) cluster: Cluster,
     pub(crate) transfer: Arc<LeadershipTransfer>,
+    pub(crate) machine: Arc<MachineShared>,
+    /// One permit, for the change under way.
+    pub(crate) permit: Semaphore,
 }
 
 impl MembershipChanges {
-    /// Creates a cluster of this node and `members`, none of which may have been in a cluster.
-    pub(crate) async fn initialise(&self, members: Vec<StoreMember>) -> Changed {
-        const IN_A_CLUSTER: &str = "this node is in a cluster already; add others with join";
-        use StoreRefusalReason::{AlreadyInitialised, Invalid};
-        let mut members = self.first_members(members)?;
-        if matches!(Box::pin(self.cluster.raft.is_initialized()).await, Ok(true)) {
-            return refuse(AlreadyInitialised, IN_A_CLUSTER);
-        }
-        for (id, node) in &mut members {
-            node.directory = if *id == self.cluster.settings.node_id {
-                self.cluster.peers.disk.identity()
-            } else {
-                let advice = "join this node to that one";
-                self.check_new_member(*id, &node.addr, advice).await?
-            };
-        }
-        match Box::pin(self.cluster.raft.initialize(members)).await {
-            Ok(()) => Ok(()),
-            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                refuse(AlreadyInitialised, IN_A_CLUSTER)
-            }
-            Err(error) => refuse(Invalid, error.to_string()),
-        }
-    }
-
-    fn first_members(
-        &self,
-        members: Vec<StoreMember>,
-    ) -> Result<BTreeMap<NodeId, RaftNode>, StoreRefusal> {
-        let invalid = |message: String| refusal(StoreRefusalReason::Invalid, message);
-        let (id, advertise) = (
-            self.cluster.settings.node_id,
-            &self.cluster.settings.advertise,
-        );
-        if members.len() > NODES_MAX {
-            return Err(invalid(format!("at most {NODES_MAX} nodes")));
-        }
-        let mut nodes = BTreeMap::new();
-        for member in members {
-            check_member(&member)?;
-            let number = member.node_id;
-            let node = without_directory(member.address);
-            if nodes.insert(number, node).is_some() {
-                return Err(invalid(format!("node {number} is named twice")));
-            }
-        }
-        let addresses: BTreeSet<_> = nodes.values().map(|node| &node.addr).collect();
-        if addresses.len() != nodes.len() {
-            return Err(invalid("two nodes have one address".into()));
-        }
-        if nodes.is_empty() {
-            nodes.insert(id, without_directory(advertise.clone()));
-        }
-        match nodes.get(&id) {
-            None => Err(invalid(format!(
-                "this is node {id}, which is not among the members; ask one of them"
-            ))),
-            Some(node) if node.addr != *advertise => Err(invalid(format!(
-                "node {id} advertises {advertise}, not {}",
-                node.addr
-            ))),
-            Some(_) => Ok(nodes),
-        }
-    }
-
-    /// Adds a node as a learner.
-    pub(crate) async fn join(&self, member: StoreMember) -> Changed {
-        use StoreRefusalReason::{Invalid, Taken};
-        check_member(&member)?;
-        self.must_lead()?;
-        let StoreMember { node_id, address } = member;
-        let members = self.cluster.members();
-        for Peer {
-            id, address: known, ..
-        } in &members
-        {
-            let (same_id, same_address) = (*id == node_id, *known == address);
-            if same_id != same_address {
-                let what = "remove it, or name its address by update";
-                return refuse(Taken, format!("node {id} is at {known}; {what}"));
-            }
-            if same_id && self.cluster.voters().contains(id) {
-                let what = "is a member with a vote already";
-                return refuse(Taken, format!("node {id} at {known} {what}"));
-            }
-            if same_id {
-                return Ok(());
-            }
-        }
-        if members.len() >= NODES_MAX {
-            return refuse(Invalid, format!("at most {NODES_MAX} nodes"));
-        }
-        let advice = "give it an empty directory";
-        let node = RaftNode {
-            directory: self.check_new_member(node_id, &address, advice).await?,
-            addr: address,
-        };
-        self.changed(self.cluster.raft.add_learner(node_id, node, false))
-            .await
-    }
-
     /// Switches to a member's new address, and sends it this node's address. The module `addresses`
     /// spreads the change.
     pub(crate) async fn update(&self, member: StoreMember) -> Changed {
@@ -173,97 +82,111 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// Promotes a learner that has caught up to a voter.
-    pub(crate) async fn promote(&self, id: NodeId) -> Changed {
-        self.must_lead()?;
-        self.must_know(id)?;
-        if self.cluster.voters().contains(&id) {
+    /// Writes the addresses in use into the membership, if this node leads. Directory ids and voters
+    /// do not change, so no other node can take over a member's identity.
+    pub(crate) async fn record_addresses(&self) -> Changed {
+        let moved = || {
+            let moved = self.cluster.members().into_iter().filter_map(|member| {
+                let addr = self.cluster.peers.addresses.current(&member);
+                let directory = member.directory;
+                (addr != member.address).then_some((member.id, RaftNode { addr, directory }))
+            });
+            moved.collect::<BTreeMap<_, _>>()
+        };
+        if !self.cluster.leads() || moved().is_empty() {
             return Ok(());
         }
-        let lag = self.cluster.replication_lags().get(&id).copied().flatten();
-        if lag.is_none_or(|lag| lag > LAG_MAX) {
-            let lag = lag.map_or_else(|| "everything".into(), |lag| format!("{lag} entries"));
-            return refuse(
-                StoreRefusalReason::NotCaughtUp,
-                format!("node {id} has {lag} to catch up with; try again when it has"),
-            );
+        let _change = self.begin().await?;
+        self.apply(ChangeMembers::SetNodes(moved())).await?;
+        tracing::info!("the membership has the new addresses");
+        Ok(())
+    }
+
+    /// Promotes a learner that has caught up to a voter.
+    pub(crate) async fn promote(&self, id: NodeId) -> Changed {
+        let change = self.begin().await?;
+        self.must_know(id)?;
+        let mut voters = self.cluster.voters();
+        if !voters.insert(id) {
+            return Ok(());
         }
-        let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.changed(self.cluster.raft.change_membership(change, true))
-            .await
+        self.must_be_caught_up(&change, id).await?;
+        change.require_majority(&voters, &format!("with node {id}"))?;
+        self.apply(ChangeMembers::AddVoterIds([id].into())).await
     }
 
     /// Removes a node. A leader that is to remove itself transfers its leadership, and redirects
     /// the caller to its successor.
     pub(crate) async fn remove(&self, id: NodeId) -> Changed {
-        self.must_lead()?;
+        let change = self.begin().await?;
         let member = self.must_know(id)?;
-        let voters = self.cluster.voters();
-        let votes = voters.contains(&id);
-        if votes && voters.len() == 1 {
+        let mut voters = self.cluster.voters();
+        voters.remove(&id);
+        if voters.is_empty() {
             return refuse(
                 StoreRefusalReason::LastVoter,
                 format!("node {id} is the last one with a vote; promote another first"),
             );
         }
+        change.require_majority(&voters, &format!("without node {id}"))?;
         if id == self.cluster.settings.node_id {
-            if !Box::pin(self.transfer.step_down(CHANGE_TIMEOUT)).await {
-                return refuse(
-                    StoreRefusalReason::Unavailable,
-                    "nobody took the leadership over; is a majority of the nodes up?",
-                );
-            }
-            return self.must_lead();
+            self.step_down(None).await?;
+            return Err(self.not_leader());
         }
-        let ids = BTreeSet::from([id]);
-        let change = if votes {
-            ChangeMembers::RemoveVoters(ids)
-        } else {
-            ChangeMembers::RemoveNodes(ids)
-        };
-        self.changed(self.cluster.raft.change_membership(change, false))
-            .await?;
+        if member.directory == DirectoryId::REPLACED {
+            // Ends the replacement, so that the id counts as removed.
+            self.set_directory(&member, DirectoryId(random_id()))
+                .await?;
+        }
+        self.drop_member(id).await?;
         self.tell_removed(&member).await;
         Ok(())
     }
 
-    /// Checks that a node may become a member, and returns its directory id. `advice` completes the
-    /// error for a node of another cluster.
-    async fn check_new_member(
-        &self,
-        id: NodeId,
-        address: &str,
-        advice: &str,
-    ) -> Result<DirectoryId, StoreRefusal> {
-        use StoreRefusalReason::{AlreadyInitialised, BadNode};
-        let report = self.cluster.peers.inspect(&Peer::at(id, address)).await;
-        let report = report.map_err(|seen| {
-            let message = format!("node {id} at {address} does not answer: {seen}");
-            refusal(BadNode, message)
-        })?;
-        let seen = report.node_id;
-        if seen != id {
-            return refuse(
-                BadNode,
-                format!("at {address} is node {seen}, not node {id}"),
-            );
-        }
-        let mine = self.cluster.health.cluster().map(|cluster| cluster.0);
-        let may_join = match report.cluster {
-            Some(theirs) => Some(theirs) == mine,
-            None => report.last_log.is_none(),
-        };
-        // Only new and removed nodes report their directory id.
-        match report
-            .directory
-            .filter(|directory| may_join && *directory != 0)
-        {
-            Some(directory) => Ok(DirectoryId(directory)),
-            None => {
-                let message = format!("node {id} is in a cluster already; {advice}");
-                refuse(AlreadyInitialised, message)
+    /// Moves the leadership to the voter `to`, or to any other.
+    pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Changed {
+        let change = self.begin().await?;
+        let (own, voters) = (self.cluster.settings.node_id, self.cluster.voters());
+        let Some(id) = to else {
+            if voters.len() == 1 {
+                let message = format!("node {own} is the only one with a vote");
+                return refuse(StoreRefusalReason::LastVoter, message);
             }
+            return self.step_down(None).await;
+        };
+        if id == own {
+            return Ok(());
         }
+        self.must_know(id)?;
+        if !voters.contains(&id) {
+            let message = format!("node {id} has no vote; promote it first");
+            return refuse(StoreRefusalReason::Invalid, message);
+        }
+        self.must_be_caught_up(&change, id).await?;
+        self.step_down(to).await?;
+        // The new leader confirms that it is the one.
+        Err(self.not_leader())
+    }
+
+    /// Waits a little, because a node that has just joined has not caught up yet.
+    async fn must_be_caught_up(&self, change: &Change<'_>, id: NodeId) -> Changed {
+        use StoreRefusalReason::NotCaughtUp;
+        if !change.answering.contains(&id) {
+            let message = format!("node {id} does not answer; start it, then try again");
+            return refuse(NotCaughtUp, message);
+        }
+        let lag = || self.cluster.replication_lags().get(&id).copied().flatten();
+        let end = Instant::now() + CATCH_UP_TIMEOUT;
+        while lag().is_none_or(|lag| lag > LAG_MAX) {
+            if Instant::now() > end {
+                let lag = lag().map_or_else(|| "everything".into(), |lag| format!("{lag} entries"));
+                let message =
+                    format!("node {id} has {lag} to catch up with; try again when it has");
+                return refuse(NotCaughtUp, message);
+            }
+            sleep(self.cluster.settings.elections.heartbeat).await;
+        }
+        Ok(())
     }
 
     /// Best effort: a node that is down asks for its membership when it returns.
@@ -312,42 +235,6 @@ impl MembershipChanges {
                 ),
             )
         })
-    }
-
-    async fn changed<T>(
-        &self,
-        change: impl Future<Output = Result<T, RaftError<NodeId, ClientWriteError<NodeId, RaftNode>>>>,
-    ) -> Changed {
-        use StoreRefusalReason::{InProgress, Invalid, Unavailable};
-        let changed = tokio::time::timeout(CHANGE_TIMEOUT, Box::pin(change)).await;
-        let Ok(changed) = changed else {
-            return refuse(
-                Unavailable,
-                format!("not committed within {CHANGE_TIMEOUT:?}; is a majority of the nodes up?"),
-            );
-        };
-        match changed {
-            Ok(_) => Ok(()),
-            Err(RaftError::Fatal(fatal)) => refuse(Unavailable, fatal.to_string()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(self.not_leader())
-            }
-            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
-                let reason = match error {
-                    ChangeMembershipError::InProgress(_) => InProgress,
-                    _ => Invalid,
-                };
-                Err(refusal(reason, error.to_string()))
-            }
-        }
-    }
-}
-
-/// A member whose directory id is not yet known.
-fn without_directory(addr: String) -> RaftNode {
-    RaftNode {
-        addr,
-        directory: DirectoryId::default(),
     }
 }
 

@@ -19,9 +19,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use crate::host;
 use crate::metrics::NodeMetrics;
 use crate::peers::{Lane, Peer, Peers, within};
-use crate::types::{NodeId, RaftNode, TypeConfig};
+use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
 use crate::wire::{self, SnapshotHead};
 
 /// The lowest size limit of a slow link, in bytes.
@@ -174,7 +175,8 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new((1..).map(|failures| RETRY.delay(failures)))
+        let halves = (1..).map(|failures| RETRY.longest(failures) / 2);
+        Backoff::new(halves.map(|half| half + jitter(half)))
     }
 }
 
@@ -202,13 +204,16 @@ impl Link {
         };
         let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
         // Ends when all is sent or the receiver is dropped.
-        tokio::task::spawn_blocking(move || {
+        host::spawn_blocking(async move {
             let pieces = image.state.image().map(|piece| RaftSnapshotPiece {
                 header: None,
                 payload: wire::encode(&piece),
             });
-            let mut pieces = std::iter::once(head).chain(pieces);
-            pieces.all(|piece| sender.blocking_send(piece).is_ok())
+            for piece in std::iter::once(head).chain(pieces) {
+                if sender.send(piece).await.is_err() {
+                    return;
+                }
+            }
         });
         let mut client = self.links.peers.client(&self.peer, Lane::Snapshot)?;
         let pieces = ReceiverStream::new(pieces);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::ServerState;
+use parking_lot::Mutex;
 use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreStatus};
 use tokio::sync::Notify;
 
@@ -16,7 +17,7 @@ use crate::membership::MembershipChanges;
 use crate::metrics::NodeMetrics;
 use crate::proposals::Proposals;
 use crate::state_machine::MachineShared;
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
 use crate::watch::Watches;
 
 pub(crate) struct Node {
@@ -28,6 +29,10 @@ pub(crate) struct Node {
     pub(crate) membership: MembershipChanges,
     /// Notified when another node says that this one was removed.
     pub(crate) removal_notice: Notify,
+    /// Why the peers have not admitted this node.
+    pub(crate) not_admitted: Mutex<Option<String>>,
+    /// For a cluster made from a backup: the one that it replaces, once that is found.
+    pub(crate) predecessor: Mutex<Option<ClusterId>>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) metrics: Arc<NodeMetrics>,
@@ -50,9 +55,16 @@ impl Node {
     /// Why readers should go to another node; `None` if they are served here.
     pub(crate) fn unready(&self) -> Option<String> {
         let health = &self.cluster.health;
-        let reason = health.unready(self.cluster.settings.contact_max)?;
+        let Some(reason) = health.unready(self.cluster.settings.contact_max) else {
+            // Whoever waits for readiness goes on to stop the next node, so the vote must count.
+            let reason = || "this node has caught up, and waits for its vote".to_owned();
+            return self.awaits_vote().then(reason);
+        };
         if health.ended().is_some() {
             return Some(reason);
+        }
+        if let Some(refusal) = self.not_admitted.lock().as_ref().filter(|_| self.is_new()) {
+            return Some(format!("{reason}; through store.peers: {refusal}"));
         }
         let reason = match health.cluster().is_none() && !self.is_new() && !health.removed() {
             true => "this node is a member of a store, and waits for its leader".to_owned(),
@@ -79,7 +91,7 @@ impl Node {
         StoreNode {
             node_id: metrics.id,
             address: self.cluster.settings.advertise.clone(),
-            cluster: health.cluster().map(|cluster| cluster.0),
+            cluster: self.machine.disk.cluster().map(|cluster| cluster.0),
             role: role.into(),
             term: metrics.current_term,
             leader_id: self.leader_id(),
@@ -122,10 +134,17 @@ impl Node {
                 }),
             }
         });
+        let (old_voters, new_voters) =
+            match &self.cluster.membership().membership().get_joint_config()[..] {
+                [old, new] => (old.iter().copied().collect(), new.iter().copied().collect()),
+                _ => (Vec::new(), Vec::new()),
+            };
         StoreStatus {
             cluster: self.cluster.health.cluster().map(|cluster| cluster.0),
             leader_id: self.leader_id(),
             nodes: nodes.collect(),
+            old_voters,
+            new_voters,
         }
     }
 
@@ -145,6 +164,28 @@ impl Node {
                 "this node was removed from the cluster; stop it, or join it again"
             );
         }
+    }
+
+    /// Whether this node has applied a membership with its own directory. That stays so when it is
+    /// removed, because it gets no entry from then on.
+    pub(crate) fn has_joined(&self) -> bool {
+        let members = self.machine.membership();
+        let own = members
+            .membership()
+            .get_node(&self.cluster.settings.node_id);
+        own.is_some_and(|own| own.directory == self.machine.disk.identity())
+    }
+
+    /// Whether this node is to become a voter by itself, and its promotion is not complete.
+    pub(crate) fn awaits_vote(&self) -> bool {
+        let settings = &self.cluster.settings;
+        !settings.peers.is_empty() && !self.machine.is_settled_voter(settings.node_id)
+    }
+
+    /// Whether this node's cluster was recovered from that one.
+    pub(crate) fn replaces(&self, old: ClusterId) -> bool {
+        self.machine.disk.recovered_from() == Some(old.to_string())
+            || *self.predecessor.lock() == Some(old)
     }
 
     /// Whether this node has never been in any cluster.

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use indexer_store::grpc::{call_failure, connect_lazy};
+use indexer_store::grpc::call_failure;
 use indexer_store::host_and_port;
 use parking_lot::Mutex;
 use proto_api::v1::store_raft_client::StoreRaftClient;
 use proto_api::v1::{RaftCall, RaftCommitted, RaftHeader, StoreNode};
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status};
 
 use crate::disk::Disk;
 use crate::health::NodeHealth;
+use crate::host::{self, Channel};
 use crate::settings::RaftSettings;
 use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
 use crate::wire::{self, MESSAGE_BYTES_MAX};
@@ -185,8 +186,8 @@ impl Peers {
         if let Some(channel) = connections.get(&key) {
             return Ok(channel.clone());
         }
-        let endpoint = endpoint(address)?.local_address(self.settings.local_address);
-        let channel = connect_lazy(&endpoint, self.settings.tls.as_ref());
+        let tls = self.settings.tls.as_ref();
+        let channel = host::connect(endpoint(address)?, tls, Some(&self.settings));
         if connections.len() >= CONNECTIONS_MAX {
             // Channels in use stay open; the others reconnect when needed.
             connections.clear();
@@ -290,6 +291,7 @@ pub(crate) struct AddressBook {
 struct Move {
     /// The address in the membership. The move is obsolete once that address changes.
     from: String,
+    directory: DirectoryId,
     to: String,
 }
 
@@ -306,17 +308,25 @@ impl AddressBook {
     /// The address at which the node is called.
     pub(crate) fn current(&self, node: &Peer) -> String {
         let moves = self.moves.lock();
-        let moved = moves.get(&node.id).filter(|moved| {
-            let member = node.directory != DirectoryId::default();
-            member && moved.from == node.address
-        });
+        let moved = moves.get(&node.id);
+        let moved =
+            moved.filter(|moved| moved.directory == node.directory && moved.from == node.address);
         moved.map_or(&node.address, |moved| &moved.to).clone()
     }
 
     /// From now on the member is reached at `to`.
     pub(crate) fn relocate(&self, member: &Peer, to: String) {
-        let from = member.address.clone();
-        self.moves.lock().insert(member.id, Move { from, to });
+        let (from, directory) = (member.address.clone(), member.directory);
+        if directory != DirectoryId::REPLACED {
+            self.moves.lock().insert(
+                member.id,
+                Move {
+                    from,
+                    directory,
+                    to,
+                },
+            );
+        }
     }
 
     /// The member's claimed address, if it differs from the current one.

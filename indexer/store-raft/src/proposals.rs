@@ -7,7 +7,7 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -18,6 +18,7 @@ use openraft::raft::ClientWriteResult;
 use openraft::{Raft, ServerState};
 use proto_model::Batch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::health::majority_lost;

@@ -1,7 +1,7 @@
 //! Creates a cluster of one node from surviving data: a node that lost its majority, the directory
 //! of a standalone, or a backup.
 //!
-//! The data is copied to a new directory; the old one is left as it is. Cluster id and directory id
+//! The data is copied to a new directory; the old one is only read. Cluster id and directory id
 //! are new, so abandoned nodes that return can neither join nor change the new cluster. They end as
 //! soon as they reach one of its nodes, because two stores would each get a part of the events.
 //!
@@ -11,17 +11,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
-use indexer_store::{History, read_directory};
+use futures::future::join_all;
+use indexer_store::{History, HistorySettings, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::Revision;
+use serde::Serialize;
 
-use crate::disk::{Disk, RECOVERED_FROM};
+use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
+use crate::node::Node;
+use crate::peers::Peer;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
 use crate::types::{ClusterId, NodeId, RaftNode, SnapshotImage, next_index, random_id};
+
+/// The temporary copy of a node's directory, within the new directory.
+const COPY: &str = "recovering";
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,27 +50,19 @@ pub struct Recovered {
 /// # Errors
 /// If `from` cannot be read, has no index, or `settings.data` is not empty.
 pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, StartError> {
-    if from == settings.data {
-        let path = settings.data.clone();
-        return Err(StartError::NotEmpty { path });
+    let not_empty = || StartError::NotEmpty {
+        path: settings.data.clone(),
+    };
+    if same_directory(from, &settings.data) {
+        return Err(not_empty());
     }
-    let (origin, history) = match standalone(from, settings).await? {
+    let (origin, history) = match standalone(from, &settings.history).await? {
         Some(history) => (None, history),
-        None => {
-            let source = RaftSettings {
-                data: from.to_owned(),
-                ..settings.clone()
-            };
-            let mut old = open(&source).await?;
-            apply_log(&mut old).await?;
-            let old = old.shared;
-            (old.disk.cluster(), old.history.clone())
-        }
+        None => Box::pin(stopped_node(from, settings)).await?,
     };
     let target = open(settings).await?.shared.disk.clone();
     if target.writes() > 0 {
-        let path = settings.data.clone();
-        return Err(StartError::NotEmpty { path });
+        return Err(not_empty());
     }
     let cluster = ClusterId(random_id());
     let publishers = history.stats().state.publishers;
@@ -67,7 +70,7 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     let revision = History::fresh_revision().max(Revision(revision.0 + 1));
     let snapshot_id = match origin {
         Some(origin) => format!("{RECOVERED_FROM}{origin}"),
-        None => "from-a-standalone".to_owned(),
+        None => format!("{RECOVERED_FROM}{BACKUP}"),
     };
     let meta = first_snapshot(settings, &target, snapshot_id);
     let snapshot = Box::new(SnapshotImage {
@@ -83,11 +86,124 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     })
 }
 
-/// The history in a standalone's directory; `None` if `from` is not such a directory.
-async fn standalone(from: &Path, settings: &RaftSettings) -> Result<Option<History>, StartError> {
-    let (from, history) = (from.to_owned(), settings.history.clone());
-    let read = tokio::task::spawn_blocking(move || read_directory(&from, &history));
-    Ok(read.await.map_err(unreadable)??)
+/// What a backup holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct BackupSummary {
+    pub revision: u64,
+    pub publishers: u64,
+    pub memberships: u64,
+}
+
+/// Reads the newest backup in a directory as [`recover`] would, and writes nothing.
+///
+/// # Errors
+/// If there is none, or it is damaged.
+pub async fn check_backup(
+    directory: &Path,
+    settings: &HistorySettings,
+) -> Result<BackupSummary, StartError> {
+    let history = standalone(directory, settings).await?;
+    let stats = history
+        .ok_or_else(|| no_index(directory, "backup"))?
+        .stats();
+    Ok(BackupSummary {
+        revision: stats.revision.0,
+        publishers: stats.state.publishers,
+        memberships: stats.state.memberships,
+    })
+}
+
+/// Looks for the cluster that this one replaces, if this one was made from a backup, which names
+/// none. That cluster is older, has a node at the place of one of the `peers`, and takes this node
+/// for its member.
+pub(crate) async fn find_predecessor(node: Arc<Node>) {
+    let (cluster, settings) = (&node.cluster, &node.cluster.settings);
+    loop {
+        if node.machine.disk.recovered_from().as_deref() == Some(BACKUP) {
+            let others = settings
+                .peers
+                .iter()
+                .filter(|(id, _)| cluster.member(**id).is_none());
+            let asked = others.map(|(id, address)| async move {
+                let report = cluster.peers.inspect(&Peer::at(*id, address)).await;
+                report.ok().filter(|report| report.node_id == *id)
+            });
+            for report in join_all(asked).await.into_iter().flatten() {
+                let older = report.revision < node.watches.revision().map(|own| own.0);
+                let named = report.addresses.get(&settings.node_id) == Some(&settings.advertise);
+                let theirs = report.cluster.map(ClusterId);
+                if older && named && report.revision.is_some() && theirs != cluster.health.cluster()
+                {
+                    *node.predecessor.lock() = theirs;
+                }
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+fn same_directory(one: &Path, other: &Path) -> bool {
+    let both = one.canonicalize().ok().zip(other.canonicalize().ok());
+    both.is_some_and(|(one, other)| one == other)
+}
+
+fn no_index(path: &Path, wanted: &'static str) -> StartError {
+    let path = path.to_owned();
+    StartError::NoIndex { path, wanted }
+}
+
+/// The history in a backup or a standalone's directory; `None` if `from` is neither.
+async fn standalone(
+    from: &Path,
+    settings: &HistorySettings,
+) -> Result<Option<History>, StartError> {
+    let (directory, settings) = (from.to_owned(), settings.clone());
+    let read = tokio::task::spawn_blocking(move || read_directory(&directory, &settings));
+    let history = read.await.map_err(unreadable)??;
+    if history
+        .as_ref()
+        .is_some_and(|history| history.revision() == Revision(0))
+    {
+        return Err(no_index(
+            from,
+            "index: the backup is of a node without a store",
+        ));
+    }
+    Ok(history)
+}
+
+/// The cluster and the history of a node, read from a temporary copy of its directory.
+async fn stopped_node(
+    from: &Path,
+    settings: &RaftSettings,
+) -> Result<(Option<ClusterId>, History), StartError> {
+    if !disk::is_node(from) {
+        return Err(no_index(
+            from,
+            "backup, and no data of a node or a standalone",
+        ));
+    }
+    let copy = RaftSettings {
+        data: settings.data.join(COPY),
+        ..settings.clone()
+    };
+    let read = async {
+        let (from, to, id) = (from.to_owned(), copy.data.clone(), copy.node_id);
+        let wait = copy.disk.lock_wait;
+        let copied = tokio::task::spawn_blocking(move || {
+            // An interrupted recovery leaves its copy.
+            let _ = std::fs::remove_dir_all(&to);
+            disk::copy(&from, &to, id, wait)
+        });
+        copied.await.map_err(unreadable)??;
+        let mut old = open(&copy).await?;
+        apply_log(&mut old).await?;
+        Ok((old.shared.disk.cluster(), old.shared.history.clone()))
+    };
+    let read = read.await;
+    // If the copy stays, opening the new directory fails and names it.
+    let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(copy.data)).await;
+    read
 }
 
 /// Applies everything that the log has after the snapshot.

@@ -1,7 +1,8 @@
 //! The service between nodes: checks a message's sender, and passes the message to openraft.
 //!
-//! A message names the directories of its sender and its receiver, and is refused if either is
-//! not the member's. A vote must be the sender's own. Appends and snapshots need a leader's vote.
+//! A message names the directories of its sender and its receiver, and is refused if the
+//! receiver's is another. A vote must be the sender's own. Appends and snapshots need a leader's
+//! vote.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Cluster;
 use crate::elections::{answer_pre_vote, take_over};
+use crate::host;
 use crate::node::Node;
 use crate::peers::{older_directory, other_directory};
-use crate::types::{DirectoryId, NodeId, SnapshotImage};
+use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
 use crate::wire::{self, SnapshotHead};
 
 /// How far a vote's term may be ahead of the last known one. That many elections take days.
@@ -43,11 +45,11 @@ impl RaftService {
         }
     }
 
-    /// Refuses messages for other nodes, and senders whose directory is not the member's.
+    /// Refuses messages for other nodes and directories.
     ///
-    /// A sender that is missing from this node's membership is not refused, because this node may
-    /// have been down while the sender was added. The sender knows this node's directory id, which
-    /// it can have only from the membership.
+    /// The sender is not looked up in the membership, because this node may have been down while
+    /// the sender was added or replaced. The sender knows this node's directory id, which it can
+    /// have only from a membership. Raft's terms and logs keep a former member from doing harm.
     fn check<'a>(&self, header: Option<&'a RaftHeader>) -> Result<&'a RaftHeader, Status> {
         let header = version_checked(header)?;
         if let Some(reason) = self.node.cluster.health.ended() {
@@ -62,8 +64,9 @@ impl RaftService {
         }
         if DirectoryId(header.to_directory) != self.node.machine.disk.identity() {
             let wrong = other_directory(node_id);
-            if self.node.is_new() && header.to_directory != 0 {
-                // The cluster has a member with this node id, and that member's data is lost.
+            let enrols = !self.node.cluster.settings.peers.is_empty();
+            if self.node.is_new() && header.to_directory != 0 && !enrols {
+                // The data of the member with this id is lost, and only an operator replaces it.
                 self.node.fail(&wrong);
             }
             return Err(Status::failed_precondition(wrong));
@@ -78,11 +81,7 @@ impl RaftService {
                 "this node does not call itself",
             ));
         }
-        let known = self.node.cluster.member(header.from);
-        if known.is_some_and(|known| known.directory != DirectoryId(header.from_directory)) {
-            return Err(Status::failed_precondition(other_directory(header.from)));
-        }
-        let cluster = self.node.cluster.health.cluster();
+        let cluster = self.node.machine.disk.cluster();
         if let (Some(mine), Some(theirs)) = (cluster, header.cluster)
             && mine.0 != theirs
         {
@@ -121,6 +120,17 @@ impl RaftService {
         self.check_vote(from, vote)
     }
 
+    /// Records the leader's cluster before its first entry, so that a node with a part of a log
+    /// says which cluster it may join.
+    async fn record_cluster(&self, header: &RaftHeader) -> Result<(), Status> {
+        let disk = self.node.machine.disk.clone();
+        if let (None, Some(cluster)) = (disk.cluster(), header.cluster) {
+            let set = host::spawn_blocking(async move { disk.set_cluster(ClusterId(cluster)) });
+            set.await.map_err(stopped)?.map_err(stopped)?;
+        }
+        Ok(())
+    }
+
     fn reply<T: serde::Serialize>(&self, value: &T) -> Response<RaftReply> {
         Response::new(RaftReply {
             payload: wire::encode(value),
@@ -141,6 +151,18 @@ fn version_checked(header: Option<&RaftHeader>) -> Result<&RaftHeader, Status> {
             wire::VERSION
         )))
     }
+}
+
+/// Refuses to tell a leader of a higher vote with its own id. That vote is of the node that
+/// replaced the leader, and openraft would go on to lead with it.
+fn check_not_replaced(sent: &Vote<NodeId>, answered: &Vote<NodeId>) -> Result<(), Status> {
+    let id = sent.leader_id().node_id;
+    if answered > sent && answered.leader_id().node_id == id {
+        return Err(Status::failed_precondition(format!(
+            "node {id} has a later term than this message; was this node replaced?"
+        )));
+    }
+    Ok(())
 }
 
 /// openraft has stopped.
@@ -166,12 +188,16 @@ impl StoreRaft for RaftService {
             let wrong = older_directory(header.from);
             return Err(Status::failed_precondition(wrong));
         }
+        self.record_cluster(header).await?;
+        let vote = request.vote;
         let committed = request.leader_commit.map(|commit| commit.index);
         let response = self.node.cluster.raft.append_entries(request).await;
         let response = response.map_err(stopped)?;
         let health = &self.node.cluster.health;
         let quorum_age = message.quorum_age_ms.map(Duration::from_millis);
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if let AppendEntriesResponse::HigherVote(higher) = &response {
+            check_not_replaced(&vote, higher)?;
+        } else {
             health.hear_leader(quorum_age);
             // Leaders send to members only.
             health.set_removed(false);
@@ -184,9 +210,9 @@ impl StoreRaft for RaftService {
 
     async fn canvass(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
-        let from = self.check(call.header.as_ref())?.from;
+        self.check(call.header.as_ref())?;
         let last: Option<LogId<NodeId>> = wire::decode(&call.payload)?;
-        let answer = answer_pre_vote(&self.node.cluster, from, last);
+        let answer = answer_pre_vote(&self.node.cluster, last);
         Ok(self.reply(&answer))
     }
 
@@ -212,7 +238,9 @@ impl StoreRaft for RaftService {
         let from = self.check(first.header.as_ref())?.from;
         let head: SnapshotHead = wire::decode(&first.payload)?;
         self.check_leader(from, &head.vote)?;
+        let vote = head.vote;
         let response = Box::pin(self.receive_snapshot(head, pieces)).await?;
+        check_not_replaced(&vote, &response.vote)?;
         Ok(self.reply(&response))
     }
 
@@ -243,12 +271,21 @@ impl StoreRaft for RaftService {
         request: Request<RaftCall>,
     ) -> Result<Response<RaftCommitted>, Status> {
         let call = request.into_inner();
-        let from = self.check(call.header.as_ref())?.from;
+        let header = self.check(call.header.as_ref())?;
         let revision = self.node.watches.confirmed_revision().await;
         let revision = revision.map_err(Status::unavailable)?;
+        // A removal counts once it is committed, because until then the node may have to lead.
+        let (latest, applied) = (
+            self.node.cluster.membership(),
+            self.node.machine.membership(),
+        );
+        let member = [&*latest, &applied].iter().any(|members| {
+            let node = members.membership().get_node(&header.from);
+            node.is_some_and(|node| node.directory.0 == header.from_directory)
+        });
         Ok(Response::new(RaftCommitted {
             revision: revision.map(|revision| revision.0),
-            member: self.node.cluster.member(from).is_some(),
+            member,
         }))
     }
 
@@ -256,7 +293,7 @@ impl StoreRaft for RaftService {
         let call = request.into_inner();
         let header = version_checked(call.header.as_ref())?;
         self.node.cluster.record_address(header);
-        let may_join = self.node.is_new() || self.node.cluster.health.removed();
+        let may_join = !self.node.has_joined() || self.node.cluster.health.removed();
         let node = StoreNode {
             directory: may_join.then(|| self.node.machine.disk.identity().0),
             addresses: self.node.cluster.addresses(),
@@ -311,10 +348,10 @@ async fn restore(
     mut pieces: Streaming<RaftSnapshotPiece>,
 ) -> Result<State, Status> {
     let (sender, mut receiver) = mpsc::channel::<RaftSnapshotPiece>(PIECES_AHEAD);
-    let restored = tokio::task::spawn_blocking(move || {
+    let restored = host::spawn_blocking(async move {
         let damaged = |error: RestoreError| Status::data_loss(error.to_string());
         let mut restorer = Restorer::new(limits);
-        while let Some(piece) = receiver.blocking_recv() {
+        while let Some(piece) = receiver.recv().await {
             let piece: ImagePiece = wire::decode(&piece.payload)?;
             restorer.push(piece).map_err(damaged)?;
         }

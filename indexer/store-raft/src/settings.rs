@@ -1,5 +1,6 @@
 //! Settings of a node. The caller validates them.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +18,9 @@ pub struct RaftSettings {
     pub node_id: NodeId,
     /// `host:port` where other nodes and clients reach this node's gRPC port.
     pub advertise: String,
+    /// The nodes that the store should have, with their addresses. If there are any, this node
+    /// joins through them by itself, and looks there for members that have moved.
+    pub peers: BTreeMap<NodeId, String>,
     /// The directory that the node keeps its log and snapshots in.
     pub data: PathBuf,
     /// Its `limits` are replaced by those of `history`.
@@ -42,6 +46,8 @@ pub struct RaftSettings {
     pub log_share_percent: u64,
     /// Log entries kept behind a snapshot, for followers that lag a little.
     pub log_keep_entries: u64,
+    /// Log entries in one message to another node, whatever their size.
+    pub entries_per_message: u64,
 }
 
 /// Elections and heartbeats. The same on all nodes.
@@ -63,6 +69,7 @@ impl RaftSettings {
         Self {
             node_id,
             advertise: advertise.into(),
+            peers: BTreeMap::new(),
             data: data.into(),
             disk: DiskSettings::default(),
             history: HistorySettings::default(),
@@ -78,6 +85,7 @@ impl RaftSettings {
             log_bytes: 128 << 20,
             log_share_percent: 100,
             log_keep_entries: 64,
+            entries_per_message: 256,
         }
     }
 }

@@ -22,8 +22,10 @@ use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 use tokio::sync::Notify;
 
-use crate::disk::{Disk, RECOVERED_FROM};
+use crate::disk::{Disk, DiskError};
 use crate::health::NodeHealth;
+use crate::host;
+use crate::position::LogPosition;
 use crate::types::{
     Applied, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
 };
@@ -47,22 +49,6 @@ pub(crate) struct MachineShared {
     pub(crate) bytes_since_snapshot: AtomicU64,
     /// Notified when `bytes_since_snapshot` has grown.
     pub(crate) grown: Notify,
-}
-
-/// A position in the log, and the members there.
-#[derive(Debug, Clone, Default)]
-struct LogPosition {
-    applied: Option<LogId<NodeId>>,
-    membership: StoredMembership<NodeId, RaftNode>,
-}
-
-impl From<SnapshotMeta<NodeId, RaftNode>> for LogPosition {
-    fn from(meta: SnapshotMeta<NodeId, RaftNode>) -> Self {
-        Self {
-            applied: meta.last_log_id,
-            membership: meta.last_membership,
-        }
-    }
 }
 
 impl StateMachine {
@@ -94,6 +80,23 @@ impl MachineShared {
         Some(self.disk.snapshot()?.meta.last_log_id?.index)
     }
 
+    /// The members at the last entry applied. Unlike openraft's membership, it is committed.
+    pub(crate) fn membership(&self) -> StoredMembership<NodeId, RaftNode> {
+        self.at.lock().membership.clone()
+    }
+
+    /// Whether the node votes, and did so before any change of the voters that is under way.
+    pub(crate) fn is_settled_voter(&self, id: NodeId) -> bool {
+        let at = self.at.lock();
+        let before = at.membership.membership().get_joint_config().first();
+        before.is_some_and(|voters| voters.contains(&id))
+    }
+
+    /// Whether a node with this id was removed, and has not joined since.
+    pub(crate) fn was_removed(&self, id: NodeId) -> bool {
+        self.at.lock().removed.contains(&id)
+    }
+
     /// Blocks.
     fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<Applied>, AnyError> {
         let mut results = Vec::with_capacity(entries.len());
@@ -105,7 +108,7 @@ impl MachineShared {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(membership) => {
                     let membership = StoredMembership::new(Some(log_id), membership);
-                    self.at.lock().membership = membership;
+                    self.at.lock().change_members(membership);
                 }
                 EntryPayload::Normal(Proposal::Begin { cluster, revision }) => {
                     self.begin_history(cluster, revision)?;
@@ -159,19 +162,12 @@ impl MachineShared {
     fn snapshot(&self) -> Snapshot<TypeConfig> {
         let at = self.at.lock().clone();
         let (revision, state) = self.history.state();
-        let index = at.applied.map_or(0, |applied| applied.index);
+        let snapshot_id = at.snapshot_id(self.disk.node(), revision, self.disk.recovered_from());
         Snapshot {
             meta: SnapshotMeta {
                 last_log_id: at.applied,
                 last_membership: at.membership,
-                snapshot_id: format!(
-                    "{}-{index}-{}{}",
-                    self.disk.node(),
-                    revision.0,
-                    self.disk
-                        .recovered_from()
-                        .map_or_else(String::new, |old| format!("-{RECOVERED_FROM}{old}"))
-                ),
+                snapshot_id,
             },
             snapshot: Box::new(SnapshotImage {
                 cluster: self.health.cluster(),
@@ -181,10 +177,13 @@ impl MachineShared {
         }
     }
 
-    /// Installs a snapshot from the leader, on the disk first: after a crash the node
-    /// starts from the snapshot that the log follows.
+    /// Installs a snapshot from the leader, on the disk first. The purge of the log waits for it.
     async fn install(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
         let saved = self.disk.save_snapshot(snapshot.clone()).await;
+        let saved = saved.map_err(|error| match error {
+            DiskError::Failed { reason } => self.disk.fail(reason),
+            other => self.disk.fail(other.to_string()),
+        });
         saved.map_err(|error| failed(AnyError::new(&error)))?;
         let (meta, image) = (snapshot.meta, snapshot.snapshot);
         let applied = meta.last_log_id;
@@ -219,7 +218,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries: Vec<_> = entries.into_iter().collect();
         let shared = Arc::clone(&self.shared);
-        let applied = tokio::task::spawn_blocking(move || shared.apply(entries)).await;
+        let applied = host::spawn_blocking(async move { shared.apply(entries) }).await;
         let applied = applied.unwrap_or_else(|error| Err(AnyError::new(&error)));
         applied.map_err(failed)
     }

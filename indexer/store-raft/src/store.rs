@@ -15,17 +15,20 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proto_api::v1::store_admin_server::StoreAdminServer;
 use proto_model::{Batch, Cursor, Publisher, Revision};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::addresses::follow_addresses;
-use crate::admin::{AdminService, ClusterStatus};
+use crate::admin::ClusterStatus;
+use crate::admin_service::AdminService;
 use crate::admission::AdmittedService;
 use crate::cluster::Cluster;
-use crate::disk::{Disk, DiskSettings, OpenError, RECOVERED_FROM};
+use crate::disk::{BACKUP, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::elections::campaign;
+use crate::enrolment::enrol;
 use crate::health::{NodeHealth, millis};
+use crate::host;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
 use crate::metrics::NodeMetrics;
@@ -33,6 +36,7 @@ use crate::network::Links;
 use crate::node::Node;
 use crate::peers::Peers;
 use crate::proposals::Proposals;
+use crate::recovery::find_predecessor;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
@@ -45,7 +49,7 @@ use crate::watch::Watches;
 /// The node takes part in its cluster only while the caller serves [`services`](Self::services) at
 /// the advertised address.
 pub struct RaftStore {
-    node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
     /// Aborted when the store is dropped.
     tasks: Mutex<JoinSet<()>>,
 }
@@ -157,20 +161,19 @@ impl IndexWatch for RaftStore {
     }
 }
 
-/// Entries in one message to another node, whatever their size.
-const ENTRIES_PER_MESSAGE: u64 = 256;
-
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("a standalone's directory cannot be read")]
+    #[error("the backup or the standalone's directory cannot be read")]
     Standalone(#[from] indexer_store::OpenError),
     #[error("the node's log or snapshot cannot be read: {reason}")]
     Recover { reason: String },
     #[error("{path} has a node's data already; give an empty directory")]
     NotEmpty { path: PathBuf },
+    #[error("{path} holds no {wanted}")]
+    NoIndex { path: PathBuf, wanted: &'static str },
 }
 
 impl RaftStore {
@@ -192,6 +195,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let (disk, health) = (shared.disk.clone(), Arc::clone(&shared.health));
     if let Some(saved) = disk.snapshot()
         && let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM)
+        && cluster != BACKUP
     {
         tracing::warn!(
             cluster,
@@ -226,6 +230,8 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let membership = MembershipChanges {
         cluster: cluster.clone(),
         transfer: Arc::clone(&transfer),
+        machine: Arc::clone(&shared),
+        permit: Semaphore::new(1),
     };
     let watches = Arc::new(Watches {
         cluster: cluster.clone(),
@@ -238,6 +244,8 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         transfer,
         membership,
         removal_notice: Notify::new(),
+        not_admitted: Mutex::default(),
+        predecessor: Mutex::default(),
         proposals,
         watches,
         metrics,
@@ -251,6 +259,9 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     running.spawn(tasks::take_snapshots(Arc::clone(&node)));
     running.spawn(tasks::measure_disk(Arc::clone(&node)));
     running.spawn(tasks::detect_removal(Arc::clone(&node)));
+    running.spawn(tasks::complete_changes(Arc::clone(&node)));
+    running.spawn(enrol(Arc::clone(&node)));
+    running.spawn(find_predecessor(Arc::clone(&node)));
     running.spawn(follow_addresses(Arc::clone(&node)));
     Ok(Arc::new(RaftStore {
         node,
@@ -260,13 +271,13 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
 
 /// Opens the directory of a node. The state is that of its snapshot, or empty.
 pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartError> {
-    let (directory, node_id) = (settings.data.clone(), settings.node_id);
+    let node = settings.clone();
     let disk = DiskSettings {
         limits: settings.history.limits.clone(),
         ..settings.disk.clone()
     };
-    let opened = tokio::task::spawn_blocking(move || {
-        let disk = Disk::open(&directory, disk, node_id)?;
+    let opened = host::spawn_blocking(async move {
+        let disk = host::open_disk(&node, disk)?;
         let saved = disk.load_snapshot()?;
         Ok::<_, StartError>((disk, saved))
     });
@@ -307,7 +318,7 @@ fn config(settings: &RaftSettings) -> Result<Config, StartError> {
         enable_elect: false,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.log_keep_entries,
-        max_payload_entries: ENTRIES_PER_MESSAGE,
+        max_payload_entries: settings.entries_per_message,
         // A follower gets a snapshot only if the log no longer reaches back far enough.
         replication_lag_threshold: u64::MAX,
         ..Config::default()

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use indexer_store::History;
 use openraft::{RaftMetrics, ServerState};
 
+use crate::host;
 use crate::node::Node;
-use crate::peers::other_directory;
 use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
 
 /// How long a snapshot may take before it is checked again whether one is due.
@@ -20,6 +22,9 @@ const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// How often a node that hears no leader asks whether it is still a member.
 const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// How often a leader looks for a joint configuration.
+const COMPLETE_EVERY: Duration = Duration::from_secs(1);
 
 /// Follows openraft's metrics until openraft stops.
 pub(crate) async fn follow_raft(node: Arc<Node>) {
@@ -86,11 +91,24 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
 pub(crate) async fn measure_disk(node: Arc<Node>) {
     loop {
         let disk = node.machine.disk.clone();
-        let counted = tokio::task::spawn_blocking(move || disk.bytes_on_disk()).await;
+        let counted = host::spawn_blocking(async move { disk.bytes_on_disk() }).await;
         if let Ok(Ok(bytes)) = counted {
             node.disk_bytes.store(bytes, Ordering::Relaxed);
         }
         tokio::time::sleep(MEASURE_EVERY).await;
+    }
+}
+
+/// While this node leads, completes a joint configuration that an interrupted change has left.
+pub(crate) async fn complete_changes(node: Arc<Node>) {
+    loop {
+        tokio::time::sleep(COMPLETE_EVERY).await;
+        if node.cluster.leads()
+            && node.cluster.is_joint()
+            && let Err(refusal) = node.membership.begin().await
+        {
+            tracing::debug!("the joint configuration stays: {}", refusal.message);
+        }
     }
 }
 
@@ -113,9 +131,12 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
         if !asks || cluster.health.cluster().is_none() || cluster.health.removed() {
             continue;
         }
-        for other in cluster.others() {
+        let others = cluster.others();
+        let asked = others.iter().map(|other| cluster.peers.committed(other));
+        let mut asked: FuturesUnordered<_> = asked.collect();
+        while let Some(answer) = asked.next().await {
             // Only a leader that a quorum confirms answers.
-            if let Ok(committed) = cluster.peers.committed(&other).await {
+            if let Ok(committed) = answer {
                 cluster.health.hear_majority(Duration::ZERO);
                 if !committed.member {
                     node.note_removed();
@@ -128,10 +149,6 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
 
 fn note_metrics(node: &Node, metrics: &RaftMetrics<NodeId, RaftNode>) {
     let (id, membership) = (metrics.id, metrics.membership_config.membership());
-    let own = membership.get_node(&id);
-    if own.is_some_and(|own| own.directory != node.machine.disk.identity()) {
-        node.fail(&other_directory(id));
-    }
     let quorum_age = match metrics.state {
         ServerState::Leader if membership.voter_ids().eq([id]) => Some(Duration::ZERO),
         ServerState::Leader => metrics.millis_since_quorum_ack.map(Duration::from_millis),

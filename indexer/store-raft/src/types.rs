@@ -1,6 +1,7 @@
 //! What openraft is instantiated with: node ids, members, log entries and snapshots.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use indexer_state::State;
@@ -8,6 +9,8 @@ use indexer_store::Appended;
 use openraft::{Entry, EntryPayload, LogId};
 use proto_model::Revision;
 use serde::{Deserialize, Serialize};
+
+use crate::host;
 
 /// The id of a store node, chosen by the operator. A removed node's id may be reused, because
 /// members are also distinguished by their directory ids.
@@ -30,6 +33,11 @@ pub struct RaftNode {
 #[serde(transparent)]
 pub struct DirectoryId(pub u64);
 
+impl DirectoryId {
+    /// In a membership: the member's directory is lost, and the member is being replaced.
+    pub(crate) const REPLACED: Self = Self(0);
+}
+
 impl fmt::Debug for DirectoryId {
     /// Keeps the id, which acts as a secret, out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,7 +47,12 @@ impl fmt::Debug for DirectoryId {
 
 /// A random number that is not 0.
 pub(crate) fn random_id() -> u64 {
-    rand::random_range(1..=u64::MAX)
+    host::random().max(1)
+}
+
+/// A random duration from zero to `limit`.
+pub(crate) fn jitter(limit: Duration) -> Duration {
+    limit.mul_f64(host::random() as f64 / u64::MAX as f64)
 }
 
 /// A random number that a cluster gets when its history begins. Directories, messages

@@ -107,7 +107,7 @@ pub fn read_directory(
         }
         return Ok(None);
     }
-    let _lock = files::lock(directory)?;
+    let _lock = files::lock_for_reading(directory)?;
     let read = read(directory, settings, &LoadProgress::default())?;
     Ok(read.map(|(history, _)| history))
 }

@@ -24,7 +24,7 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
         StoreAction::Join { admin, node } => {
             let (id, address) = node;
             ask(&admin, async |client| client.join(id, &address).await).await?;
-            let text = format!("node {id} is a learner; promote it when it has caught up\n");
+            let text = format!("node {id} is a member; if it is a learner, promote it\n");
             (admin.json, node_json(id, &address), text)
         }
         StoreAction::Update { admin, node } => {
@@ -40,8 +40,34 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
         }
         StoreAction::Remove { admin, id } => {
             ask(&admin, async |client| client.remove(id).await).await?;
-            let text = format!("node {id} is removed; it can join again with an empty folder\n");
+            let text = format!("node {id} is removed; only `join` adds it again\n");
             (admin.json, json!({ "node_id": id, "removed": true }), text)
+        }
+        StoreAction::Transfer { admin, id } => {
+            let status = ask(&admin, async |client| {
+                client.transfer(id).await?;
+                client.status().await
+            });
+            let leader = status.await?.leader_id;
+            let leader =
+                leader.context("the leader has stepped down, and no other is known yet")?;
+            let text = format!("node {leader} leads\n");
+            (admin.json, json!({ "leader_id": leader }), text)
+        }
+        StoreAction::Verify {
+            backup,
+            source,
+            json,
+        } => {
+            let history = stores::history(config::load(&source, flags, None)?.store.blocks);
+            let progress = Progress::of(format!("reading {}", backup.display()));
+            let held = indexer_store_raft::check_backup(&backup, &history).await?;
+            drop(progress);
+            let text = format!(
+                "the backup is whole: revision {}, {} publishers, {} memberships\n",
+                held.revision, held.publishers, held.memberships
+            );
+            (json, serde_json::to_value(held)?, text)
         }
         StoreAction::Recover { from, source, json } => {
             let config = config::load(&source, flags, Some(Role::Store))?;
@@ -69,9 +95,10 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
                 true => println!("{}", serde_json::to_string(&status)?),
                 false => print!("{}", table(&status)),
             }
-            return Ok(match status.leader_id {
-                Some(_) => ExitCode::SUCCESS,
-                None => ExitCode::FAILURE,
+            let mixed = status.nodes.iter().any(|member| status.is_foreign(member));
+            return Ok(match status.leader_id.is_some() && !mixed {
+                true => ExitCode::SUCCESS,
+                false => ExitCode::FAILURE,
             });
         }
     };
@@ -117,7 +144,7 @@ fn table(status: &ClusterStatus) -> String {
         "ready",
     ]);
     for member in &status.nodes {
-        table.row(row(member));
+        table.row(row(status, member));
     }
     let cluster = status.cluster.as_deref().unwrap_or("none");
     let leader = match status.leader_id {
@@ -127,15 +154,25 @@ fn table(status: &ClusterStatus) -> String {
         }
         None => "none: no majority of the nodes answers, so nothing is appended".to_owned(),
     };
-    format!("cluster {cluster}, leader {leader}\n{}", table.render())
+    let joint = status.joint.as_ref().map_or_else(String::new, |joint| {
+        format!(
+            "the voters are changing from {:?} to {:?}; a majority of both must answer\n",
+            joint.old_voters, joint.new_voters
+        )
+    });
+    format!(
+        "cluster {cluster}, leader {leader}\n{joint}{}",
+        table.render()
+    )
 }
 
-fn row(member: &MemberStatus) -> [String; 11] {
+fn row(status: &ClusterStatus, member: &MemberStatus) -> [String; 11] {
     let number =
         |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
     let node = member.node.as_ref();
     let votes = if member.voter { "yes" } else { "no" };
     let ready = match (node, &member.unreachable) {
+        _ if status.is_foreign(member) => "a node of another store is there".to_owned(),
         (Some(node), _) if node.ready => "yes".to_owned(),
         (Some(node), _) => node.reason.clone(),
         (None, seen) => seen.clone().unwrap_or_else(|| "unreachable".to_owned()),

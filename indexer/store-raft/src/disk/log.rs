@@ -11,11 +11,13 @@ use openraft::{
 };
 
 use super::Disk;
+use super::database::{Database, Tree};
 use super::error::DiskError;
 use super::head::Memory;
 use super::index::Indexed;
 use super::record::{Piece, decode};
 use super::writer::DiskWriter;
+use crate::host;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
 
 /// Most bytes of entries that one read for replication returns.
@@ -106,7 +108,12 @@ impl RaftLogStorage<TypeConfig> for Disk {
         cut.map_err(writing)
     }
 
+    /// openraft purges as soon as it has queued a leader's snapshot for installing. A crash before
+    /// that snapshot is durable would leave neither the entries nor the snapshot.
     async fn purge(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
+        if self.settings().purge_waits {
+            self.covered(log_id).await;
+        }
         let cut = self.write(move |writer| writer.purge(log_id)).await;
         cut.map_err(writing)
     }
@@ -155,7 +162,7 @@ impl Disk {
             return self.read(range, bytes);
         }
         let disk = self.clone();
-        let read = tokio::task::spawn_blocking(move || disk.read(range, bytes)).await;
+        let read = host::spawn_blocking(async move { disk.read(range, bytes) }).await;
         read.unwrap_or_else(|error| {
             Err(DiskError::Damaged {
                 what: format!("reading the log failed: {error}"),
@@ -197,7 +204,7 @@ impl Disk {
             }) => return Ok(Some(Entry::clone(entry))),
             Some(found) => found.slots.clone(),
         };
-        match read_slots(&self.storage.trees.log, index, &slots) {
+        match read_slots(&*self.storage.database, index, &slots) {
             Ok(entry) => Ok(Some(entry)),
             // Another entry may have reused the slots meanwhile.
             Err(_) if slots_of().as_ref() != Some(&slots) => Ok(None),
@@ -210,13 +217,13 @@ impl Disk {
 
 /// Reassembles an entry from its slots.
 pub(super) fn read_slots(
-    log: &sled::Tree,
+    database: &dyn Database,
     index: u64,
     slots: &[u32],
 ) -> Result<Entry<TypeConfig>, String> {
     let mut bytes = Vec::new();
     for (slot, number) in slots.iter().zip(0..) {
-        let value = log.get(slot.to_be_bytes());
+        let value = database.get(Tree::Log, &slot.to_be_bytes());
         let value = value.map_err(|error| error.to_string())?;
         let value = value.ok_or_else(|| format!("slot {slot} is empty"))?;
         let piece =

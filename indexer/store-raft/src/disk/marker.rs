@@ -74,6 +74,12 @@ impl Marker {
         Ok(Self { file, path, node })
     }
 
+    pub(super) fn open_read_only(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
+        let path = directory.join(NAME);
+        let file = File::open(&path).map_err(io_error("open", &path))?;
+        Ok(Self { file, path, node })
+    }
+
     /// Locks the directory, waiting up to `wait`.
     pub(super) fn lock(&self, directory: &Path, wait: Duration) -> Result<(), OpenError> {
         let begin = Instant::now();
@@ -94,8 +100,8 @@ impl Marker {
         }
     }
 
-    /// The last write acknowledged; `None` if the database was never finished.
-    pub(super) fn read(&mut self) -> Result<Option<u64>, OpenError> {
+    /// Checks format and owner, and returns the format and the file's bytes.
+    pub(super) fn check(&mut self) -> Result<(u32, Vec<u8>), OpenError> {
         let mut bytes = Vec::with_capacity(LENGTH);
         let read = (&self.file).take(LENGTH as u64 + 1).read_to_end(&mut bytes);
         read.map_err(io_error("read", &self.path))?;
@@ -118,6 +124,12 @@ impl Marker {
             return Err(self.damaged(format!("it has {} bytes, not {LENGTH}", bytes.len())));
         }
         self.check_owner(&bytes, format)?;
+        Ok((format, bytes))
+    }
+
+    /// The last write acknowledged; `None` if the database was never finished.
+    pub(super) fn read(&mut self) -> Result<Option<u64>, OpenError> {
+        let (format, bytes) = self.check()?;
         if format != FORMAT {
             self.raise_format()?;
         }

@@ -10,18 +10,19 @@ use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+use super::database::{Database, SledDatabase, Tree};
 use super::error::{OpenError, io_error};
 use super::head::{self, Head, Memory};
 use super::index::{Index, Slots};
 use super::marker::{self, Marker, sync_directory};
 use super::scan::LogScan;
 use super::writer::DiskWriter;
-use super::{DiskSettings, Storage, Trees};
+use super::{DiskSettings, Storage};
 use crate::types::NodeId;
 
 /// Size of sled's segments: four times the largest page, so that no page is moved
@@ -32,23 +33,40 @@ const DATABASE: &str = "sled";
 
 pub(super) fn open(
     directory: &Path,
-    settings: DiskSettings,
+    settings: &DiskSettings,
     node: NodeId,
 ) -> Result<Storage, OpenError> {
     let opening = Opening {
         directory,
         database: directory.join(DATABASE),
-        settings: &settings,
+        settings,
         node,
     };
     let (marker, acknowledged) = opening.marker()?;
-    let trees = match acknowledged {
-        Some(_) => opening.existing()?,
-        None => opening.fresh(&marker)?,
+    let database = match acknowledged {
+        Some(_) => opening.existing(marker)?,
+        None => opening.fresh(marker)?,
     };
-    let head = opening.head(&trees, acknowledged.unwrap_or(0))?;
-    let (index, slots) = opening.log(&trees, &head)?;
-    opening.start(trees, marker, head, index, slots)
+    opening.load(Arc::new(database), acknowledged.unwrap_or(0))
+}
+
+#[cfg(test)]
+pub(super) fn on(
+    database: Arc<dyn Database>,
+    settings: &DiskSettings,
+    node: NodeId,
+) -> Result<Storage, OpenError> {
+    let opening = Opening {
+        directory: Path::new(""),
+        database: DATABASE.into(),
+        settings,
+        node,
+    };
+    if matches!(database.get(Tree::Node, head::KEY), Ok(None)) {
+        opening.first_head(&*database)?;
+        database.sync(0).map_err(|error| opening.damaged(error))?;
+    }
+    opening.load(database, 0)
 }
 
 struct Opening<'a> {
@@ -86,15 +104,13 @@ impl Opening<'_> {
     }
 
     /// Creates the database. Remains of an earlier attempt were never used and are removed.
-    fn fresh(&self, marker: &Marker) -> Result<Trees, OpenError> {
+    fn fresh(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
         if self.database.exists() {
             fs::remove_dir_all(&self.database).map_err(io_error("remove", &self.database))?;
         }
-        let trees = self.trees()?;
-        let head = Head::of(self.node).encode();
-        let head = head.map_err(|error| self.damaged(error))?;
-        let written = trees.node.insert(head::KEY, head);
-        let flushed = written.and_then(|_| trees.db.flush());
+        let database = self.sled(marker)?;
+        self.first_head(&database)?;
+        let flushed = database.db.flush();
         flushed.map_err(|error| self.sled_error(&error))?;
         for name in ["conf", "db"] {
             let path = self.database.join(name);
@@ -103,11 +119,18 @@ impl Opening<'_> {
         }
         sync_directory(&self.database)?;
         sync_directory(self.directory)?;
-        marker.finish()?;
-        Ok(trees)
+        database.marker.finish()?;
+        Ok(database)
     }
 
-    fn existing(&self) -> Result<Trees, OpenError> {
+    fn first_head(&self, database: &dyn Database) -> Result<(), OpenError> {
+        let head = Head::of(self.node).encode();
+        let head = head.map_err(|error| self.damaged(error))?;
+        let written = database.insert(Tree::Node, head::KEY, head);
+        written.map_err(|error| self.sled_error(&error))
+    }
+
+    fn existing(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
         for name in ["conf", "db"] {
             // sled would silently recreate a missing file.
             let length = fs::metadata(self.database.join(name)).map(|found| found.len());
@@ -115,28 +138,34 @@ impl Opening<'_> {
                 return Err(self.damaged(format!("the file {name} is missing or empty")));
             }
         }
-        self.trees()
+        self.sled(marker)
     }
 
-    fn trees(&self) -> Result<Trees, OpenError> {
+    fn sled(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
         let begin = Instant::now();
         let config = sled::Config::new()
             .path(&self.database)
             .segment_size(SEGMENT)
             .cache_capacity(self.settings.cache_bytes)
             .flush_every_ms(None);
-        let open = || -> sled::Result<Trees> {
+        let open = || -> sled::Result<(sled::Db, Vec<sled::Tree>)> {
             let db = config.open()?;
-            Ok(Trees {
-                node: db.open_tree("node")?,
-                log: db.open_tree("log")?,
-                snapshots: [db.open_tree("snapshot-0")?, db.open_tree("snapshot-1")?],
-                db,
-            })
+            let trees = Tree::NAMES.iter().map(|name| db.open_tree(name));
+            let trees = trees.collect::<Result<_, _>>()?;
+            Ok((db, trees))
         };
         loop {
             match self.catching_panics(open)? {
-                Ok(trees) => return Ok(trees),
+                Ok((db, trees)) => {
+                    let path = self.database.join("db");
+                    let file = fs::OpenOptions::new().write(true).open(&path);
+                    return Ok(SledDatabase {
+                        db,
+                        trees,
+                        file: file.map_err(io_error("open", &path))?,
+                        marker,
+                    });
+                }
                 // Threads of a database that was just closed may still hold its lock.
                 Err(sled::Error::Io(error)) if is_lock(&error) => {
                     if begin.elapsed() > self.settings.lock_wait {
@@ -158,8 +187,8 @@ impl Opening<'_> {
             .map_err(|_| self.damaged("the database cannot be read"))
     }
 
-    fn head(&self, trees: &Trees, acknowledged: u64) -> Result<Head, OpenError> {
-        let read = self.catching_panics(|| trees.node.get(head::KEY))?;
+    fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<Head, OpenError> {
+        let read = self.catching_panics(|| database.get(Tree::Node, head::KEY))?;
         let bytes = read.map_err(|error| self.sled_error(&error))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
         let head =
@@ -190,11 +219,11 @@ impl Opening<'_> {
         Ok(head)
     }
 
-    fn log(&self, trees: &Trees, head: &Head) -> Result<(Index, Slots), OpenError> {
-        let scan = self.catching_panics(|| LogScan::read(&trees.log, head))?;
+    fn log(&self, database: &dyn Database, head: &Head) -> Result<(Index, Slots), OpenError> {
+        let scan = self.catching_panics(|| LogScan::read(database, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
         for slot in &scan.unacknowledged {
-            let removed = trees.log.remove(slot.to_be_bytes());
+            let removed = database.remove(Tree::Log, &slot.to_be_bytes());
             removed.map_err(|error| self.sled_error(&error))?;
         }
         if !scan.unacknowledged.is_empty() {
@@ -207,26 +236,16 @@ impl Opening<'_> {
         Ok((scan.index, Slots::new(present, &scan.used)))
     }
 
-    fn start(
-        self,
-        trees: Trees,
-        marker: Marker,
-        head: Head,
-        index: Index,
-        slots: Slots,
-    ) -> Result<Storage, OpenError> {
-        let path = self.database.join("db");
-        let file = fs::OpenOptions::new().write(true).open(&path);
-        let file = file.map_err(io_error("open", &path))?;
+    fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<Storage, OpenError> {
+        let head = self.head(&*database, acknowledged)?;
+        let (index, slots) = self.log(&*database, &head)?;
         let memory = Arc::new(Mutex::new(Memory {
             head: head.clone(),
             committed: head.committed,
             index,
         }));
         let writer = DiskWriter {
-            trees: trees.clone(),
-            file,
-            marker,
+            database: Arc::clone(&database),
             head,
             slots,
             memory: Arc::clone(&memory),
@@ -235,11 +254,12 @@ impl Opening<'_> {
         Ok(Storage {
             directory: self.directory.to_owned(),
             settings: self.settings.clone(),
-            trees,
+            database,
             memory,
             writer: Mutex::new(writer),
             failed: watch::Sender::new(None),
             snapshot_lock: Mutex::default(),
+            snapshot_saved: Notify::new(),
         })
     }
 
@@ -273,6 +293,37 @@ fn is_full(error: &sled::Error) -> bool {
 
 fn is_lock(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock || error.to_string().contains("lock")
+}
+
+pub(crate) fn is_node(directory: &Path) -> bool {
+    directory.join(marker::NAME).is_file()
+}
+
+/// Copies a stopped node's directory, which is only read. Opening it would write to it. Blocks.
+pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Result<(), OpenError> {
+    let mut marker = Marker::open_read_only(from, node)?;
+    marker.lock(from, wait)?;
+    marker.check()?;
+    fs::create_dir_all(to).map_err(io_error("create", to))?;
+    for name in [marker::NAME, DATABASE] {
+        copy_all(&from.join(name), &to.join(name))?;
+    }
+    Ok(())
+}
+
+/// The copies are writable, whatever the permissions of the originals.
+fn copy_all(from: &Path, to: &Path) -> Result<(), OpenError> {
+    if !from.is_dir() {
+        let mut original = fs::File::open(from).map_err(io_error("open", from))?;
+        let copied = fs::File::create(to).and_then(|mut copy| io::copy(&mut original, &mut copy));
+        return copied.map(drop).map_err(io_error("write", to));
+    }
+    fs::create_dir(to).map_err(io_error("create", to))?;
+    for entry in fs::read_dir(from).map_err(io_error("list", from))? {
+        let entry = entry.map_err(io_error("list", from))?;
+        copy_all(&entry.path(), &to.join(entry.file_name()))?;
+    }
+    Ok(())
 }
 
 /// Bytes that the files of a directory take.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::database::{Database, Tree};
 use super::head::Head;
 use super::index::{EntrySlots, Index};
 use super::log::read_slots;
@@ -31,11 +32,11 @@ struct FoundEntry {
 
 impl LogScan {
     /// Reads every slot, and checks that every entry from the head's first to its last is complete.
-    pub(super) fn read(log: &sled::Tree, head: &Head) -> Result<Self, String> {
+    pub(super) fn read(database: &dyn Database, head: &Head) -> Result<Self, String> {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
         let end = next_index(head.last.as_ref());
-        for item in log {
+        for item in database.records(Tree::Log, &[]) {
             let (key, value) = item.map_err(|error| error.to_string())?;
             let slot = key.as_ref().try_into().map(u32::from_be_bytes);
             let slot = slot.map_err(|_| format!("a slot has the key {key:?}"))?;
@@ -55,7 +56,7 @@ impl LogScan {
             }
         }
         scan.index = index_of(entries, head)?;
-        check_last(log, &scan.index, head)?;
+        check_last(database, &scan.index, head)?;
         Ok(scan)
     }
 }
@@ -95,14 +96,14 @@ fn index_of(entries: BTreeMap<u64, FoundEntry>, head: &Head) -> Result<Index, St
 }
 
 /// Checks that the last entry has the log id that the head names.
-fn check_last(log: &sled::Tree, index: &Index, head: &Head) -> Result<(), String> {
+fn check_last(database: &dyn Database, index: &Index, head: &Head) -> Result<(), String> {
     let Some(last) = head.last else {
         return Ok(());
     };
     let Some(indexed) = index.get(last.index) else {
         return Ok(());
     };
-    let found = read_slots(log, last.index, &indexed.slots)?.log_id;
+    let found = read_slots(database, last.index, &indexed.slots)?.log_id;
     if found != last {
         return Err(format!("the last log entry is {found}, not {last}"));
     }

@@ -13,13 +13,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use indexer_state::{ImagePiece, Restorer, State};
-use openraft::Snapshot;
+use openraft::{LogId, Snapshot};
 
+use super::database::Tree;
 use super::error::{DiskError, OpenError};
 use super::head::StoredSnapshot;
 use super::record::{CHUNK, chunk, read_chunk};
 use super::{Disk, DiskSettings};
-use crate::types::{SnapshotImage, TypeConfig};
+use crate::host;
+use crate::types::{NodeId, SnapshotImage, TypeConfig};
 
 impl Disk {
     /// The active snapshot's metadata.
@@ -49,7 +51,7 @@ impl Disk {
     }
 
     fn read_snapshot(&self, stored: &StoredSnapshot) -> Result<SnapshotImage, OpenError> {
-        let tree = self.storage.trees.snapshot(stored.generation);
+        let (database, tree) = (&self.storage.database, Tree::snapshot(stored.generation));
         let DiskSettings {
             limits, progress, ..
         } = &self.storage.settings;
@@ -57,7 +59,7 @@ impl Disk {
         let mut restorer = Restorer::new(limits.clone());
         let mut unread = Vec::new();
         for number in 0..stored.chunks {
-            let value = tree.get(number.to_be_bytes());
+            let value = database.get(tree, &number.to_be_bytes());
             let value = value.map_err(|error| self.damaged(error))?;
             let value = value.unwrap_or_default();
             let bytes = read_chunk(&value, stored.generation, number);
@@ -100,7 +102,7 @@ impl Disk {
     /// If the disk has failed, or the image is of another cluster.
     pub async fn save_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
         let disk = self.clone();
-        let saved = tokio::task::spawn_blocking(move || disk.write_snapshot(snapshot)).await;
+        let saved = host::spawn_blocking(async move { disk.write_snapshot(snapshot) }).await;
         saved.unwrap_or_else(|error| Err(failed(error)))
     }
 
@@ -131,17 +133,38 @@ impl Disk {
             writer.head.cluster = writer.head.cluster.or(stored.cluster);
             writer.head.snapshot = Some(stored);
             Ok(())
-        })
+        })?;
+        self.storage.snapshot_saved.notify_waiters();
+        Ok(())
+    }
+
+    /// Waits until the active snapshot covers this entry, or the disk has failed.
+    pub(super) async fn covered(&self, entry: LogId<NodeId>) {
+        let covered = async {
+            loop {
+                let saved = self.storage.snapshot_saved.notified();
+                if self.snapshot().and_then(|active| active.meta.last_log_id) >= Some(entry) {
+                    return;
+                }
+                saved.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = covered => {}
+            _ = self.failed() => {}
+        }
     }
 
     /// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot.
     /// Returns the number of chunks and their bytes.
     fn write_chunks(&self, generation: u64, state: &State) -> Result<(u32, u64), DiskError> {
-        let tree = self.storage.trees.snapshot(generation);
+        let (database, tree) = (&self.storage.database, Tree::snapshot(generation));
         let per_second = self.storage.settings.snapshot_bytes_per_second.max(1);
         let (begin, mut chunks, mut written) = (Instant::now(), 0_u32, 0_u64);
         let mut write = |bytes: &[u8]| -> Result<(), DiskError> {
-            let put = tree.insert(chunks.to_be_bytes(), chunk(generation, chunks, bytes));
+            let chunk = chunk(generation, chunks, bytes);
+            let put = database.insert(tree, &chunks.to_be_bytes(), chunk);
             put.map_err(failed)?;
             chunks = chunks.checked_add(1).ok_or_else(|| failed("too large"))?;
             written += bytes.len() as u64;
@@ -166,9 +189,9 @@ impl Disk {
         if !buffer.is_empty() {
             write(&buffer)?;
         }
-        for item in tree.range(chunks.to_be_bytes()..) {
+        for item in database.records(tree, &chunks.to_be_bytes()) {
             let (key, _) = item.map_err(failed)?;
-            tree.remove(key).map_err(failed)?;
+            database.remove(tree, &key).map_err(failed)?;
         }
         Ok((chunks, written))
     }

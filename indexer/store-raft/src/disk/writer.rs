@@ -22,28 +22,24 @@
 //! | switching snapshots | the old or the new one |
 //! | creating the directory | it is created again |
 
-use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use openraft::{Entry, LogId};
 use parking_lot::Mutex;
 
+use super::Disk;
+use super::database::{Database, Tree};
 use super::error::DiskError;
 use super::head::{self, Head, Memory};
 use super::index::{EntrySlots, Slots};
-use super::marker::Marker;
 use super::record::{encode, pieces};
-use super::{Disk, Trees};
+use crate::host;
 use crate::types::{NodeId, TypeConfig, next_index};
 
 #[derive(Debug)]
 pub(super) struct DiskWriter {
-    pub(super) trees: Trees,
-    /// The database's file, for `fdatasync`. sled's flush syncs neither the device's cache nor the
-    /// file's length.
-    pub(super) file: File,
-    pub(super) marker: Marker,
+    pub(super) database: Arc<dyn Database>,
     pub(super) head: Head,
     pub(super) slots: Slots,
     pub(super) memory: Arc<Mutex<Memory>>,
@@ -57,7 +53,7 @@ impl Disk {
         change: impl FnOnce(&mut DiskWriter) -> Result<(), String> + Send + 'static,
     ) -> Result<(), DiskError> {
         let disk = self.clone();
-        let written = tokio::task::spawn_blocking(move || disk.write_now(change)).await;
+        let written = host::spawn_blocking(async move { disk.write_now(change) }).await;
         written.unwrap_or_else(|error| {
             Err(DiskError::Failed {
                 reason: error.to_string(),
@@ -78,11 +74,7 @@ impl Disk {
         // sled reports some kinds of damage by panicking.
         let written = catch_unwind(AssertUnwindSafe(|| writer.write(change)));
         let written = written.unwrap_or_else(|_| Err("the database panicked".to_owned()));
-        written.map_err(|reason| {
-            tracing::error!(reason, "the disk failed; nothing is acknowledged any more");
-            self.storage.failed.send_replace(Some(reason.clone()));
-            DiskError::Failed { reason }
-        })
+        written.map_err(|reason| self.fail(reason))
     }
 }
 
@@ -96,11 +88,7 @@ impl DiskWriter {
         let committed = self.memory.lock().committed;
         self.head.committed = committed.filter(|committed| Some(*committed) <= self.head.last);
         self.write_head()?;
-        self.trees.db.flush().map_err(|error| error.to_string())?;
-        let synced = self.file.sync_data();
-        synced.map_err(|error| format!("fdatasync: {error}"))?;
-        let marked = self.marker.advance(self.head.write);
-        marked.map_err(|error| format!("marker: {error}"))?;
+        self.database.sync(self.head.write)?;
         let mut memory = self.memory.lock();
         memory.head.clone_from(&self.head);
         memory.index.shrink(self.tail_bytes);
@@ -124,7 +112,7 @@ impl DiskWriter {
             let mut used = EntrySlots::new();
             for piece in pieces(self.head.write, id.index, &bytes) {
                 let slot = self.slots.take();
-                let written = self.trees.log.insert(slot.to_be_bytes(), piece);
+                let written = self.database.insert(Tree::Log, &slot.to_be_bytes(), piece);
                 written.map_err(|error| error.to_string())?;
                 used.push(slot);
             }
@@ -178,7 +166,7 @@ impl DiskWriter {
 
     fn remove(&self, slots: &[u32]) -> Result<(), String> {
         for slot in slots {
-            let removed = self.trees.log.remove(slot.to_be_bytes());
+            let removed = self.database.remove(Tree::Log, &slot.to_be_bytes());
             removed.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -186,7 +174,7 @@ impl DiskWriter {
 
     fn write_head(&self) -> Result<(), String> {
         let bytes = self.head.encode().map_err(|error| error.to_string())?;
-        let written = self.trees.node.insert(head::KEY, bytes);
-        written.map(drop).map_err(|error| error.to_string())
+        let written = self.database.insert(Tree::Node, head::KEY, bytes);
+        written.map_err(|error| error.to_string())
     }
 }

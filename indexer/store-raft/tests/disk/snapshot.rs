@@ -3,6 +3,7 @@
 use indexer_state::{State, StateLimits};
 use indexer_store_raft::disk::{Disk, DiskError};
 use indexer_store_raft::types::{ClusterId, NodeId, RaftNode, SnapshotImage};
+use openraft::storage::RaftLogStorage;
 use openraft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::*;
 
@@ -153,4 +154,22 @@ async fn appends_go_on_meanwhile() {
     saving.await.expect("no panic").expect("saved");
     assert!(next > 20, "only {next} entries during a second");
     assert_eq!(loaded(&disk).map(|(blocks, _)| blocks), Some(60_000));
+}
+
+/// openraft asks for the purge before a leader's snapshot is written.
+#[tokio::test]
+async fn a_purge_waits_for_the_snapshot_that_covers_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let disk = open(directory.path());
+    append(&disk, 1, 0..10).await.expect("appended");
+    let mut log = disk.clone();
+    let mut purge = Box::pin(log.purge(id(2, 50)));
+    for upto in [id(1, 5), id(2, 50)] {
+        let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut purge).await;
+        assert!(early.is_err(), "purged before the snapshot at {upto}");
+        save(&disk, upto, state(20)).await.expect("saved");
+    }
+    purge.await.expect("purged");
+    let state = disk.clone().get_log_state().await.expect("read");
+    assert_eq!(state.last_purged_log_id, Some(id(2, 50)));
 }

@@ -15,7 +15,11 @@ struct Builder {
 impl StoreBuilder<TypeConfig, Disk, CountingMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Disk, CountingMachine), StorageError<NodeId>> {
         let directory = tempfile::tempdir().expect("a directory");
-        let disk = Disk::open(directory.path(), self.options.clone(), 0).expect("it opens");
+        let options = DiskSettings {
+            purge_waits: false,
+            ..self.options.clone()
+        };
+        let disk = Disk::open(directory.path(), options, 0).expect("it opens");
         let machine = CountingMachine::new(disk.clone());
         Ok((directory, disk, machine))
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use indexer_store_raft::{AdminError, RefusalReason, Role};
+use indexer_store_raft::Role;
 
 use crate::batches::{one, publisher};
 use crate::support::{Cluster, PATIENCE, wait_for};
@@ -66,22 +66,16 @@ async fn an_emptied_voter_does_not_vote_and_nothing_is_lost() {
     let fourth = cluster.node(4).address.clone();
     admin.join(4, &fourth).await.expect("joined");
     wait_for(|| async { admin.promote(4).await.ok() }).await;
-    let again = admin.join(4, &fourth).await.expect_err("it votes");
-    let AdminError::Refused { reason, message } = again else {
-        panic!("not refused: {again}");
-    };
-    assert_eq!(reason, RefusalReason::Taken);
-    assert!(
-        message.contains("a member with a vote already"),
-        "{message}"
-    );
+    admin.join(4, &fourth).await.expect("it is a member");
+    admin.promote(4).await.expect("it votes");
 }
 
 /// As a pod of a StatefulSet does, whose number comes from its name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_new_disk_joins_again_under_its_number() {
     let mut cluster = Cluster::of(3, |_| {}).await;
-    for sequence in 0..20 {
+    // More entries than one message holds, so that the node passes through the old memberships.
+    for sequence in 0..300 {
         cluster.append(&one(1, sequence)).await;
     }
     // The leader stays, and has heard how much the node had.
@@ -95,7 +89,7 @@ async fn a_node_with_a_new_disk_joins_again_under_its_number() {
     wait_for(|| async { admin.promote(emptied).await.ok() }).await;
     cluster.ready().await;
     let cursor = cluster.node(emptied).store.cursor(&publisher(1));
-    assert_eq!(cursor.expect("it is known").next, 20);
+    assert_eq!(cursor.expect("it is known").next, 300);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

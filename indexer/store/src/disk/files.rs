@@ -101,7 +101,25 @@ pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
         .write(true)
         .open(&path)
         .map_err(io_error("open", &path))?;
-    match file.try_lock() {
+    locked(file.try_lock(), file, path)
+}
+
+/// Keeps a store from opening the directory, and writes nothing. A backup has no lock file.
+pub(super) fn lock_for_reading(directory: &Path) -> Result<Option<DirectoryLock>, OpenError> {
+    let path = directory.join("LOCK");
+    if !path.exists() {
+        return Ok(None);
+    }
+    let file = File::open(&path).map_err(io_error("open", &path))?;
+    locked(file.try_lock_shared(), file, path).map(Some)
+}
+
+fn locked(
+    attempt: Result<(), TryLockError>,
+    file: File,
+    path: PathBuf,
+) -> Result<DirectoryLock, OpenError> {
+    match attempt {
         Ok(()) => Ok(DirectoryLock(file)),
         Err(TryLockError::WouldBlock) => Err(OpenError::Locked { path }),
         Err(TryLockError::Error(source)) => Err(OpenError::Io {

@@ -69,6 +69,11 @@ impl RemoteStore {
         })
     }
 
+    /// Names the store's members. They are tried after the configured addresses, until the next call.
+    pub fn learn_members(&self, addresses: Vec<String>) {
+        self.shared.nodes.learn(addresses);
+    }
+
     /// Adds this client's metrics, named `kvatlas_store_client_*`.
     pub fn register(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);

@@ -42,7 +42,7 @@ pub(crate) enum StoreAction {
         node: Vec<(u64, String)>,
     },
     /// Add a running node without data as a learner: it gets everything, and has
-    /// no vote yet.
+    /// no vote yet. A node with store.peers needs this only after it was removed.
     Join {
         #[command(flatten)]
         admin: AdminArgs,
@@ -51,7 +51,7 @@ pub(crate) enum StoreAction {
         node: (u64, String),
     },
     /// Say where a node is reached now. Only needed if no node is where the others
-    /// look for it: they find a node that moves alone by themselves.
+    /// look for it, and store.peers does not have the new addresses.
     Update {
         #[command(flatten)]
         admin: AdminArgs,
@@ -72,6 +72,25 @@ pub(crate) enum StoreAction {
         admin: AdminArgs,
         /// Its number.
         id: u64,
+    },
+    /// Move the leadership to another node.
+    Transfer {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Its number; default: the voter with the longest log.
+        id: Option<u64>,
+    },
+    /// Read a backup to its end, and say what it holds. Writes nothing.
+    Verify {
+        /// The folder with the backup. Of several, the newest is read.
+        #[arg(value_name = "DIR")]
+        backup: PathBuf,
+        /// Only store.blocks of it is read.
+        #[command(flatten)]
+        source: ConfigArgs,
+        /// Print JSON instead of text.
+        #[arg(long)]
+        json: bool,
     },
     /// Make a new store of one node, in an empty folder, from what is there: one node when a
     /// majority is lost for good, a standalone, or a backup.

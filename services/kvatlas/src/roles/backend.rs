@@ -91,7 +91,8 @@ impl OpenStore {
                 if let Some(tls) = &settings.tls {
                     tls.check().await.context("store.tls")?;
                 }
-                let store = RemoteStore::connect(settings)?;
+                let store = RemoteStore::connect(settings.clone())?;
+                tokio::spawn(super::store_nodes::learn_members(store.clone(), settings));
                 if let Some(certificate) = &source.tls.certificate {
                     watch_certificate(certificate);
                 }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use axum::response::Json;
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use axum::{Router, extract};
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
@@ -69,6 +71,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     });
     let backed_up = Arc::clone(&node);
     let backup = backup_route(move || backed_up.backup());
+    let backup = backup.route_layer(from_fn_with_state(Arc::clone(&node), only_when_ready));
     process.serve_http(http, status_route(&node).merge(backup));
     let roles = &mut process.roles;
     let stop = roles.stop();
@@ -125,6 +128,27 @@ fn status_route(node: &Arc<RaftStore>) -> Router {
     Router::new()
         .route("/v1/store", get(status))
         .with_state(Arc::clone(node))
+}
+
+/// Refuses a backup of a state that may be stale, unless the query is `force=true`.
+async fn only_when_ready(
+    extract::State(node): extract::State<Arc<RaftStore>>,
+    request: extract::Request,
+    next: Next,
+) -> Response {
+    let forced = request.uri().query() == Some("force=true");
+    let has_index = node.status().revision.is_some();
+    let advice = match has_index {
+        true => "ask another node, or add ?force=true for this node's stale index",
+        false => "it has no index; ask another node",
+    };
+    match node.unready().filter(|_| !(forced && has_index)) {
+        None => next.run(request).await,
+        Some(reason) => {
+            let text = format!("no backup, because this node is not ready ({reason}); {advice}\n");
+            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+        }
+    }
 }
 
 /// Serves nodes, operators, ingestors and scorers until `stop`.
@@ -188,7 +212,7 @@ fn spawn_bootstrap(
     node: &Arc<RaftStore>,
     roles: &mut Roles,
 ) {
-    let peers: Vec<(u64, String)> = config.store.numbered_peers().collect();
+    let peers: Vec<(u64, String)> = options.peers.clone().into_iter().collect();
     let lowest = peers.iter().map(|(id, _)| *id).min();
     if !config.store.bootstrap || lowest != Some(options.node_id) {
         return;

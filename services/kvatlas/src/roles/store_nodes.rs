@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store_raft::{AdminClient, ClusterStatus, MemberStatus, RaftStore, Role};
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::{sleep, timeout};
@@ -47,6 +48,35 @@ pub(crate) fn examine_store(source: &SourceSection) -> Result<()> {
         }
     });
     Ok(())
+}
+
+/// Periodically gives a client the store's members, so that it outlives the nodes that it was
+/// configured with. Never returns.
+pub(super) async fn learn_members(store: RemoteStore, settings: RemoteSettings) {
+    let clients = |addresses: &[String]| -> Vec<_> {
+        let client = |address| AdminClient::new(address, settings.tls.clone());
+        addresses.iter().map(client).collect()
+    };
+    let has_leader = |status: &ClusterStatus| status.leader_id.is_some();
+    let (mut cluster, mut members) = (None, Vec::new());
+    loop {
+        let mut status = ask(&clients(&settings.addresses)).await.filter(has_leader);
+        if status.is_none() {
+            // Another store may have taken a learnt address.
+            let learnt = ask(&clients(&members)).await.filter(has_leader);
+            status = learnt.filter(|status| status.cluster == cluster);
+        }
+        if let Some(status) = status {
+            let own = status
+                .nodes
+                .iter()
+                .filter(|member| !status.is_foreign(member));
+            members = own.map(|member| member.address.clone()).collect();
+            store.learn_members(members.clone());
+            cluster = status.cluster;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
 }
 
 /// The status from a node that knows the leader, or else from any node. A single node may be
@@ -115,9 +145,11 @@ fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
         let reason = member.unreachable.as_deref().unwrap_or_default();
         return Some(format!("it does not answer: {reason}"));
     };
-    let clusters = status.cluster.as_ref().zip(node.cluster.as_ref());
-    if clusters.is_some_and(|(ours, theirs)| ours != theirs) {
+    if status.is_foreign(member) {
         return Some("a node of another store is there".to_owned());
+    }
+    if status.cluster.is_some() && node.cluster.is_none() {
+        return Some("a node with an empty directory is there".to_owned());
     }
     (node.node_id != member.node_id).then(|| format!("node {} is there", node.node_id))
 }
@@ -186,6 +218,7 @@ mod tests {
             cluster: Some(7),
             leader_id,
             nodes: nodes.collect(),
+            ..Default::default()
         };
         status.into()
     }
@@ -239,6 +272,7 @@ mod tests {
             cluster: None,
             leader_id: None,
             nodes: Vec::new(),
+            joint: None,
         };
         assert_eq!(diagnose(&status), []);
     }

@@ -36,6 +36,7 @@ pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
     let data = section.data.clone().unwrap_or_else(|| NODE_DATA.into());
     let raft = &section.raft;
     let mut options = RaftSettings::new(node_id, advertise, data);
+    options.peers = section.numbered_peers().collect();
     options.history = history(section.blocks);
     options.history.ring_bytes = section.history.as_usize();
     options.tls = client_tls(&section.tls)?;

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod findings;
+mod healing;
 mod membership;
 mod mistakes;
 mod redis;

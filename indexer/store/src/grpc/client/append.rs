@@ -96,7 +96,7 @@ impl Attempts<'_> {
                     false
                 }
                 Next::OtherNode => {
-                    self.switch_to(nodes.after(&self.target).to_owned());
+                    self.switch_to(nodes.after(&self.target));
                     self.tried += 1;
                     self.tried >= nodes.len()
                 }

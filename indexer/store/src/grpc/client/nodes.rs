@@ -15,11 +15,12 @@ const AVOIDED_FOR: Duration = Duration::from_secs(5);
 /// Connections kept at a time. Leader hints may name any number of addresses.
 const CONNECTIONS_MAX: usize = 64;
 
-/// The configured nodes. Every client begins at a random one, so that clients
-/// spread over all of them.
+/// The configured nodes, followed by the learnt ones. Every client begins at a random configured
+/// one, so that clients spread over all of them.
 #[derive(Debug)]
 pub(super) struct Nodes {
-    addresses: Vec<String>,
+    configured: Vec<String>,
+    learnt: Mutex<Vec<String>>,
     health: Mutex<Health>,
     /// Where appends go first.
     leader: Mutex<String>,
@@ -42,27 +43,39 @@ impl Nodes {
         addresses.rotate_left(begin);
         Self {
             leader: Mutex::new(addresses[0].clone()),
-            addresses,
+            configured: addresses,
+            learnt: Mutex::default(),
             health: Mutex::default(),
             connections: Mutex::default(),
         }
     }
 
+    /// Replaces the learnt addresses.
+    pub(super) fn learn(&self, mut members: Vec<String>) {
+        members.retain(|address| !self.configured.contains(address));
+        *self.learnt.lock() = members;
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        [&self.configured[..], &self.learnt.lock()[..]].concat()
+    }
+
     pub(super) fn len(&self) -> usize {
-        self.addresses.len()
+        self.configured.len() + self.learnt.lock().len()
     }
 
     /// The next node in the list; the first one if `address` is not in the list.
-    pub(super) fn after(&self, address: &str) -> &str {
-        let at = self.addresses.iter().position(|other| other == address);
-        let next = at.map_or(0, |at| (at + 1) % self.addresses.len());
-        &self.addresses[next]
+    pub(super) fn after(&self, address: &str) -> String {
+        let mut addresses = self.addresses();
+        let at = addresses.iter().position(|other| other == address);
+        let next = at.map_or(0, |at| (at + 1) % addresses.len());
+        addresses.swap_remove(next)
     }
 
     /// All nodes: first the one that served last, and at the end those that failed recently.
     pub(super) fn in_order(&self) -> Vec<String> {
         let health = self.health.lock();
-        let mut ordered = self.addresses.clone();
+        let mut ordered = self.addresses();
         // Stable, so that this client's own order is kept within each group.
         ordered.sort_by_key(|address| {
             let served_last = health.served_last.as_ref() == Some(address);
@@ -153,14 +166,24 @@ mod tests {
     #[test]
     fn a_walk_meets_every_node_also_from_a_stranger() {
         let nodes = Nodes::new(["a:1", "b:1", "c:1"].map(str::to_owned).to_vec());
-        let mut at = nodes.after("hinted:1").to_owned();
+        let mut at = nodes.after("hinted:1");
         let mut met = Vec::new();
         for _ in 0..nodes.len() {
             met.push(at.clone());
-            at = nodes.after(&at).to_owned();
+            at = nodes.after(&at);
         }
         met.sort();
         assert_eq!(met, ["a:1", "b:1", "c:1"]);
+    }
+
+    #[test]
+    fn learnt_members_follow_the_configured_ones_until_they_leave() {
+        let nodes = Nodes::new(vec!["a:1".to_owned()]);
+        nodes.learn(["b:1", "a:1"].map(str::to_owned).to_vec());
+        assert_eq!(nodes.in_order(), ["a:1", "b:1"]);
+        nodes.learn(vec!["c:1".to_owned()]);
+        assert_eq!(nodes.in_order(), ["a:1", "c:1"]);
+        assert_eq!(nodes.after("a:1"), "c:1");
     }
 
     #[test]

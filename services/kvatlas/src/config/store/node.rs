@@ -86,7 +86,7 @@ impl StoreSection {
             .or_else(listened)
     }
 
-    /// The nodes of the initial cluster, with their ids.
+    /// The nodes of `peers`, with their ids.
     pub(crate) fn numbered_peers(&self) -> impl Iterator<Item = (u64, String)> {
         self.peers
             .iter()
@@ -98,7 +98,7 @@ impl StoreSection {
             None => mistakes.push(
                 "node_id",
                 "nothing",
-                "a number from 1 that no other node has or ever had",
+                "a number from 1 that no other node has",
             ),
             Some(0) => mistakes.push("node_id", 0, "a number from 1"),
             Some(_) => {}
@@ -146,9 +146,9 @@ impl StoreSection {
             (Some(own), None, _) if !self.peers.is_empty() => mistakes.push(
                 "peers",
                 format!("no node {own}, which is this one"),
-                "all nodes of the first cluster, this one too",
+                "all nodes of the store, this one too",
             ),
-            // A node with data may have moved: `peers` only describes the initial cluster.
+            // A node with data may have moved since `peers` was written.
             (Some(own), Some(listed), Some(advertised))
                 if listed != advertised && !self.has_data() =>
             {

@@ -1,0 +1,66 @@
+//! A node with `peers` becomes a voter without a command.
+//!
+//! ```text
+//!  not joined ── Admit ──▶ learner ── caught up, Promote ──▶ voter
+//! ```
+//!
+//! The leader decides both steps. It admits a new id, and an empty directory in the place of a
+//! member that does not answer, but not the id of a removed node. A node that has once joined never
+//! asks for admission again. The node is ready only when it votes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::admin::{AdminClient, AdminError, RefusalReason};
+use crate::node::Node;
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) async fn enrol(node: Arc<Node>) {
+    let (cluster, settings) = (&node.cluster, &node.cluster.settings);
+    while !settings.peers.is_empty() && cluster.health.ended().is_none() {
+        tokio::time::sleep(ASK_EVERY).await;
+        if !node.has_joined() {
+            let refusal = Box::pin(ask_for_admission(&node)).await;
+            let before = std::mem::replace(&mut *node.not_admitted.lock(), refusal.clone());
+            if refusal.is_some() && refusal != before {
+                tracing::info!(reason = refusal, "this node has not joined a store yet");
+            }
+        } else if !cluster.is_voter()
+            && cluster.health.unready(settings.contact_max).is_none()
+            && let Some(leader) = cluster.leader()
+        {
+            let leader = AdminClient::of_node(settings, &cluster.peers.addresses.current(&leader));
+            match Box::pin(leader.promote(settings.node_id)).await {
+                Ok(()) => tracing::info!("this node has caught up, and votes"),
+                Err(error) => tracing::info!(%error, "this node has no vote yet"),
+            }
+        }
+    }
+}
+
+/// Asks the peers in turn until a leader answers. Returns why this node was not admitted.
+async fn ask_for_admission(node: &Node) -> Option<String> {
+    let settings = &node.cluster.settings;
+    let mut last = None;
+    for (_, address) in settings
+        .peers
+        .iter()
+        .filter(|(id, _)| **id != settings.node_id)
+    {
+        let peer = AdminClient::of_node(settings, address);
+        let error = peer
+            .admit(settings.node_id, &settings.advertise)
+            .await
+            .err()?;
+        last = Some(match error {
+            AdminError::Unreachable { .. } => error.to_string(),
+            AdminError::Refused {
+                reason: RefusalReason::NotLeader,
+                ..
+            } => format!("{address} knows no leader"),
+            AdminError::Refused { message, .. } => return Some(message),
+        });
+    }
+    last
+}

@@ -1,0 +1,41 @@
+//! What a node takes from its machine: threads, random numbers, connections and a directory. The
+//! clock is Tokio's.
+//!
+//! The crate's unit tests replace this module by `simulation::host`. A node must reach these things
+//! through this module only, or a seed does not repeat its run.
+
+use indexer_store::grpc::connect_lazy;
+use services_edge::tls::TlsClient;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+pub(crate) use tonic::transport::Channel;
+use tonic::transport::Endpoint;
+
+use crate::disk::{Disk, DiskSettings, OpenError};
+use crate::settings::RaftSettings;
+
+/// Runs work that blocks, on a thread of its own. The work may await channels.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(|| Handle::current().block_on(work))
+}
+
+pub(crate) fn random() -> u64 {
+    rand::random()
+}
+
+/// A connection that is made on first use. `caller` is `None` for an operator's client.
+pub(crate) fn connect(
+    endpoint: Endpoint,
+    tls: Option<&TlsClient>,
+    caller: Option<&RaftSettings>,
+) -> Channel {
+    let local_address = caller.and_then(|caller| caller.local_address);
+    connect_lazy(&endpoint.local_address(local_address), tls)
+}
+
+/// Blocks.
+pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<Disk, OpenError> {
+    Disk::open(&node.data, settings, node.node_id)
+}

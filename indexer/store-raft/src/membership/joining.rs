@@ -1,0 +1,223 @@
+//! The first members of a cluster, and nodes that join it or replace a member.
+//!
+//! A replacement takes three changes, because openraft keeps a member's progress until its id
+//! leaves the membership. If the leader is lost between two, the next join goes on from there.
+//!
+//! ```text
+//!  mark the directory as replaced ──▶ remove the member ──▶ add the new directory as a learner
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::error::{InitializeError, RaftError};
+use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
+use tokio::time::{sleep, timeout};
+
+use super::{Changed, MembershipChanges, check_member, refusal, refuse};
+use crate::peers::Peer;
+use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
+
+/// A larger cluster is slower without being safer.
+const NODES_MAX: usize = 16;
+
+/// How long a join waits for a removed node to learn of its removal.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Who asks for a join.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Requester {
+    Operator,
+    Node,
+}
+
+impl MembershipChanges {
+    /// Creates a cluster of this node and `members`, none of which may have been in a cluster.
+    pub(crate) async fn initialise(&self, members: Vec<StoreMember>) -> Changed {
+        const IN_A_CLUSTER: &str = "this node is in a cluster already; add others with join";
+        use StoreRefusalReason::{AlreadyInitialised, Invalid};
+        let mut members = self.first_members(members)?;
+        if matches!(Box::pin(self.cluster.raft.is_initialized()).await, Ok(true)) {
+            return refuse(AlreadyInitialised, IN_A_CLUSTER);
+        }
+        for (id, node) in &mut members {
+            node.directory = if *id == self.cluster.settings.node_id {
+                self.cluster.peers.disk.identity()
+            } else {
+                let advice = "join this node to that one";
+                self.check_new_member(*id, &node.addr, advice).await?
+            };
+        }
+        match Box::pin(self.cluster.raft.initialize(members)).await {
+            Ok(()) => Ok(()),
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
+                refuse(AlreadyInitialised, IN_A_CLUSTER)
+            }
+            Err(error) => refuse(Invalid, error.to_string()),
+        }
+    }
+
+    fn first_members(
+        &self,
+        members: Vec<StoreMember>,
+    ) -> Result<BTreeMap<NodeId, RaftNode>, StoreRefusal> {
+        let invalid = |message: String| refusal(StoreRefusalReason::Invalid, message);
+        let (id, advertise) = (
+            self.cluster.settings.node_id,
+            &self.cluster.settings.advertise,
+        );
+        if members.len() > NODES_MAX {
+            return Err(invalid(format!("at most {NODES_MAX} nodes")));
+        }
+        let mut nodes = BTreeMap::new();
+        for member in members {
+            check_member(&member)?;
+            let number = member.node_id;
+            let node = without_directory(member.address);
+            if nodes.insert(number, node).is_some() {
+                return Err(invalid(format!("node {number} is named twice")));
+            }
+        }
+        let addresses: BTreeSet<_> = nodes.values().map(|node| &node.addr).collect();
+        if addresses.len() != nodes.len() {
+            return Err(invalid("two nodes have one address".into()));
+        }
+        if nodes.is_empty() {
+            nodes.insert(id, without_directory(advertise.clone()));
+        }
+        match nodes.get(&id) {
+            None => Err(invalid(format!(
+                "this is node {id}, which is not among the members; ask one of them"
+            ))),
+            Some(node) if node.addr != *advertise => Err(invalid(format!(
+                "node {id} advertises {advertise}, not {}",
+                node.addr
+            ))),
+            Some(_) => Ok(nodes),
+        }
+    }
+
+    /// Adds a node as a learner, in the place of a member with its id that does not answer.
+    pub(crate) async fn join(&self, member: StoreMember, requester: Requester) -> Changed {
+        use StoreRefusalReason::{Invalid, Taken};
+        check_member(&member)?;
+        // A removed node asks every second, and must not delay other changes.
+        self.must_lead()?;
+        self.must_be_wanted(&member, requester)?;
+        let change = self.begin().await?;
+        self.must_be_wanted(&member, requester)?;
+        let StoreMember { node_id, address } = member;
+        let (members, addresses) = (self.cluster.members(), &self.cluster.peers.addresses);
+        for member in &members {
+            let (id, known) = (member.id, addresses.current(member));
+            let answers = id == node_id && change.answering.contains(&id);
+            if answers && known == address {
+                return Ok(());
+            }
+            if answers || (id != node_id && known == address) {
+                let what = "remove it, or name its address by update";
+                return refuse(Taken, format!("node {id} is at {known}; {what}"));
+            }
+        }
+        let known = members.iter().find(|member| member.id == node_id);
+        if known.is_none() && members.len() >= NODES_MAX {
+            return refuse(Invalid, format!("at most {NODES_MAX} nodes"));
+        }
+        if self.machine.was_removed(node_id) {
+            self.await_notice_of_removal(node_id, &address).await;
+        }
+        let advice = "give it an empty directory";
+        let directory = self.check_new_member(node_id, &address, advice).await?;
+        if let Some(known) = known {
+            if known.directory == directory {
+                addresses.relocate(known, address);
+                return Ok(());
+            }
+            tracing::warn!(
+                node = node_id,
+                address,
+                "a node with another directory replaces a member"
+            );
+            self.set_directory(known, DirectoryId::REPLACED).await?;
+            self.drop_member(node_id).await?;
+        }
+        let node = RaftNode {
+            addr: address,
+            directory,
+        };
+        self.changed(self.cluster.raft.add_learner(node_id, node, false))
+            .await
+    }
+
+    fn must_be_wanted(&self, member: &StoreMember, requester: Requester) -> Changed {
+        let StoreMember { node_id, address } = member;
+        if requester == Requester::Operator || !self.machine.was_removed(*node_id) {
+            return Ok(());
+        }
+        let command = format!("kvatlas store join --node {node_id}={address}");
+        let message = format!("node {node_id} was removed; `{command}` adds it again");
+        refuse(StoreRefusalReason::Removed, message)
+    }
+
+    /// Waits while the node takes itself for a member. It names its directory only afterwards, and
+    /// a script joins it right after the removal.
+    async fn await_notice_of_removal(&self, id: NodeId, address: &str) {
+        let (node, cluster) = (Peer::at(id, address), self.cluster.health.cluster());
+        let noticed = async {
+            while let Ok(report) = self.cluster.peers.inspect(&node).await
+                && report.directory.is_none()
+                && report.cluster.map(ClusterId) == cluster
+            {
+                sleep(self.cluster.settings.elections.heartbeat).await;
+            }
+        };
+        let _ = timeout(NOTICE_TIMEOUT, noticed).await;
+    }
+
+    /// Checks that a node may become a member, and returns its directory id. `advice` completes the
+    /// error for a node of another cluster.
+    async fn check_new_member(
+        &self,
+        id: NodeId,
+        address: &str,
+        advice: &str,
+    ) -> Result<DirectoryId, StoreRefusal> {
+        use StoreRefusalReason::{AlreadyInitialised, BadNode};
+        let report = self.cluster.peers.inspect(&Peer::at(id, address)).await;
+        let report = report.map_err(|seen| {
+            let message = format!("node {id} at {address} does not answer: {seen}");
+            refusal(BadNode, message)
+        })?;
+        let seen = report.node_id;
+        if seen != id {
+            return refuse(
+                BadNode,
+                format!("at {address} is node {seen}, not node {id}"),
+            );
+        }
+        let mine = self.cluster.health.cluster().map(|cluster| cluster.0);
+        let may_join = match report.cluster {
+            Some(theirs) => Some(theirs) == mine,
+            None => report.last_log.is_none(),
+        };
+        // Only removed nodes and those that have not joined report their directory id.
+        match report
+            .directory
+            .filter(|directory| may_join && *directory != 0)
+        {
+            Some(directory) => Ok(DirectoryId(directory)),
+            None => {
+                let message = format!("node {id} is in a cluster already; {advice}");
+                refuse(AlreadyInitialised, message)
+            }
+        }
+    }
+}
+
+/// A member whose directory id is not yet known.
+fn without_directory(addr: String) -> RaftNode {
+    RaftNode {
+        addr,
+        directory: DirectoryId::default(),
+    }
+}

@@ -1,0 +1,128 @@
+//! The invariants that hold at every moment of a run. `healing` has those that hold at its end.
+//!
+//! - No task panics. A node starts, and ends only for a fault of its disk (`fleet` checks these two).
+//! - Nothing acknowledged is lost: a state at or after a message's revision has that message.
+//! - Acknowledged revisions rise.
+//! - Copies are equal: all states at one revision have one image.
+//! - One directory at most leads with each vote.
+
+use std::collections::BTreeMap;
+
+use proto_model::Revision;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::Violation;
+use super::fleet::{Fleet, Members};
+use super::host::world;
+use crate::types::{DirectoryId, NodeId};
+use crate::{RaftStore, wire};
+
+#[derive(Default)]
+pub(super) struct Checks {
+    /// The newest membership that any node has applied.
+    pub(super) committed: Members,
+    /// The directories that have applied a membership with themselves in it.
+    pub(super) directories: Vec<Option<DirectoryId>>,
+    /// The hash of the image at each revision seen.
+    images: BTreeMap<Revision, u64>,
+    /// The revision at which each machine was last checked.
+    checked: BTreeMap<usize, Revision>,
+    /// By term and node id, which together are openraft's vote.
+    leaders: BTreeMap<(u64, NodeId), DirectoryId>,
+    /// The last entry that each machine has purged.
+    purged: BTreeMap<usize, u64>,
+    ticks: u64,
+}
+
+impl Checks {
+    pub(super) fn note_members(&mut self, store: &RaftStore) {
+        let applied = store.node.machine.membership();
+        let own = Some(store.node.machine.disk.identity());
+        let mut members = applied.nodes();
+        if members.any(|(_, node)| Some(node.directory) == own) && !self.directories.contains(&own)
+        {
+            self.directories.push(own);
+        }
+        drop(members);
+        if applied.log_id() > self.committed.log_id() {
+            self.committed = applied;
+        }
+    }
+
+    fn count_purge(&mut self, at: usize, store: &RaftStore) {
+        let purged = store.node.cluster.raft.data_metrics().borrow().purged;
+        if purged.is_some_and(|last| self.purged.insert(at, last.index) != Some(last.index)) {
+            world().count("log purged");
+        }
+    }
+
+    fn check_leader(&mut self, store: &RaftStore) -> Result<(), Violation> {
+        if !store.leads() {
+            return Ok(());
+        }
+        let (status, directory) = (store.status(), store.node.machine.disk.identity());
+        let (term, id) = (status.term, status.node_id);
+        match self.leaders.insert((term, id), directory) {
+            None => world().record("leader", format_args!("node {id}, term {term}")),
+            Some(other) if other != directory => {
+                return Err(format!("two nodes {id} lead in term {term}"));
+            }
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_state(
+        &mut self,
+        at: usize,
+        store: &RaftStore,
+        acknowledged: &[Revision],
+    ) -> Result<(), Violation> {
+        let revision = store.node.machine.history.revision();
+        if self.checked.insert(at, revision) == Some(revision) {
+            return Ok(());
+        }
+        let (_, state) = store.node.machine.history.state();
+        let due = acknowledged.partition_point(|at| *at <= revision) as u64;
+        // Each message stores one block. One more may be committed and not yet acknowledged.
+        let blocks = state.stats().blocks;
+        if !(due..=due + 1).contains(&blocks) {
+            return Err(format!(
+                "machine {at} has {blocks} messages where {due} were acknowledged"
+            ));
+        }
+        let mut hash = Xxh3::new();
+        state
+            .image()
+            .for_each(|piece| hash.update(&wire::encode(&piece)));
+        match *self.images.entry(revision).or_insert_with(|| hash.digest()) == hash.digest() {
+            true => Ok(()),
+            false => Err(format!("machine {at} differs at revision {}", revision.0)),
+        }
+    }
+}
+
+impl Fleet {
+    pub(super) fn check(&mut self) -> Result<(), Violation> {
+        if let Some(panic) = world().panic.lock().take() {
+            return Err(panic);
+        }
+        let acknowledged = self.writer.lock().acknowledged.clone();
+        if !acknowledged.is_sorted_by(|earlier, later| earlier < later) {
+            return Err("an acknowledged revision is not above the one before".to_owned());
+        }
+        let mut checks = std::mem::take(&mut self.checks);
+        checks.ticks += 1;
+        for (at, store) in self.running() {
+            checks.note_members(store);
+            checks.count_purge(at, store);
+            checks.check_leader(store)?;
+            // Images are expensive, and a wrong state stays wrong.
+            if checks.ticks.is_multiple_of(8) {
+                checks.check_state(at, store, &acknowledged)?;
+            }
+        }
+        self.checks = checks;
+        Ok(())
+    }
+}

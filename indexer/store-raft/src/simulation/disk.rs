@@ -1,0 +1,161 @@
+//! A disk in memory that loses unsynced writes when its process crashes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sled::IVec;
+use tokio_util::sync::CancellationToken;
+
+use super::host::world;
+use crate::disk::{Database, Records, Tree};
+
+/// The text of every error that a simulated disk returns.
+pub(super) const DISK_ERROR: &str = "simulated disk error";
+
+type Key = (Tree, IVec);
+
+/// What a disk holds. It outlives processes.
+#[derive(Debug, Default)]
+pub(super) struct Volume {
+    records: BTreeMap<Key, IVec>,
+    /// For each change since the last sync, the value before it.
+    undo: Vec<(Key, Option<IVec>)>,
+}
+
+impl Volume {
+    fn set(&mut self, key: Key, value: Option<IVec>) -> Option<IVec> {
+        match value {
+            Some(value) => self.records.insert(key, value),
+            None => self.records.remove(&key),
+        }
+    }
+}
+
+/// A fault that waits for a write or a sync.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Trap {
+    /// The writes and syncs that still succeed.
+    pub(super) after: u64,
+    /// Whether the count begins only with the next snapshot. Snapshots are a small share of all
+    /// writes, and would seldom be hit otherwise.
+    pub(super) in_snapshot: bool,
+    /// Whether the process dies. Otherwise it gets errors, as from a full disk.
+    pub(super) crashes: bool,
+}
+
+/// A volume as one process has it open. The process lives as long as its mount.
+#[derive(Debug)]
+pub(super) struct Mount {
+    /// The machine's index in the fleet.
+    pub(super) machine: usize,
+    volume: Arc<Mutex<Volume>>,
+    pub(super) trap: Mutex<Option<Trap>>,
+    /// Cancelled at the crash. Tasks of the process may still run then, but reach neither disk nor
+    /// network.
+    pub(super) dead: CancellationToken,
+}
+
+impl Mount {
+    pub(super) fn new(machine: usize, volume: Arc<Mutex<Volume>>, trap: Option<Trap>) -> Self {
+        Self {
+            machine,
+            volume,
+            trap: Mutex::new(trap),
+            dead: CancellationToken::new(),
+        }
+    }
+
+    /// Ends the process, and takes back the unsynced changes from a random one on.
+    pub(super) fn crash(&self) {
+        if self.dead.is_cancelled() {
+            return;
+        }
+        self.dead.cancel();
+        let mut volume = self.volume.lock();
+        let undo = std::mem::take(&mut volume.undo);
+        let kept = world().draw(0..=undo.len() as u64) as usize;
+        if kept < undo.len() {
+            world().count("crash that lost unsynced writes");
+        }
+        for (key, value) in undo.into_iter().skip(kept).rev() {
+            volume.set(key, value);
+        }
+    }
+
+    /// Fails if the process is dead, or if this operation springs the trap. `tree` is `None` for a
+    /// sync.
+    fn step(&self, tree: Option<Tree>) -> sled::Result<()> {
+        self.check_alive()?;
+        let mut armed = self.trap.lock();
+        let Some(trap) = armed.as_mut() else {
+            return Ok(());
+        };
+        let snapshot = matches!(tree, Some(Tree::EvenSnapshot | Tree::OddSnapshot));
+        trap.in_snapshot &= !snapshot;
+        if trap.in_snapshot {
+            return Ok(());
+        }
+        if trap.after > 0 {
+            trap.after -= 1;
+            return Ok(());
+        }
+        let kind = match (trap.crashes, tree) {
+            (false, _) => "disk error",
+            (true, None) => "crash at a sync",
+            (true, Some(_)) if snapshot => "crash at a write of a snapshot",
+            (true, Some(_)) => "crash at a write",
+        };
+        world().record(kind, format_args!("machine {}", self.machine));
+        if trap.crashes {
+            *armed = None;
+            self.crash();
+        }
+        Err(io::Error::other(DISK_ERROR).into())
+    }
+
+    fn check_alive(&self) -> sled::Result<()> {
+        match self.dead.is_cancelled() {
+            true => Err(io::Error::other(DISK_ERROR).into()),
+            false => Ok(()),
+        }
+    }
+
+    fn change(&self, tree: Tree, key: &[u8], value: Option<IVec>) -> sled::Result<()> {
+        self.step(Some(tree))?;
+        let (mut volume, key) = (self.volume.lock(), (tree, IVec::from(key)));
+        let before = volume.set(key.clone(), value);
+        volume.undo.push((key, before));
+        Ok(())
+    }
+}
+
+impl Database for Mount {
+    fn get(&self, tree: Tree, key: &[u8]) -> sled::Result<Option<IVec>> {
+        self.check_alive()?;
+        Ok(self.volume.lock().records.get(&(tree, key.into())).cloned())
+    }
+
+    fn records(&self, tree: Tree, from: &[u8]) -> Records {
+        let volume = self.volume.lock();
+        let records = volume.records.range((tree, from.into())..);
+        let records = records.take_while(|((of, _), _)| *of == tree);
+        let records = records.map(|((_, key), value)| Ok((key.clone(), value.clone())));
+        Box::new(records.collect::<Vec<_>>().into_iter())
+    }
+
+    fn insert(&self, tree: Tree, key: &[u8], value: Vec<u8>) -> sled::Result<()> {
+        self.change(tree, key, Some(value.into()))
+    }
+
+    fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()> {
+        self.change(tree, key, None)
+    }
+
+    fn sync(&self, _: u64) -> Result<(), String> {
+        self.step(None).map_err(|error| error.to_string())?;
+        self.volume.lock().undo.clear();
+        Ok(())
+    }
+}

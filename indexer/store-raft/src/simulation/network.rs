@@ -1,0 +1,108 @@
+//! A network that hands gRPC calls to the nodes' services, and delays, loses or blocks them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::service::Routes;
+
+use super::disk::Mount;
+use super::host::world;
+
+/// The time after which keep-alives end a call over a dead link.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Network {
+    /// The last process that listened at each address.
+    pub(super) listeners: BTreeMap<String, (Arc<Mount>, Routes)>,
+    /// Pairs of machines. Nothing gets from the first to the second.
+    pub(super) cuts: BTreeSet<(usize, usize)>,
+    /// The share of messages that are lost. As many again are late, so that others overtake them.
+    pub(super) loss: f64,
+}
+
+/// A client's connection to an address.
+#[derive(Debug, Clone)]
+pub(crate) struct Channel {
+    /// `None` for an operator, whom no partition keeps from a node.
+    pub(super) caller: Option<Arc<Mount>>,
+    pub(super) address: String,
+}
+
+type Answer = Result<http::Response<Body>, Status>;
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Answer>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let call = tokio::spawn(self.clone().deliver(request));
+        // When a caller gives up, its call is cancelled at the receiver, or arrives all the same.
+        if world().chance(0.5) {
+            let call = AbortOnDropHandle::new(call);
+            return Box::pin(async { call.await.unwrap_or_else(|_| Err(reset())) });
+        }
+        Box::pin(async { call.await.unwrap_or_else(|_| Err(reset())) })
+    }
+}
+
+impl Channel {
+    async fn deliver(self, request: http::Request<Body>) -> Answer {
+        let listener = world().network.lock().listeners.get(&self.address).cloned();
+        let caller = self.caller.as_deref();
+        let alive = caller.is_none_or(|caller| !caller.dead.is_cancelled());
+        let Some((receiver, mut routes)) = listener.filter(|_| alive) else {
+            sleep(world().millis(1..=3)).await;
+            return Err(reset());
+        };
+        let machines = caller.map(|caller| (caller.machine, receiver.machine));
+        travel(machines).await?;
+        if request.uri().path().ends_with("/InstallSnapshot") {
+            world().count("snapshot sent");
+        }
+        let answer = receiver.dead.run_until_cancelled(routes.call(request));
+        let Ok(answer) = answer.await.ok_or_else(reset)?;
+        if receiver.dead.is_cancelled() {
+            return Err(reset());
+        }
+        travel(machines.map(|(caller, receiver)| (receiver, caller))).await?;
+        Ok(answer)
+    }
+}
+
+/// One message's way between two machines.
+async fn travel(machines: Option<(usize, usize)>) -> Result<(), Status> {
+    let world = world();
+    let (cut, loss) = {
+        let network = world.network.lock();
+        let cut = machines.is_some_and(|pair| network.cuts.contains(&pair));
+        (cut, network.loss)
+    };
+    if cut {
+        sleep(KEEP_ALIVE).await;
+        return Err(reset());
+    }
+    let late = world.chance(loss);
+    sleep(world.millis(if late { 50..=2000 } else { 1..=4 })).await;
+    match world.chance(loss) {
+        true => Err(reset()),
+        false => Ok(()),
+    }
+}
+
+fn reset() -> Status {
+    Status::unavailable("connection refused or reset")
+}

@@ -1,0 +1,131 @@
+//! Nodes that look after themselves, and commands that refuse what would harm the store.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::cluster::{Cluster, engine, settled};
+use super::role::{curl, free_port, http, ready};
+use crate::running::{parsed, run, text, wait_for};
+
+/// Waits until the store has this many members, all of them ready voters.
+fn await_voters(cluster: &Cluster, count: usize) {
+    wait_for("ready voters", || {
+        let status = cluster.command(&cluster.nodes[0].address, &["status", "--json"]);
+        let status: serde_json::Value = serde_json::from_slice(&status.stdout).ok()?;
+        let nodes = status["nodes"].as_array()?;
+        let votes =
+            |node: &serde_json::Value| node["voter"] == true && node["node"]["ready"] == true;
+        (nodes.len() == count && nodes.iter().all(votes) && status["joint"].is_null()).then_some(())
+    });
+}
+
+fn restart_empty(cluster: &mut Cluster, at: usize) {
+    cluster.nodes[at].role.kill();
+    fs::remove_dir_all(cluster.data(cluster.nodes[at].id)).expect("emptied");
+    cluster.nodes[at].role.again();
+}
+
+#[test]
+fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
+    let mut cluster = Cluster::three();
+    let first = cluster.nodes[0].address.clone();
+    let third = format!("3={}", cluster.nodes[2].address);
+    let done = |cluster: &Cluster, action: &[&str]| {
+        let output = cluster.command(&first, action);
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        text(&output.stdout)
+    };
+    // Node 1 is the one that would create a store.
+    for at in [0, 2] {
+        restart_empty(&mut cluster, at);
+        ready(&cluster.nodes[at].role.at("http"));
+        await_voters(&cluster, 3);
+    }
+    done(&cluster, &["join", "--node", &third]);
+    done(&cluster, &["promote", "3"]);
+    assert_eq!(done(&cluster, &["transfer", "3"]), "node 3 leads\n");
+
+    done(&cluster, &["remove", "3"]);
+    restart_empty(&mut cluster, 2);
+    let url = cluster.nodes[2].role.at("http");
+    wait_for("the leader's refusal", || {
+        let (_, said) = http("GET", &format!("{url}/readyz"));
+        said.contains("node 3 was removed").then_some(())
+    });
+    for query in ["", "?force=true"] {
+        let (status, said) = http("GET", &format!("{url}/v1/store/backup{query}"));
+        assert_eq!(status, 503, "{said}");
+    }
+    await_voters(&cluster, 2);
+    done(&cluster, &["join", "--node", &third]);
+    await_voters(&cluster, 3);
+}
+
+#[test]
+fn a_removal_that_leaves_no_majority_is_refused() {
+    let mut cluster = Cluster::three();
+    cluster.nodes[2].role.kill();
+    cluster.leader(Some(2));
+    let first = cluster.nodes[0].address.clone();
+    for healthy in ["1", "2"] {
+        let said = text(&cluster.command(&first, &["remove", healthy]).stderr);
+        assert!(said.contains("leaves no majority"), "{said}");
+    }
+    assert!(cluster.command(&first, &["remove", "3"]).status.success());
+    await_voters(&cluster, 2);
+}
+
+#[test]
+fn clients_outlive_the_only_node_that_they_were_given() {
+    let mut cluster = Cluster::three();
+    await_voters(&cluster, 3);
+    let others = cluster.nodes.split_off(1);
+    let (ingestor, scorer) = (cluster.ingestor(&[]), cluster.scorer(&[]));
+    cluster.nodes.extend(others);
+    let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
+    publisher.publish(20);
+    settled(&scorer, &publisher);
+    cluster.nodes[0].role.kill();
+    publisher.publish(20);
+    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+}
+
+fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        match fs::read(&path) {
+            Ok(bytes) => _ = found.insert(path, bytes),
+            Err(_) => found.extend(files(&path)),
+        }
+    }
+    found
+}
+
+#[test]
+fn verify_and_recover_only_read() {
+    let mut cluster = Cluster::of(vec![free_port()], &[]);
+    let [node, backup, empty] = [1, 8, 9].map(|id| cluster.data(id));
+    for folder in [&backup, &empty] {
+        fs::create_dir(folder).expect("a folder");
+    }
+    let url = format!("{}/v1/store/backup", cluster.nodes[0].role.at("http"));
+    curl(&url, &["--output-dir", &backup, "-OJ"]);
+    cluster.nodes[0].role.kill();
+    assert!(parsed(&run(&["store", "verify", "--json", &backup]))["revision"].as_u64() > Some(0));
+
+    for (from, is_source) in [(&node, true), (&backup, true), (&empty, false)] {
+        let (before, data) = (files(Path::new(from)), format!("{from}-new"));
+        let own = ["--node-id", "1", "--advertise", "a:1", "--data", &data];
+        let output = run(&[&["store", "recover", "--from", from], &own[..]].concat());
+        let said = text(&output.stderr);
+        assert_eq!(output.status.success(), is_source, "{said}");
+        assert!(files(Path::new(from)) == before, "{from} was written to");
+    }
+
+    let (path, bytes) = files(Path::new(&backup)).pop_first().expect("a backup");
+    fs::write(path, &bytes[..bytes.len() - 1]).expect("cut");
+    let said = text(&run(&["store", "verify", &backup]).stderr);
+    assert!(said.contains("damaged"), "{said}");
+}
