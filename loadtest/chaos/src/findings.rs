@@ -83,6 +83,10 @@ impl Findings {
         *self.run.lock().counts.entry(name).or_default() += more;
     }
 
+    pub(crate) fn counted(&self, name: &str) -> u64 {
+        self.run.lock().counts.get(name).copied().unwrap_or(0)
+    }
+
     /// Keeps the longest time of each name.
     pub(crate) fn measure(&self, name: &'static str, time: Duration) {
         let mut run = self.run.lock();

@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::findings::Findings;
 
@@ -24,6 +25,9 @@ const CAPACITY: usize = 192;
 
 /// Between two steps of one engine, on average.
 const PAUSE: Duration = Duration::from_millis(8);
+
+/// How much of a delay an engine with a given rate makes up for.
+const BACKLOG: Duration = Duration::from_secs(1);
 
 /// Messages kept for replays. No incarnation sends more, so every gap can be repaired.
 const REPLAY_STEPS: usize = 100_000;
@@ -56,7 +60,11 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// The engines start paused.
-    pub(crate) async fn start(seed: u64, findings: &Findings) -> Result<Self> {
+    pub(crate) async fn start(
+        seed: u64,
+        events_per_second: Option<u64>,
+        findings: &Findings,
+    ) -> Result<Self> {
         let mut fleet = Self {
             ports: Vec::new(),
             incarnations: (0..=ENGINES).map(|_| AtomicU32::new(1)).collect(),
@@ -77,7 +85,8 @@ impl Fleet {
                 Arc::clone(&fleet.engines[number]),
                 fleet.working.subscribe(),
             );
-            let driver = drive(engine, number, seed, working, findings.clone());
+            let rate = events_per_second.map(|all| all as f64 / ENGINES as f64);
+            let driver = drive(engine, number, seed, rate, working, findings.clone());
             fleet.drivers.spawn(driver);
         }
         Ok(fleet)
@@ -121,26 +130,39 @@ impl Fleet {
     }
 }
 
-/// Runs random prompts on one engine while the fleet is working.
+/// Runs random prompts on one engine while the fleet is working, at `rate` block events a second.
 async fn drive(
     engine: Arc<Mutex<Engine>>,
     number: usize,
     seed: u64,
+    rate: Option<f64>,
     mut working: watch::Receiver<bool>,
     findings: Findings,
 ) {
     let mut random = SmallRng::seed_from_u64(seed ^ (number as u64) << 32);
+    let mut due = Instant::now();
     while working.wait_for(|working| *working).await.is_ok() {
         let mut engine = engine.lock().await;
+        let mut events = 0;
         // The fleet may have been paused while this task waited for the lock.
         if *working.borrow() {
             match step(&mut engine, number, &mut random).await {
-                Ok(events) => findings.count("block_events", events),
+                Ok(published) => events = published,
                 Err(error) => findings.log(&format!("engine: {error:#}")),
             }
         }
         drop(engine);
-        tokio::time::sleep(PAUSE.mul_f64(random.random_range(0.2..1.8))).await;
+        findings.count("block_events", events);
+        let now = Instant::now();
+        due = match rate {
+            Some(rate) => due.max(now - BACKLOG) + Duration::from_secs_f64(events as f64 / rate),
+            None => now + PAUSE.mul_f64(random.random_range(0.2..1.8)),
+        };
+        // A timer takes a millisecond even if it is due.
+        match due > now {
+            true => tokio::time::sleep_until(due).await,
+            false => tokio::task::yield_now().await,
+        }
     }
 }
 

@@ -91,6 +91,14 @@ pub(crate) struct Settings {
     /// must be violated. Shows that the suite notices.
     #[arg(long)]
     pub(crate) forget_unheard: bool,
+    /// Block events that the engines publish in a second, together; default: some
+    /// thousands.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) events_per_second: Option<u64>,
+    /// Nodes keep their whole log, and lost-disks begins when it has so many entries;
+    /// default: snapshots keep the log short.
+    #[arg(long)]
+    pub(crate) log_entries: Option<u64>,
     /// Say every step.
     #[arg(long, short)]
     pub(crate) verbose: bool,

@@ -34,6 +34,8 @@ pub(crate) enum Scenario {
     DiskFull,
     /// A node's files damaged while it is down; the node is replaced.
     DamagedDisk,
+    /// Each node in turn loses its disk, and serves again without a command.
+    LostDisks,
     /// Two ingestors on the same engines; either dies, engines restart.
     ActiveActive,
     /// A scorer dies and starts with nothing.
@@ -66,6 +68,7 @@ impl Scenario {
         match self {
             Self::Partition
             | Self::DamagedDisk
+            | Self::LostDisks
             | Self::NewAddresses
             | Self::OneSurvivor
             | Self::NewCertificates => backend == Backend::Raft,
@@ -120,6 +123,7 @@ impl Scenario {
             Self::Partition => nodes::partition(world, dice).await?,
             Self::DiskFull => disks::disk_full(world, dice).await?,
             Self::DamagedDisk => disks::damaged_disk(world, dice).await?,
+            Self::LostDisks => disks::lost_disks(world, dice).await?,
             Self::Freeze => processes::freeze(world, dice).await?,
             Self::ActiveActive => processes::active_active(world, dice).await?,
             Self::ColdStart => processes::cold_start(world, dice).await?,

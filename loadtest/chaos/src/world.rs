@@ -44,7 +44,7 @@ impl World {
         seed: u64,
         findings: &Findings,
     ) -> Result<Self> {
-        let fleet = Fleet::start(seed, findings).await?;
+        let fleet = Fleet::start(seed, settings.events_per_second, findings).await?;
         let mut cluster = Cluster::prepare(settings, dir, &fleet).await?;
         cluster.start().await?;
         let mut world = Self {

@@ -63,6 +63,11 @@ fn files_are_damaged() {
 }
 
 #[test]
+fn every_node_loses_its_disk() {
+    holds(&["lost-disks", "--log-entries", "600"], 1);
+}
+
+#[test]
 fn nodes_return_under_other_addresses() {
     holds(&["new-addresses", "--seed", "1"], 1);
 }

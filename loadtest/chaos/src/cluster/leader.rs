@@ -73,6 +73,23 @@ impl Cluster {
         .await
     }
 
+    /// The entries in the shortest log of the nodes that answer.
+    pub(crate) async fn log_entries(&self) -> u64 {
+        let entries = |node: &NodeStatus| {
+            let last = node.last_log.unwrap_or(0);
+            last.saturating_sub(node.purged.unwrap_or(0))
+        };
+        self.statuses().await.iter().map(entries).min().unwrap_or(0)
+    }
+
+    /// Whether the node is ready, and votes.
+    pub(crate) async fn serves_as_voter(&self, id: u64) -> bool {
+        self.statuses().await.iter().any(|node| {
+            let votes = matches!(node.role(), StoreRole::Leader | StoreRole::Follower);
+            node.node_id == id && node.ready && votes
+        })
+    }
+
     /// Makes a joined node a voter, once it has caught up.
     pub(super) async fn promote(&self, id: u64) -> Result<()> {
         let promote = ["promote", &id.to_string()];

@@ -98,6 +98,7 @@ impl Cluster {
     /// With peers the node bootstraps a cluster. Without, it waits to be joined.
     fn node_program(&self, id: u64, ports: [u16; 3], peers: &Peers) -> Result<Program> {
         let ([proxy, grpc, http], name) = (ports.map(loopback), format!("node-{id}"));
+        let log_bytes = self.settings.log_entries.map_or(LOG_BYTES, |_| "64GiB");
         let store = json!({
             "node_id": id,
             "listen": grpc,
@@ -106,7 +107,7 @@ impl Cluster {
             "data": self.dir.join(&name).join("data"),
             "peers": peers,
             "bootstrap": !peers.is_empty(),
-            "raft": {"log_bytes": LOG_BYTES},
+            "raft": {"log_bytes": log_bytes},
         });
         self.program(&name, "store", json!({"store": store}))
     }

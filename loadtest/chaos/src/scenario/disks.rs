@@ -1,18 +1,78 @@
-//! Full disks and damaged files.
+//! Full disks, damaged files and lost disks.
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use tokio::time::{Instant, sleep};
 
 use super::Dice;
-use crate::Backend;
 use crate::world::World;
+use crate::{Backend, load};
 
 /// How long a node with damaged data may take to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
+
+/// Between two looks at the nodes' status.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The share of `--events-per-second` that the engines must reach.
+const RATE_MIN: f64 = 0.95;
+
+/// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
+/// given, and no question may fail.
+pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
+    let settings = world.cluster.settings.clone();
+    let _callers = load::start(&world.cluster.scorers, &world.findings)?;
+    let entries = settings.log_entries.unwrap_or(0);
+    world.step(format!("wait for a log of {entries} entries"));
+    while world.cluster.log_entries().await < entries {
+        sleep(LOOK_EVERY).await;
+    }
+    let mut nodes = world.cluster.node_ids();
+    dice.shuffle(&mut nodes);
+    world.last_ack.begin_gap();
+    let (began, before) = (Instant::now(), world.findings.counted("block_events"));
+    for id in nodes {
+        let entries = world.cluster.log_entries().await;
+        world.step(format!("node {id} loses its disk, with {entries} entries"));
+        let (node, lost) = (world.cluster.node(id)?, Instant::now());
+        node.member.kill().await?;
+        fs::remove_dir_all(&node.data)?;
+        node.member.start()?;
+        while !world.cluster.serves_as_voter(id).await {
+            world.check_exits();
+            let (runs, limit) = (
+                world.cluster.node(id)?.member.is_up(),
+                settings.settle_limit,
+            );
+            ensure!(runs, "node {id} has ended");
+            ensure!(
+                lost.elapsed() < limit,
+                "node {id} does not vote after {limit:?}"
+            );
+            sleep(LOOK_EVERY).await;
+        }
+        world.findings.measure("voted again after", lost.elapsed());
+    }
+    world.measure_write_gap();
+    let events = world.findings.counted("block_events") - before;
+    let rate = events as f64 / began.elapsed().as_secs_f64();
+    world.step(format!("the engines published {rate:.0} events a second"));
+    if let Some(wanted) = settings.events_per_second
+        && rate < wanted as f64 * RATE_MIN
+    {
+        let what = format!("this machine published {rate:.0} events a second, not {wanted}");
+        world.findings.violation("load", what);
+    }
+    // The time shows whether the store has kept up with the engines.
+    let paused = Instant::now();
+    world.compare().await?;
+    world.findings.measure("compared after", paused.elapsed());
+    Ok(())
+}
 
 /// Fills the disk of one node or of all, then frees it. No acknowledged append may be lost. A
 /// standalone keeps answering and recovers without a restart.
