@@ -185,9 +185,10 @@ fn a_block_that_moves_is_always_found() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply_all(&[began(STEADY), began(owner(0))]);
     let (done, newest) = (AtomicBool::new(GENERATIONS == 0), AtomicU64::new(0));
+    let hits = AtomicU64::new(0);
     std::thread::scope(|scope| {
-        for _ in 0..2 {
-            let (index, done, newest) = (&index, &done, &newest);
+        let readers = [(); 2].map(|()| {
+            let (index, done, newest, hits) = (&index, &done, &newest, &hits);
             scope.spawn(move || {
                 let mut scratch = Scratch::new();
                 while !done.load(Ordering::Acquire) {
@@ -200,16 +201,26 @@ fn a_block_that_moves_is_always_found() {
                             found || over || generation == 0,
                             "{key:?} is held all the time"
                         );
+                        hits.fetch_add(found.into(), Ordering::Relaxed);
                         if over {
                             break;
                         }
                     }
                 }
-            });
-        }
+            })
+        });
         for generation in 0..GENERATIONS {
+            let before = hits.load(Ordering::Relaxed);
             turn(&index, generation, &newest);
+            // On a busy machine the readers might otherwise never run.
+            while hits.load(Ordering::Relaxed) == before
+                && !readers.iter().any(|reader| reader.is_finished())
+                && generation > 0
+            {
+                std::thread::yield_now();
+            }
         }
         done.store(true, Ordering::Release);
     });
+    assert!(hits.into_inner() >= GENERATIONS.saturating_sub(1));
 }
