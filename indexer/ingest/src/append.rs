@@ -7,7 +7,6 @@ use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::Batch;
 
 use crate::metrics::IngestMetrics;
-use crate::settings::BatchingSettings;
 
 /// Estimated bytes of one batch, which a single message may exceed. Stores accept several times as
 /// much.
@@ -21,9 +20,9 @@ pub(crate) struct BatchLimits {
 }
 
 impl BatchLimits {
-    pub(crate) fn new(settings: &BatchingSettings) -> Self {
+    pub(crate) fn new(messages: usize) -> Self {
         Self {
-            messages: settings.messages.get(),
+            messages,
             bytes: BATCH_BYTES,
         }
     }

@@ -75,7 +75,7 @@ impl Driver {
         publishers: Publishers,
     ) -> Self {
         Self {
-            limits: BatchLimits::new(&settings.batching),
+            limits: BatchLimits::new(settings.batch_messages),
             settings,
             writer,
             metrics,

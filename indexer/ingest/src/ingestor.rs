@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
-use proto_model::Publisher;
+use proto_model::{EndpointError, Publisher};
+use services_edge::config::Mistakes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +28,6 @@ use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::source::Source;
 use crate::translate::{OffloadedLimits, PayloadSettings, SettingsProbe, TranslateContext};
-use crate::validate::ConfigError;
 use crate::zmtp::{Budget, MessageLimits};
 use crate::{AddressError, TcpAddress, decode};
 
@@ -37,8 +37,12 @@ const MONITOR_REQUESTS: usize = 16;
 /// Why an ingestor did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("configuration has {} mistakes, the first: {}", .0.len(), .0.first().map(ToString::to_string).unwrap_or_default())]
-    Config(Vec<ConfigError>),
+    #[error(transparent)]
+    Settings(#[from] Mistakes),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
     #[error("cannot bind {address}; is the port taken by another process?")]
     Bind {
         address: TcpAddress,
@@ -121,11 +125,13 @@ impl Ingestor {
         writer: Arc<dyn IndexWriter>,
         registry: &mut Registry,
     ) -> Result<Self, StartError> {
-        config.validate().map_err(StartError::Config)?;
+        let mut mistakes = Mistakes::new();
+        mistakes.below("ingest", |mistakes| config.validate(true, mistakes));
+        mistakes.into_result()?;
         let metrics = IngestMetrics::register(registry);
-        let per_kind = config.bounds.findings_per_kind();
+        let per_kind = config.findings_per_kind();
         let findings = Findings::new(per_kind, metrics.findings.clone());
-        let (queue, inbound) = QueueSender::new(&config.bounds, &metrics);
+        let (queue, inbound) = QueueSender::new(&config, &metrics);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let payloads = payload_settings(&config);
         let receive = Arc::new(ReceiveContext {
@@ -133,8 +139,8 @@ impl Ingestor {
             metrics: metrics.clone(),
             findings: findings.clone(),
             payloads: payloads.clone(),
-            limits: MessageLimits::new(config.bounds.message_bytes.get()),
-            receiving: Budget::new(config.bounds.queue_bytes.get()),
+            limits: MessageLimits::new(config.message_bytes),
+            receiving: Budget::new(config.queue_budget()),
             stop: stop.clone(),
             connections: AtomicU64::new(0),
             configured: watch::Sender::default(),
@@ -145,7 +151,10 @@ impl Ingestor {
         let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
         let health = Arc::new(StoreHealth::default());
         let probe = SettingsProbe::new(config.hash_rules());
-        let offloaded = OffloadedLimits::new(config.lifetimes, config.bounds.offloaded_bytes.get());
+        // 64 bytes for each block with a TTL. Each tier of each publisher has an equal share,
+        // beyond which its oldest blocks expire early.
+        let offloaded_bytes = services_edge::memory::share(8);
+        let offloaded = OffloadedLimits::new(config.medium_lifetimes, offloaded_bytes);
         let mut context =
             TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
         context.older_readers = config.older_readers;
@@ -244,7 +253,7 @@ impl Drop for Ingestor {
 fn payload_settings(config: &IngestSettings) -> PayloadSettings {
     PayloadSettings {
         limits: decode::Limits {
-            payload_bytes: config.bounds.message_bytes.get(),
+            payload_bytes: config.message_bytes,
             ..Default::default()
         },
         keep_originals: !config.hash_rules().is_empty(),
@@ -258,20 +267,20 @@ async fn listen(
 ) -> Result<Vec<SocketAddr>, StartError> {
     let mut bound = Vec::new();
     for bind in &config.bind {
-        for rank in 0..bind.ranks.get() {
-            let address = bind.address.for_rank(rank).map_err(config_error)?;
+        for rank in 0..bind.ranks {
+            let address = bind.address.parse::<TcpAddress>()?.for_rank(rank)?;
             let failed = |source| StartError::Bind {
                 address: address.clone(),
                 source,
             };
             let listener = address.bind().await.map_err(failed)?;
             bound.push(listener.local_addr().map_err(failed)?);
-            let source = Source::bound(bind, &config.cluster, rank).map_err(endpoint_error)?;
+            let source = Source::bound(bind, config, rank)?;
             tasks.spawn(accept_engines(
                 Arc::clone(context),
                 listener,
                 Arc::new(source),
-                config.bounds.connections.get(),
+                config.connections,
                 tasks.clone(),
             ));
         }
@@ -285,28 +294,20 @@ fn dial(
     tasks: &TaskTracker,
 ) -> Result<(), StartError> {
     for connect in &config.connect {
-        for rank in 0..connect.ranks.get() {
-            let address = connect.address.for_rank(rank).map_err(config_error)?;
-            let replay = connect.replay.as_ref().map(|replay| replay.for_rank(rank));
-            let replay = replay.transpose().map_err(config_error)?;
-            let source = Source::connected(connect, &config.cluster, rank, replay);
+        for rank in 0..connect.ranks {
+            let of_rank = |text: &str| text.parse::<TcpAddress>()?.for_rank(rank);
+            let address = of_rank(&connect.address)?;
+            let replay = connect.replay.as_deref().map(of_rank).transpose()?;
+            let source = Source::connected(connect, config, rank, replay)?;
             let target = DialTarget {
                 address,
-                source: source.map_err(endpoint_error)?,
+                source,
                 backoff: config.backoff,
             };
             tasks.spawn(dial_engines(Arc::clone(context), target, tasks.clone()));
         }
     }
     Ok(())
-}
-
-fn config_error(problem: AddressError) -> StartError {
-    StartError::Config(vec![ConfigError(format!("address: {problem}"))])
-}
-
-fn endpoint_error(problem: proto_model::EndpointError) -> StartError {
-    StartError::Config(vec![ConfigError(format!("identity: {problem}"))])
 }
 
 #[cfg(test)]
@@ -318,9 +319,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_dead_driver_is_seen_and_has_drained_nothing() {
-        let address = "tcp://127.0.0.1:0".parse().expect("an address");
         let config = IngestSettings {
-            bind: vec![BindSettings::new(address)],
+            bind: vec![BindSettings::new("tcp://127.0.0.1:0")],
             ..IngestSettings::default()
         };
         let store = Arc::new(EmbeddedStore::in_memory(EmbeddedSettings::default()));

@@ -38,7 +38,6 @@ mod settings;
 mod simulation;
 mod source;
 mod translate;
-mod validate;
 mod zmtp;
 
 pub use address::{AddressError, TcpAddress};
@@ -47,7 +46,5 @@ pub use ingestor::{Ingestor, Monitor, StartError};
 pub use pool::{FollowedPool, PoolEngine, RankSockets};
 pub use publisher::PublisherView;
 pub use settings::{
-    BatchingSettings, BindSettings, Bounds, ConnectSettings, EngineKind, Identity, IngestSettings,
-    MediumLifetimes, ModelSettings, ReplaySettings,
+    BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };
-pub use validate::ConfigError;

@@ -230,7 +230,7 @@ impl Publishers {
         let attached = connections.any(|(attached, _)| *attached == connection);
         let known = known.map(|(name, _)| Arc::clone(name));
         if !attached {
-            let limit = self.settings.bounds.publishers_per_connection();
+            let limit = self.settings.publishers_per_connection();
             let delivered = self.connections.get(&connection);
             if delivered.is_some_and(|delivered| delivered.len() >= limit) {
                 return Err(PublisherLimit {
@@ -248,7 +248,7 @@ impl Publishers {
             }
             None => self.add(stream).ok_or_else(|| PublisherLimit {
                 subject: INGESTOR.to_owned(),
-                limit: self.settings.bounds.publishers.get(),
+                limit: self.settings.publishers,
                 whose: "",
             })?,
         };
@@ -270,7 +270,7 @@ impl Publishers {
 
     /// `None` if there is no room.
     fn add(&mut self, stream: &Stream) -> Option<Arc<Publisher>> {
-        if self.known.len() >= self.settings.bounds.publishers.get() {
+        if self.known.len() >= self.settings.publishers {
             let idle = |name: &&Arc<Publisher>| {
                 let known = self.known.get(*name);
                 known.is_some_and(|known| known.sequencer.idle())
@@ -375,7 +375,7 @@ impl Publishers {
         if known.sequencer.has_work() && !known.queued {
             known.queued = true;
             if self.ready.is_empty() {
-                self.due = Some(Instant::now() + self.settings.batching.delay);
+                self.due = Some(Instant::now() + self.settings.batch_delay);
             }
             self.ready.push_back(Arc::clone(publisher));
         }

@@ -13,7 +13,7 @@ use proto_model::Endpoint;
 use tokio::sync::mpsc;
 
 use crate::metrics::IngestMetrics;
-use crate::settings::Bounds;
+use crate::settings::IngestSettings;
 use crate::source::Stream;
 use crate::translate::ReceivedMessage;
 use crate::zmtp::{Budget, Room};
@@ -82,12 +82,15 @@ pub(crate) struct QueueSender {
 }
 
 impl QueueSender {
-    pub(crate) fn new(bounds: &Bounds, metrics: &IngestMetrics) -> (Self, mpsc::Receiver<Inbound>) {
-        let (queue, receiver) = mpsc::channel(bounds.queue_messages.get());
+    pub(crate) fn new(
+        settings: &IngestSettings,
+        metrics: &IngestMetrics,
+    ) -> (Self, mpsc::Receiver<Inbound>) {
+        let (queue, receiver) = mpsc::channel(settings.queue_messages);
         let sender = Self {
             queue,
-            bytes: Budget::new(bounds.queue_bytes.get()),
-            share_bytes: SHARE_BYTES.min(bounds.queue_bytes.get() / 4),
+            bytes: Budget::new(settings.queue_budget()),
+            share_bytes: SHARE_BYTES.min(settings.queue_budget() / 4),
             metrics: metrics.clone(),
         };
         (sender, receiver)
@@ -165,12 +168,12 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_makes_the_sender_wait_and_says_so() {
         let metrics = IngestMetrics::register(&mut Registry::default());
-        let queue_bytes = std::num::NonZeroUsize::new(4096).unwrap();
-        let bounds = Bounds {
+        let queue_bytes = Some(services_edge::config::ByteSize(4096));
+        let settings = IngestSettings {
             queue_bytes,
-            ..Bounds::default()
+            ..IngestSettings::default()
         };
-        let (queue, _receiver) = QueueSender::new(&bounds, &metrics);
+        let (queue, _receiver) = QueueSender::new(&settings, &metrics);
         let shares = [queue.share(), queue.share()];
         let first = queue.admit(&shares[0], 4096).await.unwrap();
         assert_eq!(metrics.queue_bytes.get(), 4096);

@@ -143,22 +143,22 @@ impl Replayer {
         stop: CancellationToken,
     ) -> (Self, mpsc::Receiver<Replayed>) {
         let (news, replayed) = mpsc::channel(REPLAY_QUEUE);
-        let slots = settings.replay.parallel.get().min(Semaphore::MAX_PERMITS);
+        let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
         let open = slots.saturating_mul(OPEN_PER_SLOT);
-        let queue_bytes = settings.bounds.queue_bytes.get();
+        let queue_bytes = settings.queue_budget();
         let replayer = Self {
             running_per_host: PerHostLimit::new(1),
             open_per_host: PerHostLimit::new(OPEN_PER_HOST),
             open: Arc::new(Semaphore::new(open.min(Semaphore::MAX_PERMITS))),
             slots: Arc::new(Semaphore::new(slots)),
-            limits: MessageLimits::new(settings.bounds.message_bytes.get()),
+            limits: MessageLimits::new(settings.message_bytes),
             receiving: Budget::new(queue_bytes),
             queue: Budget::new(queue_bytes),
             payloads,
-            timeout: settings.replay.timeout,
+            timeout: settings.replay_timeout,
             pause: Backoff {
-                min: settings.replay.pause,
-                max: settings.replay.pause,
+                min: settings.replay_pause,
+                max: settings.replay_pause,
             },
             backoff: settings.backoff,
             news,
@@ -169,7 +169,7 @@ impl Replayer {
     }
 
     /// Sends [`ReplayNews::Paused`] after 50 to 100% of
-    /// [`ReplaySettings::pause`](crate::ReplaySettings::pause).
+    /// [`IngestSettings::replay_pause`].
     pub(crate) fn pause(&self, publisher: &Arc<Publisher>, run: u64) -> AbortHandle {
         let (replayer, publisher) = (self.clone(), Arc::clone(publisher));
         let pause = async move {

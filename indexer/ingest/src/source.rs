@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 
 use crate::decode::{Topic, TopicError, with_brackets};
-use crate::{BindSettings, ConnectSettings, Identity, TcpAddress};
+use crate::{BindSettings, ConnectSettings, IngestSettings, TcpAddress};
 
 /// The largest data-parallel rank that is accepted.
 const RANK_MAX: u32 = 65_535;
@@ -82,47 +82,51 @@ impl SourceError {
 impl Source {
     pub(crate) fn bound(
         config: &BindSettings,
-        cluster: &str,
+        settings: &IngestSettings,
         rank: u32,
     ) -> Result<Self, EndpointError> {
         Ok(Self {
-            cluster: cluster.to_owned(),
-            identity: resolve_identity(config.identity.as_ref(), cluster)?,
+            cluster: settings.cluster.clone(),
+            identity: identity(&config.endpoint, &config.model, &settings.cluster)?,
             identity_overrides: false,
             rank,
-            replay: config
+            replay: settings
                 .replay_port
                 .map_or(ReplaySocket::Absent, ReplaySocket::TopicPort),
-            require_source_address: config.require_source_address,
+            require_source_address: settings.require_source_address,
             is_pooled: false,
-            topic_prefix: config.topic_prefix.clone(),
+            topic_prefix: settings.topic_prefix.clone(),
         })
     }
 
     /// `replay` is the replay address of this rank.
     pub(crate) fn connected(
         config: &ConnectSettings,
-        cluster: &str,
+        settings: &IngestSettings,
         rank: u32,
         replay: Option<TcpAddress>,
     ) -> Result<Self, EndpointError> {
-        let may_be_many = config.identity.is_none();
+        let may_be_many = config.endpoint.is_none();
+        let is_same_host = |replay: &TcpAddress| {
+            let events = config.address.parse::<TcpAddress>();
+            events.is_ok_and(|events| events.host() == replay.host())
+        };
         let replay = match replay {
             None => ReplaySocket::Absent,
-            Some(replay) if may_be_many && replay.host() == config.address.host() => {
+            Some(replay) if may_be_many && is_same_host(&replay) => {
                 ReplaySocket::PeerPort(replay.port())
             }
             Some(replay) => ReplaySocket::Address(replay),
         };
         Ok(Self {
-            cluster: cluster.to_owned(),
-            identity: resolve_identity(config.identity.as_ref(), cluster)?,
+            cluster: settings.cluster.clone(),
+            identity: identity(&config.endpoint, &config.model, &settings.cluster)?,
             identity_overrides: true,
             rank,
             replay,
             require_source_address: false,
             is_pooled: false,
-            topic_prefix: config.topic_prefix.clone(),
+            topic_prefix: settings.topic_prefix.clone(),
         })
     }
 
@@ -227,18 +231,15 @@ impl Source {
     }
 }
 
-fn resolve_identity(
-    identity: Option<&Identity>,
+fn identity(
+    address: &Option<String>,
+    model: &Option<String>,
     cluster: &str,
 ) -> Result<Option<(Endpoint, String)>, EndpointError> {
-    let Some(identity) = identity else {
+    let Some((address, model)) = address.as_ref().zip(model.clone()) else {
         return Ok(None);
     };
-    let cluster = identity.cluster.as_deref().unwrap_or(cluster);
-    Ok(Some((
-        Endpoint::new(cluster, &identity.address)?.canonical(),
-        identity.model.clone(),
-    )))
+    Ok(Some((Endpoint::new(cluster, address)?.canonical(), model)))
 }
 
 /// The host of `ip`, `ip:port`, `[ipv6]:port` or a bare IPv6 address.

@@ -14,6 +14,7 @@ pub mod grpc;
 mod history;
 pub mod seam;
 mod settings;
+mod source;
 
 pub use batch::{batch_weight, clock, needs_store_time, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
@@ -27,3 +28,4 @@ pub use settings::{
     EmbeddedSettings, HistorySettings, InvalidSettings, JournalSettings, LoadProgress,
     host_and_port,
 };
+pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};

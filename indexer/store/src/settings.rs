@@ -24,7 +24,7 @@ impl Default for HistorySettings {
     fn default() -> Self {
         Self {
             limits: StateLimits::default(),
-            ring_bytes: 128 << 20,
+            ring_bytes: 64 << 20,
             heartbeat: Duration::from_secs(1),
             watchers_max: 1024,
         }

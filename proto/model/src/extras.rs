@@ -19,12 +19,12 @@ pub struct MediaItem {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lora {
-    /// The name that requests use as their model.
+    /// The name that requests use as their model. Required.
     pub name: String,
-    /// The engine's numeric id of the adapter; hashed by vLLM up to 0.11.0.
+    /// Its number, for engines whose events carry only that; hashed by vLLM up to 0.11.0.
     #[serde(default)]
     pub id: Option<i64>,
-    /// Where the engine loads it from; hashed by vLLM from 0.31 on.
+    /// Its path on the engine, which vLLM 0.31 and later hash but never publish.
     #[serde(default)]
     pub path: Option<String>,
 }

@@ -19,7 +19,7 @@ use crate::ranks::Slot;
 use crate::report::cut_to;
 use crate::request::{ApiPath, ReadRequest};
 use crate::sent_prompts::{PROMPT_TTL, PrefixHash, conversation_seed, prefix_hashes};
-use crate::{DeciderSettings, Mode, RouteRequest, ScoreError, Scorers, multimodal};
+use crate::{Mode, PickerSettings, RouteRequest, ScoreError, Scorers, multimodal};
 
 /// The part of a request's deadline that is reserved for the steps after scoring.
 pub(crate) const MARGIN: Duration = Duration::from_millis(20);
@@ -218,7 +218,7 @@ fn tokens_max(bytes: usize) -> u32 {
 /// The scoring step of one request.
 pub(crate) struct ScoreCall<'a> {
     pub(crate) scorers: &'a Scorers,
-    pub(crate) settings: &'a DeciderSettings,
+    pub(crate) settings: &'a PickerSettings,
     pub(crate) route: &'a RouteRequest,
     pub(crate) request: &'a ReadRequest<'a>,
     pub(crate) eligible: &'a [&'a Arc<Engine>],
@@ -351,8 +351,8 @@ impl ScoreCall<'_> {
         let now = Instant::now();
         let last = self.route.deadline.checked_sub(MARGIN)?;
         let mib = self.request.bytes as f64 / f64::from(1 << 20);
-        let per_mib = self.settings.score_timeout_per_mib.mul_f64(mib);
-        (last > now).then(|| last.min(now + self.settings.score_timeout + per_mib))
+        let per_mib = self.settings.scorer_timeout_per_mib.mul_f64(mib);
+        (last > now).then(|| last.min(now + self.settings.scorer_timeout + per_mib))
     }
 
     /// The names of all endpoints, or none if they exceed the limit of a score request. The scorer

@@ -29,7 +29,7 @@ use crate::ranks::Slot;
 use crate::record::{Record, records_of};
 use crate::report;
 use crate::request::{ApiPath, ReadRequest};
-use crate::{Decide, DeciderSettings, DecisionStats, Mode, Refused, RouteRequest, Routed, Scorers};
+use crate::{Decide, DecisionStats, Mode, PickerSettings, Refused, RouteRequest, Routed, Scorers};
 
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -47,7 +47,7 @@ const SIZE_WARNINGS_MAX: usize = 64;
 pub struct Decider {
     engines: Arc<Engines>,
     scorers: Arc<Scorers>,
-    pub(crate) settings: DeciderSettings,
+    pub(crate) settings: PickerSettings,
     decoder: BodyDecoder,
     /// `None`: requests do not wait.
     flow_control: Option<FlowControl>,
@@ -70,7 +70,7 @@ struct Admitted<'a> {
 
 impl Decider {
     #[must_use]
-    pub fn new(engines: Arc<Engines>, scorers: Arc<Scorers>, settings: DeciderSettings) -> Self {
+    pub fn new(engines: Arc<Engines>, scorers: Arc<Scorers>, settings: PickerSettings) -> Self {
         let stats = Arc::<DecisionStats>::default();
         let flow_control = settings.flow_control.enabled.then(|| {
             let settings = settings.flow_control.clone();
@@ -320,7 +320,7 @@ impl Decider {
         };
         let prefill = eligible_for_prefill(&roster, need);
         let room = |endpoints: &[_]| {
-            let limits = &self.settings.policy.saturation;
+            let limits = &self.settings.policy;
             Room::at(endpoints, &self.in_flight, limits)
         };
         let prefill = room(&prefill);

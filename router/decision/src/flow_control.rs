@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use router_discovery::Engine;
-use router_picker::Saturation;
+use router_picker::Policy;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -265,7 +265,7 @@ impl Room {
     pub(crate) fn at(
         engines: &[&Arc<Engine>],
         in_flight: &Arc<InFlightTracker>,
-        limits: &Saturation,
+        limits: &Policy,
     ) -> Self {
         let ids: Vec<_> = engines.iter().map(|engine| engine.id).collect();
         let mut in_flight = in_flight.lock();
@@ -278,14 +278,14 @@ impl Room {
                 sample.load,
                 in_flight.in_flight(slot, Some(sample.sampled_at)),
             );
-            let waiting_max = limits.waiting.saturating_add(1);
+            let waiting_max = limits.saturated_waiting.saturating_add(1);
             let waiting_max = waiting_max.saturating_mul(sample.ranks.len().max(1) as u32);
             let waiting = load.waiting.saturating_add(own.requests);
             let waiting = waiting.saturating_sub(own.at_scrape);
             // Metrics change once a step, and a step with long prompts outlasts many samples.
             let not_running = own.requests.saturating_sub(load.running);
             let waiting = waiting.max(not_running.min(in_flight.prefilling(slot)));
-            let has_memory = load.kv_usage <= limits.kv_usage;
+            let has_memory = load.kv_usage <= limits.saturated_kv_usage;
             Some(match has_memory {
                 true => waiting_max.saturating_sub(waiting) as usize,
                 false => 0,

@@ -46,8 +46,10 @@ pub use refusal::{Immediate, Refused, RefusedKind};
 pub use report::cut;
 pub use request::{names_model, plain_path};
 pub use router_discovery::Engine;
-pub use scorers::{ScoreError, ScorerApi, Scorers, ScorersSettings};
-pub use settings::{DeciderSettings, FlowControlSettings};
+pub use scorers::{ScoreError, ScorerApi, Scorers};
+pub use settings::{
+    FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
+};
 pub use sse::Progress;
 pub use stats::{
     BUCKETS_US, Count, DecisionStats, FALLBACK_REASONS, Histogram, Mode, ModelStats, PICK_REASONS,

@@ -105,11 +105,7 @@ impl Decider {
             let sent = records.sent_share(whole, prompt, || process_start_ms(engine), || true);
             let is_followed = sent > scored.prefix_at(whole).1 + 0.5;
             let is_indexed = (is_indexed && !is_followed) || prompt.is_empty();
-            beats_engine(
-                &candidates[ranks],
-                is_indexed,
-                &self.settings.policy.saturation,
-            )
+            beats_engine(&candidates[ranks], is_indexed, &self.settings.policy)
         });
         let mut predicted = Vec::<(Arc<Engine>, _)>::new();
         for at in pick.ranked.iter().copied() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use router_discovery::{Engine, EngineId};
-use router_picker::{Candidate, Load, Saturation};
+use router_picker::{Candidate, Load, Policy};
 use smallvec::{SmallVec, smallvec};
 
 use crate::ask::ScoredPrompt;
@@ -82,10 +82,12 @@ pub(crate) fn targets<'a>(
 
 /// Whether the picker's choice among the `ranks` of one engine beats the engine's own. `is_indexed`:
 /// the engine's events will tell where it has put the prompt.
-pub(crate) fn beats_engine(ranks: &[Candidate], is_indexed: bool, limits: &Saturation) -> bool {
+pub(crate) fn beats_engine(ranks: &[Candidate], is_indexed: bool, limits: &Policy) -> bool {
     let prefixes = || ranks.iter().map(|rank| rank.prefix);
     let gain = prefixes().fold(0.0, f64::max) - prefixes().fold(1.0, f64::min);
-    let is_full = |load: Load| load.waiting > limits.waiting || load.kv_usage > limits.kv_usage;
+    let is_full = |load: Load| {
+        load.waiting > limits.saturated_waiting || load.kv_usage > limits.saturated_kv_usage
+    };
     let full = ranks.iter().filter(|rank| rank.load.is_some_and(is_full));
     // Some engines take their ranks in turn, however full they are.
     let some_are_full = (1..ranks.len()).contains(&full.count());

@@ -17,17 +17,15 @@ pub use api::ScorerApi;
 pub(crate) use prediction::prediction;
 pub(crate) use reporter::DecisionReport;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto_api::{Failure, FailureKind, v1};
-use services_edge::tls::ClientTls;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::ScorerStats;
+use crate::{PickerSettings, ScorerStats};
 
 use call::Call;
 use hedging::{Hedging, Latency};
@@ -38,38 +36,6 @@ use reporter::Reports;
 const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
-
-#[derive(Debug, Clone, PartialEq)]
-pub struct ScorersSettings {
-    /// `host:port`, or `https://host:port` for scorers with TLS; a name stands for every address
-    /// that it leads to.
-    pub addresses: Vec<String>,
-    pub tls: ClientTls,
-    /// The bearer token for scorers.
-    pub token_file: Option<PathBuf>,
-    /// This picker's name in decision reports.
-    pub picker: String,
-    /// An answer is discarded if its scorer has not heard from the store for longer.
-    pub max_age: Duration,
-    /// The most concurrent score requests. Further ones fail as busy.
-    pub in_flight: usize,
-    /// The share of requests that may be hedged when they exceed the p95 latency. 0: none.
-    pub hedge_share: f64,
-}
-
-impl Default for ScorersSettings {
-    fn default() -> Self {
-        Self {
-            addresses: Vec::new(),
-            tls: ClientTls::default(),
-            token_file: None,
-            picker: String::new(),
-            max_age: Duration::from_secs(30),
-            in_flight: 1024,
-            hedge_share: 0.1,
-        }
-    }
-}
 
 /// The scorers of one picker.
 #[derive(Debug)]
@@ -118,34 +84,34 @@ impl IndexStart {
 impl Scorers {
     /// Begins to follow the addresses. Connections are made when they are needed.
     #[must_use]
-    pub fn start(settings: ScorersSettings) -> Self {
+    pub fn start(settings: PickerSettings) -> Self {
         let scorers = Self::of(ScorerPool::new(&settings), &settings);
         let (resolver, until) = (Arc::clone(&scorers.shared), scorers.stop.clone());
-        let resolve = async move { resolver.pool.resolve(&settings.addresses, until).await };
+        let resolve = async move { resolver.pool.resolve(&settings.scorers, until).await };
         scorers.tasks.spawn(resolve);
         scorers
     }
 
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
-    pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &ScorersSettings) -> Self {
+    pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &PickerSettings) -> Self {
         Self::of(ScorerPool::in_process(scorer), settings)
     }
 
-    fn of(pool: ScorerPool, settings: &ScorersSettings) -> Self {
+    fn of(pool: ScorerPool, settings: &PickerSettings) -> Self {
         let stop = CancellationToken::new();
         let shared = Arc::new(ScorerClient {
             pool,
             hedging: Hedging::new(settings.hedge_share),
             latency: Latency::default(),
-            in_flight: Semaphore::new(settings.in_flight),
-            in_flight_max: settings.in_flight,
-            max_age: settings.max_age,
+            in_flight: Semaphore::new(settings.serve.streams_max),
+            in_flight_max: settings.serve.streams_max,
+            max_age: settings.scorer_age_max,
             index_start: Mutex::new(IndexStart {
                 revision: 0,
                 at: Instant::now(),
             }),
-            reports: Reports::new(settings.picker.clone()),
+            reports: Reports::new(settings.name.clone()),
             stats: ScorerStats::default(),
         });
         let tasks = TaskTracker::new();

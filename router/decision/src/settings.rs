@@ -1,97 +1,274 @@
-//! Settings of the decision.
+//! Section `epp` of the configuration: pickers of both front ends. Users cannot set the fields that
+//! serde skips.
 
-use std::num::NonZeroU32;
+mod flow_control;
+mod serve;
+
+use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
+use router_discovery::{EndpointError, MonitorSettings, NamedEndpoint, PoolGroup};
 use router_picker::Policy;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, HumanDuration, Mistakes, byte_size, human_duration};
+use services_edge::config::{HumanDuration, ListenAddress, Mistakes, host_port, human_duration};
+use services_edge::engine::{EngineKey, EngineKind};
+use services_edge::tls::ClientTls;
 
-#[derive(Debug, Clone, PartialEq)]
-pub struct DeciderSettings {
-    /// What a request costs at an endpoint.
-    pub policy: Policy,
-    /// Endpoints named to the gateway: the first choice, then fallbacks. Gateways
-    /// that route by ORIGINAL_DST can use only one.
-    pub choices: usize,
-    /// How long scorers may take, within the request's deadline.
-    pub score_timeout: Duration,
-    /// Added to `score_timeout` for each MiB of the body: long prompts take longer to tokenise, and
-    /// a cache hit saves more.
-    pub score_timeout_per_mib: Duration,
-    /// The TTL of a speculative route: how long it counts without the engine's confirmation.
-    pub speculation: Duration,
-    /// The cluster that the pool's endpoints are in, as the index names it. `None`:
-    /// their addresses are enough.
+pub use flow_control::FlowControlSettings;
+pub use serve::ServeSettings;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PickerSettings {
+    /// Endpoint picker: where ext_proc listens.
+    pub grpc: ListenAddress,
+    /// Where gRPC health checks are answered, without TLS.
+    pub health: ListenAddress,
+    /// Where `kvatlas epp` serves metrics and health. A standalone serves them on `scorer.http`.
+    pub http: ListenAddress,
+    /// Scorers as `host:port`, or `https://host:port` where they use TLS. A name stands for all its
+    /// addresses. A standalone uses its own scorer. None: requests are routed by load.
+    pub scorers: Vec<String>,
+    /// Manifest files, and folders of them ([picker.md](picker.md#manifests)); read again when they
+    /// change.
+    pub manifests: Vec<PathBuf>,
+    /// Endpoints beside those of manifests ([picker.md](picker.md#endpoints)): `host:port`,
+    /// `http://host:port` or `https://host:port/prefix`, each also with `=name`; `announced`: every
+    /// engine that publishes its events to this process.
+    pub endpoints: Vec<String>,
+    /// Networks (`10.0.0.0/8`) whose engines may announce another address than the one they connect
+    /// from. Both addresses must be in them.
+    pub announced_networks: Vec<IpNet>,
+    /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
+    /// the local machine.
+    pub operator_networks: Vec<IpNet>,
+    /// Whether pool and endpoints come from Kubernetes. This is implied where a pool is named and
+    /// neither manifests nor endpoints are given.
+    pub kubernetes: bool,
+    /// How endpoints are picked if neither a policy nor the pool's annotation sets a strategy:
+    /// `tracking`, `estimated` or `load`.
+    pub strategy: StrategyKind,
+    pub pool: PoolSettings,
+    /// The cluster of the pool's endpoints in the index. Needed only where scorers know several
+    /// clusters whose addresses overlap.
     pub cluster: Option<String>,
-    /// A prompt with at least this many uncached tokens goes to a prefill endpoint, if the pool has
-    /// any. 0: never.
+    /// Endpoints named to the gateway: the first choice, then fallbacks. Only gateways with
+    /// `override_host` can use more than one.
+    pub choices: usize,
+    /// How long scorers may take, within `epp.serve.decision_timeout`; then the request is routed
+    /// by load.
+    #[serde(with = "human_duration")]
+    pub scorer_timeout: Duration,
+    /// Added to that for each MiB of a request's body, because long prompts take longer to
+    /// tokenise.
+    #[serde(with = "human_duration")]
+    pub scorer_timeout_per_mib: Duration,
+    /// Scorers' answers with older data are not used.
+    #[serde(with = "human_duration")]
+    pub scorer_age_max: Duration,
+    /// The share of requests that may also go to a second scorer, because the first takes longer
+    /// than 19 of 20 answers do. 0: none.
+    pub hedge_share: f64,
+    /// How long an endpoint counts as holding a prompt that it was sent, while its events have not
+    /// confirmed that; at most `1m`.
+    #[serde(with = "human_duration")]
+    pub speculation: Duration,
+    /// How long an endpoint must be absent from the pool before its blocks are removed from the
+    /// index.
+    #[serde(with = "human_duration")]
+    pub departure_grace: Duration,
+    /// Prompts with at least this many tokens to compute go through [prefill
+    /// endpoints](picker.md#prefill-and-decode-apart), where the pool has any. `0`: never.
     pub prefill_threshold: u32,
     pub flow_control: FlowControlSettings,
+    pub policy: Policy,
+    /// The [kind](engines.md#what-works-with-which) of all engines, for those that hide it. None:
+    /// each one's is learnt.
+    pub engine_kind: Option<EngineKind>,
+    pub scrape: MonitorSettings,
+    pub serve: ServeSettings,
+    /// TLS towards scorers.
+    #[serde(skip)]
+    pub scorer_tls: ClientTls,
+    /// The bearer token for scorers.
+    #[serde(skip)]
+    pub scorer_token_file: Option<PathBuf>,
+    /// This picker's name in decision reports.
+    #[serde(skip)]
+    pub name: String,
 }
 
-impl Default for DeciderSettings {
+/// How endpoints are picked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StrategyKind {
+    #[default]
+    Tracking,
+    Estimated,
+    Load,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PoolSettings {
+    /// The InferencePool; none: the only one that the manifests have. Required in Kubernetes.
+    pub name: Option<String>,
+    /// Its namespace; none: any in manifests, the process's own in Kubernetes.
+    pub namespace: Option<String>,
+    /// Its API group in Kubernetes: `inference.networking.k8s.io` or
+    /// `inference.networking.x-k8s.io`. Default: either.
+    pub group: Option<PoolGroup>,
+}
+
+impl Default for PickerSettings {
     fn default() -> Self {
         Self {
-            policy: Policy::default(),
-            choices: 1,
-            score_timeout: Duration::from_millis(200),
-            score_timeout_per_mib: Duration::from_millis(400),
-            speculation: Duration::from_secs(5),
+            grpc: ListenAddress::any(9002),
+            health: ListenAddress::any(9003),
+            http: ListenAddress::any(9090),
+            scorers: Vec::new(),
+            manifests: Vec::new(),
+            endpoints: Vec::new(),
+            announced_networks: Vec::new(),
+            operator_networks: Vec::new(),
+            kubernetes: false,
+            strategy: StrategyKind::default(),
+            pool: PoolSettings::default(),
             cluster: None,
+            choices: 1,
+            scorer_timeout: Duration::from_millis(200),
+            scorer_timeout_per_mib: Duration::from_millis(400),
+            scorer_age_max: Duration::from_secs(30),
+            hedge_share: 0.1,
+            speculation: Duration::from_secs(5),
+            departure_grace: Duration::from_secs(30),
             prefill_threshold: 512,
             flow_control: FlowControlSettings::default(),
+            policy: Policy::default(),
+            engine_kind: None,
+            scrape: MonitorSettings::default(),
+            serve: ServeSettings::default(),
+            scorer_tls: ClientTls::default(),
+            scorer_token_file: None,
+            name: String::new(),
         }
     }
 }
 
-/// Section `epp.flow_control` of the configuration: requests that wait while all endpoints
-/// are saturated.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct FlowControlSettings {
-    /// Let requests wait here.
-    pub enabled: bool,
-    /// Requests of one tenant that engines have at a time; more wait.
-    pub tenant_requests: Option<NonZeroU32>,
-    /// How many may wait; more get 429.
-    pub requests: usize,
-    /// The same limit for the bytes of all waiting bodies.
-    #[serde(with = "byte_size")]
-    pub bytes: usize,
-    /// How long a request may wait; 429 after that.
-    #[serde(with = "human_duration")]
-    pub timeout: Duration,
-}
+/// In `endpoints`, stands for every engine that publishes its events to this process.
+const ANNOUNCED: &str = "announced";
 
-impl Default for FlowControlSettings {
-    fn default() -> Self {
-        Self {
-            enabled: false,
-            tenant_requests: None,
-            requests: 5_000,
-            bytes: 512 << 20,
-            timeout: Duration::from_secs(60),
+/// The longest lifetime of a speculative route.
+const SPECULATION_MAX: Duration = Duration::from_secs(60);
+
+/// The most endpoints in one decision, including fallbacks.
+const CHOICES_MAX: usize = 16;
+
+impl PickerSettings {
+    /// Whether there is anything to route to.
+    pub fn is_used(&self) -> bool {
+        self.is_listed() || self.is_in_kubernetes()
+    }
+
+    /// Whether the pool comes from Kubernetes.
+    pub fn is_in_kubernetes(&self) -> bool {
+        self.kubernetes || (self.pool.name.is_some() && !self.is_listed())
+    }
+
+    /// Whether engines become endpoints by publishing their events.
+    pub fn is_announced(&self) -> bool {
+        self.endpoints.iter().any(|text| text == ANNOUNCED)
+    }
+
+    /// Parses the entries of `endpoints` other than `announced`.
+    pub fn named_endpoints(&self) -> impl Iterator<Item = Result<NamedEndpoint, EndpointError>> {
+        let named = self.endpoints.iter().filter(|text| *text != ANNOUNCED);
+        named.map(|text| text.parse())
+    }
+
+    fn is_listed(&self) -> bool {
+        !self.manifests.is_empty() || !self.endpoints.is_empty()
+    }
+
+    /// `required` is set for roles that cannot run without a pool.
+    pub fn validate(&self, required: bool, mistakes: &mut Mistakes) {
+        if required && !self.is_used() {
+            mistakes.push(
+                "manifests",
+                "nothing to route to",
+                "manifests (--manifests FILE), epp.endpoints (--endpoint IP:PORT), or a pool in \
+                 Kubernetes (--pool-name NAME)",
+            );
+        }
+        self.check_pool(mistakes);
+        for (index, scorer) in self.scorers.iter().enumerate() {
+            host_port::check_url(format!("scorers.{index}"), scorer, mistakes);
+        }
+        for error in self.named_endpoints().filter_map(Result::err) {
+            let want = "an address, a URL, or `announced`";
+            mistakes.push("endpoints", error, want);
+        }
+        if !(1..=CHOICES_MAX).contains(&self.choices) {
+            mistakes.push("choices", self.choices, "a number from 1 to 16");
+        }
+        mistakes.shares(&[("hedge_share", self.hedge_share)]);
+        self.check_times(mistakes);
+        self.policy
+            .validate(|key, saw, want| mistakes.push(format!("policy.{key}"), saw, want));
+        mistakes.below("flow_control", |mistakes| {
+            self.flow_control.validate(mistakes)
+        });
+        mistakes.below("serve", |mistakes| self.serve.validate(mistakes));
+    }
+
+    fn check_pool(&self, mistakes: &mut Mistakes) {
+        if self.kubernetes && self.pool.name.is_none() {
+            let want = "the InferencePool's name (--pool-name)";
+            mistakes.push("pool.name", "none, with epp.kubernetes", want);
+        }
+        if self.kubernetes && self.is_listed() {
+            let want = "either Kubernetes, or manifests and endpoints";
+            mistakes.push("kubernetes", "true, beside manifests or endpoints", want);
         }
     }
-}
 
-impl FlowControlSettings {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
-        if let (Some(limit), false) = (self.tenant_requests, self.enabled) {
-            let want = "epp.flow_control.enabled: true beside it";
-            mistakes.push("epp.flow_control.tenant_requests", limit, want);
+    fn check_times(&self, mistakes: &mut Mistakes) {
+        if self.speculation.as_millis() == 0 || self.speculation > SPECULATION_MAX {
+            mistakes.push("speculation", HumanDuration(self.speculation), "1ms to 1m");
         }
-        if self.requests == 0 {
-            mistakes.push("epp.flow_control.requests", 0, "at least 1");
+        mistakes.some_time(&[
+            ("scorer_timeout", self.scorer_timeout),
+            ("scorer_age_max", self.scorer_age_max),
+        ]);
+        if let Err(error) = self.scrape.validate() {
+            mistakes.push("scrape", error, "times that go together");
         }
-        if self.bytes == 0 {
-            let want = "more than 0";
-            mistakes.push("epp.flow_control.bytes", ByteSize(0), want);
+    }
+
+    /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
+    pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
+        let queue = Some(&self.flow_control).filter(|queue| queue.enabled);
+        ServeSettings {
+            destinations_max: self.choices,
+            queue_timeout: queue.map_or(Duration::ZERO, |queue| queue.timeout),
+            drain_delay: self.serve.drain_delay.min(drain_timeout),
+            drain_timeout,
+            ..self.serve.clone()
         }
-        if self.timeout.is_zero() {
-            let value = HumanDuration(self.timeout);
-            mistakes.push("epp.flow_control.timeout", value, "more than 0s");
+    }
+
+    /// `engine_key` is `gateway.engine_key`. Each of the two key files stands in for the other.
+    pub fn monitor(&self, engine_key: Option<PathBuf>) -> MonitorSettings {
+        let key = EngineKey::from_file;
+        let own = self.scrape.key_file.clone();
+        let own = own.map(|path| key("epp.scrape.key_file", Some(path)));
+        let other = engine_key.map(|path| key("gateway.engine_key", Some(path)));
+        MonitorSettings {
+            key: other.clone().or_else(|| own.clone()).unwrap_or_default(),
+            metrics_key: own.or(other).unwrap_or_default(),
+            kind: self.engine_kind,
+            ..self.scrape.clone()
         }
     }
 }

@@ -18,8 +18,11 @@ mod state;
 mod tests;
 mod text;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+use services_edge::config::human_duration;
 use services_edge::engine::{EngineKey, EngineKind};
 
 pub use attempt::{Attempt, Outcome, PromptSize};
@@ -29,18 +32,31 @@ use mistake::LoadMistake;
 pub use state::{Cause, EngineState, Explanation, Standing};
 pub use text::EngineLoad;
 
-#[derive(Debug, Clone)]
+/// Section `epp.scrape` of the configuration. Users cannot set the fields that serde skips.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct MonitorSettings {
-    /// The pause between two scrapes of one endpoint, with 20% jitter so that pickers do not scrape
-    /// in step. Failing endpoints are scraped less often.
+    /// The pause between two readings of an engine's metrics.
+    ///
+    /// It has 20% jitter, so that pickers do not scrape in step. Failing endpoints are scraped less
+    /// often.
+    #[serde(with = "human_duration")]
     pub interval: Duration,
-    /// The longest that one scrape may take, connecting included.
+    /// How long a reading may take.
+    #[serde(with = "human_duration")]
     pub timeout: Duration,
-    /// A sample older than this counts as none.
+    /// Older readings are not used.
+    #[serde(with = "human_duration")]
     pub stale_after: Duration,
+    /// A file with the API key that engines require for their metrics; read again when it changes.
+    /// It and `gateway.engine_key` stand in for each other when KVAtlas asks an engine.
+    pub key_file: Option<PathBuf>,
+    #[serde(skip)]
     pub key: EngineKey,
+    #[serde(skip)]
     pub metrics_key: EngineKey,
     /// The kind of all engines. `None`: each one's is learnt.
+    #[serde(skip)]
     pub kind: Option<EngineKind>,
 }
 
@@ -50,6 +66,7 @@ impl Default for MonitorSettings {
             interval: Duration::from_millis(200),
             timeout: Duration::from_secs(1),
             stale_after: Duration::from_secs(5),
+            key_file: None,
             key: EngineKey::None,
             metrics_key: EngineKey::None,
             kind: None,

@@ -11,7 +11,6 @@ mod driver;
 mod limits;
 mod messages;
 mod service;
-mod settings;
 mod stats;
 
 use std::sync::Arc;
@@ -33,7 +32,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use limits::StreamContext;
 use service::Processor;
 
-pub use settings::Settings;
+pub use router_decision::ServeSettings as Settings;
 pub use stats::{Gauge, StreamStats};
 
 /// The interval of HTTP/2 pings.

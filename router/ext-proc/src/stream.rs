@@ -53,6 +53,16 @@ pub(crate) struct StreamRules {
     pub(crate) test_selection: bool,
 }
 
+impl StreamRules {
+    pub(crate) fn of(settings: &crate::Settings) -> Self {
+        Self {
+            body_bytes_max: settings.body_bytes_max,
+            destinations_max: settings.destinations_max,
+            test_selection: settings.test_endpoint_selection,
+        }
+    }
+}
+
 /// What a stream is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waits {

@@ -5,47 +5,48 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use services_edge::config::{
-    ByteSize, HumanDuration, ListenAddress, Mistakes, byte_size, human_duration,
-};
+use services_edge::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewaySettings {
-    /// The address for clients.
+    /// Where `kvatlas gateway` serves clients ([gateway.md](gateway.md)). Engines and how they are
+    /// picked are set in `epp`.
     pub http: ListenAddress,
-    /// The folder of `tls.crt` and `tls.key`; none: no TLS.
+    /// The folder of `tls.crt` and `tls.key`, read again when they change; none: no TLS.
     pub certificates: Option<PathBuf>,
-    /// A file with the API keys that clients must have, one per line; none: any client.
+    /// A file with the API keys that clients must have, one per line; read again when it changes.
+    /// None: clients need no key.
     pub keys: Option<PathBuf>,
-    /// A file with the API key that engines want; none: the client's own passes.
+    /// A file with the API key that engines require; read again when it changes. None: the client's
+    /// key is forwarded, unless `gateway.keys` is set.
     pub engine_key: Option<PathBuf>,
     /// Removed from the beginning of paths, such as `/llm`.
     pub path_prefix: String,
-    /// Pass the engines' administration: weights, caches, adapters, profiling.
+    /// Also forward the engines' administration routes: weights, caches, adapters, profiling.
     pub administration: bool,
-    /// The longest body of a request, in bytes; longer ones get 413.
+    /// The longest body of a request; longer ones get 413.
     #[serde(rename = "body_bytes", with = "byte_size")]
     pub body_bytes_max: usize,
-    /// All bodies that have not been answered, in bytes; requests beyond get 503.
+    /// All bodies that have not been answered; further requests get 503.
     #[serde(rename = "buffered_bytes", with = "byte_size")]
     pub buffered_bytes_max: usize,
     /// Requests at a time; more get 503.
     #[serde(rename = "requests")]
     pub requests_max: usize,
-    /// How long a connection to an engine may take.
+    /// How long a connection to an engine may take; then another engine is tried.
     #[serde(with = "human_duration")]
     pub connect_timeout: Duration,
-    /// How long an engine may send nothing. There is no limit for a whole answer.
+    /// How long an engine may send nothing. Whole answers have no limit.
     #[serde(with = "human_duration")]
     pub silence_timeout: Duration,
     /// An event stream gets a keep-alive comment after this much silence. Users cannot set it.
     #[serde(skip)]
     pub comment_interval: Duration,
-    /// How long new requests are still accepted after the shutdown begins.
+    /// How long a stopping gateway takes requests after `/health` has failed.
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
-    /// How long responses have to finish after `drain_delay`.
+    /// How long answers may take to finish after `gateway.drain_delay`.
     #[serde(with = "human_duration")]
     pub drain_timeout: Duration,
 }
@@ -76,27 +77,20 @@ impl GatewaySettings {
         let prefix = &self.path_prefix;
         if !prefix.is_empty() && (!prefix.starts_with('/') || prefix.ends_with('/')) {
             let want = "a path such as /llm, without a slash at its end";
-            mistakes.push("gateway.path_prefix", format!("{prefix:?}"), want);
+            mistakes.push("path_prefix", format!("{prefix:?}"), want);
         }
         if self.body_bytes_max == 0 {
-            mistakes.push("gateway.body_bytes", ByteSize(0), "more than 0");
+            mistakes.push("body_bytes", ByteSize(0), "more than 0");
         }
         if self.buffered_bytes_max < self.body_bytes_max {
             let all = ByteSize(self.buffered_bytes_max as u64);
             let want = "at least gateway.body_bytes";
-            mistakes.push("gateway.buffered_bytes", all, want);
+            mistakes.push("buffered_bytes", all, want);
         }
-        if self.requests_max == 0 {
-            mistakes.push("gateway.requests", 0, "at least 1");
-        }
-        for (key, value) in [
+        mistakes.at_least_one(&[("requests", self.requests_max)]);
+        mistakes.some_time(&[
             ("connect_timeout", self.connect_timeout),
             ("silence_timeout", self.silence_timeout),
-        ] {
-            if value.is_zero() {
-                let value = HumanDuration(value);
-                mistakes.push(format!("gateway.{key}"), value, "more than 0s");
-            }
-        }
+        ]);
     }
 }

@@ -28,7 +28,7 @@
 //! All of it is multiplied by the engine's *pace*: how much slower it decodes than the mean
 //! engine, each compared with `step + running x sequence_delay`.
 //!
-//! [`CostSettings`](crate::CostSettings) has each number's unit, default and source.
+//! [`Policy`] has each number's unit, default and source.
 
 use std::fmt;
 
@@ -111,7 +111,7 @@ impl<'a> CostModel<'a> {
             known => known,
         });
         let missing = |candidate: &Candidate| {
-            if policy.by_load_alone {
+            if policy.is_by_load_alone() {
                 prompt_tokens
             } else if ask.prompt_tokens > 0 {
                 prompt_tokens * (1.0 - share(candidate.prefix))
@@ -164,7 +164,7 @@ impl<'a> CostModel<'a> {
 
     /// The prefill time of `tokens`.
     pub(crate) fn seconds(&self, tokens: f64) -> f64 {
-        tokens / f64::from(self.policy.cost.prefill_rate)
+        tokens / f64::from(self.policy.prefill_rate)
     }
 
     /// By candidate: the tokens that it lacks and others hold, each divided by its number of
@@ -183,7 +183,7 @@ impl<'a> CostModel<'a> {
 
     /// The cost from the engine's metrics and this picker's own requests.
     fn cost(&self, candidate: &Candidate, copied: f64) -> Cost {
-        let settings = &self.policy.cost;
+        let settings = self.policy;
         let load = candidate.load.unwrap_or_default();
         let own = &candidate.in_flight;
         let requests = candidate.others() as f64 + f64::from(own.requests);
@@ -206,7 +206,7 @@ impl<'a> CostModel<'a> {
 
     /// How long an engine takes to decode, as a multiple of what the settings say.
     fn slowness(&self, decoding: &DecodeSpeed) -> f64 {
-        let settings = &self.policy.cost;
+        let settings = self.policy;
         let delay = decoding.running * f64::from(settings.sequence_delay_us);
         let expected_us = f64::from(settings.step_us) + delay;
         decoding.token_seconds * 1e6 / expected_us.max(1.0)
@@ -248,7 +248,7 @@ fn mean_reply_tokens(policy: &Policy, candidates: &[Candidate]) -> f64 {
     let loads = candidates.iter().filter_map(|c| c.load.as_ref());
     let replies = loads.map(|load| load.reply_tokens);
     match mean(replies.filter(|tokens| (1.0..=TOKENS_MAX).contains(tokens))) {
-        0.0 => f64::from(policy.cost.reply_tokens),
+        0.0 => f64::from(policy.reply_tokens),
         known => known,
     }
 }

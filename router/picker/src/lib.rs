@@ -17,4 +17,4 @@ mod saturation;
 pub use candidate::{Ask, Candidate, DecodeSpeed, InFlight, Load, share_of_others};
 pub use cost::Cost;
 pub use pick::{Pick, PickError, Reason, pick};
-pub use policy::{CostSettings, Policy, Saturation};
+pub use policy::Policy;

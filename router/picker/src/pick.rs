@@ -62,7 +62,7 @@ pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick
         return Err(PickError::NoCandidates);
     }
     let policy = policy.in_range();
-    let saturation = saturation::of_pool(&policy.saturation, candidates);
+    let saturation = saturation::of_pool(&policy, candidates);
     if ask.priority < 0 && saturation >= 1.0 {
         return Err(PickError::Saturated);
     }

@@ -1,75 +1,63 @@
-//! The picker's settings.
+//! Section `epp.policy` of the configuration: what a request costs at an endpoint.
+
+use serde::{Deserialize, Serialize};
 
 use crate::candidate::share;
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+/// Of the engines' speeds only ratios matter: if engines are twice as fast at everything, the same
+/// endpoint is best.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// Ignore cached prefixes.
-    pub by_load_alone: bool,
-    /// Costs that differ by less than this share of the time that the whole prompt takes
-    /// are near-ties: the request's seed decides, in favour of the lower cost. 0: only exact
-    /// ties are spread.
-    pub near_tie: f64,
-    pub saturation: Saturation,
-    pub cost: CostSettings,
-}
-
-/// When an endpoint is saturated: one of the two is exceeded. The names and
-/// defaults are those of the Gateway API Inference Extension.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Saturation {
-    /// More requests than this wait.
-    pub waiting: u32,
-    /// More of the KV cache than this share is in use.
-    pub kv_usage: f64,
-}
-
-/// The engines' speed and workload. Only ratios matter: if engines are twice as fast at everything,
-/// the same endpoint is best.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct CostSettings {
-    /// Tokens of prompts that an engine computes in a second. The default is between
-    /// Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as published
-    /// benchmarks have them.
+    /// Tokens of prompts that an engine computes in a second; 14,000 for Qwen3-32B on two H100.
+    /// [Picking](picking.md#each-number) explains all of `epp.policy`.
+    ///
+    /// The default is between Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as
+    /// published benchmarks have them.
     pub prefill_rate: u32,
-    /// Tokens that a waiting request is assumed to need computed, where this
-    /// picker did not send it and so cannot know.
+    /// Assumed tokens to compute for a request that waits at an engine and that this picker did not
+    /// send.
     pub waiting_tokens: u32,
-    /// The mean length of a reply, used while no engine reports one. The default is typical of
-    /// chats.
+    /// Tokens of a usual reply, as long as no engine reports the length of its replies.
     pub reply_tokens: u32,
-    /// Microseconds that a step takes with a single short sequence. Only engines' speeds
-    /// relative to each other are judged by it.
+    /// Microseconds of an engine's step with a single short sequence. Only used to compare engines
+    /// that run different numbers of requests.
     pub step_us: u32,
-    /// Microseconds by which one running sequence makes each step of its engine longer.
-    /// The default is the time in which two H100 read the KV of 7,000 tokens of Qwen3-32B.
+    /// Microseconds by which a running sequence makes each step of its engine longer; 300 for 7,000
+    /// tokens of context with Qwen3-32B on two H100.
     pub sequence_delay_us: u32,
-    /// The weight of a second of another request's delay, relative to the request's own. The
-    /// default was the best in simulated fleets, from chats to agents.
+    /// The weight of a second of other requests' time, relative to a second of the request's own.
+    /// With a higher value, requests with one prefix stay together for longer under load.
+    ///
+    /// The default was the best in simulated fleets, from chats to agents.
     pub others_share: f64,
+    /// Requests are spread over endpoints whose costs differ by less than this share of the
+    /// prompt's compute time. A higher value gives a more even spread and a less exact choice.
+    pub near_tie: f64,
+    /// An endpoint with more waiting requests is saturated.
+    ///
+    /// This default and the next are those of the Gateway API Inference Extension.
+    pub saturated_waiting: u32,
+    /// An endpoint with more of its KV cache in use is saturated.
+    pub saturated_kv_usage: f64,
+    /// `0`: endpoints are picked by load alone. Other values are accepted, and do nothing. A
+    /// warning names every `epp.policy` setting without effect.
+    pub prefix_weight: Option<f64>,
+    /// Accepted, and does nothing.
+    pub queue_weight: Option<f64>,
+    /// Accepted, and does nothing.
+    pub running_weight: Option<f64>,
+    /// Accepted, and does nothing.
+    pub kv_weight: Option<f64>,
+    /// Accepted, and does nothing.
+    pub saved_factor: Option<f64>,
+    /// Accepted, and does nothing.
+    pub slack_tokens: Option<f64>,
+    /// Accepted, and does nothing.
+    pub running_tokens: Option<f64>,
 }
 
 impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            by_load_alone: false,
-            near_tie: 0.001,
-            saturation: Saturation::default(),
-            cost: CostSettings::default(),
-        }
-    }
-}
-
-impl Default for Saturation {
-    fn default() -> Self {
-        Self {
-            waiting: 5,
-            kv_usage: 0.8,
-        }
-    }
-}
-
-impl Default for CostSettings {
     fn default() -> Self {
         Self {
             prefill_rate: 10_000,
@@ -78,24 +66,71 @@ impl Default for CostSettings {
             step_us: 20_000,
             sequence_delay_us: 300,
             others_share: 0.1,
+            near_tie: 0.001,
+            saturated_waiting: 5,
+            saturated_kv_usage: 0.8,
+            prefix_weight: None,
+            queue_weight: None,
+            running_weight: None,
+            kv_weight: None,
+            saved_factor: None,
+            slack_tokens: None,
+            running_tokens: None,
         }
     }
 }
 
 impl Policy {
+    /// Whether cached prefixes are ignored.
+    pub(crate) fn is_by_load_alone(&self) -> bool {
+        self.prefix_weight == Some(0.0)
+    }
+
+    /// A note on the settings that are set but have no effect.
+    pub fn without_effect(&self) -> Option<String> {
+        let prefix_weight = self.prefix_weight.filter(|_| !self.is_by_load_alone());
+        let settings = [
+            ("prefix_weight", prefix_weight),
+            ("queue_weight", self.queue_weight),
+            ("running_weight", self.running_weight),
+            ("kv_weight", self.kv_weight),
+            ("saved_factor", self.saved_factor),
+            ("slack_tokens", self.slack_tokens),
+            ("running_tokens", self.running_tokens),
+        ];
+        let set = settings.iter().filter(|(_, value)| value.is_some());
+        let names: Vec<_> = set.map(|(name, _)| format!("epp.policy.{name}")).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "without effect, leave out: {}. Endpoints are picked by their cost in seconds",
+                names.join(", ")
+            )
+        })
+    }
+
+    /// Calls `wrong` with the key, the value and the range of each number that is out of its range.
+    pub fn validate(&self, mut wrong: impl FnMut(&str, f64, &str)) {
+        if self.prefill_rate == 0 {
+            wrong("prefill_rate", 0.0, "tokens per second, at least 1");
+        }
+        for (key, value) in [
+            ("others_share", self.others_share),
+            ("near_tie", self.near_tie),
+            ("saturated_kv_usage", self.saturated_kv_usage),
+        ] {
+            if !(0.0..=1.0).contains(&value) {
+                wrong(key, value, "a number from 0 to 1");
+            }
+        }
+    }
+
     /// Clamps every number to its range.
     pub(crate) fn in_range(&self) -> Self {
         Self {
+            prefill_rate: self.prefill_rate.max(1),
+            others_share: share(self.others_share),
             near_tie: share(self.near_tie),
-            saturation: Saturation {
-                kv_usage: share(self.saturation.kv_usage),
-                ..self.saturation
-            },
-            cost: CostSettings {
-                prefill_rate: self.cost.prefill_rate.max(1),
-                others_share: share(self.cost.others_share),
-                ..self.cost
-            },
+            saturated_kv_usage: share(self.saturated_kv_usage),
             ..*self
         }
     }
@@ -112,10 +147,35 @@ mod tests {
             near_tie: f64::NAN,
             ..Policy::default()
         };
-        policy.cost.prefill_rate = 0;
-        policy.cost.others_share = 7.0;
+        policy.prefill_rate = 0;
+        policy.others_share = 7.0;
         let policy = policy.in_range();
-        assert_eq!((policy.near_tie, policy.cost.others_share), (0.0, 1.0));
-        assert_eq!(policy.cost.prefill_rate, 1);
+        assert_eq!((policy.near_tie, policy.others_share), (0.0, 1.0));
+        assert_eq!(policy.prefill_rate, 1);
+    }
+
+    #[test]
+    fn old_settings_are_accepted_and_said_to_do_nothing() {
+        assert_eq!(Policy::default().without_effect(), None);
+        let old = Policy {
+            prefix_weight: Some(3.0),
+            slack_tokens: Some(2_048.0),
+            ..Policy::default()
+        };
+        let said = old.without_effect().unwrap();
+        assert!(
+            said.contains("epp.policy.prefix_weight, epp.policy.slack_tokens."),
+            "{said}"
+        );
+        assert!(!old.is_by_load_alone());
+    }
+
+    #[test]
+    fn a_prefix_weight_of_0_still_picks_by_load_alone() {
+        let old = Policy {
+            prefix_weight: Some(0.0),
+            ..Policy::default()
+        };
+        assert!(old.is_by_load_alone() && old.without_effect().is_none());
     }
 }

@@ -1,12 +1,12 @@
 //! Whether there is room for requests that may be shed.
 
 use crate::candidate::{Candidate, Load, share};
-use crate::policy::Saturation;
+use crate::policy::Policy;
 
 /// The mean saturation, 0 to 1, of the endpoints whose load is known; 0 if none
 /// is. It is 1 exactly when each of them is saturated: one endpoint with a long
 /// queue cannot stand for others that have room.
-pub(crate) fn of_pool(limits: &Saturation, candidates: &[Candidate]) -> f64 {
+pub(crate) fn of_pool(limits: &Policy, candidates: &[Candidate]) -> f64 {
     let mut known = 0u64;
     let mut sum = 0.0;
     for load in candidates.iter().filter_map(|c| c.load.as_ref()) {
@@ -17,16 +17,16 @@ pub(crate) fn of_pool(limits: &Saturation, candidates: &[Candidate]) -> f64 {
 }
 
 /// How near an endpoint is to its limits; 1: it is beyond one of them.
-fn of_one(limits: &Saturation, load: &Load) -> f64 {
+fn of_one(limits: &Policy, load: &Load) -> f64 {
     // An endpoint exactly at a limit is not saturated yet.
     const NEARLY: f64 = 1.0 - f64::EPSILON;
     let kv_usage = share(load.kv_usage);
-    if load.waiting > limits.waiting || kv_usage > limits.kv_usage {
+    if load.waiting > limits.saturated_waiting || kv_usage > limits.saturated_kv_usage {
         return 1.0;
     }
-    let waiting = f64::from(load.waiting) / (f64::from(limits.waiting) + 1.0);
-    let kv = if limits.kv_usage > 0.0 {
-        kv_usage / limits.kv_usage
+    let waiting = f64::from(load.waiting) / (f64::from(limits.saturated_waiting) + 1.0);
+    let kv = if limits.saturated_kv_usage > 0.0 {
+        kv_usage / limits.saturated_kv_usage
     } else {
         0.0
     };
@@ -50,7 +50,7 @@ mod tests {
     }
 
     fn of(candidates: &[Candidate]) -> f64 {
-        of_pool(&Saturation::default(), candidates)
+        of_pool(&Policy::default(), candidates)
     }
 
     #[test]

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_picker::{
-    Ask, Candidate, CostSettings, DecodeSpeed, InFlight, Load, Pick, PickError, Policy, Reason,
-    Saturation, pick,
+    Ask, Candidate, DecodeSpeed, InFlight, Load, Pick, PickError, Policy, Reason, pick,
 };
 
 fn any_number() -> impl Strategy<Value = f64> {
@@ -82,20 +81,17 @@ fn hostile_policy() -> impl Strategy<Value = Policy> {
         (any::<[u32; 5]>(), any_number()),
     )
         .prop_map(|(by_load_alone, near_tie, saturation, cost)| Policy {
-            by_load_alone,
+            prefix_weight: by_load_alone.then_some(0.0),
             near_tie,
-            saturation: Saturation {
-                waiting: saturation.0,
-                kv_usage: saturation.1,
-            },
-            cost: CostSettings {
-                prefill_rate: cost.0[0],
-                waiting_tokens: cost.0[1],
-                reply_tokens: cost.0[2],
-                step_us: cost.0[3],
-                sequence_delay_us: cost.0[4],
-                others_share: cost.1,
-            },
+            saturated_waiting: saturation.0,
+            saturated_kv_usage: saturation.1,
+            prefill_rate: cost.0[0],
+            waiting_tokens: cost.0[1],
+            reply_tokens: cost.0[2],
+            step_us: cost.0[3],
+            sequence_delay_us: cost.0[4],
+            others_share: cost.1,
+            ..Policy::default()
         })
 }
 
@@ -287,7 +283,7 @@ fn near_ties_are_shared_in_favour_of_the_better() {
     // for the request itself, and in part for one that comes meanwhile.
     let policy = Policy::default();
     let better = Candidate {
-        prefix: policy.near_tie / 2.0 / (1.0 + policy.cost.others_share),
+        prefix: policy.near_tie / 2.0 / (1.0 + policy.others_share),
         ..Candidate::default()
     };
     let pool = [Candidate::default(), better];
@@ -327,7 +323,7 @@ fn reasons_say_why() {
     assert_eq!(reason(&policy, &[holder, holder]), Reason::Load);
     assert_eq!(reason(&policy, &[idle, idle]), Reason::Load);
     let blind = Policy {
-        by_load_alone: true,
+        prefix_weight: Some(0.0),
         ..policy
     };
     assert_eq!(reason(&blind, &[idle, holder]), Reason::Load);

@@ -176,7 +176,7 @@ fn the_longer_replies_are_the_sooner_a_prefix_is_left() {
 #[test]
 fn prefixes_can_be_left_out() {
     let policy = Policy {
-        by_load_alone: true,
+        prefix_weight: Some(0.0),
         ..Policy::default()
     };
     let pool = [with_prefix(loaded(1, 0), 6_000, 0.9), loaded(0, 0)];

@@ -29,7 +29,7 @@ use scorer_prompt::{
 };
 use scorer_server::{
     FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, Prompts, Replica,
-    Scorer, ScorerLimits, ScorerMetrics, Scoring, Weights, http_routes,
+    Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -260,7 +260,7 @@ async fn start(directory: &Path) -> (Fleet, Client) {
     let prompts = Prompts::new(Arc::new(library), RequestLimits::default());
     let catalog = Arc::new(ModelCatalog::new(models));
     let scoring = Scoring::new(Arc::clone(&replica), catalog, prompts, Weights::default());
-    let scorer = Scorer::new(scoring, ScorerLimits::default(), ScorerMetrics::default());
+    let scorer = Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default());
     let routes = http_routes(scorer, InstanceNames::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await

@@ -14,7 +14,6 @@ mod served;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::RandomState;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -25,7 +24,6 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use serde::{Deserialize, Serialize};
 use services_edge::engine::EngineKey;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -41,41 +39,7 @@ use render::{EngineTokens, RenderRequest};
 use served::ServedModels;
 
 use crate::scoring::{CandidateSet, Outcome, ScoreError, Scoring, Target, View};
-
-/// Section `scorer.engines` of the configuration.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct EngineSettings {
-    /// Ask engines about prompts that the scorer cannot tokenise.
-    pub prompts: bool,
-    /// Ask engines about prompts with images, audio or video. This costs an engine about as much as
-    /// preprocessing the request itself.
-    pub media: bool,
-    /// The share of requests, 0 to 1, whose token ids are compared with an engine's.
-    pub compared: f64,
-    /// The HTTP port of engines whose address has none.
-    pub port: u16,
-    /// A file with the engines' `--api-key`.
-    pub key_file: Option<PathBuf>,
-}
-
-impl Default for EngineSettings {
-    fn default() -> Self {
-        Self {
-            prompts: false,
-            media: false,
-            compared: 0.0,
-            port: 8000,
-            key_file: None,
-        }
-    }
-}
-
-impl EngineSettings {
-    fn is_enabled(&self) -> bool {
-        self.prompts || self.media || self.compared > 0.0
-    }
-}
+use crate::settings::EngineSettings;
 
 /// Concurrent requests to engines. Beyond the limit no engine is asked.
 const IN_FLIGHT: usize = 16;

@@ -36,7 +36,7 @@ struct Http {
 pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
     // A body is read before its query can be refused, so bodies are limited in number as well as in
     // size. Further bodies wait unread.
-    let bodies = GlobalConcurrencyLimitLayer::new(scorer.limits().in_flight.saturating_mul(2));
+    let bodies = GlobalConcurrencyLimitLayer::new(scorer.settings().in_flight.saturating_mul(2));
     let metrics = scorer.metrics().clone();
     // Outermost first. A separate `Router::layer` for each would box every request again.
     let layers = ServiceBuilder::new()

@@ -28,10 +28,11 @@ mod routes;
 mod runtime;
 mod scorer;
 mod scoring;
+mod settings;
 mod tokenize;
 
 pub use decisions::Decisions;
-pub use engines::{EngineSettings, Probe, TokenizeError};
+pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, serve as serve_grpc};
 pub use http::{InstanceNames, routes as http_routes};
 pub use listing::index_listing;
@@ -43,6 +44,7 @@ pub use replica::{
 };
 pub use routes::{RouteWriting, Routes};
 pub use runtime::ScoringRuntime;
-pub use scorer::{Scorer, ScorerLimits};
+pub use scorer::Scorer;
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, ScoreError, Scoring, Weights};
+pub use settings::{EngineSettings, ScorerSettings};
 pub use tokenize::{Prompts, PromptsError};

@@ -77,8 +77,8 @@ impl Routes {
             replicas: replicas.clone(),
             cluster,
             queues,
-            deadline: scorer.limits().deadline,
-            estimated_lifetime: scorer.limits().estimated_lifetime,
+            deadline: scorer.settings().deadline,
+            estimated_lifetime: scorer.settings().estimated_lifetime,
             metrics: metrics.clone(),
         };
         let writing = RouteWriting {

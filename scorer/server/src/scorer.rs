@@ -17,39 +17,8 @@ use crate::decisions::Decisions;
 use crate::engines::{self, Engines};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::scoring::{Outcome, ScoreError, Scoring};
+use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScorerLimits {
-    /// Queries in flight. Further queries are refused as busy, so that overload causes fast
-    /// errors instead of timeouts.
-    pub in_flight: usize,
-    /// Prompts that are tokenised concurrently; further ones wait. About the number of cores.
-    pub tokenizing: usize,
-    /// Open streams, of scores and of changes.
-    pub streams: usize,
-    /// Concurrent queries per stream.
-    pub per_stream: usize,
-    /// The longest that a query may take. A caller's deadline can only shorten it.
-    pub deadline: Duration,
-    /// How long an estimated route counts after its last use. Speculative routes carry their own
-    /// lifetime.
-    pub estimated_lifetime: Duration,
-}
-
-impl Default for ScorerLimits {
-    fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(4, usize::from);
-        Self {
-            in_flight: 1024,
-            tokenizing: cores,
-            streams: 256,
-            per_stream: 32,
-            deadline: Duration::from_secs(10),
-            estimated_lifetime: Duration::from_secs(3600),
-        }
-    }
-}
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -68,7 +37,7 @@ const LOADING_TICK: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct Scorer {
     scoring: Arc<Scoring>,
-    limits: ScorerLimits,
+    settings: ScorerSettings,
     in_flight: Semaphore,
     tokenizing: Arc<Semaphore>,
     streams: Arc<Semaphore>,
@@ -78,15 +47,19 @@ pub struct Scorer {
 }
 
 impl Scorer {
-    pub fn new(scoring: Scoring, limits: ScorerLimits, metrics: ScorerMetrics) -> Arc<Self> {
+    pub fn new(scoring: Scoring, settings: ScorerSettings, metrics: ScorerMetrics) -> Arc<Self> {
+        let tokenizing = match settings.tokenizing {
+            0 => settings.cores,
+            given => given,
+        };
         Arc::new(Self {
             scoring: Arc::new(scoring),
-            in_flight: Semaphore::new(limits.in_flight),
-            tokenizing: Arc::new(Semaphore::new(limits.tokenizing)),
-            streams: Arc::new(Semaphore::new(limits.streams)),
+            in_flight: Semaphore::new(settings.in_flight),
+            tokenizing: Arc::new(Semaphore::new(tokenizing)),
+            streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::default(),
-            limits,
+            settings,
             metrics,
         })
     }
@@ -110,8 +83,8 @@ impl Scorer {
         engines::follow(&self.scoring, descriptions).await;
     }
 
-    pub fn limits(&self) -> &ScorerLimits {
-        &self.limits
+    pub fn settings(&self) -> &ScorerSettings {
+        &self.settings
     }
 
     pub(crate) fn metrics(&self) -> &ScorerMetrics {
@@ -137,7 +110,7 @@ impl Scorer {
         timeout: Option<Duration>,
     ) -> Result<Outcome, Failure> {
         let start = Instant::now();
-        let max_timeout = self.limits.deadline;
+        let max_timeout = self.settings.deadline;
         let timeout_error = match timeout {
             Some(timeout) if timeout <= max_timeout => ScoreError::DeadlineExceeded,
             _ => ScoreError::OwnDeadline(max_timeout),
@@ -174,7 +147,7 @@ impl Scorer {
     pub(crate) fn open_stream(&self) -> Result<OwnedSemaphorePermit, ScoreError> {
         let busy = |_| ScoreError::Busy {
             what: "streams",
-            limit: self.limits.streams,
+            limit: self.settings.streams,
         };
         Arc::clone(&self.streams).try_acquire_owned().map_err(busy)
     }
@@ -186,7 +159,7 @@ impl Scorer {
     ) -> Result<Outcome, ScoreError> {
         let busy = |_| ScoreError::Busy {
             what: "queries",
-            limit: self.limits.in_flight,
+            limit: self.settings.in_flight,
         };
         let _admitted = self.in_flight.try_acquire().map_err(busy)?;
         let _counted = self.metrics.began();

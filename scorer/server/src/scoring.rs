@@ -34,7 +34,8 @@ use proto_api::{Input, ScoreQuery};
 use proto_model::Trust;
 use scorer_prompt::ModelLibrary;
 
-use crate::engines::{EngineSettings, Engines};
+use crate::EngineSettings;
+use crate::engines::Engines;
 use crate::metrics::CacheCollector;
 use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};

@@ -7,6 +7,7 @@
 //! line numbers.
 
 mod address;
+pub mod host_port;
 mod key_path;
 mod lines;
 mod mistakes;

@@ -14,6 +14,7 @@ pub mod engine;
 pub mod guard;
 pub mod http;
 pub mod listener;
+pub mod memory;
 pub mod metrics;
 pub mod telemetry;
 pub mod tls;

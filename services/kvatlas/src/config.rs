@@ -1,30 +1,24 @@
-//! The configuration: its settings, defaults and validation.
+//! The configuration: the list of its sections, and the checks between them.
 //!
-//! Each section is one type and checks itself. The mistakes of all sections are reported together,
-//! before any port is bound. `docs/configuration.md` describes each setting, and a test keeps that
-//! page in step with the types.
+//! Each section is one type with its defaults, checks and descriptions, in the lowest crate that
+//! reads it. Those below this module are read by several crates, or by the roles only. The mistakes
+//! of all sections are reported together, before any port is bound.
 
 mod access;
-mod epp;
-mod host_port;
-mod ingest;
 mod models;
-mod scorer;
 mod store;
-#[cfg(test)]
-mod tests;
 
 pub(crate) use access::AccessSection;
-pub(crate) use epp::{EppSection, ScrapeSection, StrategyKind};
-pub(crate) use host_port::is_host_port;
-pub(crate) use ingest::{BindTarget, ConnectTarget, IngestSection};
 pub(crate) use models::{EngineSection, HubSection, ModelSection, is_directory};
-pub(crate) use scorer::ScorerSection;
-pub(crate) use store::{Backend, NODE_DATA, RedisMode, SourceSection, StoreSection, TlsSection};
+pub(crate) use store::{NODE_DATA, StoreSection};
 
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
+use indexer_ingest::IngestSettings;
+use indexer_store::StoreTls;
+use router_decision::PickerSettings;
 use router_gateway::GatewaySettings;
+use scorer_server::ScorerSettings;
 use serde::{Deserialize, Serialize};
 use services_edge::config::{HumanDuration, Mistakes, Sources};
 use services_edge::telemetry::TelemetrySettings;
@@ -77,18 +71,21 @@ impl Role {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Config {
+    /// The cluster that the engines run in; part of every endpoint's name.
     pub(crate) cluster: String,
+    /// How long a stopping process waits for open requests.
     pub(crate) drain_timeout: HumanDuration,
+    /// Whether `/` on the HTTP ports is the [page for operators](operations.md#the-page).
     pub(crate) dashboard: bool,
     pub(crate) telemetry: TelemetrySettings,
     pub(crate) access: AccessSection,
-    pub(crate) ingest: IngestSection,
+    pub(crate) ingest: IngestSettings,
     pub(crate) store: StoreSection,
-    pub(crate) scorer: ScorerSection,
-    pub(crate) epp: EppSection,
+    pub(crate) scorer: ScorerSettings,
+    pub(crate) epp: PickerSettings,
     pub(crate) gateway: GatewaySettings,
     pub(crate) models: Vec<ModelSection>,
     pub(crate) hub: HubSection,
@@ -97,15 +94,15 @@ pub(crate) struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            cluster: "default".to_owned(),
+            cluster: IngestSettings::default().cluster,
             drain_timeout: HumanDuration::from_secs(30),
             dashboard: true,
             telemetry: TelemetrySettings::default(),
             access: AccessSection::default(),
-            ingest: IngestSection::default(),
+            ingest: IngestSettings::default(),
             store: StoreSection::default(),
-            scorer: ScorerSection::default(),
-            epp: EppSection::default(),
+            scorer: ScorerSettings::default(),
+            epp: PickerSettings::default(),
             gateway: GatewaySettings::default(),
             models: Vec::new(),
             hub: HubSection::default(),
@@ -116,29 +113,28 @@ impl Default for Config {
 impl Config {
     /// Records the mistakes that apply to every role, and those for `role`.
     pub(crate) fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
-        if let Err(error) = proto_model::Endpoint::new(&self.cluster, "a") {
-            mistakes.push("cluster", error, "a name such as `default` or `eu-west-1`");
+        let of_pool = self.epp.cluster.iter().map(|name| ("epp.cluster", name));
+        for (key, name) in of_pool.chain([("cluster", &self.cluster)]) {
+            if let Err(error) = proto_model::Endpoint::new(name, "a") {
+                mistakes.push(key, error, "a name such as `default` or `eu-west-1`");
+            }
         }
         mistakes.below("telemetry", |mistakes| self.telemetry.validate(mistakes));
         mistakes.below("access", |mistakes| self.access.check(mistakes));
-        let plain = self.store.tls == TlsSection::default();
+        let plain = self.store.tls == StoreTls::default();
         if role == Some(Role::Store) && self.access.clients.is_some() && plain {
             let want = "store.tls too: a node knows its callers by their certificates";
             mistakes.push("access.clients", "set, without store.tls", want);
         }
         let ingests = role.is_none_or(Role::ingests);
-        mistakes.below("ingest", |mistakes| {
-            self.ingest.check(&self.cluster, ingests, mistakes);
-        });
+        mistakes.below("ingest", |mistakes| self.ingest.validate(ingests, mistakes));
         let has_own_stores = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
         mistakes.below("store", |mistakes| {
             self.store.check(role, has_own_stores, mistakes)
         });
-        mistakes.below("scorer", |mistakes| self.scorer.check(mistakes));
+        mistakes.below("scorer", |mistakes| self.scorer.validate(mistakes));
         let routes = matches!(role, Some(Role::Epp | Role::Gateway));
-        mistakes.below("epp", |mistakes| self.epp.check(routes, mistakes));
-        self.epp.flow_control.validate(mistakes);
-        self.epp.serve.validate(mistakes);
+        mistakes.below("epp", |mistakes| self.epp.validate(routes, mistakes));
         let receives_events = match role {
             Some(Role::Epp) => false,
             Some(Role::Gateway) => self.epp.scorers.is_empty(),
@@ -148,7 +144,7 @@ impl Config {
             let want = "addresses: engines do not publish their events to this process";
             mistakes.push("epp.endpoints", "announced", want);
         }
-        self.gateway.validate(mistakes);
+        mistakes.below("gateway", |mistakes| self.gateway.validate(mistakes));
         mistakes.below("models", |mistakes| models::check(&self.models, mistakes));
         mistakes.below("hub", |mistakes| self.hub.check(mistakes));
     }

@@ -35,7 +35,12 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
     let scenarios = plan::scenarios(args, folder)?;
     let config = plan::config(&scenarios, folder);
     let mut process = Process::new();
-    let standalone = standalone::start_all(&config, &mut process, FrontEnd::ExtProc).await?;
+    let standalone = Box::pin(standalone::start_all(
+        &config,
+        &mut process,
+        FrontEnd::ExtProc,
+    ))
+    .await?;
     let serving = tokio::spawn(process.roles.serve(config.drain_timeout.duration()));
     if !args.json {
         println!(

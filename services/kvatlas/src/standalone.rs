@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
-use indexer_store::LoadProgress;
+use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_decision::Scorers;
 
-use crate::config::{Backend, Config};
+use crate::config::Config;
 use crate::roles::Process;
 use crate::roles::backend::OpenStore;
-use crate::roles::epp::{EppRole, Pool, follow_announced, prompts_file, scorers_settings};
+use crate::roles::epp::{EppRole, Pool, follow_announced, picker_settings, prompts_file};
 use crate::roles::gateway::GatewayRole;
 use crate::roles::ingestor::{IngestorRole, follow_engines, wait_for_replays};
 use crate::roles::scorer::ScorerRole;
@@ -50,7 +50,7 @@ pub(crate) enum FrontEnd {
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let addresses = start_all(config, process, FrontEnd::ExtProc).await?;
+    let addresses = Box::pin(start_all(config, process, FrontEnd::ExtProc)).await?;
     let (ext_proc, health) = addresses.epp.unzip();
     tracing::info!(
         events = addresses.events,
@@ -65,7 +65,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
 /// Everything, with a gateway as its front end.
 pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
-    let addresses = start_all(config, process, FrontEnd::Gateway).await?;
+    let addresses = Box::pin(start_all(config, process, FrontEnd::Gateway)).await?;
     tracing::info!(
         listen = addresses.listen,
         events = addresses.events,
@@ -138,9 +138,9 @@ pub(crate) async fn start_all(
     };
     let (mut epp, mut gateway) = (None, None);
     if let Some(pool) = pool {
-        let settings = scorers_settings(config);
+        let settings = picker_settings(config);
         // Without configured scorers, the picker uses the scorer of this process.
-        let scorers = match settings.addresses.is_empty() {
+        let scorers = match settings.scorers.is_empty() {
             true => Scorers::in_process(scorer.in_process(), &settings),
             false => Scorers::start(settings),
         };

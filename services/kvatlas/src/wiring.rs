@@ -1,30 +1,23 @@
-//! Converts configuration sections to each crate's settings.
+//! Settings that a crate takes from several sections, or shares with another crate.
 
-pub(crate) mod memory;
 pub(crate) mod policy_model;
 pub(crate) mod stores;
 
-use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use indexer_ingest::{
-    BindSettings, ConnectSettings, EngineKind, Identity, IngestSettings, MediumLifetimes,
-};
-use indexer_store::EmbeddedSettings;
+use anyhow::{Context, Result};
+use indexer_ingest::{EngineKind, IngestSettings};
+use indexer_store::{Backend, EmbeddedSettings};
 use proto_model::engine::EngineHasher;
 use scorer_prompt::{
-    Engine, HubModel, HubSettings, LibrarySettings, ModelLocation, ModelSource, RequestLimits,
-    ServingSettings,
+    Engine, HubModel, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
 };
-use scorer_server::{InstanceNames, ModelsSettings, ScorerLimits};
-use services_edge::config::{ByteSize, read_bounded};
+use scorer_server::ModelsSettings;
+use services_edge::config::read_bounded;
+use services_edge::memory;
 
-use crate::config::{
-    Backend, BindTarget, Config, ConnectTarget, EngineSection, HubSection, IngestSection,
-    ModelSection, ScorerSection, is_directory,
-};
+use crate::config::{Config, EngineSection, HubSection, ModelSection, is_directory};
 
 /// The revision of a hub's model where none is named.
 const MAIN: &str = "main";
@@ -35,23 +28,13 @@ const SHARED_REPLAY_PAUSE: Duration = Duration::from_secs(1);
 /// The largest chat template file that is read, in bytes.
 const TEMPLATE_LIMIT: u64 = 1 << 20;
 
-/// The largest template that a trusted request may bring, in bytes.
-const REQUEST_TEMPLATE_BYTES: usize = 64 << 10;
-
-/// The ingestor's configuration, checked by the ingestor too.
+/// Section `ingest`, with what the ingestor needs of other sections.
 pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
-    let section = &config.ingest;
     let mut ingest = IngestSettings {
         cluster: config.cluster.clone(),
         is_alone: config.store.backend == Backend::Embedded,
-        ..Default::default()
+        ..config.ingest.clone()
     };
-    for target in &section.bind {
-        ingest.bind.push(bind(target, section)?);
-    }
-    for target in &section.connect {
-        ingest.connect.push(connect(target, section)?);
-    }
     for model in &config.models {
         ingest.models.push(indexer_ingest::ModelSettings {
             aliases: model.aliases.clone(),
@@ -68,67 +51,10 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
             ..indexer_ingest::ModelSettings::new(&model.name)
         });
     }
-    ingest.bounds.message_bytes = at_least_one(section.message_bytes.as_usize());
-    ingest.bounds.connections = at_least_one(section.connections);
-    ingest.bounds.publishers = at_least_one(section.publishers);
-    ingest.bounds.queue_messages = at_least_one(section.queue_messages);
-    let buffers = memory::share(32).max(section.message_bytes.as_usize());
-    let queue_bytes = section.queue_bytes.map_or(buffers, ByteSize::as_usize);
-    ingest.bounds.queue_bytes = at_least_one(queue_bytes);
-    ingest.bounds.offloaded_bytes = at_least_one(memory::share(8));
-    ingest.older_readers = section.older_readers;
-    ingest.lifetimes = MediumLifetimes {
-        cpu: section.medium_lifetimes.cpu.duration(),
-        disk: section.medium_lifetimes.disk.duration(),
-        remote: section.medium_lifetimes.remote.duration(),
-    };
-    ingest.batching.delay = section.batch_delay.duration();
-    ingest.replay.timeout = section.replay_timeout.duration();
-    if config.store.backend != Backend::Embedded {
-        ingest.replay.pause = SHARED_REPLAY_PAUSE;
+    if !ingest.is_alone {
+        ingest.replay_pause = SHARED_REPLAY_PAUSE;
     }
-    ingest.validate().map_err(|mistakes| {
-        let list = mistakes.iter();
-        let list: String = list
-            .map(|mistake| format!("\n  ingest: {mistake}"))
-            .collect();
-        anyhow!("{} mistakes in the configuration{list}", mistakes.len())
-    })?;
     Ok(ingest)
-}
-
-fn bind(target: &BindTarget, section: &IngestSection) -> Result<BindSettings> {
-    let address = target.address.parse().context("ingest.bind")?;
-    Ok(BindSettings {
-        ranks: NonZeroU32::new(target.ranks).unwrap_or(NonZeroU32::MIN),
-        identity: identity(target.endpoint.as_ref(), target.model.as_ref()),
-        replay_port: section.replay_port,
-        require_source_address: section.require_source_address,
-        topic_prefix: section.topic_prefix.clone(),
-        ..BindSettings::new(address)
-    })
-}
-
-fn connect(target: &ConnectTarget, section: &IngestSection) -> Result<ConnectSettings> {
-    let address = target.address.parse().context("ingest.connect")?;
-    let replay = target.replay.as_deref().map(str::parse).transpose();
-    Ok(ConnectSettings {
-        replay: replay.context("ingest.connect")?,
-        identity: identity(target.endpoint.as_ref(), target.model.as_ref()),
-        ranks: NonZeroU32::new(target.ranks).unwrap_or(NonZeroU32::MIN),
-        topic_prefix: section.topic_prefix.clone(),
-        ..ConnectSettings::new(address)
-    })
-}
-
-/// Both parts are configured, or neither.
-fn identity(address: Option<&String>, model: Option<&String>) -> Option<Identity> {
-    let (address, model) = address.zip(model)?;
-    Some(Identity {
-        cluster: None,
-        address: address.clone(),
-        model: model.clone(),
-    })
 }
 
 /// The scorer's models, checked by the scorer too.
@@ -238,42 +164,4 @@ pub(crate) fn store(config: &Config) -> EmbeddedSettings {
         history,
         ..Default::default()
     }
-}
-
-pub(crate) fn scorer_limits(section: &ScorerSection) -> ScorerLimits {
-    let cores = ScorerLimits::default().tokenizing;
-    ScorerLimits {
-        in_flight: section.in_flight,
-        tokenizing: if section.tokenizing == 0 {
-            cores
-        } else {
-            section.tokenizing
-        },
-        streams: section.streams,
-        deadline: section.deadline.duration(),
-        estimated_lifetime: section.estimated_lifetime.duration(),
-        ..Default::default()
-    }
-}
-
-pub(crate) fn request_limits(section: &ScorerSection) -> RequestLimits {
-    let trusted = section.trust_request_chat_template;
-    RequestLimits {
-        body_bytes: section.request_bytes.as_usize(),
-        template_bytes: if trusted { REQUEST_TEMPLATE_BYTES } else { 0 },
-        ..Default::default()
-    }
-}
-
-/// The endpoints' names in the APIs that are compatible with other indexes.
-pub(crate) fn instances(section: &ScorerSection) -> Result<InstanceNames> {
-    let named = section
-        .instances
-        .iter()
-        .map(|(endpoint, id)| Ok((endpoint.parse()?, id.clone())));
-    Ok(InstanceNames::new(named.collect::<Result<_>>()?))
-}
-
-fn at_least_one(value: usize) -> NonZeroUsize {
-    NonZeroUsize::new(value).unwrap_or(NonZeroUsize::MIN)
 }

@@ -6,12 +6,13 @@ use super::*;
 use crate::zmtp::opening;
 
 fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<Replayed>) {
-    let mut settings = IngestSettings::default();
-    let size = |bytes| std::num::NonZeroUsize::new(bytes).unwrap();
-    settings.bounds.message_bytes = size(1 << 20);
-    settings.bounds.queue_bytes = size(queue_bytes);
-    settings.replay.parallel = size(1);
-    settings.replay.timeout = timeout;
+    let settings = IngestSettings {
+        message_bytes: 1 << 20,
+        queue_bytes: Some(services_edge::config::ByteSize(queue_bytes as u64)),
+        parallel_replays: 1,
+        replay_timeout: timeout,
+        ..IngestSettings::default()
+    };
     let payloads = PayloadSettings {
         limits: crate::decode::Limits::default(),
         keep_originals: false,

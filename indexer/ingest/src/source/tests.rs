@@ -3,20 +3,27 @@ use super::*;
 const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
 fn bind() -> BindSettings {
-    BindSettings::new("tcp://*:5557".parse().unwrap())
+    BindSettings::new("tcp://*:5557")
+}
+
+fn settings() -> IngestSettings {
+    IngestSettings {
+        cluster: "c".to_owned(),
+        ..IngestSettings::default()
+    }
 }
 
 #[test]
 fn a_topic_names_endpoint_model_and_replay() {
-    let config = BindSettings {
+    let config = IngestSettings {
         replay_port: Some(5600),
-        ..bind()
+        ..settings()
     };
-    let source = Source::bound(&config, "prod", 1).unwrap();
+    let source = Source::bound(&bind(), &config, 1).unwrap();
     let stream = source
         .resolve("kv@10.0.0.1:8000@a/b@c", None, PEER)
         .unwrap();
-    assert_eq!(stream.publisher.to_string(), "prod/10.0.0.1:8000#1");
+    assert_eq!(stream.publisher.to_string(), "c/10.0.0.1:8000#1");
     assert_eq!(stream.model, "a/b@c");
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.1:5601");
     let stream = source
@@ -28,18 +35,14 @@ fn a_topic_names_endpoint_model_and_replay() {
 
 #[test]
 fn an_empty_topic_needs_an_identity() {
-    let source = Source::bound(&bind(), "c", 0).unwrap();
+    let source = Source::bound(&bind(), &settings(), 0).unwrap();
     assert_eq!(source.resolve("", None, PEER), Err(SourceError::Unnamed));
-    let identity = Identity {
-        cluster: None,
-        address: "e".into(),
-        model: "m".into(),
-    };
     let config = BindSettings {
-        identity: Some(identity),
+        endpoint: Some("e".into()),
+        model: Some("m".into()),
         ..bind()
     };
-    let source = Source::bound(&config, "c", 0).unwrap();
+    let source = Source::bound(&config, &settings(), 0).unwrap();
     assert_eq!(
         source
             .resolve("", Some(2), PEER)
@@ -58,42 +61,37 @@ fn an_empty_topic_needs_an_identity() {
 
 #[test]
 fn a_connected_identity_holds_against_any_topic() {
-    let identity = Identity {
-        cluster: Some("x".into()),
-        address: "e".into(),
-        model: "m".into(),
-    };
-    let mut config = ConnectSettings::new("tcp://h:1".parse().unwrap());
-    config.identity = Some(identity);
-    let source = Source::connected(&config, "c", 3, None).unwrap();
+    let mut config = ConnectSettings::new("tcp://h:1");
+    (config.endpoint, config.model) = (Some("e".into()), Some("m".into()));
+    let source = Source::connected(&config, &settings(), 3, None).unwrap();
     assert_eq!(
         source
             .resolve("kv@victim@m", None, PEER)
             .unwrap()
             .publisher
             .to_string(),
-        "x/e#3"
+        "c/e#3"
     );
     let configured = source.configured(PEER).unwrap();
-    assert_eq!(configured.publisher.to_string(), "x/e#3");
+    assert_eq!(configured.publisher.to_string(), "c/e#3");
 }
 
 #[test]
 fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from() {
-    let config = ConnectSettings::new("tcp://engines:5557".parse().unwrap());
+    let config = ConnectSettings::new("tcp://engines:5557");
     let replay = "tcp://engines:5558".parse().ok();
-    let source = Source::connected(&config, "c", 0, replay).unwrap();
+    let source = Source::connected(&config, &settings(), 0, replay).unwrap();
     let stream = source.resolve("kv@10.0.0.9:8000@m", None, PEER).unwrap();
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.9:5558");
 }
 
 #[test]
 fn a_foreign_address_can_be_refused() {
-    let config = BindSettings {
+    let config = IngestSettings {
         require_source_address: true,
-        ..bind()
+        ..settings()
     };
-    let source = Source::bound(&config, "c", 0).unwrap();
+    let source = Source::bound(&bind(), &config, 0).unwrap();
     assert!(source.resolve("kv@10.0.0.9:8000@m", None, PEER).is_ok());
     let error = source.resolve("kv@10.0.0.8@m", None, PEER).unwrap_err();
     assert_eq!(error.label(), "other_address");
@@ -101,7 +99,7 @@ fn a_foreign_address_can_be_refused() {
 
 #[test]
 fn the_cache_follows_topic_and_rank() {
-    let source = Source::bound(&bind(), "c", 0).unwrap();
+    let source = Source::bound(&bind(), &settings(), 0).unwrap();
     let mut cache = StreamCache::default();
     let mut name = |topic: &str, rank| {
         cache

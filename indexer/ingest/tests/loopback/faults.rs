@@ -261,7 +261,7 @@ async fn an_address_without_an_engine_is_a_finding_until_one_answers() {
 #[tokio::test]
 async fn a_publisher_that_there_is_no_room_for_is_a_finding() {
     let mut config = bound();
-    config.bounds.publishers = std::num::NonZeroUsize::MIN;
+    config.publishers = 1;
     let rig = Rig::start(config).await;
     let mut stream = TcpStream::connect(rig.ingestor.bound_addresses()[0]).expect("listening");
     let mut bytes = handshake();
@@ -281,7 +281,7 @@ async fn a_publisher_that_there_is_no_room_for_is_a_finding() {
 #[tokio::test]
 async fn one_connection_cannot_fill_the_table_of_publishers() {
     let mut config = bound();
-    config.bounds.publishers = std::num::NonZeroUsize::new(100).expect("a number");
+    config.publishers = 100;
     let rig = Rig::start(config).await;
     let connect = || TcpStream::connect(rig.ingestor.bound_addresses()[0]).expect("listening");
     let messages = |numbers: std::ops::Range<u32>| {

@@ -1,6 +1,5 @@
 //! Many publishers on one bound socket, from libzmq and from the zeromq crate.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,8 +67,8 @@ async fn many_publishers_share_a_socket() {
 #[tokio::test]
 async fn a_burst_beyond_the_queue_waits_in_the_sockets_and_loses_nothing() {
     let mut config = bound();
-    config.bounds.queue_messages = NonZeroUsize::MIN;
-    config.batching.messages = NonZeroUsize::MIN.saturating_add(99);
+    config.queue_messages = 1;
+    config.batch_messages = 100;
     let rig = Rig::start(config).await;
     let mut peers = Peers::start().await;
     let mut engine = subscribed("burst", &rig, &mut peers).await;

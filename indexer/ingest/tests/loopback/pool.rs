@@ -213,7 +213,7 @@ async fn the_replay_of_another_engine_is_refused_with_and_without_topics() {
         let open = json!({"op": "open", "name": owner.name, "topic": owner.topic(),
             "replay": "tcp://127.0.0.1:*", "form": form});
         let mut settings = alone();
-        settings.bind[0].replay_port = port(&peers.call(&open).await["replay"]);
+        settings.replay_port = port(&peers.call(&open).await["replay"]);
         let rig = Rig::start(settings).await;
         peers
             .call(&json!({"op": "connect", "name": owner.name, "address": rig.address()}))

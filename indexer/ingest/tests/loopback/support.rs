@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use indexer_ingest::{
-    BindSettings, ConnectSettings, Identity, IngestSettings, Ingestor, TcpAddress,
-};
+use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
 use prometheus_client::registry::Registry;
 use proto_model::{Cursor, Delta, Endpoint, Publisher, Rank, Trust};
@@ -30,7 +28,7 @@ pub(crate) fn tcp(text: &str) -> TcpAddress {
 }
 
 pub(crate) fn bound() -> IngestSettings {
-    let bind = vec![BindSettings::new(tcp("tcp://127.0.0.1:0"))];
+    let bind = vec![BindSettings::new("tcp://127.0.0.1:0")];
     quick(IngestSettings {
         bind,
         ..IngestSettings::default()
@@ -39,14 +37,12 @@ pub(crate) fn bound() -> IngestSettings {
 
 /// Connects to an engine; `replay` may name its replay socket.
 pub(crate) fn connected(engine: &Engine, address: &str, replay: Option<&str>) -> IngestSettings {
-    let mut connect = ConnectSettings::new(tcp(address));
-    connect.replay = replay.map(tcp);
-    connect.identity = Some(Identity {
-        cluster: None,
-        address: engine.name.clone(),
-        model: "m".to_owned(),
-    });
+    let mut connect = ConnectSettings::new(address);
+    connect.replay = replay.map(str::to_owned);
+    connect.endpoint = Some(engine.name.clone());
+    connect.model = Some("m".to_owned());
     quick(IngestSettings {
+        bind: Vec::new(),
         connect: vec![connect],
         ..IngestSettings::default()
     })

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::api::{GrpcScorer, ScorerApi};
 use super::node::ScorerNode;
-use crate::ScorersSettings;
+use crate::PickerSettings;
 
 const NODES_MAX: usize = 64;
 
@@ -53,17 +53,17 @@ impl ScorerPool {
     }
 
     /// Scorers with IP addresses are available at once, the others after name resolution.
-    pub(super) fn new(settings: &ScorersSettings) -> Self {
+    pub(super) fn new(settings: &PickerSettings) -> Self {
         let pool = Self {
             nodes: ArcSwap::default(),
             next: AtomicUsize::new(0),
-            tls: settings.tls.clone(),
+            tls: settings.scorer_tls.clone(),
             token: settings
-                .token_file
+                .scorer_token_file
                 .clone()
                 .map(|path| Arc::new(TokenFile::new("access.token_file", path))),
         };
-        let known = settings.addresses.iter().filter_map(|text| {
+        let known = settings.scorers.iter().filter_map(|text| {
             let (address, host) = split(text);
             Some((address.parse().ok()?, host.map(str::to_owned)))
         });

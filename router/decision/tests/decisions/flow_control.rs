@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use router_decision::{
-    Decide, DeciderSettings, FlowControlSettings, Headers, Refused, RefusedKind, RouteRequest,
+    Decide, FlowControlSettings, Headers, PickerSettings, Refused, RefusedKind, RouteRequest,
 };
 use router_discovery::{EngineLoad, PoolView, Strategy};
 use router_picker::Load;
@@ -88,9 +88,9 @@ fn picker(fleet: &Arc<Fleet>, flow_control: FlowControlSettings) -> Picker {
         objectives: [("batch".to_owned(), -1), ("urgent".to_owned(), 1)].into(),
         ..pool(Strategy::LoadOnly, &addresses)
     };
-    let settings = DeciderSettings {
+    let settings = PickerSettings {
         flow_control,
-        ..DeciderSettings::default()
+        ..PickerSettings::default()
     };
     let picker = Picker::with(view, &[], settings);
     for (address, engine) in &fleet.0 {
@@ -344,9 +344,9 @@ async fn prompts_that_fresh_metrics_do_not_show_take_room() {
 #[tokio::test(start_paused = true)]
 async fn a_new_endpoint_does_not_get_the_whole_queue_before_its_first_scrape() {
     let view = pool(Strategy::LoadOnly, &[A]);
-    let settings = DeciderSettings {
+    let settings = PickerSettings {
         flow_control: enabled(),
-        ..DeciderSettings::default()
+        ..PickerSettings::default()
     };
     let picker = Picker::with(view, &[], settings);
     let decided = tokio::time::timeout(Duration::from_secs(1), picker.decider.decide(chat()));

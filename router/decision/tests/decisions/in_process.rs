@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
-use router_decision::{ScorerApi, Scorers, ScorersSettings};
+use router_decision::{PickerSettings, ScorerApi, Scorers};
 
 use crate::scorer_double::Does;
 use crate::{LIMIT, eventually, within};
@@ -80,7 +80,7 @@ async fn reason(scorers: &Scorers, patience: Duration) -> &'static str {
 #[tokio::test]
 async fn a_prompt_is_not_copied() {
     let own = OwnScorer::new(Does::Answer(Box::default()));
-    let scorers = Scorers::in_process(Arc::clone(&own) as _, &ScorersSettings::default());
+    let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     let body = bytes::Bytes::from(vec![b'x'; 10_000]);
     let request = v1::ScoreRequest {
         input: Some(Input::Chat(body.clone())),
@@ -98,7 +98,7 @@ async fn a_prompt_is_not_copied() {
 #[tokio::test]
 async fn its_failures_are_those_of_any_scorer() {
     let own = OwnScorer::new(Does::Silent);
-    let scorers = Scorers::in_process(Arc::clone(&own) as _, &ScorersSettings::default());
+    let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     assert_eq!(reason(&scorers, Duration::from_millis(20)).await, "late");
     *own.does.lock().unwrap() = Does::OrByText(Box::new(Does::Silent), Box::default());
     assert_eq!(reason(&scorers, LIMIT).await, "internal", "a panic");
@@ -113,7 +113,7 @@ async fn its_failures_are_those_of_any_scorer() {
 #[tokio::test]
 async fn it_takes_records() {
     let own = OwnScorer::new(Does::Silent);
-    let scorers = Scorers::in_process(Arc::clone(&own) as _, &ScorersSettings::default());
+    let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     scorers.record(v1::RecordRouteRequest::default());
     eventually("a record", || scorers.stats().recorded.get() == 1).await;
     assert_eq!(own.recorded.lock().unwrap().len(), 1);

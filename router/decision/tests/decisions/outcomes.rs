@@ -24,7 +24,7 @@ async fn picker() -> (Picker, ScorerDouble) {
     let answer = rows(vec![row(A, 0, 50), row(B, 0, 10)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
-    let options = router_decision::DeciderSettings {
+    let options = router_decision::PickerSettings {
         choices: 2,
         ..patient()
     };

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1;
 use router_decision::{
-    Decide, Decider, DeciderSettings, Headers, Refused, RouteRequest, Routed, Scorers,
-    ScorersSettings, Subset,
+    Decide, Decider, Headers, PickerSettings, Refused, RouteRequest, Routed, Scorers, Subset,
 };
 use router_discovery::{
     Engine, EngineLoad, Engines, MonitorSettings, PoolEndpoint, PoolView, Strategy,
@@ -41,16 +40,12 @@ pub(crate) fn pool(strategy: Strategy, addresses: &[&str]) -> PoolView {
 
 impl Picker {
     pub(crate) fn new(view: PoolView, scorers: &[&ScorerDouble]) -> Self {
-        Self::with(view, scorers, DeciderSettings::default())
+        Self::with(view, scorers, PickerSettings::default())
     }
 
-    pub(crate) fn with(
-        view: PoolView,
-        scorers: &[&ScorerDouble],
-        options: DeciderSettings,
-    ) -> Self {
-        let scorers = Scorers::start(ScorersSettings {
-            addresses: scorers
+    pub(crate) fn with(view: PoolView, scorers: &[&ScorerDouble], options: PickerSettings) -> Self {
+        let scorers = Scorers::start(PickerSettings {
+            scorers: scorers
                 .iter()
                 .map(|double| double.address.to_string())
                 .collect(),
@@ -102,9 +97,9 @@ impl Picker {
 }
 
 /// Scorers have time enough on any machine.
-pub(crate) fn patient() -> DeciderSettings {
-    DeciderSettings {
-        score_timeout: crate::LIMIT,
+pub(crate) fn patient() -> PickerSettings {
+    PickerSettings {
+        scorer_timeout: crate::LIMIT,
         ..Default::default()
     }
 }

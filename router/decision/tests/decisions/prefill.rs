@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_decision::{DeciderSettings, End, Headers, Routed};
+use router_decision::{End, Headers, PickerSettings, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 
 use crate::eventually;
@@ -25,7 +25,7 @@ async fn picker(held: &[(&str, u32)], threshold: u32) -> (Picker, ScorerDouble) 
         prefill_endpoints: pool(Strategy::LoadOnly, &PREFILL).endpoints,
         ..pool(strategy, &DECODE)
     };
-    let settings = DeciderSettings {
+    let settings = PickerSettings {
         prefill_threshold: threshold,
         ..patient()
     };

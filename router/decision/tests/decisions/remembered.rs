@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{DeciderSettings, End};
+use router_decision::{End, PickerSettings};
 use router_discovery::{EngineLoad, EstimatedRouting, Strategy, TrackingRouting};
 use router_picker::Load;
 use tonic::Code;
@@ -64,7 +64,7 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
     let cases = [(v1::Trust::Exact, false), (v1::Trust::Partial, true)];
     for (trust, stays) in cases {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
-        let settings = DeciderSettings {
+        let settings = PickerSettings {
             speculation: Duration::from_millis(1),
             ..patient()
         };

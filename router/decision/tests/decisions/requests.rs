@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use router_decision::{DeciderSettings, Headers, Mode, RefusedKind, Subset, SubsetEntry};
+use router_decision::{Headers, Mode, PickerSettings, RefusedKind, Subset, SubsetEntry};
 use router_discovery::{Criticality, EngineLoad, ModelRule, PoolView, Strategy, TargetModel};
 use router_picker::Load;
 
@@ -196,7 +196,7 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
         (Criticality::Critical, false),
     ] {
         let view = with_model(criticality, "m");
-        let picker = Picker::with(view, &[], DeciderSettings::default());
+        let picker = Picker::with(view, &[], PickerSettings::default());
         picker.sampled(&EngineLoad::of(Load {
             waiting: 50,
             running: 256,

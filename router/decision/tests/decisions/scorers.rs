@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_decision::{ScoreError, Scorers, ScorersSettings};
+use router_decision::{PickerSettings, ScoreError, Scorers};
 use tonic::Code;
 
 use crate::scorer_double::{Does, ScorerDouble};
@@ -17,8 +17,8 @@ fn answer(prompt_tokens: u32) -> Does {
 }
 
 fn client(doubles: &[&ScorerDouble]) -> Scorers {
-    Scorers::start(ScorersSettings {
-        addresses: doubles
+    Scorers::start(PickerSettings {
+        scorers: doubles
             .iter()
             .map(|double| double.address.to_string())
             .collect(),
@@ -194,9 +194,12 @@ async fn a_slow_scorer_gets_company_long_before_half_of_the_time() {
 #[tokio::test]
 async fn questions_under_way_are_bounded() {
     let one = ScorerDouble::start(Does::Silent).await;
-    let scorers = std::sync::Arc::new(Scorers::start(ScorersSettings {
-        addresses: vec![one.address.to_string()],
-        in_flight: 1,
+    let scorers = std::sync::Arc::new(Scorers::start(PickerSettings {
+        scorers: vec![one.address.to_string()],
+        serve: router_decision::ServeSettings {
+            streams_max: 1,
+            ..Default::default()
+        },
         ..Default::default()
     }));
     let waiting = std::sync::Arc::clone(&scorers);
@@ -209,8 +212,8 @@ async fn questions_under_way_are_bounded() {
 #[tokio::test]
 async fn a_name_stands_for_its_addresses() {
     let one = ScorerDouble::start(answer(1)).await;
-    let scorers = Scorers::start(ScorersSettings {
-        addresses: vec![format!("localhost:{}", one.address.port())],
+    let scorers = Scorers::start(PickerSettings {
+        scorers: vec![format!("localhost:{}", one.address.port())],
         ..Default::default()
     });
     within("an answer", async {

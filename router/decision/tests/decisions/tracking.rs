@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_decision::{DeciderSettings, End, Mode, RouteRequest, Subset, SubsetEntry};
+use router_decision::{End, Mode, PickerSettings, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
 use tonic::Code;
 
@@ -110,7 +110,7 @@ async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
 #[tokio::test]
 async fn fallbacks_follow_in_order() {
     let scorer = answering(rows(vec![row(A, 0, 10), row(B, 0, 50)])).await;
-    let options = DeciderSettings {
+    let options = PickerSettings {
         choices: 2,
         ..patient()
     };
@@ -146,7 +146,7 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
     ];
     for (does, reason, questions) in cases {
         let options = match does {
-            Does::Silent => DeciderSettings::default(),
+            Does::Silent => PickerSettings::default(),
             _ => patient(),
         };
         let scorer = ScorerDouble::start(does).await;

@@ -17,7 +17,7 @@ use super::messages::{HEADERS_BYTES_MAX, MessageError, Messages};
 use super::service::{Answers, WaitingAnswer};
 use crate::envoy::ProcessingRequest;
 use crate::stream::{
-    Action, BufferedRequest, Event, PickerMessage, Route, Stream, Violation, Waits,
+    Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, Waits,
 };
 use crate::wire;
 use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed};
@@ -51,7 +51,7 @@ enum StreamInput {
 
 impl StreamDriver {
     pub(super) fn new(context: Arc<StreamContext>, permit: StreamPermit, answers: Answers) -> Self {
-        let stream = Stream::new(context.settings.rules(), rand::random());
+        let stream = Stream::new(StreamRules::of(&context.settings), rand::random());
         let now = Instant::now();
         Self {
             context,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
-use super::settings::Settings;
+use super::Settings;
 use super::stats::StreamStats;
 use router_decision::Decide;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use router_decision::{
-    Decide, Decider, DeciderSettings, End, Refused, RefusedKind, ResponseObserver, RouteRequest,
-    Routed, Scorers, ScorersSettings, Usage, allowed,
+    Decide, Decider, End, PickerSettings, Refused, RefusedKind, ResponseObserver, RouteRequest,
+    Routed, Scorers, Usage, allowed,
 };
 use router_discovery::{
     Discovery, Engines, MonitorSettings, PoolEndpoint, PoolView, Strategy, TrackingRouting,
@@ -215,14 +215,14 @@ impl TestGateway {
     /// Picks engines as a gateway does whose scorer is away.
     pub(crate) async fn without_scorer(engines: &[SocketAddr]) -> Self {
         let pool = pool_of(engines);
-        let scorers = Scorers::start(ScorersSettings {
-            addresses: vec![nobody().await.to_string()],
+        let scorers = Scorers::start(PickerSettings {
+            scorers: vec![nobody().await.to_string()],
             ..Default::default()
         });
         let decider = Decider::new(
             Arc::clone(&pool),
             Arc::new(scorers),
-            DeciderSettings::default(),
+            PickerSettings::default(),
         );
         let (keys, settings) = Default::default();
         Self::start(pool, Arc::new(decider), Arc::default(), keys, settings).await

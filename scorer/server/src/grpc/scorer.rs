@@ -48,7 +48,7 @@ impl ScorerRpc for GrpcService {
             // On shutdown no more requests are read, but those already read are answered.
             .take_until(self.stop.clone().cancelled_owned())
             .map(move |request| answer(Arc::clone(&scorer), request).instrument(span.clone()))
-            .buffer_unordered(self.scorer.limits().per_stream)
+            .buffer_unordered(self.scorer.settings().per_stream)
             .map(move |answer| {
                 // The closure owns the permit, so dropping the stream releases it.
                 let _ = &permit;

@@ -317,9 +317,13 @@ pub(crate) fn sort(rows: &mut [Row]) {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Weights {
+    /// The weight of a token in the accelerator's memory.
     pub gpu: f64,
+    /// The weight of a token in host memory.
     pub cpu: f64,
+    /// The weight of a token on a local disk.
     pub disk: f64,
+    /// The weight of a token in remote storage.
     pub remote: f64,
 }
 

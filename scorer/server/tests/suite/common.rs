@@ -25,7 +25,7 @@ use scorer_prompt::{
 };
 use scorer_server::{
     EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, Prompts, Replica,
-    Rpc, Scorer, ScorerLimits, ScorerMetrics, Scoring, Weights,
+    Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -100,10 +100,10 @@ pub(crate) fn stored_with(
 
 impl World {
     pub(crate) async fn new() -> Self {
-        Self::with(ModelsSettings::default(), ScorerLimits::default()).await
+        Self::with(ModelsSettings::default(), ScorerSettings::default()).await
     }
 
-    pub(crate) async fn with(config: ModelsSettings, limits: ScorerLimits) -> Self {
+    pub(crate) async fn with(config: ModelsSettings, limits: ScorerSettings) -> Self {
         let world = Self::unfollowed(config, limits);
         world.follow();
         world
@@ -117,26 +117,30 @@ impl World {
     }
 
     /// A world whose replica has not heard of its store.
-    pub(crate) fn unfollowed(config: ModelsSettings, limits: ScorerLimits) -> Self {
+    pub(crate) fn unfollowed(config: ModelsSettings, limits: ScorerSettings) -> Self {
         Self::sized(config, limits, IndexLimits::default())
     }
 
     /// A world whose scorer may ask engines.
     pub(crate) async fn with_engines(models: Vec<ModelSettings>, engines: EngineSettings) -> Self {
-        let (limits, index) = (ScorerLimits::default(), IndexLimits::default());
+        let (limits, index) = (ScorerSettings::default(), IndexLimits::default());
         let world = Self::built(ModelsSettings { models }, limits, index, engines);
         world.follow();
         world
     }
 
     /// A world without a follower, and with an index of the given size.
-    pub(crate) fn sized(config: ModelsSettings, limits: ScorerLimits, index: IndexLimits) -> Self {
+    pub(crate) fn sized(
+        config: ModelsSettings,
+        limits: ScorerSettings,
+        index: IndexLimits,
+    ) -> Self {
         Self::built(config, limits, index, EngineSettings::default())
     }
 
     fn built(
         config: ModelsSettings,
-        limits: ScorerLimits,
+        limits: ScorerSettings,
         index: IndexLimits,
         engines: EngineSettings,
     ) -> Self {

@@ -18,7 +18,7 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{ExtraKey, Medium};
 use scorer_prompt::ModelLocation;
 use scorer_server::{
-    EngineSettings, InstanceNames, ModelSettings, ModelsSettings, Rpc, ScorerLimits, http_routes,
+    EngineSettings, InstanceNames, ModelSettings, ModelsSettings, Rpc, ScorerSettings, http_routes,
 };
 use serde_json::{Value, json};
 
@@ -385,7 +385,7 @@ async fn prompts_are_made_as_the_engines_version_makes_them() {
     let configured = ModelsSettings {
         models: vec![configured],
     };
-    let world = World::with(configured, ScorerLimits::default()).await;
+    let world = World::with(configured, ScorerSettings::default()).await;
     let expected = world.score(query.clone()).await.unwrap().token_ids;
 
     let engine = Engine::start("vllm 0.22.0", false, &[1], Value::Null).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 use proto_api::{FailureKind, Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::{KeySpace, Medium, Profile};
-use scorer_server::{ModelSettings, ModelsSettings, Rpc, ScorerLimits};
+use scorer_server::{ModelSettings, ModelsSettings, Rpc, ScorerSettings};
 
 fn keys(form: KeyForm, block_size: Option<u32>) -> Input {
     Input::Keys(KeyList {
@@ -25,7 +25,7 @@ async fn fails(world: &World, query: ScoreQuery, kind: FailureKind, says: &str) 
 
 #[tokio::test]
 async fn before_the_first_snapshot_nothing_is_answered() {
-    let world = World::unfollowed(ModelsSettings::default(), ScorerLimits::default());
+    let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let query = ScoreQuery::new("m", Input::Tokens(vec![1]));
     fails(&world, query, FailureKind::Unavailable, "not loaded yet").await;
 }
@@ -147,7 +147,7 @@ fn with_tokenizer() -> ModelsSettings {
 
 #[tokio::test]
 async fn bodies_that_the_engine_would_refuse_are_refused() {
-    let world = World::with(with_tokenizer(), ScorerLimits::default()).await;
+    let world = World::with(with_tokenizer(), ScorerSettings::default()).await;
     let cases = [
         (
             Input::Chat("{".into()),
@@ -167,7 +167,7 @@ async fn bodies_that_the_engine_would_refuse_are_refused() {
 
 #[tokio::test]
 async fn text_and_bodies_are_tokenised_as_the_engine_does() {
-    let world = World::with(with_tokenizer(), ScorerLimits::default()).await;
+    let world = World::with(with_tokenizer(), ScorerSettings::default()).await;
     let chat = r#"{"model":"m","messages":[{"role":"user","content":"hello there"}]}"#;
     for input in [
         Input::Text("hello there".to_owned()),
@@ -190,10 +190,10 @@ async fn text_and_bodies_are_tokenised_as_the_engine_does() {
 
 #[tokio::test]
 async fn beyond_the_limit_queries_are_refused_at_once() {
-    let limits = ScorerLimits {
+    let limits = ScorerSettings {
         in_flight: 1,
-        tokenizing: 0,
-        ..ScorerLimits::default()
+        cores: 0,
+        ..ScorerSettings::default()
     };
     let world = World::with(with_tokenizer(), limits).await;
     // No turn to tokenise will ever come, so that the first query keeps its place.
@@ -218,9 +218,9 @@ async fn beyond_the_limit_queries_are_refused_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn late_answers_are_deadlines_exceeded() {
-    let limits = ScorerLimits {
-        tokenizing: 0,
-        ..ScorerLimits::default()
+    let limits = ScorerSettings {
+        cores: 0,
+        ..ScorerSettings::default()
     };
     let world = World::with(with_tokenizer(), limits).await;
     let query = || Ok(ScoreQuery::new("m", Input::Text("hello".to_owned())));

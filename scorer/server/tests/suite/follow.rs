@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use proto_api::{Input, ReplicaState, ScoreQuery};
 use proto_model::{BlockKey, Delta, Holder, Medium, Revision, Source};
 use scorer_index::{IndexLimits, Scratch};
-use scorer_server::{FollowSettings, ModelsSettings, Replica, ScorerLimits};
+use scorer_server::{FollowSettings, ModelsSettings, Replica, ScorerSettings};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -325,7 +325,7 @@ async fn a_closed_store_leaves_a_stale_replica_that_still_answers() {
 async fn answers_during_swaps_are_never_older_than_they_say() {
     let world = Arc::new(World::unfollowed(
         ModelsSettings::default(),
-        ScorerLimits::default(),
+        ScorerSettings::default(),
     ));
     let replica = Arc::clone(world.scorer.scoring().replicas().first());
     let cuts = Arc::new(Notify::new());

@@ -13,7 +13,7 @@ use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ReplicaState, ScoreRequest, ScoreResponse, TokenIds, Trust, WatchRequest};
 use proto_api::{Failure, FailureKind};
 use proto_model::Medium;
-use scorer_server::{ModelSettings, ModelsSettings, ScorerLimits};
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use tonic::{Code, Request};
 
 fn request(id: &str, model: &str, ids: Vec<u32>) -> ScoreRequest {
@@ -153,9 +153,9 @@ async fn a_message_that_is_no_protobuf_is_the_callers_mistake() {
 
 #[tokio::test]
 async fn a_callers_deadline_is_kept() {
-    let limits = ScorerLimits {
-        tokenizing: 0,
-        ..ScorerLimits::default()
+    let limits = ScorerSettings {
+        cores: 0,
+        ..ScorerSettings::default()
     };
     let model = ModelSettings {
         name: "m".to_owned(),
@@ -226,9 +226,9 @@ async fn a_stream_answers_each_request_and_survives_bad_ones() {
 
 #[tokio::test]
 async fn streams_are_bounded() {
-    let limits = ScorerLimits {
+    let limits = ScorerSettings {
         streams: 1,
-        ..ScorerLimits::default()
+        ..ScorerSettings::default()
     };
     let world = World::with(ModelsSettings::default(), limits).await;
     let channel = serve(&world).await;
@@ -257,7 +257,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
         ModelsSettings {
             models: vec![model],
         },
-        ScorerLimits::default(),
+        ScorerSettings::default(),
     )
     .await;
     let prompt = "one two three four five six seven eight nine ten eleven twelve";

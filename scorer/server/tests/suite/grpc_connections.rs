@@ -7,7 +7,7 @@ use crate::common::World;
 use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
-use scorer_server::{GrpcError, GrpcSettings, ModelsSettings, Routes, ScorerLimits, serve_grpc};
+use scorer_server::{GrpcError, GrpcSettings, ModelsSettings, Routes, ScorerSettings, serve_grpc};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -37,10 +37,10 @@ struct Served {
 }
 
 async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
-    let limits = ScorerLimits {
+    let limits = ScorerSettings {
         in_flight: 1,
         deadline,
-        ..ScorerLimits::default()
+        ..ScorerSettings::default()
     };
     let world = World::with(ModelsSettings::default(), limits).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");

@@ -7,7 +7,7 @@ use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::watch_response::Item;
 use proto_api::v1::{ListEndpointsRequest, StatsRequest, WatchRequest};
 use proto_model::{Medium, Revision};
-use scorer_server::{ModelsSettings, ScorerLimits};
+use scorer_server::{ModelsSettings, ScorerSettings};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -135,7 +135,7 @@ fn keys_of(deltas: &[proto_api::v1::Delta]) -> usize {
 
 #[tokio::test]
 async fn health_follows_the_replica_and_the_shutdown() {
-    let world = World::unfollowed(ModelsSettings::default(), ScorerLimits::default());
+    let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let mut client = HealthClient::new(serve(&world).await);
     let watched = HealthCheckRequest {
         service: "kvatlas.v1.Scorer".to_owned(),

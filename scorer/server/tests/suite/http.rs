@@ -7,7 +7,7 @@ use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use proto_model::Medium;
-use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerLimits, http_routes};
+use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerSettings, http_routes};
 use serde_json::json;
 
 #[tokio::test]
@@ -59,7 +59,7 @@ async fn bodies_are_taken_as_they_are() {
         ModelsSettings {
             models: vec![model],
         },
-        ScorerLimits::default(),
+        ScorerSettings::default(),
     )
     .await;
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
@@ -136,7 +136,7 @@ async fn every_status_is_as_documented() {
             "{path}"
         );
     }
-    let starting = World::unfollowed(ModelsSettings::default(), ScorerLimits::default());
+    let starting = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let not_ready = http_routes(Arc::clone(&starting.scorer), InstanceNames::default());
     let (status, reply) = post(
         &not_ready,

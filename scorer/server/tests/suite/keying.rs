@@ -7,7 +7,7 @@ use proto_model::{
     CacheSalt, Change, ContentChain, EngineHash, ExtraKey, KeySpace, LocalHash, MediaItem, Medium,
     Profile, PromptContext, StoredBlock, engine_keys,
 };
-use scorer_server::{ModelSettings, ModelsSettings, ScorerLimits};
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 
 /// The extra keys of a block, by its index.
 type ExtrasOf<'a> = &'a dyn Fn(usize) -> Vec<ExtraKey>;
@@ -175,7 +175,7 @@ async fn profile_engine_reproduces_the_engines_hashes() {
         ModelsSettings {
             models: vec![config],
         },
-        ScorerLimits::default(),
+        ScorerSettings::default(),
     )
     .await;
     world

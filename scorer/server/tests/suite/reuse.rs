@@ -11,7 +11,7 @@ use proto_model::{
     CacheGroup, Change, Command, EngineHash, EventsCommand, Extras, GroupNeeds, KeySpace, Medium,
     Message, Publisher, Timestamp, Trust,
 };
-use scorer_server::{ModelSettings, ModelsSettings, ScorerLimits};
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use serde_json::json;
 
 /// The space of a group with such needs, in a model of blocks of 4 tokens.
@@ -184,7 +184,7 @@ async fn engines_that_draft_with_eagle_compute_the_last_matched_block_again() {
     let config = ModelsSettings {
         models: vec![model],
     };
-    let world = World::with(config, ScorerLimits::default()).await;
+    let world = World::with(config, ScorerSettings::default()).await;
     let prompt = tokens(1, 16);
     publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
     for (length, reused) in [(5, 0), (9, 4), (15, 8), (16, 8)] {

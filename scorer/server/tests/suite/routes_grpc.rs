@@ -17,7 +17,7 @@ use proto_api::v1::{
 use proto_api::{Failure, FailureKind, ScoreQuery};
 use proto_model::{Medium, Revision};
 use scorer_index::IndexLimits;
-use scorer_server::{FollowSettings, ModelsSettings, Replica, Routes, ScorerLimits};
+use scorer_server::{FollowSettings, ModelsSettings, Replica, Routes, ScorerSettings};
 use tonic::Code;
 use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
@@ -171,9 +171,9 @@ async fn nothing_is_appended_when_nothing_can_expire() {
 
 #[tokio::test(start_paused = true)]
 async fn estimates_expire_too() {
-    let limits = ScorerLimits {
+    let limits = ScorerSettings {
         estimated_lifetime: Duration::from_millis(1),
-        ..ScorerLimits::default()
+        ..ScorerSettings::default()
     };
     let world = World::with(ModelsSettings::default(), limits).await;
     let writers = vec![Arc::clone(&world.store) as _];

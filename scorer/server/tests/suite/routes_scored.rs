@@ -4,7 +4,7 @@ use crate::common::routes::{ROUND_1, ROUND_2, Route, chat};
 use crate::common::{World, publisher, reusable, space, stored, tokens};
 use proto_api::{Estimation, FailureKind, Input, KeyProfile, ScoreAnswer, ScoreQuery};
 use proto_model::{BlockKey, Medium, Publisher, TextSpace, Timestamp, Trust};
-use scorer_server::{ModelSettings, ModelsSettings, ScorerLimits};
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 
 fn with_keys(model: &str, prompt: Vec<u32>) -> ScoreQuery {
     ScoreQuery {
@@ -147,7 +147,7 @@ async fn a_cold_fleet_has_keys_where_the_block_size_is_configured() {
         ..Default::default()
     };
     let models = vec![model, bare];
-    let world = World::with(ModelsSettings { models }, ScorerLimits::default()).await;
+    let world = World::with(ModelsSettings { models }, ScorerSettings::default()).await;
     let (prompt, engine) = (tokens(1, 13), publisher("10.0.0.1:8000", 0));
     let keys = route_keys(&world, with_keys("alias", prompt.clone())).await;
     assert_eq!(keys.len(), 3);
@@ -298,7 +298,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
         ..Default::default()
     };
     let models = vec![model];
-    let world = World::with(ModelsSettings { models }, ScorerLimits::default()).await;
+    let world = World::with(ModelsSettings { models }, ScorerSettings::default()).await;
     let text = "a prompt of some length ".repeat(20);
     let ask = |model: &str, lora: Option<&str>, salt: Option<&str>| ScoreQuery {
         estimation: Some(Estimation::default()),

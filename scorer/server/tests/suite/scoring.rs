@@ -7,7 +7,7 @@ use crate::common::{World, publisher, reusable, space, stored, tokens};
 use proto_api::{Candidate, Input, MediumWeights, ReplicaState, ScoreQuery};
 use proto_model::{Change, Command, Incarnation, Lora, Medium, Revision, Trust};
 use scorer_index::IndexLimits;
-use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerLimits, http_routes};
+use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerSettings, http_routes};
 
 /// Names asked for, endpoints and tokens expected, names expected to be unknown.
 type CandidateCase = (
@@ -214,7 +214,7 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
         ModelsSettings {
             models: vec![config],
         },
-        ScorerLimits::default(),
+        ScorerSettings::default(),
     )
     .await;
     let prompt = tokens(1, 13);
@@ -341,7 +341,7 @@ async fn a_restarted_engine_is_never_scored_by_its_old_life() {
 #[tokio::test]
 async fn with_a_full_index_nobody_is_exact() {
     let none = IndexLimits { max_bytes: 0 };
-    let world = World::sized(ModelsSettings::default(), ScorerLimits::default(), none);
+    let world = World::sized(ModelsSettings::default(), ScorerSettings::default(), none);
     world.follow();
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(0)).await;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// How many mistakes are listed; the rest are counted.
 const MAX_LISTED: usize = 50;
@@ -57,6 +58,29 @@ impl Mistakes {
             want: want.to_string(),
             origin: None,
         });
+    }
+
+    /// Records each of these counts that is 0.
+    pub fn at_least_one(&mut self, counts: &[(&str, usize)]) {
+        for (key, _) in counts.iter().filter(|(_, count)| *count == 0) {
+            self.push(*key, 0, "at least 1");
+        }
+    }
+
+    /// Records each of these times that is 0.
+    pub fn some_time(&mut self, times: &[(&str, Duration)]) {
+        for (key, _) in times.iter().filter(|(_, time)| time.is_zero()) {
+            self.push(*key, "0s", "more than 0s");
+        }
+    }
+
+    /// Records each of these numbers that is not between 0 and 1.
+    pub fn shares(&mut self, shares: &[(&str, f64)]) {
+        for (key, share) in shares {
+            if !(0.0..=1.0).contains(share) {
+                self.push(*key, share, "a number from 0 to 1");
+            }
+        }
     }
 
     /// Runs `check` and prefixes the paths of its mistakes with `section`. An empty path stands for

@@ -9,9 +9,9 @@ use crate::config::Mistakes;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TelemetrySettings {
+    /// `text` or `json`, to standard error.
     pub log_format: LogFormat,
-    /// `error`, `warn`, `info`, `debug` or `trace`, with exceptions:
-    /// `info,indexer_ingest=debug`.
+    /// The log filter: `error`, `warn`, `info`, `debug`, `trace`, or `info,some_crate=debug`.
     pub log_level: String,
     pub otlp: OtlpSettings,
 }
@@ -27,11 +27,10 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OtlpSettings {
-    /// The collector, `http://host:4317` or `https://host:4317`. Defaults to
-    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without either, tracing is off and costs nothing.
+    /// The OTLP gRPC collector that traces go to, as `http://host:4317`; none: that of
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT`, or no traces.
     pub endpoint: Option<String>,
-    /// The share of new traces that is recorded, 0 to 1. A caller's sampling decision takes
-    /// precedence.
+    /// The share of new traces that is recorded; a caller's own decision is followed.
     pub sample_ratio: f64,
 }
 
@@ -71,13 +70,7 @@ impl TelemetrySettings {
                 "a URL such as http://collector:4317",
             );
         }
-        if !(0.0..=1.0).contains(&self.otlp.sample_ratio) {
-            mistakes.push(
-                "otlp.sample_ratio",
-                self.otlp.sample_ratio,
-                "a number from 0 to 1",
-            );
-        }
+        mistakes.shares(&[("otlp.sample_ratio", self.otlp.sample_ratio)]);
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches};
+use indexer_ingest::{BindSettings, ConnectSettings};
 use serde_json::{Value, json};
 
 use self::FlagArity::{List, One, Switch};
-use crate::config::{BindTarget, ConnectTarget};
 
 /// A flag. `commands` lists the subcommands that have it, separated by spaces.
 struct Flag {
@@ -231,11 +231,22 @@ fn port(text: &str) -> Result<Value, String> {
 }
 
 fn bind(address: &str) -> Result<Value, String> {
-    Ok(json!(BindTarget::new(address)))
+    Ok(json!(BindSettings::new(address)))
 }
 
-fn connect(target: &str) -> Result<Value, String> {
-    ConnectTarget::parse(target).map(|target| json!(target))
+/// Reads `tcp://IP:PORT[,key=value]...`.
+fn connect(text: &str) -> Result<Value, String> {
+    let mut parts = text.split(',');
+    let mut target = json!({ "address": parts.next() });
+    for part in parts {
+        let (key, value) = part
+            .split_once('=')
+            .ok_or_else(|| format!("{part:?} is not key=value"))?;
+        let number = value.parse::<u32>().ok().filter(|_| key == "ranks");
+        target[key] = number.map_or_else(|| value.into(), Value::from);
+    }
+    serde_json::from_value::<ConnectSettings>(target.clone()).map_err(|error| error.to_string())?;
+    Ok(target)
 }
 
 fn model(text: &str) -> Result<Value, String> {
@@ -283,6 +294,21 @@ mod tests {
             ("store.backend", r#""raft""#),
         ]);
         assert_eq!(settings_of("kvatlas scorer --store a:1"), expected);
+    }
+
+    #[test]
+    fn a_target_is_read_or_its_wrong_part_is_named() {
+        let read = super::connect("tcp://a:1,model=org/M,ranks=2");
+        let expected = serde_json::json!({"address": "tcp://a:1", "model": "org/M", "ranks": 2});
+        assert_eq!(read, Ok(expected));
+        for (part, named) in [
+            ("modle=x", "modle"),
+            ("ranks=two", "two"),
+            ("replay", "replay"),
+        ] {
+            let error = super::connect(&format!("tcp://a:1,{part}")).unwrap_err();
+            assert!(error.contains(named), "{error}");
+        }
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use services_edge::config::host_port::is_host_port;
 
 use super::ConfigArgs;
-use crate::config::is_host_port;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]

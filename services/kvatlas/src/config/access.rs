@@ -11,10 +11,19 @@ use services_edge::tls::{CertificateFiles, ClientTls, TlsSource};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
+    /// This process's certificate (PEM file, with intermediate certificates). If set, the gRPC and
+    /// HTTP ports accept only TLS, and the process presents the certificate to scorers. Read again
+    /// when it changes ([operations.md](operations.md#access)).
     pub(crate) certificate: Option<PathBuf>,
+    /// Its private key.
     pub(crate) key: Option<PathBuf>,
+    /// The certificate authority that verifies the certificates of scorers and clients. Default:
+    /// the system's.
     pub(crate) ca: Option<PathBuf>,
+    /// A file that lists clients and their rights; read again when it changes. None: every caller
+    /// has all rights.
     pub(crate) clients: Option<PathBuf>,
+    /// A file with the token that this process sends to scorers; read again when it changes.
     pub(crate) token_file: Option<PathBuf>,
 }
 

@@ -12,22 +12,51 @@ use services_edge::config::{HumanDuration, Mistakes};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct ModelSection {
+    /// The name that requests and topics use. Required.
     pub(crate) name: String,
+    /// Other names for it.
     pub(crate) aliases: Vec<String>,
+    /// Its tokenizer and chat template: a directory (an absolute path, or one that begins with a
+    /// dot), or a name on the hub. None: only token ids and block keys can be scored.
     pub(crate) source: Option<String>,
+    /// The branch, tag or commit of a hub's model (`--revision`, `--tokenizer-revision`). Default:
+    /// `main`.
     pub(crate) revision: Option<String>,
+    /// A chat template file to use instead (`--chat-template`). Default: the model's.
     pub(crate) chat_template: Option<PathBuf>,
+    /// Template variables for requests that do not set them (`--default-chat-template-kwargs`).
     pub(crate) chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
+    /// Whether templates get message content as one text (`string`), as a list of parts (`openai`),
+    /// or in the form that the template expects (`auto`): `--chat-template-content-format`.
+    /// Default: `auto`.
     #[serde(deserialize_with = "format_unless_auto")]
     pub(crate) content_format: Option<ContentFormat>,
+    /// Whether requests that forbid tool calls leave the tools out of the prompt: vLLM's
+    /// `--exclude-tools-when-tool-choice-none`.
     pub(crate) exclude_unused_tools: bool,
+    /// Reasoning efforts by the names that the template knows: vLLM's `--reasoning-effort-map`.
     pub(crate) reasoning_efforts: BTreeMap<String, String>,
+    /// The engines' context in tokens (`--max-model-len`), for requests that truncate to it.
     pub(crate) max_model_len: Option<usize>,
+    /// The engines that serve it, `vllm` or `sglang`, preferably with the version, as in `vllm
+    /// 0.23.0`. Prompts are rendered as that version does. Without a version the [engines
+    /// say](prompts.md#what-comes-from-the-engines) what they are, or the newest known version is
+    /// assumed. `AllBlocksCleared` empties the GPU's pool of vLLM, and every medium of SGLang.
     pub(crate) server: Engine,
+    /// Whether the engines announce reused blocks again, as vLLM does for requests with
+    /// `kv_cache_report_mode: full`, and SGLang with FlexKV. One removal then ends a block;
+    /// otherwise each announcement counts as a copy.
     pub(crate) reports_reuse: bool,
+    /// Whether only blocks on the GPU are indexed. For offload tiers that do not announce [what
+    /// they drop](events.md#what-engines-do-not-say).
     pub(crate) gpu_only: bool,
+    /// How block keys are made: `content` or `engine` ([block-keys.md](block-keys.md#profiles)).
     pub(crate) profile: Profile,
+    /// Tokens per block, as the engines are configured; other sizes are reported.
     pub(crate) block_size: Option<u32>,
+    /// The engines draft with EAGLE, EAGLE-3 or MTP (`--speculative-config`). Needed for vLLM up to
+    /// 0.32, which then computes the last matched block again; the events of later versions say
+    /// what their blocks depend on.
     pub(crate) eagle: bool,
     pub(crate) engine: Option<EngineSection>,
     pub(crate) adapters: Vec<Lora>,
@@ -47,11 +76,17 @@ impl ModelSection {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EngineSection {
+    /// `--prefix-caching-hash-algo`: `sha256_cbor_64bit`, `sha256_cbor`, `xxhash_cbor`, `sha256`,
+    /// `xxhash`, `builtin`. Required.
     pub(crate) algorithm: HashAlgorithm,
+    /// The text of `PYTHONHASHSEED`; none: not set.
     #[serde(default, deserialize_with = "number_or_text")]
     pub(crate) hash_seed: Option<String>,
+    /// The engine's version. Default: newest known.
     #[serde(default)]
     pub(crate) version: Option<EngineVersion>,
+    /// Tokens after a block that the engine hashes with it: 1 with EAGLE, EAGLE-3 or MTP in vLLM
+    /// 0.33 and later.
     #[serde(default)]
     pub(crate) lookahead_tokens: u32,
 }
@@ -102,10 +137,17 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct HubSection {
+    /// The hub, or a mirror of it. Default: `HF_ENDPOINT`, or the hub itself.
     pub(crate) endpoint: Option<String>,
+    /// The folder of the hub's cache. Default: `HF_HUB_CACHE`, `HF_HOME/hub`, or
+    /// `~/.cache/huggingface/hub`.
     pub(crate) cache: Option<PathBuf>,
+    /// A file that holds the access token; read for each model. Default: `HF_TOKEN`, or the token
+    /// that `hf auth login` saved.
     pub(crate) token_file: Option<PathBuf>,
+    /// Whether only the cache is used, and never the network.
     pub(crate) offline: bool,
+    /// How long the download of one file may take.
     pub(crate) timeout: HumanDuration,
 }
 

@@ -2,20 +2,17 @@
 //! store runs.
 
 mod node;
-mod redis;
-mod tls;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
 pub(crate) use node::RaftSection;
-pub(crate) use redis::{RedisMode, RedisSection};
 use serde::{Deserialize, Serialize};
 use services_edge::config::{ByteSize, ListenAddress, Mistakes};
-pub(crate) use tls::TlsSection;
 
-use super::{Role, host_port};
+use super::Role;
 
 /// Where `kvatlas store` keeps its data by default.
 pub(crate) const NODE_DATA: &str = "./kvatlas-data";
@@ -24,18 +21,37 @@ pub(crate) const NODE_DATA: &str = "./kvatlas-data";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct StoreSection {
+    /// The store that the roles use: `embedded` (in the process of a standalone or gateway), `raft`
+    /// or `redis`.
     pub(crate) backend: Backend,
+    /// `raft`: nodes of the store as `host:port`. One that answers is enough to find the leader.
     pub(crate) addresses: Vec<String>,
-    pub(crate) redis: RedisSection,
-    pub(crate) tls: TlsSection,
+    pub(crate) redis: RedisSource,
+    pub(crate) tls: StoreTls,
+    /// The folder of the index. None: `./kvatlas-data` for `kvatlas store`; a standalone keeps its
+    /// index in memory, and reads it from the engines' replays after a restart.
     pub(crate) data: Option<PathBuf>,
+    /// Recent changes kept for readers that reconnect.
     pub(crate) history: ByteSize,
+    /// Blocks that all endpoints together may hold in the index, 48 bytes each. Must be the same on
+    /// all nodes of a store, and in all processes on one Redis. A standalone allows more if they
+    /// fit into a quarter of its memory. Default: 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
+    /// `kvatlas store`: the unique number of this node, from 1.
     pub(crate) node_id: Option<u64>,
+    /// Where a node listens for ingestors, scorers and other nodes (gRPC).
     pub(crate) listen: ListenAddress,
+    /// `host:port` at which other processes reach the node. Default: from `store.peers` or
+    /// `store.listen`.
     pub(crate) advertise: Option<String>,
+    /// Where a node listens: metrics, health.
     pub(crate) http: ListenAddress,
+    /// The nodes that the store should have, with this one: `{1: store-1:7400, 2: ...}`. A node
+    /// [joins through them](store.md#add-replace-or-remove-a-node), and looks there for nodes that
+    /// have moved.
     pub(crate) peers: BTreeMap<String, String>,
+    /// Whether the lowest-numbered node of `store.peers` creates the cluster once it reaches all
+    /// others and none has data. Otherwise `kvatlas store init` does.
     pub(crate) bootstrap: bool,
     pub(crate) raft: RaftSection,
 }
@@ -45,10 +61,10 @@ impl Default for StoreSection {
         Self {
             backend: Backend::default(),
             addresses: Vec::new(),
-            redis: RedisSection::default(),
-            tls: TlsSection::default(),
+            redis: RedisSource::default(),
+            tls: StoreTls::default(),
             data: None,
-            history: ByteSize::mib(64),
+            history: ByteSize(HistorySettings::default().ring_bytes as u64),
             blocks: None,
             node_id: None,
             listen: ListenAddress::any(7400),
@@ -63,8 +79,8 @@ impl Default for StoreSection {
 
 impl StoreSection {
     /// The store that the roles of this process use.
-    pub(crate) fn source(&self) -> SourceSection {
-        SourceSection {
+    pub(crate) fn source(&self) -> StoreSource {
+        StoreSource {
             cluster: None,
             backend: self.backend,
             addresses: self.addresses.clone(),
@@ -83,82 +99,20 @@ impl StoreSection {
         match role {
             Some(Role::Store) => {
                 self.check_node(mistakes);
-                mistakes.below("tls", |mistakes| self.tls.check(mistakes));
+                mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
             }
             Some(Role::Epp) => {}
             Some(Role::Ingestor | Role::Scorer) if has_own_stores => {}
-            Some(Role::Ingestor | Role::Scorer) => self.source().check("store", false, mistakes),
-            Some(Role::Standalone | Role::Gateway) => self.source().check("store", true, mistakes),
+            Some(Role::Ingestor | Role::Scorer) => self.source().validate("store", false, mistakes),
+            Some(Role::Standalone | Role::Gateway) => {
+                self.source().validate("store", true, mistakes)
+            }
             None => {
                 if self.node_id.is_some() {
                     self.check_node(mistakes);
                 }
-                self.source().check("store", true, mistakes);
+                self.source().validate("store", true, mistakes);
             }
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Backend {
-    /// In this process: `kvatlas standalone` only.
-    #[default]
-    Embedded,
-    /// The nodes of `kvatlas store`.
-    Raft,
-    Redis,
-}
-
-/// How to reach one store.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct SourceSection {
-    pub(crate) cluster: Option<String>,
-    pub(crate) backend: Backend,
-    pub(crate) addresses: Vec<String>,
-    pub(crate) redis: RedisSection,
-    pub(crate) tls: TlsSection,
-    pub(crate) blocks: Option<NonZeroUsize>,
-}
-
-impl SourceSection {
-    /// `section` is this section's path, for messages.
-    pub(super) fn check(&self, section: &str, allow_embedded: bool, mistakes: &mut Mistakes) {
-        let mut seen = BTreeSet::new();
-        for (index, address) in self.addresses.iter().enumerate() {
-            let key = format!("addresses.{index}");
-            host_port::check(&key, address, mistakes);
-            if !seen.insert(address) {
-                mistakes.push(key, format!("{address:?} twice"), "each node once");
-            }
-        }
-        mistakes.below("tls", |mistakes| self.tls.check(mistakes));
-        let mut wrong_backend = |key: &str, backend: &str| {
-            let saw = format!("settings of another backend than {:?}", self.backend);
-            let want = format!("{section}.backend: {backend}, or no {section}.{key}");
-            mistakes.push(key, saw.to_lowercase(), want);
-        };
-        if self.backend != Backend::Raft && !self.addresses.is_empty() {
-            wrong_backend("addresses", "raft");
-        }
-        if self.backend != Backend::Redis && !self.redis.urls.is_empty() {
-            wrong_backend("redis.urls", "redis");
-        }
-        match self.backend {
-            Backend::Embedded if allow_embedded || !self.addresses.is_empty() => {}
-            Backend::Embedded => mistakes.push(
-                "backend",
-                "embedded, which no other process can use",
-                format!("raft with {section}.addresses, or redis with {section}.redis.urls"),
-            ),
-            Backend::Raft if self.addresses.is_empty() => mistakes.push(
-                "addresses",
-                "no address",
-                "host:port of the store's nodes, such as [store-1:7400, store-2:7400, store-3:7400]",
-            ),
-            Backend::Raft => {}
-            Backend::Redis => mistakes.below("redis", |mistakes| self.redis.check(mistakes)),
         }
     }
 }

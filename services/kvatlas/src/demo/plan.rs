@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use anyhow::Result;
+use indexer_ingest::BindSettings;
 use proto_model::{Lora, Profile};
 use services_edge::config::ListenAddress;
 
 use super::Scenario;
 use super::recording::{ADAPTER, EngineMeta, Recording};
 use crate::cli::DemoArgs;
-use crate::config::{BindTarget, Config, EngineSection, ModelSection};
+use crate::config::{Config, EngineSection, ModelSection};
 
 /// The model that the recorded servers were started with.
 const MODEL: &str = "Qwen3-32B";
@@ -42,7 +43,7 @@ pub(super) fn scenarios(args: &DemoArgs, folder: &Path) -> Result<Vec<Scenario>>
 /// A configuration with free ports and one model section per model name.
 pub(super) fn config(scenarios: &[Scenario], folder: &Path) -> Config {
     let mut config = Config::default();
-    config.ingest.bind = vec![BindTarget::new("tcp://127.0.0.1:0")];
+    config.ingest.bind = vec![BindSettings::new("tcp://127.0.0.1:0")];
     config.scorer.grpc = ListenAddress::loopback(0);
     config.scorer.http = ListenAddress::loopback(0);
     config.telemetry.log_level = "warn".to_owned();

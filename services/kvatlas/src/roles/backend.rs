@@ -12,8 +12,8 @@ use axum::routing::get;
 use futures::StreamExt;
 use indexer_store::grpc::RemoteStore;
 use indexer_store::{
-    AppendError, Appended, Backup, EmbeddedStore, IndexWatch, IndexWriter, JournalSettings,
-    LoadProgress, WatchError, WatchStream,
+    AppendError, Appended, Backend, Backup, EmbeddedStore, IndexWatch, IndexWriter,
+    JournalSettings, LoadProgress, StoreSource, WatchError, WatchStream,
 };
 use indexer_store_redis::{ConnectError, RedisSettings, RedisStore};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use services_edge::metrics::Metrics;
 use services_edge::tls::watch_certificate;
 use tokio::sync::mpsc;
 
-use crate::config::{Backend, Config, SourceSection};
+use crate::config::Config;
 use crate::wiring::{self, stores};
 
 const REDIS_RETRY: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl OpenStore {
     }
 
     /// Connects to a store in other processes. Succeeds even if the store is not reachable yet.
-    pub(crate) async fn remote(source: &SourceSection, metrics: &Metrics) -> Result<Self> {
+    pub(crate) async fn remote(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
         let cluster = source.cluster.clone();
         match source.backend {
             Backend::Embedded => bail!("an embedded store belongs to one process"),

@@ -24,7 +24,7 @@ use tokio::net::TcpListener;
 
 pub(crate) use self::announced::follow_announced;
 pub(crate) use self::metrics::MetricsEncoder;
-pub(crate) use self::picker::{Picker, scorers_settings};
+pub(crate) use self::picker::{Picker, picker_settings};
 pub(crate) use self::pool::Pool;
 pub(crate) use self::prompts_file::prompts_file;
 use super::port::{bind_http, local_url};
@@ -37,7 +37,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     if config.epp.scorers.is_empty() {
         tracing::warn!("no scorer is configured: requests are routed by load");
     }
-    let scorers = Scorers::start(scorers_settings(config));
+    let scorers = Scorers::start(picker_settings(config));
     let epp = EppRole::build(config, pool, scorers, process).await?;
     let http = bind_http(config, &config.epp.http).await?;
     let (ext_proc, health) = epp.addresses()?;
@@ -72,7 +72,7 @@ impl EppRole {
             grpc: section.grpc.bind().await?,
             health: section.health.bind().await?,
             picker,
-            settings: section.settings(config.drain_timeout.duration()),
+            settings: section.ext_proc(config.drain_timeout.duration()),
             streams,
         })
     }

@@ -14,7 +14,7 @@ use anyhow::Result;
 use axum::Router;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use router_decision::Scorers;
+use router_decision::{PickerSettings, Scorers};
 use router_discovery::Engines;
 use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys, PROTOCOLS};
 use services_edge::access::AllowedClients;
@@ -26,10 +26,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::Process;
-use super::epp::{MetricsEncoder, Picker, Pool, scorers_settings};
+use super::epp::{MetricsEncoder, Picker, Pool, picker_settings};
 use super::port::{bind_http, local_url};
 use super::scorer::Tokenizers;
-use crate::config::{Config, EppSection};
+use crate::config::Config;
 use crate::{dashboard, standalone};
 
 /// The most engines that are tried for one request.
@@ -45,7 +45,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         return standalone::start_gateway(config, process).await;
     }
     let pool = Pool::open(config).await?;
-    let scorers = Scorers::start(scorers_settings(config));
+    let scorers = Scorers::start(picker_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;
     let http = bind_http(config, &config.scorer.http).await?;
     let (listen, http_url) = (gateway.url()?, local_url(&http)?);
@@ -76,7 +76,7 @@ impl GatewayRole {
         process: &Process,
     ) -> Result<Self> {
         let section = &config.gateway;
-        let epp = EppSection {
+        let epp = PickerSettings {
             choices: CHOICES,
             ..config.epp.clone()
         };

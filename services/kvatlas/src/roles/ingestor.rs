@@ -118,7 +118,7 @@ impl IngestorRole {
     /// appended batches are flushed.
     pub(crate) fn spawn(self, config: &Config, roles: &mut Roles) {
         let (drain, stop) = (config.drain_timeout.duration(), roles.stop());
-        let forget_after = config.ingest.forget_after.duration();
+        let forget_after = config.ingest.forget_after;
         let expiry = Expiry::new(forget_after, self.replica.clone());
         let (monitor, writer) = (self.ingestor.monitor(), Arc::clone(&self.writer));
         let is_remote = !self.store.is_embedded();

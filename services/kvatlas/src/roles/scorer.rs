@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use axum::Router;
-use indexer_store::IndexWatch;
+use indexer_store::{IndexWatch, StoreSource};
 use proto_api::{Failure, ScoreQuery, v1};
 use proto_model::Revision;
 use router_decision::ScorerApi;
@@ -26,7 +26,7 @@ use super::Process;
 use super::backend::OpenStore;
 use super::port::{answer_http, bind_grpc, bind_http, local_url};
 use super::store_nodes::examine_store;
-use crate::config::{Config, SourceSection};
+use crate::config::Config;
 use crate::{dashboard, doctor, wiring};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let role = ScorerRole::build(config, stores, http, process).await?;
     let (grpc, http) = role.urls()?;
     let scorer = Arc::clone(&role.scorer);
-    let delay = config.scorer.drain_delay.duration();
+    let delay = config.scorer.drain_delay;
     role.spawn(process, dashboard::routes(config), None);
     process.stop_after_drain(async move {
         scorer.start_draining();
@@ -59,7 +59,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 }
 
 /// The stores to follow: a list, or the one of section `store`.
-fn sources(config: &Config) -> Vec<SourceSection> {
+fn sources(config: &Config) -> Vec<StoreSource> {
     if config.scorer.stores.is_empty() {
         vec![config.store.source()]
     } else {
@@ -96,7 +96,8 @@ impl ScorerRole {
     ) -> Result<Self> {
         let readiness = &process.readiness;
         let max_bytes = config.scorer.index_memory;
-        let max_bytes = max_bytes.map_or_else(|| wiring::memory::share(4), ByteSize::as_usize);
+        let max_bytes =
+            max_bytes.map_or_else(|| services_edge::memory::share(4), ByteSize::as_usize);
         let labels: Vec<_> = stores.iter().map(|store| store.cluster.clone()).collect();
         let limits = IndexLimits { max_bytes };
         let replicas = Replicas::new(&labels, limits, FollowSettings::default())?;
@@ -106,14 +107,13 @@ impl ScorerRole {
         });
         let gates = gates.collect();
         let scoring = scoring(config, &replicas)?;
-        let instances = wiring::instances(&config.scorer)?;
+        let instances = config.scorer.instance_names();
         let scorer_metrics = ScorerMetrics::default();
         process.metrics.register(|registry| {
             scorer_metrics.register(registry, replicas.clone());
             scoring.register(registry);
         });
-        let limits = wiring::scorer_limits(&config.scorer);
-        let scorer = Scorer::new(scoring, limits, scorer_metrics);
+        let scorer = Scorer::new(scoring, config.scorer.clone(), scorer_metrics);
         let (watches, writers): (Vec<_>, Vec<_>) = stores
             .into_iter()
             .map(|store| (store.watch, store.writer))
@@ -274,7 +274,7 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     let catalog = ModelCatalog::new(models);
     let prompts = Prompts::new(
         Arc::new(ModelLibrary::new(library)),
-        wiring::request_limits(&config.scorer),
+        config.scorer.request_limits(),
     );
     let weights = config.scorer.medium_weights;
     let scoring = Scoring::new(replicas.clone(), Arc::new(catalog), prompts, weights);

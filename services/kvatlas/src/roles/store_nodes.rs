@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
+use indexer_store::{Backend, StoreSource};
 use indexer_store_raft::{AdminClient, ClusterStatus, MemberStatus, RaftStore, Role};
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::{sleep, timeout};
 
-use crate::config::{Backend, SourceSection};
 use crate::wiring::stores::client_tls;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub(crate) async fn examine_peers(node: Arc<RaftStore>) {
 }
 
 /// Periodically checks a store's nodes from another process. Does nothing unless the store is Raft.
-pub(crate) fn examine_store(source: &SourceSection) -> Result<()> {
+pub(crate) fn examine_store(source: &StoreSource) -> Result<()> {
     if source.backend != Backend::Raft {
         return Ok(());
     }

@@ -4,16 +4,16 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use indexer_store::HistorySettings;
 use indexer_store::grpc::RemoteSettings;
+use indexer_store::{HistorySettings, RedisMode, StoreSource, StoreTls};
 use indexer_store_raft::{ElectionSettings, RaftSettings};
 use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
 use services_edge::config::Mistakes;
 use services_edge::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 
-use crate::config::{Config, NODE_DATA, RedisMode, SourceSection, TlsSection};
+use crate::config::{Config, NODE_DATA};
 
-pub(crate) fn remote(source: &SourceSection) -> Result<RemoteSettings> {
+pub(crate) fn remote(source: &StoreSource) -> Result<RemoteSettings> {
     let mut options = RemoteSettings::new(source.addresses.clone());
     options.tls = client_tls(&source.tls)?;
     Ok(options)
@@ -51,7 +51,7 @@ pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
     Ok(options)
 }
 
-pub(crate) fn redis(source: &SourceSection) -> Result<RedisSettings> {
+pub(crate) fn redis(source: &StoreSource) -> Result<RedisSettings> {
     let section = &source.redis;
     let targets = section.targets();
     let first = targets.first().context("store.redis.urls")?;
@@ -88,9 +88,9 @@ pub(crate) fn redis(source: &SourceSection) -> Result<RedisSettings> {
 }
 
 /// TLS towards the store's nodes, if it is on.
-pub(crate) fn client_tls(section: &TlsSection) -> Result<Option<TlsClient>> {
+pub(crate) fn client_tls(section: &StoreTls) -> Result<Option<TlsClient>> {
     let mut mistakes = Mistakes::new();
-    mistakes.below("store.tls", |mistakes| section.check(mistakes));
+    mistakes.below("store.tls", |mistakes| section.validate(mistakes));
     mistakes.into_result()?;
     Ok(section.ca.is_some().then(|| {
         TlsClient::new(ClientTls {
@@ -101,7 +101,7 @@ pub(crate) fn client_tls(section: &TlsSection) -> Result<Option<TlsClient>> {
 }
 
 /// TLS for a node's port. Clients need a certificate from the same authority.
-pub(crate) fn server_tls(section: &TlsSection) -> Result<TlsSource> {
+pub(crate) fn server_tls(section: &StoreTls) -> Result<TlsSource> {
     match (&section.certificate, &section.key, &section.ca) {
         (None, None, None) => Ok(TlsSource::Plaintext),
         (Some(certificate), Some(key), Some(authority)) => Ok(TlsSource::Files(CertificateFiles {
@@ -127,8 +127,7 @@ mod tests {
         config.store.node_id = Some(1);
         config.store.advertise = Some("a:1".to_owned());
         let options = raft(&config).unwrap();
-        let mut own = RaftSettings::new(1, "a:1", NODE_DATA);
-        own.history.ring_bytes = options.history.ring_bytes;
+        let own = RaftSettings::new(1, "a:1", NODE_DATA);
         assert_eq!(format!("{options:?}"), format!("{own:?}"));
     }
 }

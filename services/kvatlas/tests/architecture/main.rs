@@ -2,9 +2,11 @@
 //! library, and how large a file may get. The reasons are in
 //! `docs/ARCHITECTURE.md`.
 //!
-//! `KVATLAS_WRITE_GOLDEN=1` writes the graph anew after a wanted change.
+//! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
+//! settings anew after a wanted change.
 
 mod rules;
+mod settings;
 mod sources;
 mod workspace;
 
@@ -13,10 +15,6 @@ use std::fs;
 
 use workspace::{Kind, Package, Workspace, root};
 
-const GOLDEN: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/tests/architecture/dependencies.txt"
-);
 const WRITE_GOLDEN: &str = "KVATLAS_WRITE_GOLDEN";
 const MAX_LINES: usize = 400;
 
@@ -44,14 +42,13 @@ fn drawn(workspace: &Workspace) -> String {
     text
 }
 
-#[test]
-fn the_dependency_graph_is_the_agreed_one() {
-    let seen = drawn(&Workspace::read());
+/// Compares a file below the root with what the code gives, or writes it anew.
+fn assert_golden(path: &str, seen: &str) {
     if std::env::var_os(WRITE_GOLDEN).is_some() {
-        fs::write(GOLDEN, &seen).unwrap();
+        fs::write(root().join(path), seen).unwrap();
         return;
     }
-    let agreed = fs::read_to_string(GOLDEN).unwrap_or_default();
+    let agreed = fs::read_to_string(root().join(path)).unwrap_or_default();
     let changed: Vec<String> = seen
         .lines()
         .filter(|line| !agreed.lines().any(|old| old == *line))
@@ -65,10 +62,16 @@ fn the_dependency_graph_is_the_agreed_one() {
         .collect();
     assert!(
         seen == agreed,
-        "dependencies changed; if that is wanted, run this test with {WRITE_GOLDEN}=1 \
-         and commit tests/architecture/dependencies.txt:\n  {}",
+        "{path} differs; if that is wanted, run this test with {WRITE_GOLDEN}=1 and commit \
+         the file:\n  {}",
         changed.join("\n  ")
     );
+}
+
+#[test]
+fn the_dependency_graph_is_the_agreed_one() {
+    let path = "services/kvatlas/tests/architecture/dependencies.txt";
+    assert_golden(path, &drawn(&Workspace::read()));
 }
 
 #[test]

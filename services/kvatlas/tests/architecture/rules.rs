@@ -70,8 +70,9 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &["proto-model", "proto-api", "indexer-state", EDGE],
             &["indexer-store"],
         ),
+        // It declares section `ingest`; `indexer-store` brings the edge along anyway.
         "indexer-ingest" => (
-            &["proto-model", "indexer-store"],
+            &["proto-model", "indexer-store", EDGE],
             &["indexer-state", "scorer-index"],
         ),
         "indexer-store-raft" => (

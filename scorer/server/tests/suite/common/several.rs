@@ -8,7 +8,7 @@ use proto_model::{Medium, Publisher};
 use scorer_index::IndexLimits;
 use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, Unlisted};
 use scorer_server::{
-    FollowSettings, ModelCatalog, Prompts, Replicas, Rpc, Scorer, ScorerLimits, ScorerMetrics,
+    FollowSettings, ModelCatalog, Prompts, Replicas, Rpc, Scorer, ScorerMetrics, ScorerSettings,
     Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
@@ -54,7 +54,7 @@ impl Several {
         let metrics = ScorerMetrics::default();
         Self {
             worlds: [World::new().await, World::new().await],
-            scorer: Scorer::new(scoring, ScorerLimits::default(), metrics.clone()),
+            scorer: Scorer::new(scoring, ScorerSettings::default(), metrics.clone()),
             replicas,
             metrics,
             stop: CancellationToken::new(),

@@ -4,20 +4,26 @@ use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, HumanDuration, Mistakes};
+use services_edge::config::{ByteSize, HumanDuration, Mistakes, host_port};
 
 use super::{NODE_DATA, StoreSection};
-use crate::config::host_port;
 
 /// Raft's timeouts and log size. Must be the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct RaftSection {
+    /// Silence after which a leader counts as lost. Until then nodes vote for no other candidate.
+    /// All of `store.raft` must be the same on all nodes.
     pub(crate) election_timeout_min: HumanDuration,
+    /// The latest time at which a node stands for election, counted from the leader's last message.
     pub(crate) election_timeout_max: HumanDuration,
+    /// How often an idle leader sends a heartbeat; at most a third of `election_timeout_min`.
     pub(crate) heartbeat_interval: HumanDuration,
+    /// The log is replaced by a snapshot when it is larger than this, and larger than the snapshot.
     pub(crate) log_bytes: ByteSize,
+    /// How long an append may take. After that its outcome is unknown, and the ingestor repeats it.
     pub(crate) append_timeout: HumanDuration,
+    /// A node that has been behind the leader or cut off from it for this long ends its watches.
     pub(crate) contact_max: HumanDuration,
 }
 

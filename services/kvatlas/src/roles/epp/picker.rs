@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use axum::Router;
 use ipnet::IpNet;
-use router_decision::{Decider, DeciderSettings, Scorers, ScorersSettings};
+use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{PoolView, Strategy};
 use router_ext_proc::StreamStats;
 use services_edge::admin::ReadyGate;
@@ -18,7 +18,7 @@ use super::departed::Remover;
 use super::metrics::EppCollector;
 use super::pool::Pool;
 use super::pool_routes;
-use crate::config::{Config, EppSection};
+use crate::config::Config;
 use crate::roles::Process;
 
 /// Logged whenever the pool becomes empty.
@@ -42,7 +42,7 @@ pub(crate) struct Picker {
 impl Picker {
     /// `streams` is set if the front end is ext_proc.
     pub(crate) fn build(
-        section: &EppSection,
+        section: &PickerSettings,
         pool: Pool,
         scorers: Scorers,
         streams: Option<Arc<StreamStats>>,
@@ -55,7 +55,7 @@ impl Picker {
         let decider = Decider::new(
             Arc::clone(&pool.engines),
             Arc::clone(&scorers),
-            decider_options(section),
+            section.clone(),
         );
         let collector = EppCollector {
             status: pool.discovery.status(),
@@ -176,16 +176,13 @@ async fn report_readiness(
     }
 }
 
-pub(crate) fn scorers_settings(config: &Config) -> ScorersSettings {
-    let section = &config.epp;
-    ScorersSettings {
-        tls: config.access.client_tls(),
-        token_file: config.access.token_file.clone(),
-        picker: host_name(),
-        addresses: section.scorers.clone(),
-        max_age: section.scorer_age_max.duration(),
-        hedge_share: section.hedge_share,
-        in_flight: section.serve.streams_max,
+/// Section `epp`, with this process's name and credentials.
+pub(crate) fn picker_settings(config: &Config) -> PickerSettings {
+    PickerSettings {
+        scorer_tls: config.access.client_tls(),
+        scorer_token_file: config.access.token_file.clone(),
+        name: host_name(),
+        ..config.epp.clone()
     }
 }
 
@@ -193,17 +190,4 @@ pub(crate) fn scorers_settings(config: &Config) -> ScorersSettings {
 fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.map_or_else(|_| String::new(), |name| name.trim().to_owned())
-}
-
-fn decider_options(section: &EppSection) -> DeciderSettings {
-    DeciderSettings {
-        policy: section.policy.policy(),
-        choices: section.choices,
-        score_timeout: section.scorer_timeout.duration(),
-        score_timeout_per_mib: section.scorer_timeout_per_mib.duration(),
-        speculation: section.speculation.duration(),
-        cluster: section.cluster.clone(),
-        prefill_threshold: section.prefill_threshold,
-        flow_control: section.flow_control.clone(),
-    }
 }

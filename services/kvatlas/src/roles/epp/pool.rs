@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use indexer_ingest::Monitor;
+use router_decision::StrategyKind;
 use router_discovery::{
     Departure, Discovery, Engines, EstimatedRouting, FileSettings, KubernetesSettings, PoolControl,
     PoolView, Strategy, SystemResolver, TrackingRouting, follow_files, follow_kubernetes,
@@ -14,7 +15,7 @@ use services_edge::engine::Descriptions;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{Config, StrategyKind};
+use crate::config::Config;
 
 /// The name of a pool without manifests.
 const FIXED: &str = "default/fixed";
@@ -50,7 +51,7 @@ impl Pool {
                 pool_namespace: section.pool.namespace.clone(),
                 pool_group: section.pool.group,
                 strategy,
-                departure_grace: section.departure_grace.duration(),
+                departure_grace: section.departure_grace,
                 ..KubernetesSettings::new(name)
             };
             let followed = follow_kubernetes(settings).await;
@@ -70,7 +71,7 @@ impl Pool {
                 pool_name: section.pool.name.clone(),
                 pool_namespace: section.pool.namespace.clone(),
                 strategy,
-                departure_grace: section.departure_grace.duration(),
+                departure_grace: section.departure_grace,
                 ..Default::default()
             };
             let followed = follow_files(settings).await;

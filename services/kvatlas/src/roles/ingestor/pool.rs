@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
-use services_edge::config::HumanDuration;
+use router_discovery::MonitorSettings;
 use services_edge::engine::{Descriptions, EngineDescription, EngineKind};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ScrapeSection};
+use crate::config::Config;
 use crate::roles::epp::Pool;
 
 /// How long a gateway's first requests may wait for the engines to name their sockets, and then
@@ -39,10 +39,10 @@ pub(crate) async fn follow_engines(
 /// be read here is no reason to stop.
 pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, stop: CancellationToken) {
     // An ingestor needs no load, only restarts and ranks.
-    config.epp.scrape = ScrapeSection {
-        interval: HumanDuration::from_secs(2),
+    config.epp.scrape = MonitorSettings {
+        interval: Duration::from_secs(2),
         key_file: config.epp.scrape.key_file.take(),
-        ..ScrapeSection::default()
+        ..MonitorSettings::default()
     };
     match stop.run_until_cancelled(Pool::open(&config)).await {
         Some(Ok(mut pool)) => {

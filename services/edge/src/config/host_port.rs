@@ -1,23 +1,23 @@
 //! Validates the addresses of other processes: `host:port`, where the host may be a DNS name.
 
-use services_edge::config::Mistakes;
+use super::Mistakes;
 
 const WANT: &str = "host:port, such as store-1:7400 or 10.0.0.1:7400";
 
-pub(super) fn check(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
+pub fn check(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
     if !is_host_port(text) {
         mistakes.push(path, format!("{text:?}"), WANT);
     }
 }
 
 /// Like [`check`], but allows an `http://` or `https://` prefix.
-pub(super) fn check_url(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
+pub fn check_url(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
     let plain = text.strip_prefix("http://").unwrap_or(text);
     let address = text.strip_prefix("https://").unwrap_or(plain);
     check(path, address, mistakes);
 }
 
-pub(crate) fn is_host_port(text: &str) -> bool {
+pub fn is_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };

@@ -7,7 +7,7 @@ use std::path::Path;
 const FALLBACK_BYTES: u64 = 16 << 30;
 
 /// The machine's memory, or the container's limit if that is lower, divided by `parts`.
-pub(crate) fn share(parts: u64) -> usize {
+pub fn share(parts: u64) -> usize {
     let machine = read_to_string("/proc/meminfo").ok();
     let machine = machine.as_deref().and_then(total);
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -11,17 +11,21 @@ const FILE_LIMIT: u64 = 1 << 20;
 /// PEM files. Set all three, or none for a plaintext port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct TlsSection {
-    pub(crate) certificate: Option<PathBuf>,
-    pub(crate) key: Option<PathBuf>,
-    pub(crate) ca: Option<PathBuf>,
+pub struct StoreTls {
+    /// Mutual TLS on the store's port: this process's certificate (PEM file), for nodes, ingestors
+    /// and scorers alike.
+    pub certificate: Option<PathBuf>,
+    /// Its private key.
+    pub key: Option<PathBuf>,
+    /// The authority that all certificates must come from.
+    pub ca: Option<PathBuf>,
 }
 
 const ALL: &str = "certificate, key and ca, or none of them";
 
-impl TlsSection {
+impl StoreTls {
     /// Records missing or invalid files, unless TLS is off.
-    pub(crate) fn check(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, mistakes: &mut Mistakes) {
         if *self == Self::default() {
             return;
         }
@@ -66,13 +70,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let empty = folder.path().join("empty.pem");
         std::fs::write(&empty, "nothing").unwrap();
-        let section = TlsSection {
+        let section = StoreTls {
             certificate: Some(empty),
             key: Some(folder.path().join("absent.pem")),
             ca: None,
         };
         let mut mistakes = Mistakes::new();
-        mistakes.below("store.tls", |mistakes| section.check(mistakes));
+        mistakes.below("store.tls", |mistakes| section.validate(mistakes));
         let said = mistakes.into_result().unwrap_err().to_string();
         for part in [
             "store.tls.certificate",
@@ -88,7 +92,7 @@ mod tests {
     #[test]
     fn none_of_them_is_no_tls() {
         let mut mistakes = Mistakes::new();
-        TlsSection::default().check(&mut mistakes);
+        StoreTls::default().validate(&mut mistakes);
         assert!(mistakes.is_empty());
     }
 }

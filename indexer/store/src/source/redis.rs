@@ -3,14 +3,12 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use services_edge::config::Mistakes;
-
-use crate::config::host_port;
+use services_edge::config::{Mistakes, host_port};
 
 /// The Redis topology.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum RedisMode {
+pub enum RedisMode {
     /// One server, or a name that always leads to the master.
     #[default]
     Standalone,
@@ -22,22 +20,36 @@ pub(crate) enum RedisMode {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct RedisSection {
-    pub(crate) urls: Vec<String>,
-    pub(crate) mode: RedisMode,
-    pub(crate) master: Option<String>,
-    pub(crate) username: Option<String>,
-    pub(crate) password_file: Option<PathBuf>,
-    pub(crate) sentinel_username: Option<String>,
-    pub(crate) sentinel_password_file: Option<PathBuf>,
-    pub(crate) ca: Option<PathBuf>,
-    pub(crate) certificate: Option<PathBuf>,
-    pub(crate) key: Option<PathBuf>,
-    pub(crate) prefix: String,
-    pub(crate) replicas_min: u32,
+pub struct RedisSource {
+    /// `redis`: `host:port`, `redis://host:port[/database]`, or `rediss://` with TLS: the server,
+    /// the Sentinels, or some nodes of a cluster.
+    pub urls: Vec<String>,
+    /// `standalone`, `sentinel` or `cluster`.
+    pub mode: RedisMode,
+    /// The name under which Sentinels know the master.
+    pub master: Option<String>,
+    /// The ACL user; none: Redis's default user.
+    pub username: Option<String>,
+    /// A file that holds the password.
+    pub password_file: Option<PathBuf>,
+    /// The ACL user of the Sentinels.
+    pub sentinel_username: Option<String>,
+    /// A file that holds the Sentinels' password.
+    pub sentinel_password_file: Option<PathBuf>,
+    /// With `rediss://`: the authority of the servers' certificates (PEM file). Default: the
+    /// system's.
+    pub ca: Option<PathBuf>,
+    /// With `rediss://`: this process's certificate, where servers ask for one.
+    pub certificate: Option<PathBuf>,
+    /// Its private key.
+    pub key: Option<PathBuf>,
+    /// The prefix of all keys; one index per prefix.
+    pub prefix: String,
+    /// Redis replicas that must have a batch before it is acknowledged.
+    pub replicas_min: u32,
 }
 
-impl Default for RedisSection {
+impl Default for RedisSource {
     fn default() -> Self {
         Self {
             urls: Vec::new(),
@@ -59,14 +71,14 @@ impl Default for RedisSection {
 /// Longest prefix, in bytes.
 const PREFIX_MAX: usize = 100;
 
-impl RedisSection {
+impl RedisSource {
     /// The valid URLs, parsed.
-    pub(crate) fn targets(&self) -> Vec<RedisUrl> {
+    pub fn targets(&self) -> Vec<RedisUrl> {
         let parsed = self.urls.iter().map(|url| RedisUrl::parse(url, self.mode));
         parsed.filter_map(Result::ok).collect()
     }
 
-    pub(super) fn check(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, mistakes: &mut Mistakes) {
         if self.urls.is_empty() {
             let want = "at least one, such as [\"redis://redis-1:6379\"]";
             mistakes.push("urls", "no URL", want);
@@ -146,10 +158,10 @@ impl RedisSection {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RedisUrl {
-    pub(crate) address: String,
-    pub(crate) tls: bool,
-    pub(crate) database: u16,
+pub struct RedisUrl {
+    pub address: String,
+    pub tls: bool,
+    pub database: u16,
 }
 
 impl RedisUrl {
@@ -193,18 +205,18 @@ impl RedisUrl {
 mod tests {
     use super::*;
 
-    fn mistakes_of(section: &RedisSection) -> String {
+    fn mistakes_of(section: &RedisSource) -> String {
         let mut mistakes = Mistakes::new();
-        mistakes.below("store.redis", |mistakes| section.check(mistakes));
+        mistakes.below("store.redis", |mistakes| section.validate(mistakes));
         mistakes
             .into_result()
             .map_or_else(|errors| errors.to_string(), |()| String::new())
     }
 
-    fn with(urls: &[&str]) -> RedisSection {
-        RedisSection {
+    fn with(urls: &[&str]) -> RedisSource {
+        RedisSource {
             urls: urls.iter().map(|&url| url.to_owned()).collect(),
-            ..RedisSection::default()
+            ..RedisSource::default()
         }
     }
 
@@ -213,17 +225,17 @@ mod tests {
         assert_eq!(mistakes_of(&with(&["redis://a:6379/2"])), "");
         assert!(mistakes_of(&with(&[])).contains("no URL"));
         assert!(mistakes_of(&with(&["redis://a:1", "redis://b:1"])).contains("2 URLs"));
-        let cluster = RedisSection {
+        let cluster = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1", "redis://b:1"])
         };
         assert_eq!(mistakes_of(&cluster), "");
-        let database = RedisSection {
+        let database = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1/2"])
         };
         assert!(mistakes_of(&database).contains("database 2"));
-        let sentinel = RedisSection {
+        let sentinel = RedisSource {
             mode: RedisMode::Sentinel,
             ..with(&["redis://a:26379"])
         };
@@ -232,7 +244,7 @@ mod tests {
 
     #[test]
     fn every_mistake_is_said() {
-        let section = RedisSection {
+        let section = RedisSource {
             ca: Some("/nowhere/ca.pem".into()),
             key: Some("/nowhere/key.pem".into()),
             prefix: "a{b".to_owned(),

@@ -1,0 +1,223 @@
+//! `ingest.bind` and `ingest.connect`: where events come from.
+
+use proto_model::Endpoint;
+use serde::{Deserialize, Serialize};
+use services_edge::config::Mistakes;
+
+use super::IngestSettings;
+use crate::TcpAddress;
+
+/// The most ranks of one engine.
+const RANKS_MAX: u32 = 1024;
+
+/// A socket that engines connect to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BindSettings {
+    /// A socket that engines connect to.
+    pub address: String,
+    /// Data-parallel ranks. Each has a port of its own, counted up from the address's port.
+    #[serde(default = "one")]
+    pub ranks: u32,
+    /// The publisher's address for messages with an empty topic: `ip[:port]`.
+    #[serde(default)]
+    pub endpoint: Option<String>,
+    /// The model for messages with an empty topic.
+    #[serde(default)]
+    pub model: Option<String>,
+}
+
+/// An engine to connect to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConnectSettings {
+    /// `tcp://host:port` of an engine's event socket. Without `endpoint`, each address of a host
+    /// name is an engine. Required.
+    pub address: String,
+    /// `ip[:port]` that requests are routed to. Default: from the topic.
+    #[serde(default)]
+    pub endpoint: Option<String>,
+    /// The model that the engine serves. Default: from the topic.
+    #[serde(default)]
+    pub model: Option<String>,
+    /// `tcp://ip:port` of the engine's replay socket.
+    #[serde(default)]
+    pub replay: Option<String>,
+    /// Data-parallel ranks, counted as in `ingest.bind`; for replay too.
+    #[serde(default = "one")]
+    pub ranks: u32,
+}
+
+fn one() -> u32 {
+    1
+}
+
+impl BindSettings {
+    #[must_use]
+    pub fn new(address: &str) -> Self {
+        Self {
+            address: address.to_owned(),
+            ranks: 1,
+            endpoint: None,
+            model: None,
+        }
+    }
+}
+
+impl ConnectSettings {
+    #[must_use]
+    pub fn new(address: &str) -> Self {
+        Self {
+            address: address.to_owned(),
+            endpoint: None,
+            model: None,
+            replay: None,
+            ranks: 1,
+        }
+    }
+}
+
+pub(super) fn validate(settings: &IngestSettings, runs: bool, mistakes: &mut Mistakes) {
+    if runs && settings.bind.is_empty() && settings.connect.is_empty() {
+        let want = "at least one source of events";
+        mistakes.push("", "no bind and no connect", want);
+    }
+    let (mut bound, mut connected) = (Vec::new(), Vec::new());
+    for (index, bind) in settings.bind.iter().enumerate() {
+        let socket = format!("bind.{index}");
+        let identity = [&bind.endpoint, &bind.model];
+        mistakes.below(&socket, |mistakes| {
+            check_engine(bind.ranks, identity, runs, mistakes)
+        });
+        let key = format!("{socket}.address");
+        bound.extend(of_ranks(&key, &bind.address, bind.ranks, mistakes));
+        if let Some(port) = settings.replay_port.filter(|_| runs) {
+            of_ranks("replay_port", &format!("*:{port}"), bind.ranks, mistakes);
+        }
+    }
+    for (index, connect) in settings.connect.iter().enumerate() {
+        let socket = format!("connect.{index}");
+        let identity = [&connect.endpoint, &connect.model];
+        mistakes.below(&socket, |mistakes| {
+            check_engine(connect.ranks, identity, runs, mistakes)
+        });
+        let replay = connect.replay.as_ref().map(|replay| ("replay", replay));
+        for (key, text) in [("address", &connect.address)].into_iter().chain(replay) {
+            let key = format!("{socket}.{key}");
+            let ranks = of_ranks(&key, text, connect.ranks, mistakes);
+            let is_vague = |(_, at): &(_, TcpAddress)| at.port() == 0 || at.host() == "*";
+            match runs && ranks.iter().any(is_vague) {
+                true => mistakes.push(key, text, "a host, and a port other than 0, to connect to"),
+                false => connected.extend(ranks),
+            }
+        }
+    }
+    if runs {
+        check_distinct(bound, mistakes);
+        check_distinct(connected, mistakes);
+    }
+}
+
+/// The address of each rank, with `key`. None if the address or the last rank's port is wrong.
+fn of_ranks(
+    key: &str,
+    text: &str,
+    ranks: u32,
+    mistakes: &mut Mistakes,
+) -> Vec<(String, TcpAddress)> {
+    let all = text.parse::<TcpAddress>().and_then(|first| {
+        let ranks = 0..ranks.min(RANKS_MAX);
+        ranks
+            .map(|rank| Ok((key.to_owned(), first.for_rank(rank)?)))
+            .collect()
+    });
+    all.unwrap_or_else(|error| {
+        let want = "tcp://ADDRESS:PORT, with a port left for every rank";
+        mistakes.push(key, error, want);
+        Vec::new()
+    })
+}
+
+fn check_distinct(mut sockets: Vec<(String, TcpAddress)>, mistakes: &mut Mistakes) {
+    sockets.retain(|(_, address)| address.port() != 0);
+    sockets.sort_by(|a, b| a.1.cmp(&b.1));
+    for ((other, taken), (key, address)) in sockets.iter().zip(sockets.iter().skip(1)) {
+        if taken == address {
+            let saw = format!("{address}, which ingest.{other} uses too");
+            mistakes.push(key, saw, "a port of its own for each rank");
+        }
+    }
+}
+
+fn check_engine(
+    ranks: u32,
+    [endpoint, model]: [&Option<String>; 2],
+    runs: bool,
+    mistakes: &mut Mistakes,
+) {
+    if !(1..=RANKS_MAX).contains(&ranks) {
+        mistakes.push("ranks", ranks, format!("a number from 1 to {RANKS_MAX}"));
+    }
+    if let Some(Err(error)) = endpoint
+        .as_ref()
+        .map(|address| Endpoint::new("any", address))
+    {
+        mistakes.push("endpoint", error, "ip or ip:port");
+    }
+    if endpoint.is_some() != model.is_some() {
+        mistakes.push("", "only one of endpoint and model", "both or neither");
+    }
+    if runs && model.as_deref() == Some("") {
+        mistakes.push("model", "empty", "the model's name");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use services_edge::config::ByteSize;
+
+    use super::*;
+
+    fn wrong_keys(settings: &IngestSettings, runs: bool) -> Vec<String> {
+        let mut mistakes = Mistakes::new();
+        settings.validate(runs, &mut mistakes);
+        let list = mistakes.list().iter();
+        list.map(|mistake| mistake.path.clone()).collect()
+    }
+
+    fn two_ranks(address: &str) -> BindSettings {
+        BindSettings {
+            ranks: 2,
+            ..BindSettings::new(address)
+        }
+    }
+
+    #[test]
+    fn all_mistakes_come_at_once() {
+        assert!(wrong_keys(&IngestSettings::default(), true).is_empty());
+        let settings = IngestSettings {
+            bind: vec![
+                two_ranks("tcp://*:65535"),
+                two_ranks("tcp://*:5557"),
+                BindSettings::new("tcp://*:5558"),
+            ],
+            connect: vec![ConnectSettings {
+                endpoint: Some("a b".to_owned()),
+                model: Some(String::new()),
+                ..ConnectSettings::new("tcp://*:1")
+            }],
+            queue_bytes: Some(ByteSize::mib(2)),
+            ..IngestSettings::default()
+        };
+        let expected = [
+            "bind.0.address",
+            "connect.0.endpoint",
+            "connect.0.model",
+            "connect.0.address",
+            "bind.2.address",
+            "queue_bytes",
+        ];
+        assert_eq!(wrong_keys(&settings, true), expected);
+        assert_eq!(wrong_keys(&settings, false), expected[..2]);
+    }
+}

@@ -1,0 +1,85 @@
+//! The settings that say how a store is reached: in section `store`, and in each of `scorer.stores`.
+
+mod redis;
+mod tls;
+
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+
+use serde::{Deserialize, Serialize};
+use services_edge::config::{Mistakes, host_port};
+
+pub use redis::{RedisMode, RedisSource, RedisUrl};
+pub use tls::StoreTls;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Backend {
+    /// In this process: `kvatlas standalone` only.
+    #[default]
+    Embedded,
+    /// The nodes of `kvatlas store`.
+    Raft,
+    Redis,
+}
+
+/// How to reach one store.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StoreSource {
+    /// One scorer can follow [several stores](operations.md#several-clusters), instead of section
+    /// `store`. This store's endpoints are listed under this cluster. Required where there are
+    /// several.
+    pub cluster: Option<String>,
+    /// `raft` or `redis`. Required.
+    pub backend: Backend,
+    /// As `store.addresses`. Default: `[]`.
+    pub addresses: Vec<String>,
+    /// The same keys as `store.redis`. Default: as `store.redis`.
+    pub redis: RedisSource,
+    /// The same keys as `store.tls`. Default: as `store.tls`.
+    pub tls: StoreTls,
+    /// On Redis: as `store.blocks` of the ingestors there. Default: as `store.blocks`.
+    pub blocks: Option<NonZeroUsize>,
+}
+
+impl StoreSource {
+    /// `section` is this section's path, for messages.
+    pub fn validate(&self, section: &str, allow_embedded: bool, mistakes: &mut Mistakes) {
+        let mut seen = BTreeSet::new();
+        for (index, address) in self.addresses.iter().enumerate() {
+            let key = format!("addresses.{index}");
+            host_port::check(&key, address, mistakes);
+            if !seen.insert(address) {
+                mistakes.push(key, format!("{address:?} twice"), "each node once");
+            }
+        }
+        mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
+        let mut wrong_backend = |key: &str, backend: &str| {
+            let saw = format!("settings of another backend than {:?}", self.backend);
+            let want = format!("{section}.backend: {backend}, or no {section}.{key}");
+            mistakes.push(key, saw.to_lowercase(), want);
+        };
+        if self.backend != Backend::Raft && !self.addresses.is_empty() {
+            wrong_backend("addresses", "raft");
+        }
+        if self.backend != Backend::Redis && !self.redis.urls.is_empty() {
+            wrong_backend("redis.urls", "redis");
+        }
+        match self.backend {
+            Backend::Embedded if allow_embedded || !self.addresses.is_empty() => {}
+            Backend::Embedded => mistakes.push(
+                "backend",
+                "embedded, which no other process can use",
+                format!("raft with {section}.addresses, or redis with {section}.redis.urls"),
+            ),
+            Backend::Raft if self.addresses.is_empty() => mistakes.push(
+                "addresses",
+                "no address",
+                "host:port of the store's nodes, such as [store-1:7400, store-2:7400, store-3:7400]",
+            ),
+            Backend::Raft => {}
+            Backend::Redis => mistakes.below("redis", |mistakes| self.redis.validate(mistakes)),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Section `epp.flow_control`: requests that wait while all endpoints are saturated.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use services_edge::config::{ByteSize, Mistakes, byte_size, human_duration};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FlowControlSettings {
+    /// Whether requests [wait](picker.md#flow-control) while all endpoints are saturated.
+    pub enabled: bool,
+    /// Requests of one tenant that this picker has at engines at a time; more wait.
+    pub tenant_requests: Option<NonZeroU32>,
+    /// How many requests may wait; more get 429.
+    pub requests: usize,
+    /// How many bytes the bodies of waiting requests may have together; more get 429.
+    #[serde(with = "byte_size")]
+    pub bytes: usize,
+    /// How long a request may wait; 429 after that.
+    #[serde(with = "human_duration")]
+    pub timeout: Duration,
+}
+
+impl Default for FlowControlSettings {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            tenant_requests: None,
+            requests: 5_000,
+            bytes: 512 << 20,
+            timeout: Duration::from_secs(60),
+        }
+    }
+}
+
+impl FlowControlSettings {
+    pub fn validate(&self, mistakes: &mut Mistakes) {
+        if let (Some(limit), false) = (self.tenant_requests, self.enabled) {
+            let want = "epp.flow_control.enabled: true beside it";
+            mistakes.push("tenant_requests", limit, want);
+        }
+        mistakes.at_least_one(&[("requests", self.requests)]);
+        if self.bytes == 0 {
+            let want = "more than 0";
+            mistakes.push("bytes", ByteSize(0), want);
+        }
+        mistakes.some_time(&[("timeout", self.timeout)]);
+    }
+}

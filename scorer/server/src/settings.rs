@@ -1,0 +1,209 @@
+//! Section `scorer` of the configuration. Users cannot set the fields that serde skips.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use indexer_store::StoreSource;
+use proto_model::Endpoint;
+use scorer_prompt::{RenderLimits, RequestLimits};
+use serde::{Deserialize, Serialize};
+use services_edge::config::{ByteSize, ListenAddress, Mistakes, human_duration};
+
+use crate::{InstanceNames, Weights};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ScorerSettings {
+    /// Where gRPC listens.
+    pub grpc: ListenAddress,
+    /// Where HTTP listens: queries, metrics, health.
+    pub http: ListenAddress,
+    pub medium_weights: Weights,
+    /// Memory for the index. A full index takes no further blocks, and answers have a warning.
+    /// Default: a quarter of the memory.
+    pub index_memory: Option<ByteSize>,
+    /// Requests processed at the same time; more are refused with `RESOURCE_EXHAUSTED`.
+    pub in_flight: usize,
+    /// Prompts tokenised at the same time; more wait. 0: as many as there are cores.
+    pub tokenizing: usize,
+    /// Accepted, and does nothing.
+    pub token_cache: Option<ByteSize>,
+    /// Memory for the engine hashes of prompts seen before, where endpoints' keys are the engine's
+    /// own (profile `engine`). 0: every prompt is hashed in full; otherwise 1MiB or more.
+    pub key_cache: ByteSize,
+    /// Open streams, of scores and of changes.
+    pub streams: usize,
+    /// The longest that a request may take.
+    #[serde(with = "human_duration")]
+    pub deadline: Duration,
+    /// The largest request.
+    pub request_bytes: ByteSize,
+    /// Whether a request may bring its own `chat_template`, as engines allow with
+    /// `--trust-request-chat-template`. Only for trusted callers, because a template can exhaust
+    /// the process's memory or crash it ([prompts.md](prompts.md#templates)).
+    pub trust_request_chat_template: bool,
+    /// Whether endpoint pickers may record [routes](api.md#routes) and remove endpoints here.
+    /// Otherwise the stores are only read, and such calls are refused with `FAILED_PRECONDITION`.
+    pub accept_routes: bool,
+    /// How long an estimated route counts after its last use.
+    #[serde(with = "human_duration")]
+    pub estimated_lifetime: Duration,
+    /// Names of endpoints (`cluster/ip:port`) in answers to `/query` and `/query_by_hash`. Others
+    /// are named by their address.
+    pub instances: BTreeMap<String, String>,
+    /// How long a stopping `kvatlas scorer` answers after `/readyz` has failed, so that callers go
+    /// elsewhere first.
+    #[serde(with = "human_duration")]
+    pub drain_delay: Duration,
+    pub stores: Vec<StoreSource>,
+    pub engines: EngineSettings,
+    /// Concurrent queries per stream.
+    #[serde(skip)]
+    pub per_stream: usize,
+    /// What `tokenizing: 0` stands for.
+    #[serde(skip)]
+    pub cores: usize,
+}
+
+impl Default for ScorerSettings {
+    fn default() -> Self {
+        Self {
+            grpc: ListenAddress::any(50051),
+            http: ListenAddress::any(8090),
+            medium_weights: Weights::default(),
+            index_memory: None,
+            in_flight: 256,
+            tokenizing: 0,
+            token_cache: None,
+            key_cache: ByteSize::mib(64),
+            streams: 256,
+            deadline: Duration::from_secs(10),
+            request_bytes: ByteSize::mib(8),
+            trust_request_chat_template: false,
+            accept_routes: true,
+            estimated_lifetime: Duration::from_secs(3600),
+            instances: BTreeMap::new(),
+            drain_delay: Duration::from_secs(5),
+            stores: Vec::new(),
+            engines: EngineSettings::default(),
+            per_stream: 32,
+            cores: std::thread::available_parallelism().map_or(4, usize::from),
+        }
+    }
+}
+
+impl ScorerSettings {
+    pub fn request_limits(&self) -> RequestLimits {
+        let trusted = usize::from(self.trust_request_chat_template);
+        RequestLimits {
+            body_bytes: self.request_bytes.as_usize(),
+            template_bytes: trusted * RenderLimits::REQUEST_TEMPLATE_BYTES,
+            ..RequestLimits::default()
+        }
+    }
+
+    /// The valid entries of `instances`.
+    pub fn instance_names(&self) -> InstanceNames {
+        let named = self.instances.iter();
+        let named = named.filter_map(|(endpoint, id)| Some((endpoint.parse().ok()?, id.clone())));
+        InstanceNames::new(named.collect())
+    }
+
+    /// A note on the settings that are set but have no effect.
+    pub fn without_effect(&self) -> Option<&'static str> {
+        self.token_cache
+            .map(|_| "scorer.token_cache does nothing: leave it out")
+    }
+
+    pub fn validate(&self, mistakes: &mut Mistakes) {
+        let weights = self.medium_weights;
+        mistakes.shares(&[
+            ("medium_weights.gpu", weights.gpu),
+            ("medium_weights.cpu", weights.cpu),
+            ("medium_weights.disk", weights.disk),
+            ("medium_weights.remote", weights.remote),
+            ("engines.compared", self.engines.compared),
+        ]);
+        for endpoint in self.instances.keys() {
+            if let Err(error) = endpoint.parse::<Endpoint>() {
+                mistakes.push("instances", error, "endpoints as cluster/ip:port");
+            }
+        }
+        mistakes.at_least_one(&[("in_flight", self.in_flight), ("streams", self.streams)]);
+        mistakes.some_time(&[("estimated_lifetime", self.estimated_lifetime)]);
+        if let Some(size) = self.index_memory.filter(|size| size.bytes() < 1 << 20) {
+            mistakes.push("index_memory", size, "at least 1MiB");
+        }
+        if (1..1 << 20).contains(&self.key_cache.bytes()) {
+            mistakes.push("key_cache", self.key_cache, "0, or at least 1MiB");
+        }
+        self.check_stores(mistakes);
+        let same_port = self.grpc.port() == self.http.port() && self.grpc.port() != 0;
+        if same_port && self.grpc.host() == self.http.host() {
+            mistakes.push("http", &self.http, "another port than scorer.grpc");
+        }
+    }
+
+    fn check_stores(&self, mistakes: &mut Mistakes) {
+        const OWN_NAME: &str = "a name of its own for each store";
+        let mut clusters = BTreeSet::new();
+        for (index, source) in self.stores.iter().enumerate() {
+            mistakes.below(format_args!("stores.{index}"), |mistakes| {
+                source.validate(&format!("scorer.stores.{index}"), false, mistakes);
+                match &source.cluster {
+                    None if self.stores.len() > 1 => {
+                        mistakes.push("cluster", "nothing, beside other stores", OWN_NAME);
+                    }
+                    Some(name) if Endpoint::new(name, "a").is_err() => {
+                        let want = "a name such as `default` or `eu-west-1`";
+                        mistakes.push("cluster", format!("{name:?}"), want);
+                    }
+                    Some(name) if !clusters.insert(name) => {
+                        mistakes.push("cluster", format!("{name:?} twice"), OWN_NAME);
+                    }
+                    _ => {}
+                }
+            });
+        }
+    }
+}
+
+/// Section `scorer.engines` of the configuration.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct EngineSettings {
+    /// Whether engines are asked which tokens a request becomes, where that cannot be computed here
+    /// ([prompts.md](prompts.md#what-engines-are-asked)). Prompts and the key then go to the
+    /// addresses that events name.
+    pub prompts: bool,
+    /// Whether engines are asked about requests with pictures, sounds and videos. A query costs an
+    /// engine about as much as preprocessing the request.
+    pub media: bool,
+    /// The share of requests, 0 to 1, whose token ids are compared with an engine's after the
+    /// answer. A difference is a warning in the log and a finding of `kvatlas doctor`.
+    pub compared: f64,
+    /// The port of engines whose events name an address without one.
+    pub port: u16,
+    /// A file with the key that engines require (`--api-key`); read again when it changes. Default:
+    /// `gateway.engine_key`.
+    pub key_file: Option<PathBuf>,
+}
+
+impl Default for EngineSettings {
+    fn default() -> Self {
+        Self {
+            prompts: false,
+            media: false,
+            compared: 0.0,
+            port: 8000,
+            key_file: None,
+        }
+    }
+}
+
+impl EngineSettings {
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.prompts || self.media || self.compared > 0.0
+    }
+}
