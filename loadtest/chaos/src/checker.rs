@@ -183,7 +183,7 @@ impl Checker {
         for endpoint in endpoints {
             let position = (endpoint.incarnation, endpoint.next_sequence);
             let before = seen.positions.insert(endpoint.address.clone(), position);
-            if before > Some(position) && !self.findings.is_history_lost() {
+            if before > Some(position) && !self.findings.positions_may_go_back() {
                 let what = format!(
                     "lists {} at incarnation and sequence {position:?} after {before:?}",
                     endpoint.address

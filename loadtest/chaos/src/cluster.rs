@@ -2,6 +2,7 @@
 
 mod leader;
 mod nodes;
+mod replicated_redis;
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 
 use self::nodes::DISK_MIB;
 pub(crate) use self::nodes::{StoreNode, Tmpfs};
+use self::replicated_redis::RedisProcess;
 use crate::certificates::Certificates;
 use crate::fleet::{Fleet, MODEL};
 use crate::links::{Links, Who};
@@ -39,6 +41,8 @@ pub(crate) struct Cluster {
     pub(crate) links: Links,
     /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
+    /// Redis under Sentinel or as a cluster, the first master first.
+    pub(crate) redis: Vec<RedisProcess>,
     pub(crate) ingestors: Vec<Member>,
     pub(crate) scorers: Vec<Scorer>,
     /// Set if the store's port is under TLS.
@@ -56,6 +60,7 @@ impl Cluster {
             dir: dir.to_owned(),
             links: Links::default(),
             nodes: Vec::new(),
+            redis: Vec::new(),
             ingestors: Vec::new(),
             scorers: Vec::new(),
             certificates: None,
@@ -70,6 +75,8 @@ impl Cluster {
             Backend::Standalone => cluster.prepare_standalone(&ingest).await?,
             Backend::Raft => cluster.prepare_raft().await?,
             Backend::Redis | Backend::RedisEverysec => cluster.prepare_redis().await?,
+            Backend::RedisSentinel => cluster.prepare_sentinel().await?,
+            Backend::RedisCluster => cluster.prepare_redis_cluster().await?,
         }
         if settings.backend != Backend::Standalone {
             cluster.prepare_roles(&ingest).await?;
@@ -84,6 +91,7 @@ impl Cluster {
     }
 
     pub(crate) async fn start(&mut self) -> Result<()> {
+        self.start_replicated_redis().await?;
         for node in &mut self.nodes {
             node.member.start()?;
         }
@@ -108,6 +116,7 @@ impl Cluster {
     pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut Member> {
         let nodes = self.nodes.iter_mut().map(|node| &mut node.member);
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
+        let nodes = nodes.chain(self.redis.iter_mut().map(|process| &mut process.member));
         nodes.chain(self.ingestors.iter_mut()).chain(scorers)
     }
 
@@ -142,7 +151,7 @@ impl Cluster {
     async fn prepare_roles(&mut self, ingest: &Value) -> Result<()> {
         let addresses = self.addresses();
         let store = if self.settings.backend.is_redis() {
-            json!({"backend": "redis", "redis": {"urls": [format!("redis://{}", addresses[0])]}})
+            json!({"backend": "redis", "redis": self.redis_setting()})
         } else {
             json!({"backend": "raft", "addresses": addresses})
         };

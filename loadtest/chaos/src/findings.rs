@@ -20,6 +20,7 @@ pub(crate) struct Run {
     pub(crate) began: Instant,
     step: String,
     history_lost: bool,
+    tail_lost: bool,
     /// The first violations, each with its time, step and rule.
     pub(crate) violations: Vec<String>,
     pub(crate) more_violations: usize,
@@ -33,6 +34,7 @@ impl Run {
             began: Instant::now(),
             step: "start".to_owned(),
             history_lost: false,
+            tail_lost: false,
             violations: Vec::new(),
             more_violations: 0,
             counts: BTreeMap::new(),
@@ -98,6 +100,16 @@ impl Findings {
     /// not be exact.
     pub(crate) fn set_history_lost(&self) {
         self.run.lock().history_lost = true;
+    }
+
+    /// The store may lose its latest writes. Engines' positions may go back, but must be repaired.
+    pub(crate) fn set_tail_lost(&self) {
+        self.run.lock().tail_lost = true;
+    }
+
+    pub(crate) fn positions_may_go_back(&self) -> bool {
+        let run = self.run.lock();
+        run.history_lost || run.tail_lost
     }
 
     pub(crate) fn is_history_lost(&self) -> bool {

@@ -14,6 +14,8 @@ use tokio::sync::watch;
 pub(crate) enum Who {
     /// A store node, by its number.
     Node(u64),
+    /// A Redis Sentinel, by its machine.
+    Sentinel(u64),
     Ingestor(usize),
     Scorer(usize),
     Engine(usize),
@@ -25,6 +27,7 @@ impl std::fmt::Display for Who {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),
+            Self::Sentinel(machine) => write!(f, "sentinel {machine}"),
             Self::Ingestor(index) => write!(f, "ingestor {index}"),
             Self::Scorer(index) => write!(f, "scorer {index}"),
             Self::Engine(index) => write!(f, "engine {index}"),

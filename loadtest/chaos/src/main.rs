@@ -136,10 +136,18 @@ pub(crate) enum Backend {
     Redis,
     /// A `redis-server` that syncs once a second, and may lose that second.
     RedisEverysec,
+    /// A master, two replicas and three Sentinels, on three machines.
+    RedisSentinel,
+    /// A Redis Cluster of three masters. The one with the index has a replica.
+    RedisCluster,
 }
 
 impl Backend {
     pub(crate) fn is_redis(self) -> bool {
-        matches!(self, Self::Redis | Self::RedisEverysec)
+        matches!(self, Self::Redis | Self::RedisEverysec) || self.is_replicated_redis()
+    }
+
+    pub(crate) fn is_replicated_redis(self) -> bool {
+        matches!(self, Self::RedisSentinel | Self::RedisCluster)
     }
 }

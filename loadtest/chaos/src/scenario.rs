@@ -1,6 +1,7 @@
 //! The scenarios, and the course of one run.
 
 mod disks;
+mod failover;
 mod nodes;
 mod operations;
 mod processes;
@@ -46,6 +47,10 @@ pub(crate) enum Scenario {
     ClockJump,
     /// The Redis comes back empty.
     StoreLost,
+    /// The machine of Redis's master goes silent, with its Sentinel.
+    SilentMaster,
+    /// An operator orders a failover of Redis.
+    PlannedFailover,
     /// Store nodes return under other addresses.
     NewAddresses,
     /// Two of three store nodes are lost for good.
@@ -66,6 +71,8 @@ impl Scenario {
     /// Whether the scenario applies to this backend.
     pub(crate) fn fits(self, backend: Backend) -> bool {
         match self {
+            Self::SilentMaster | Self::PlannedFailover => backend.is_replicated_redis(),
+            _ if backend.is_replicated_redis() => false,
             Self::Partition
             | Self::DamagedDisk
             | Self::LostDisks
@@ -103,10 +110,15 @@ impl Scenario {
     /// Whether the runs of a series may share one system under test.
     pub(crate) fn may_share(self) -> bool {
         // After a lost store no endpoint is exact. After all nodes have moved or been replaced,
-        // ingestors and scorers would need new addresses.
+        // ingestors and scorers would need new addresses. A failover needs the first master.
         !matches!(
             self,
-            Self::StoreLost | Self::DamagedDisk | Self::NewAddresses | Self::OneSurvivor
+            Self::StoreLost
+                | Self::SilentMaster
+                | Self::PlannedFailover
+                | Self::DamagedDisk
+                | Self::NewAddresses
+                | Self::OneSurvivor
         )
     }
 
@@ -130,6 +142,8 @@ impl Scenario {
             Self::EngineRestart => processes::engine_restarts(world, dice).await?,
             Self::ClockJump => processes::clock_jump(world, dice).await?,
             Self::StoreLost => processes::store_lost(world, dice).await?,
+            Self::SilentMaster => failover::silent_master(world, dice).await?,
+            Self::PlannedFailover => failover::planned_failover(world, dice).await?,
             Self::NewAddresses => operations::new_addresses(world, dice).await?,
             Self::OneSurvivor => operations::one_survivor(world, dice).await?,
             Self::NewCertificates => operations::new_certificates(world, dice).await?,

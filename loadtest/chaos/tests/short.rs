@@ -103,6 +103,12 @@ fn redis_is_killed() {
 }
 
 #[test]
+fn the_machine_of_the_redis_master_goes_silent() {
+    holds(&["silent-master", "--backend", "redis-sentinel"], 1);
+    holds(&["silent-master", "--backend", "redis-cluster"], 1);
+}
+
+#[test]
 fn engines_restart_beside_a_standalone() {
     let arguments = ["engine-restart", "--backend", "standalone", "--runs", "2"];
     holds(&arguments, 2);

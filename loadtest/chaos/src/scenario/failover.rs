@@ -1,0 +1,87 @@
+//! Failovers of Redis under Sentinel and in a cluster.
+
+use anyhow::{Context, Result, bail, ensure};
+use loadtest_engines::Engine;
+use tokio::time::Instant;
+
+use super::Dice;
+use crate::Backend;
+use crate::client::Client;
+use crate::member::wait_for;
+use crate::world::World;
+
+/// The master's machine goes silent, and stays so until the scorers have been compared.
+pub(super) async fn silent_master(world: &mut World, dice: &mut Dice) -> Result<()> {
+    world.findings.set_tail_lost();
+    world.step("silence the master's machine");
+    for process in world.cluster.redis.iter().filter(|it| it.machine == 1) {
+        process.member.signal("STOP").await?;
+    }
+    events_resume(world).await?;
+    dice.wait(200..1000).await;
+    world.compare().await?;
+    world.resume();
+    Ok(())
+}
+
+/// An operator moves the master. Under Sentinel the old one goes on taking writes.
+pub(super) async fn planned_failover(world: &mut World, dice: &mut Dice) -> Result<()> {
+    world.findings.set_tail_lost();
+    world.step("order a failover");
+    let command = match world.backend() {
+        Backend::RedisSentinel => "SENTINEL FAILOVER main",
+        _ => "CLUSTER FAILOVER",
+    };
+    let last = world.cluster.redis.last().context("no Redis")?;
+    last.until(command, "+OK").await?;
+    events_resume(world).await?;
+    dice.wait(0..1000).await;
+    // Idle engines cannot reveal by a gap what the old master took last.
+    world.pause().await;
+    world.step("wait until the old master is a replica");
+    world.cluster.redis[0].until("INFO", "role:slave").await?;
+    Ok(())
+}
+
+/// Measures the time from a replica's promotion until every scorer has a later message.
+async fn events_resume(world: &World) -> Result<()> {
+    let limit = world.cluster.settings.settle_limit;
+    world.step("wait for another master");
+    wait_for(limit, async || {
+        for process in &world.cluster.redis {
+            let candidate = process.machine != 1 && !process.is_sentinel();
+            // The other masters of a cluster have no keys.
+            if candidate
+                && let Ok(info) = process
+                    .ask("INFO replication keyspace", "role:master")
+                    .await
+                && info.contains("keys=")
+            {
+                return Ok(());
+            }
+        }
+        bail!("Redis does not fail over")
+    })
+    .await?;
+    let (promoted, sent) = (Instant::now(), world.fleet.engine(0).await.sequence());
+    world.step("wait for events");
+    for scorer in &world.cluster.scorers {
+        let mut client = Client::new(scorer.grpc)?;
+        wait_for(limit, async || {
+            let (listed, _) = client.endpoints().await?;
+            let row = listed
+                .iter()
+                .find(|row| row.address == Engine::address_of(0));
+            ensure!(
+                row.is_some_and(|row| row.next_sequence > sent),
+                "no later message arrives"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    world
+        .findings
+        .measure("events resumed after", promoted.elapsed());
+    Ok(())
+}
