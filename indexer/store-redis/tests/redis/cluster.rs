@@ -1,11 +1,11 @@
 //! A cluster of three nodes, and the suite on it.
 
 use indexer_store::conformance::Setup;
-use indexer_store_redis::{RedisSettings, Topology};
+use indexer_store_redis::Topology;
 
 use crate::conformance::{On, set_up};
 use crate::make::{append, one, publisher};
-use crate::reader::Reader;
+use crate::reader::{Reader, expect_failover};
 use crate::support::{Server, connect, free_port, options};
 
 /// Slots per node.
@@ -107,18 +107,11 @@ async fn a_failover_is_followed_while_the_given_node_is_silent() {
         .await;
     replica.ask::<()>(&["CLUSTER", "REPLICATE", &id]).await;
     replica.until(&["INFO"], "master_link_status:up").await;
-    let mut options = options(topology(std::slice::from_ref(owner)));
-    options.append_timeout = RedisSettings::default().append_timeout;
-    let (store, engine) = (connect(options).await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
-    append(&store, &one(&engine, 0)).await;
-    replica.until(&["INFO"], "keys=3").await;
-    reader.until_held(&store, &engine, 1).await;
-    owner.signal("STOP");
-    replica
-        .ask::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"])
-        .await;
-    let next = append(&store, &one(&engine, 1)).await;
-    assert_eq!(next.outcomes[0].gap, None);
-    reader.until_held(&store, &engine, 2).await;
+    let options = options(topology(std::slice::from_ref(owner)));
+    expect_failover(options, &replica, async || {
+        owner.signal("STOP");
+        let takeover = ["CLUSTER", "FAILOVER", "TAKEOVER"];
+        replica.ask::<()>(&takeover).await;
+    })
+    .await;
 }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt;
 use indexer_store::{IndexWatch, WatchError, WatchItem, WatchStream};
-use indexer_store_redis::RedisStore;
+use indexer_store_redis::{RedisSettings, RedisStore};
 use proto_model::{BlockKey, Cursor, Delta, Holder, Publisher, Revision};
 
-use crate::support::PATIENCE;
+use crate::make::{append, one, publisher};
+use crate::support::{PATIENCE, Server, connect};
 
 pub(crate) struct Reader {
     stream: WatchStream,
@@ -162,4 +163,24 @@ impl Reader {
         assert!(self.at.is_none_or(|at| at <= revision), "it was taken back");
         self.at = Some(revision);
     }
+}
+
+/// A writer and a reader go on at the replica after `fail_over` has made it the master.
+pub(crate) async fn expect_failover(
+    mut options: RedisSettings,
+    replica: &Server,
+    fail_over: impl AsyncFnOnce(),
+) {
+    options.append_timeout = RedisSettings::default().append_timeout;
+    let (store, engine) = (connect(options).await, publisher(1, 0));
+    let mut reader = Reader::new(&store);
+    append(&store, &one(&engine, 0)).await;
+    replica.until(&["INFO"], "keys=3").await;
+    reader.until_held(&store, &engine, 1).await;
+    fail_over().await;
+    let next = append(&store, &one(&engine, 1)).await;
+    assert_eq!(next.outcomes[0].gap, None);
+    reader.until_held(&store, &engine, 2).await;
+    let revision: u64 = replica.ask(&["HGET", "{test}:meta", "revision"]).await;
+    assert_eq!(revision, next.revision.0);
 }

@@ -9,7 +9,7 @@ use proto_model::Trust;
 use tempfile::TempDir;
 
 use crate::make::{append, one, publisher};
-use crate::reader::Reader;
+use crate::reader::{Reader, expect_failover};
 use crate::support::{PATIENCE, Process, Server, ask, binary, connect, free_port, options};
 
 /// A sentinel that watches one master.
@@ -206,23 +206,12 @@ async fn a_failover_is_followed_while_the_master_and_the_given_sentinel_are_sile
     let given = Sentinel::with(&master, PATIENT).await;
     let other = Sentinel::with(&master, PATIENT).await;
     given.until("num-other-sentinels", "1").await;
-    let mut options = given.options();
-    options.append_timeout = RedisSettings::default().append_timeout;
-    let (store, engine) = (connect(options).await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
-    append(&store, &one(&engine, 0)).await;
-    replica.until(&["INFO"], "keys=3").await;
-    reader.until_held(&store, &engine, 1).await;
-    master.signal("STOP");
-    given.process.signal("STOP");
-    // Longer than the silent Sentinel's last answer counts.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    other.fail_over_to(&replica).await;
-    let next = append(&store, &one(&engine, 1)).await;
-    assert_eq!(next.outcomes[0].gap, None);
-    reader.until_held(&store, &engine, 2).await;
-    let revision: u64 = replica.ask(&["HGET", "{test}:meta", "revision"]).await;
-    assert_eq!(revision, next.revision.0);
+    expect_failover(given.options(), &replica, async || {
+        master.signal("STOP");
+        given.process.signal("STOP");
+        other.fail_over_to(&replica).await;
+    })
+    .await;
 }
 
 /// The old master takes writes that the replica never gets, and gives no error afterwards. The
