@@ -22,6 +22,7 @@
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  routes                       what routing decisions say of caches
 //!  state                        all publishers, and every command
+//!  shares                       who gives way in a full state
 //!  configure                    rules and limit from the log; the fingerprint
 //!  view, image, restore         the state as deltas; the state as bytes, and back
 //! ```
@@ -38,6 +39,7 @@ mod parked;
 mod publisher;
 mod restore;
 mod routes;
+mod shares;
 mod slot_index;
 mod state;
 mod stored;

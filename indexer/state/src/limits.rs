@@ -18,8 +18,8 @@ pub struct StateLimits {
     pub publishers: usize,
     /// Publishers known by routes only. A further one evicts the least recently used.
     pub routed_publishers: usize,
-    /// Blocks (engine hashes) per publisher. A store beyond is not applied, is counted, and
-    /// makes the publisher `suspect`.
+    /// Blocks (engine hashes) per publisher. A store beyond makes other blocks give way or is not
+    /// applied; `shares.rs` has the rules.
     pub blocks_per_publisher: usize,
     /// Blocks of all publishers together. A store beyond is treated like one beyond
     /// `blocks_per_publisher`. A block takes 24 bytes in its slot and 8 to 16 in two indexes:
@@ -75,7 +75,7 @@ pub struct Counters {
     pub removals_unknown: u64,
     /// Parked copies dropped to make room.
     pub parked_dropped: u64,
-    /// Stores beyond the limit on blocks.
+    /// Blocks that were refused or dropped because of the limits on blocks.
     pub blocks_refused: u64,
     /// Stores that gave a held hash other content. The first content is kept.
     pub conflicts: u64,

@@ -127,6 +127,11 @@ impl State {
         (self.blocks_total, self.limits.blocks)
     }
 
+    #[must_use]
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
     /// Linear in the number of publishers.
     #[must_use]
     pub fn stats(&self) -> StateStats {
@@ -164,6 +169,7 @@ impl State {
                 return refused(Refusal::TooManyPublishers);
             }
         }
+        self.make_room(command, deltas);
         self.change(&command.publisher, deltas, |state, context| {
             let mut changes = Changes::new(state, context, &command.spaces);
             let outcome = apply_messages(&mut changes, command);

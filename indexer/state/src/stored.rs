@@ -283,7 +283,9 @@ impl Changes<'_, '_> {
         };
         let medium = target.medium;
         let full = column > 0 && self.state.table.copies(id, column, medium) == 0 && self.is_full();
-        if full || !self.state.table.add_copy(id, column, medium) {
+        if full {
+            self.refuse_block();
+        } else if !self.state.table.add_copy(id, column, medium) {
             self.context.counters.copies_uncounted += 1;
             self.state.lower_trust(Trust::Suspect);
         }
@@ -377,6 +379,7 @@ impl Changes<'_, '_> {
 
     fn refuse_block(&mut self) {
         self.context.counters.blocks_refused += 1;
-        self.state.lower_trust(Trust::Suspect);
+        self.state
+            .lower_trust(self.context.limits.trust_when_full());
     }
 }

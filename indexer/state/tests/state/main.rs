@@ -9,5 +9,6 @@ mod naive_blocks;
 mod naive_routes;
 mod order;
 mod routes;
+mod shares;
 mod simulation;
 mod support;

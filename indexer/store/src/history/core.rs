@@ -16,6 +16,9 @@ use crate::batch::now_ms;
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
 
+/// How long that finding stays after blocks have given way, which frees much room at once.
+const GAVE_WAY_MS: u64 = 600_000;
+
 /// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
 /// reader that is faster than the changes reads a snapshot, the changes are smaller than it: 8
 /// bytes a key. In memory, small deltas take up to four times their size on the wire.
@@ -51,6 +54,8 @@ pub(crate) struct Core {
     pub(crate) compactions: u64,
     /// Set while the state is at its block limit.
     full: Option<Diagnoses>,
+    /// The state's count of blocks left out, and until when they are reported.
+    left_out: (u64, u64),
 }
 
 impl Core {
@@ -66,6 +71,7 @@ impl Core {
             snapshots: 0,
             compactions: 0,
             full: None,
+            left_out: (0, 0),
         }
     }
 
@@ -83,24 +89,33 @@ impl Core {
             // The ring lacks the deltas after the snapshot, so its readers could not continue.
             self.pinned = None;
         }
-        self.report_full(state);
+        self.report_full(state, applied_at_ms);
         revision
     }
 
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
-    fn report_full(&mut self, state: &State) {
+    fn report_full(&mut self, state: &State, now_ms: u64) {
         let (blocks, limit) = state.blocks_and_limit();
-        if blocks >= limit && self.full.is_none() {
+        let (count, until_ms) = &mut self.left_out;
+        let left_out = state.counters().blocks_refused;
+        if std::mem::replace(count, left_out) < left_out && blocks < limit {
+            *until_ms = now_ms + GAVE_WAY_MS;
+        }
+        let gave_way = now_ms < *until_ms;
+        if (blocks >= limit || gave_way) && self.full.is_none() {
             self.full.insert(Diagnoses::default()).set(vec![Diagnosis {
                 level: Level::Error,
                 subject: STORE_FULL.to_owned(),
-                seen: format!("the limit of {limit} is reached; further blocks are left out"),
+                seen: format!("the limit of {limit}, or that of one publisher, is reached; blocks are left out"),
                 expected: "room for everything that engines hold".to_owned(),
                 advice:
                     "raise store.blocks, alike in all processes of this store, and restart them"
                         .to_owned(),
             }]);
-        } else if let Some(full) = self.full.take_if(|_| blocks < limit - limit / 10) {
+        } else if let Some(full) = self
+            .full
+            .take_if(|_| !gave_way && blocks < limit - limit / 10)
+        {
             full.clear();
         }
     }

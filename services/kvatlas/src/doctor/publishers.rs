@@ -161,6 +161,15 @@ fn publisher(
         _ if is_explained => {}
         // The lost connection is the finding, unless the engine is back.
         Ok(Trust::Suspect) if known.disconnected.contains(subject.as_str()) => {}
+        Ok(Trust::Partial) if endpoint.lost == 0 => {
+            if !known.is_index_full {
+                warn(
+                    "trust partial: some of its blocks were left out".to_owned(),
+                    "trust exact",
+                    "raise store.blocks if the store was full; the engine's restart restores trust",
+                );
+            }
+        }
         Ok(Trust::Partial) => warn(
             "trust partial: its first messages were not seen".to_owned(),
             "trust exact, the whole incarnation seen",
@@ -268,10 +277,9 @@ mod tests {
             is_index_full: true,
             ..PublisherContext::default()
         };
-        assert_eq!(
-            endpoints(&[endpoint(Trust::Suspect)], 1_010, 300, &known),
-            []
-        );
+        let listed = [endpoint(Trust::Suspect), endpoint(Trust::Partial)];
+        assert_eq!(endpoints(&listed, 1_010, 300, &known), []);
+        assert!(at(&listed[1..], 1_010)[0].seen.contains("left out"));
     }
 
     #[test]
