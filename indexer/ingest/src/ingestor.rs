@@ -151,10 +151,7 @@ impl Ingestor {
         let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
         let health = Arc::new(StoreHealth::default());
         let probe = SettingsProbe::new(config.hash_rules());
-        // 64 bytes for each block with a TTL. Each tier of each publisher has an equal share,
-        // beyond which its oldest blocks expire early.
-        let offloaded_bytes = services_edge::memory::share(8);
-        let offloaded = OffloadedLimits::new(config.medium_lifetimes, offloaded_bytes);
+        let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
         let mut context =
             TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
         context.older_readers = config.older_readers;

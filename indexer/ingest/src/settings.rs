@@ -47,6 +47,10 @@ pub struct IngestSettings {
     /// The same in bytes. Unfinished large messages have a budget of the same size, and so have
     /// replays. Default: 1/32 of the memory.
     pub queue_bytes: Option<ByteSize>,
+    /// Memory to track the blocks that `medium_lifetimes` ends, 64 bytes each. Every engine and
+    /// medium has an equal share, beyond which its oldest blocks end early. Default: 1/8 of the
+    /// memory.
+    pub offloaded_bytes: Option<ByteSize>,
     /// How long a message may wait to be batched with others.
     #[serde(with = "human_duration")]
     pub batch_delay: Duration,
@@ -102,6 +106,7 @@ impl Default for IngestSettings {
             publishers: 16_384,
             queue_messages: 65_536,
             queue_bytes: None,
+            offloaded_bytes: None,
             batch_delay: Duration::from_millis(2),
             replay_timeout: Duration::from_secs(5),
             http: ListenAddress::any(7501),
@@ -130,6 +135,9 @@ impl IngestSettings {
         if self.message_bytes < 64 << 10 {
             mistakes.push("message_bytes", message, "at least 64KiB");
         }
+        if let Some(size) = self.offloaded_bytes.filter(|size| *size < ByteSize::mib(1)) {
+            mistakes.push("offloaded_bytes", size, "at least 1MiB");
+        }
         // A semaphore counts the queue's bytes in KiB.
         let most = ByteSize(1 << 40);
         match self.queue_bytes {
@@ -145,6 +153,12 @@ impl IngestSettings {
             }
             _ => {}
         }
+    }
+
+    /// `offloaded_bytes`, or its default on this machine.
+    pub(crate) fn offloaded_budget(&self) -> usize {
+        let configured = self.offloaded_bytes;
+        configured.map_or_else(|| memory::share(8), ByteSize::as_usize)
     }
 
     /// `queue_bytes`, or its default on this machine.

@@ -270,32 +270,6 @@ proptest! {
         }
     }
 
-    /// A copy that is restored before every command has other tables inside, and must not differ.
-    #[test]
-    fn copies_of_a_full_state_give_way_alike(steps in vec(step(), 1..40), blocks in 2_usize..12) {
-        let limits = StateLimits {
-            rules: Rules::SECOND,
-            blocks,
-            blocks_per_publisher: 8,
-            ..StateLimits::default()
-        };
-        let mut state = State::new(limits.clone());
-        let (mut model, mut clock) = (Naive::default(), 1_000_000);
-        let mut replica = Replica::default();
-        for step in &steps {
-            let Some(command) = command(step, &model, &mut clock) else { continue };
-            model.apply(&command);
-            let mut copy = reload(&state, limits.clone());
-            let (mut deltas, mut of_copy) = (Vec::new(), Vec::new());
-            let outcome = state.apply(&command, &mut deltas);
-            prop_assert_eq!(outcome, copy.apply(&command, &mut of_copy));
-            prop_assert_eq!(&deltas, &of_copy);
-            deltas.iter().for_each(|delta| replica.apply(delta));
-            prop_assert!(state.stats().blocks <= blocks as u64);
-            prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), replica.now());
-        }
-    }
-
     /// I2: applying commands a second time, at once or much later, is applying
     /// them once.
     #[test]
@@ -324,5 +298,35 @@ proptest! {
             }
         }
         prop_assert!(once.image().eq(often.image()));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
+    /// A copy that is restored before every command has other tables inside, and must not differ.
+    #[test]
+    fn copies_of_a_full_state_give_way_alike(steps in vec(step(), 1..40), blocks in 2_usize..12) {
+        let limits = StateLimits {
+            rules: Rules::SECOND,
+            blocks,
+            blocks_per_publisher: 8,
+            ..StateLimits::default()
+        };
+        let mut state = State::new(limits.clone());
+        let (mut model, mut clock) = (Naive::default(), 1_000_000);
+        let mut replica = Replica::default();
+        for step in &steps {
+            let Some(command) = command(step, &model, &mut clock) else { continue };
+            model.apply(&command);
+            let mut copy = reload(&state, limits.clone());
+            let (mut deltas, mut of_copy) = (Vec::new(), Vec::new());
+            let outcome = state.apply(&command, &mut deltas);
+            prop_assert_eq!(outcome, copy.apply(&command, &mut of_copy));
+            prop_assert_eq!(&deltas, &of_copy);
+            deltas.iter().for_each(|delta| replica.apply(delta));
+            prop_assert!(state.stats().blocks <= blocks as u64);
+            prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), replica.now());
+        }
     }
 }

@@ -43,11 +43,12 @@ pub(super) async fn planned_failover(world: &mut World, dice: &mut Dice) -> Resu
     Ok(())
 }
 
-/// Measures the time from a replica's promotion until every scorer has a later message.
+/// Measures the time from a replica's promotion until it has an ingestor's append, and until every
+/// scorer has caught up with the messages before the promotion.
 async fn events_resume(world: &World) -> Result<()> {
     let limit = world.cluster.settings.settle_limit;
     world.step("wait for another master");
-    wait_for(limit, async || {
+    let master = wait_for(limit, async || {
         for process in &world.cluster.redis {
             let candidate = process.machine != 1 && !process.is_sentinel();
             // The other masters of a cluster have no keys.
@@ -57,21 +58,30 @@ async fn events_resume(world: &World) -> Result<()> {
                     .await
                 && info.contains("keys=")
             {
-                return Ok(());
+                return Ok(process);
             }
         }
         bail!("Redis does not fail over")
     })
     .await?;
     let (promoted, sent) = (Instant::now(), world.fleet.engine(0).await.sequence());
+    world.step("wait for an append");
+    let address = Engine::address_of(0);
+    let version = format!("HGET {{kvatlas}}:headers:default/{address} v");
+    let before = master.until(&version, "$").await?;
+    wait_for(limit, async || {
+        ensure!(master.ask(&version, "$").await? != before, "no append");
+        Ok(())
+    })
+    .await?;
+    let findings = &world.findings;
+    findings.measure("appends resumed after", promoted.elapsed());
     world.step("wait for events");
     for scorer in &world.cluster.scorers {
         let mut client = Client::new(scorer.grpc)?;
         wait_for(limit, async || {
             let (listed, _) = client.endpoints().await?;
-            let row = listed
-                .iter()
-                .find(|row| row.address == Engine::address_of(0));
+            let row = listed.iter().find(|row| row.address == address);
             ensure!(
                 row.is_some_and(|row| row.next_sequence > sent),
                 "no later message arrives"
@@ -80,8 +90,6 @@ async fn events_resume(world: &World) -> Result<()> {
         })
         .await?;
     }
-    world
-        .findings
-        .measure("events resumed after", promoted.elapsed());
+    findings.measure("scorers caught up after", promoted.elapsed());
     Ok(())
 }
