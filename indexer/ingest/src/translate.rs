@@ -162,7 +162,9 @@ impl Translator {
             self.offloaded = OffloadedBlocks::default();
         }
         let now = received.timestamp;
-        let expired = self.offloaded.expire(now, &context.offloaded);
+        let expired = self
+            .offloaded
+            .expire((received.sequence, now), &context.offloaded);
         let events = message.events.len();
         pending.message.changes = expired;
         pending.message.changes.reserve_exact(events);

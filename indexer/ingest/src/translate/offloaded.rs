@@ -4,7 +4,8 @@
 //! what they evict there. Such a block expires once it has not been announced on any medium for its
 //! medium's lifetime, and at the latest after twice that. Every tier has an equal share of the
 //! memory, and beyond it the oldest blocks expire early. Time comes from the engine's messages, and
-//! the removals are added to a message, so ingestors that hear the same remove the same blocks.
+//! the removals are added to a message, so ingestors that hear the same, and have equal shares,
+//! remove the same blocks.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -38,6 +39,8 @@ pub(super) struct OffloadedBlocks {
     tiers: Vec<Tier>,
     /// Media for which the engine reports evictions. Nothing expires there.
     reports_evictions: MediumSet,
+    /// The sequence and time of the newest message.
+    newest: Option<(u64, Timestamp)>,
 }
 
 #[derive(Debug)]
@@ -75,8 +78,20 @@ impl OffloadedLimits {
 }
 
 impl OffloadedBlocks {
-    /// The removals of expired blocks. They must precede the message's own changes.
-    pub(super) fn expire(&mut self, now: Timestamp, limits: &OffloadedLimits) -> Vec<Change> {
+    /// The removals of expired blocks. They must precede the message's own changes. A repeated or
+    /// late message gets none, because the store may drop it.
+    pub(super) fn expire(
+        &mut self,
+        (sequence, now): (u64, Timestamp),
+        limits: &OffloadedLimits,
+    ) -> Vec<Change> {
+        if self
+            .newest
+            .is_some_and(|newest| sequence <= newest.0 && now <= newest.1)
+        {
+            return Vec::new();
+        }
+        self.newest = Some((sequence, now));
         let removals = self.tiers.iter_mut().filter_map(|tier| {
             let hashes = tier.expire(now, limits);
             (!hashes.is_empty()).then_some(Change::Removed {
@@ -257,7 +272,8 @@ mod tests {
 
     /// The hashes that are removed at this hour, ascending.
     fn removed(blocks: &mut OffloadedBlocks, hour: u64, limits: &OffloadedLimits) -> Vec<u64> {
-        let changes = blocks.expire(Timestamp(hour * HOUR), limits);
+        let sequence = blocks.newest.map_or(0, |(sequence, _)| sequence + 1);
+        let changes = blocks.expire((sequence, Timestamp(hour * HOUR)), limits);
         let hashes = changes.iter().flat_map(|change| match change {
             Change::Removed { hashes, .. } => hashes.iter().map(|hash| hash.0),
             other => panic!("unexpected {other:?}"),

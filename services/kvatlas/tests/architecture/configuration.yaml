@@ -39,6 +39,7 @@ ingest:
   publishers: 16384
   queue_messages: 65536
   queue_bytes: null
+  offloaded_bytes: null
   batch_delay: 2ms
   replay_timeout: 5s
   http: :7501

@@ -15,6 +15,8 @@ fn early_expiry_is_a_finding_until_the_engine_restarts() {
         group: 0,
         hashes: vec![EngineHash(1)],
     };
+    let duplicate = run(&mut translator, &context, 3, &[]);
+    assert_eq!(duplicate.message.changes, [], "the store would drop them");
     let next = run(&mut translator, &context, 4, &[]);
     assert_eq!(next.message.changes, [removal]);
     let seen = &context.findings.list()[0].seen;
