@@ -8,6 +8,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -33,6 +34,9 @@ const PENDING_BYTES: usize = 32 << 20;
 
 /// Most appends in flight. No publisher is in two of them.
 const APPENDS: usize = 4;
+
+/// How often the writer is asked whether the store may have lost batches.
+const LOSSES_CHECK: Duration = Duration::from_secs(1);
 
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
@@ -89,6 +93,8 @@ impl Driver {
     /// Runs until the queue is closed and everything in it has been appended.
     pub(crate) async fn run(mut self, mut inputs: DriverInputs) {
         let mut open = true;
+        let (mut losses, mut check) = (self.writer.losses(), tokio::time::interval(LOSSES_CHECK));
+        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while open || !self.appends.is_empty() || self.publishers.has_ready() {
             if self.closed() && !open {
                 return;
@@ -99,6 +105,12 @@ impl Driver {
             let due = self.publishers.due().filter(|_| self.may_append());
             tokio::select! {
                 Some(end) = self.appends.next() => self.finish_append(end),
+                _ = check.tick(), if open => {
+                    if std::mem::replace(&mut losses, self.writer.losses()) != losses {
+                        tracing::info!("the store may have lost batches; checking all publishers");
+                        self.publishers.verify();
+                    }
+                }
                 () = sleep_until(due), if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if open && room => match inbound {
                     Some(Inbound::Opened { connection, stream }) => {

@@ -46,6 +46,7 @@
 //! - The replay socket does not answer at all: continue as without one until it answers.
 //! - The engine is absent: an empty `Gap`. When it is back, replay from 0; if the engine still has
 //!   message 0, `Reset` and replay, which makes the publisher `exact` again.
+//! - The store may have lost batches: read the cursor. If it went back, replay, or an empty `Gap`.
 //! - Sequence 2^64-1: drop, count as rejected.
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
@@ -56,6 +57,7 @@ mod recovery;
 mod stale;
 #[cfg(test)]
 mod tests;
+mod verification;
 mod work;
 
 use proto_model::{Cursor, Incarnation, Outcome};
@@ -64,6 +66,7 @@ use crate::pending::PendingMessage;
 use live_order::{LiveOrder, LiveVerdict};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
+use verification::Verification;
 use work::{AppendStep, HeldMessages, ReadyQueue};
 pub(crate) use work::{Note, Work};
 
@@ -155,6 +158,7 @@ pub(crate) struct Sequencer {
     live_incarnation: Option<Incarnation>,
     /// Whether the publisher was `exact` until its engine was absent.
     doubted: bool,
+    verification: Option<Verification>,
     runs: u64,
     replay: Option<ReplayRequest>,
     pause: Option<u64>,
@@ -178,6 +182,7 @@ impl Sequencer {
             alone: true,
             live_incarnation: None,
             doubted: false,
+            verification: None,
             runs: 0,
             replay: None,
             pause: None,
@@ -272,6 +277,7 @@ impl Sequencer {
             return self.give_up_messages();
         }
         match work {
+            Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => self.compare_cursor(),
             Work::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
@@ -304,7 +310,7 @@ impl Sequencer {
         self.ready.clear();
         self.held.take();
         self.phase = SequencerPhase::Live;
-        self.replay = None;
+        (self.replay, self.verification) = (None, None);
     }
 
     fn position(&self) -> StoredPosition {
@@ -336,8 +342,7 @@ impl Sequencer {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.in_flight
-            && (!self.ready.is_empty() || matches!(self.phase, SequencerPhase::Asking { .. }))
+        !self.in_flight && (!self.ready.is_empty() || self.asks_cursor())
     }
 
     pub(crate) fn idle(&self) -> bool {

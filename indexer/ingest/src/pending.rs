@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proto_model::{Change, EventsCommand, Extras, KeySpace, Message, Publisher, Timestamp};
+use proto_model::{Change, EventsCommand, KeySpace, Message, Publisher, Timestamp};
 
 use crate::translate::ReceivedMessage;
 
@@ -76,7 +76,7 @@ impl PendingMessage {
     /// Whether it names key spaces that the first release cannot read.
     pub(crate) fn needs_newer_readers(&self) -> bool {
         let mut spaces = self.spaces.iter();
-        spaces.any(|space| !matches!(space.extras, Extras::Published | Extras::Hidden))
+        spaces.any(|space| space.needs_second_release())
     }
 
     /// Discards the changes and keeps the sequence.

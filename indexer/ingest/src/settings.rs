@@ -26,8 +26,8 @@ pub struct IngestSettings {
     /// Refuse messages whose topic names another IP address than their source address. ZeroMQ does
     /// not authenticate peers. Must stay off behind address translation.
     pub require_source_address: bool,
-    /// During an [upgrade](store.md#restart-and-upgrade): write only what older stores and scorers
-    /// can read.
+    /// Leaves out the events that the first release cannot read. Needed only for an
+    /// [upgrade](store.md#restart-and-upgrade) from that release on Redis.
     pub older_readers: bool,
     /// Subscribe only to topics that begin with this.
     pub topic_prefix: String,

@@ -35,14 +35,21 @@ fn main() -> std::io::Result<()> {
         state.apply(&engine.route(routed), &mut Vec::new());
     }
     let mut out = std::io::stdout().lock();
+    // The state has no configuration, so its hash is timed apart.
+    let (history, hash) = (HistoryId(0), 0);
+    let mut fingerprint = Fingerprint { history, hash };
     for round in ["fill", "churn", "churn", "churn"] {
-        let (mut seconds, mut events) = (0.0, 0);
+        let (mut seconds, mut hashing, mut events) = (0.0, 0.0, 0);
         for _ in 0..blocks / RUN {
             for engine in &mut engines {
                 let (command, count) = engine.next();
                 let mut deltas = Vec::new();
                 let begin = Instant::now();
                 state.apply(&command, &mut deltas);
+                let applied = Instant::now();
+                deltas.iter().for_each(|delta| fingerprint.add(delta));
+                std::hint::black_box(fingerprint);
+                hashing += applied.elapsed().as_secs_f64();
                 seconds += begin.elapsed().as_secs_f64();
                 events += count;
             }
@@ -50,8 +57,9 @@ fn main() -> std::io::Result<()> {
         let stats = state.stats();
         writeln!(
             out,
-            "{round}: {:.2} million block events/s, {} memberships, {:.1} bytes each in tables, {} MiB resident",
+            "{round}: {:.2} million block events/s, {:.1} % of the time for the hash, {} memberships, {:.1} bytes each in tables, {} MiB resident",
             events as f64 / seconds / 1e6,
+            100.0 * hashing / seconds,
             stats.memberships,
             stats.table_bytes as f64 / stats.memberships as f64,
             resident_kib()? / 1024,

@@ -66,7 +66,7 @@ impl AdmittedService {
         let class = |bytes, calls| CallClass {
             service: StoreRaftServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(bytes)
-                .max_encoding_message_size(SMALL_BYTES),
+                .max_encoding_message_size(bytes),
             permits: Arc::new(Semaphore::new(calls)),
         };
         Self {
@@ -126,7 +126,7 @@ impl Service<http::Request<Body>> for AdmittedService {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
         let (class, limit) = match method {
             "Inspect" => (&self.public, Some(CALL_TIMEOUT)),
-            "AppendEntries" => (&self.large, Some(CALL_TIMEOUT)),
+            "AppendEntries" | "FetchState" => (&self.large, Some(CALL_TIMEOUT)),
             // No time limit: a snapshot may take long, and keep-alives detect a dead sender.
             "InstallSnapshot" => (&self.large, None),
             _ => (&self.small, Some(CALL_TIMEOUT)),

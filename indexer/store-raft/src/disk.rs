@@ -55,7 +55,7 @@ pub struct DiskSettings {
     pub snapshot_bytes_per_second: u64,
     /// How long opening waits for another process to release the directory's lock.
     pub lock_wait: Duration,
-    /// Limits of the state in a snapshot. The same on every node.
+    /// Limits of a state that has no configuration.
     pub limits: StateLimits,
     /// Counts the bytes read at start-up.
     pub progress: LoadProgress,
@@ -112,7 +112,7 @@ struct Storage {
 /// [`BACKUP`]. Ids of later snapshots end with both.
 pub(crate) const RECOVERED_FROM: &str = "recovered-from-";
 
-/// The origin of a cluster that was made from a backup or a standalone. These name no cluster.
+/// The origin of a cluster that was made from a backup or a standalone without a configuration.
 pub(crate) const BACKUP: &str = "backup";
 
 impl Disk {
@@ -185,6 +185,12 @@ impl Disk {
                 Ok(())
             }),
         }
+    }
+
+    /// Durably marks the directory as one that older releases cannot read. Blocks.
+    pub(crate) fn raise_format(&self) -> Result<(), DiskError> {
+        let raised = self.storage.database.raise_format();
+        raised.map_err(|reason| self.fail(reason))
     }
 
     /// From here on nothing is written or acknowledged.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use indexer_state::ImagePiece;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -15,7 +16,7 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership, Vote,
 };
 use proto_api::v1::RaftHeader;
-use proto_model::Revision;
+use proto_model::{Configuration, HistoryId, Holder, Revision, Rules};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -153,4 +154,22 @@ fn snapshot_head_and_response() {
     let expected = [&[3, 2, 1], &meta_bytes[..], &[1, 9, 0x80, 8]];
     assert_bytes(&head, &expected.concat());
     assert_bytes(&SnapshotResponse::new(head.vote), &[3, 2, 1]);
+}
+
+/// What format 4 adds to entries and snapshots.
+#[test]
+fn configuration_in_a_batch_and_in_an_image() {
+    let configuration = Configuration {
+        history: HistoryId(9),
+        rules: Rules::SECOND,
+        blocks: 300,
+    };
+    let batch = indexer_store::configuring(configuration, true);
+    assert_bytes(&batch, &[1, 6, 9, 2, 0xac, 2, 1]);
+    let piece = ImagePiece::Configured {
+        configuration,
+        hash: 77,
+        unconfirmed: vec![Holder(5)],
+    };
+    assert_bytes(&piece, &[8, 9, 2, 0xac, 2, 77, 1, 5]);
 }

@@ -37,6 +37,8 @@ struct HealthState {
     quorum_at: Option<Instant>,
     leading_since: Option<Instant>,
     removed: bool,
+    /// Whether the state differs from the leader's.
+    diverged: bool,
     /// The number of active pauses of appends. A draining node never ends its pause.
     pauses: u32,
     /// During a leadership transfer: the address of the next leader.
@@ -178,6 +180,15 @@ impl NodeHealth {
         std::mem::replace(&mut self.state.lock().removed, removed)
     }
 
+    pub(crate) fn diverged(&self) -> bool {
+        self.state.lock().diverged
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_diverged(&self, diverged: bool) -> bool {
+        std::mem::replace(&mut self.state.lock().diverged, diverged)
+    }
+
     /// Refuses appends until [`resume_appends`](Self::resume_appends) is called as often.
     pub(crate) fn pause_appends(&self) {
         self.state.lock().pauses += 1;
@@ -233,6 +244,9 @@ impl NodeHealth {
         let state = self.state.lock();
         if state.removed {
             return Some("this node was removed from the cluster".into());
+        }
+        if state.diverged {
+            return Some("this node's state differs from the leader's, and is replaced".into());
         }
         if state.cluster.is_none() {
             return Some("no history has begun here; initialise the cluster or join one".into());

@@ -17,6 +17,7 @@ mod addresses;
 mod admin;
 mod admin_service;
 mod admission;
+mod agreement;
 mod cluster;
 pub mod disk;
 mod elections;
@@ -35,6 +36,7 @@ mod peers;
 mod position;
 mod proposals;
 mod recovery;
+mod repair;
 mod service;
 mod settings;
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use indexer_state::{ImagePiece, RestoreError, Restorer, State, StateLimits};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -17,7 +18,7 @@ use openraft::{OptionalSend, Snapshot, Vote};
 use proto_api::v1::RaftSnapshotPiece;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use crate::host;
 use crate::metrics::NodeMetrics;
@@ -180,7 +181,7 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 }
 
-/// Pieces encoded ahead of the connection. A piece has a few hundred kilobytes.
+/// Pieces ahead of the connection, or of the restorer. A piece has a few hundred kilobytes.
 const PIECES_AHEAD: usize = 4;
 
 impl Link {
@@ -202,22 +203,56 @@ impl Link {
                 revision: image.revision,
             }),
         };
-        let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-        // Ends when all is sent or the receiver is dropped.
-        host::spawn_blocking(async move {
-            let pieces = image.state.image().map(|piece| RaftSnapshotPiece {
-                header: None,
-                payload: wire::encode(&piece),
-            });
-            for piece in std::iter::once(head).chain(pieces) {
-                if sender.send(piece).await.is_err() {
-                    return;
-                }
-            }
-        });
         let mut client = self.links.peers.client(&self.peer, Lane::Snapshot)?;
-        let pieces = ReceiverStream::new(pieces);
+        let pieces = send_state(head, image.state);
         let reply = client.install_snapshot(self.links.peers.addressed(pieces, &self.peer));
         wire::decode(&reply.await?.into_inner().payload)
     }
+}
+
+/// `head`, then the pieces of the state's image.
+pub(crate) fn send_state(
+    head: RaftSnapshotPiece,
+    state: State,
+) -> ReceiverStream<RaftSnapshotPiece> {
+    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
+    // Ends when all is sent or the receiver is dropped.
+    host::spawn_blocking(async move {
+        let pieces = state.image().map(|piece| RaftSnapshotPiece {
+            header: None,
+            payload: wire::encode(&piece),
+        });
+        for piece in std::iter::once(head).chain(pieces) {
+            if sender.send(piece).await.is_err() {
+                return;
+            }
+        }
+    });
+    ReceiverStream::new(pieces)
+}
+
+/// Restores the state that [`send_state`] sent, after its head.
+pub(crate) async fn receive_state(
+    limits: StateLimits,
+    mut pieces: Streaming<RaftSnapshotPiece>,
+) -> Result<State, Status> {
+    let (sender, mut receiver) = mpsc::channel::<RaftSnapshotPiece>(PIECES_AHEAD);
+    let restored = host::spawn_blocking(async move {
+        let damaged = |error: RestoreError| Status::data_loss(error.to_string());
+        let mut restorer = Restorer::new(limits);
+        while let Some(piece) = receiver.recv().await {
+            let piece: ImagePiece = wire::decode(&piece.payload)?;
+            restorer.push(piece).map_err(damaged)?;
+        }
+        restorer.finish().map_err(damaged)
+    });
+    while let Some(piece) = pieces.message().await? {
+        if sender.send(piece).await.is_err() {
+            // The restorer failed; its error is returned below.
+            break;
+        }
+    }
+    drop(sender);
+    let restored = restored.await;
+    restored.map_err(|error| Status::internal(error.to_string()))?
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use parking_lot::Mutex;
 use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreStatus};
+use proto_model::Rules;
 use tokio::sync::Notify;
 
 use crate::cluster::Cluster;
@@ -88,6 +89,8 @@ impl Node {
             ServerState::Learner => StoreRole::Learner,
             ServerState::Shutdown => StoreRole::Stopped,
         };
+        let (history, offer) = (&self.machine.history, self.cluster.settings.history.offer());
+        let (at, configuration) = (history.position(), history.configuration());
         StoreNode {
             node_id: metrics.id,
             address: self.cluster.settings.advertise.clone(),
@@ -98,7 +101,16 @@ impl Node {
             last_log: metrics.last_log_index,
             committed: health.committed(),
             applied: health.applied(),
-            revision: self.watches.revision().map(|revision| revision.0),
+            revision: health.cluster().map(|_| at.revision.0),
+            fingerprint: at
+                .fingerprint
+                .filter(|_| !health.diverged())
+                .map(Into::into),
+            rules_known: Rules::NEWEST.0,
+            rules_offered: offer.rules.0,
+            blocks_offered: offer.blocks,
+            rules: configuration.map_or(Rules::FIRST, |it| it.rules).0,
+            blocks: configuration.map_or(offer.blocks, |it| it.blocks),
             snapshot: self.machine.saved_index(),
             purged: metrics.purged.map(|purged| purged.index),
             log_bytes: self.machine.disk.stats().log_bytes,

@@ -7,6 +7,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,9 +17,10 @@ use openraft::error::ClientWriteError;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::ClientWriteResult;
 use openraft::{Raft, ServerState};
-use proto_model::Batch;
+use proto_model::{Batch, Change, Command, KeySpace};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::health::majority_lost;
@@ -48,6 +50,11 @@ pub(crate) struct Proposals {
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
+    /// Set while a member is of the first release.
+    withholds: AtomicBool,
+    /// Cancelled after this process's first round of negotiation. Appends wait for it, so that a new
+    /// store's configuration precedes its first batch.
+    pub(crate) negotiating: CancellationToken,
 }
 
 struct QueuedProposal {
@@ -73,24 +80,41 @@ impl Proposals {
             metrics,
             queue,
             queue_permits: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
+            withholds: AtomicBool::new(false),
+            negotiating: CancellationToken::new(),
         };
         (proposals, proposer.run(waiting))
     }
 
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let begun = Instant::now();
+        if !self.negotiating.is_cancelled() && self.cluster.leads() {
+            let limit = self.cluster.settings.append_deadline / 2;
+            let _ = tokio::time::timeout(limit, self.negotiating.cancelled()).await;
+        }
         let appended = self.check_and_propose(batch).await;
         self.metrics.appended(&appended, begun.elapsed());
         appended
     }
 
-    async fn check_and_propose(&self, batch: &Batch) -> Result<Appended, AppendError> {
+    pub(crate) fn withhold_newer_spaces(&self, withholds: bool) {
+        if !self.withholds.swap(withholds, Ordering::Relaxed) && withholds {
+            tracing::warn!(
+                "a member cannot read the events of hybrid and draft models; they are left out, and such engines are suspect, until it is upgraded"
+            );
+        }
+    }
+
+    pub(crate) async fn check_and_propose(&self, batch: &Batch) -> Result<Appended, AppendError> {
         self.check_leading()?;
         let (bytes, limit) = (batch_weight(batch), BATCH_BYTES);
         if bytes > limit {
             return Err(AppendError::TooLarge { bytes, limit });
         }
-        let batch = stamped(batch, clock);
+        let mut batch = stamped(batch, clock);
+        if self.withholds.load(Ordering::Relaxed) {
+            withhold_newer_spaces(batch.to_mut());
+        }
         // Plain data: postcard cannot fail.
         let encoded = postcard::to_allocvec(batch.as_ref()).expect("a batch encodes");
         let deadline = self.cluster.settings.append_deadline;
@@ -151,6 +175,20 @@ impl Proposals {
     pub(crate) async fn idle(&self) {
         // The semaphore is never closed.
         let _ = self.queue_permits.acquire_many(QUEUE_BYTES).await;
+    }
+}
+
+/// Makes the messages that name a key space unknown to the first release unreadable ones.
+fn withhold_newer_spaces(batch: &mut Batch) {
+    for command in &mut batch.commands {
+        if let Command::Events(events) = command
+            && events.spaces.iter().any(KeySpace::needs_second_release)
+        {
+            events.spaces.clear();
+            for message in &mut events.messages {
+                message.changes = vec![Change::Unreadable];
+            }
+        }
     }
 }
 

@@ -8,6 +8,7 @@
 //! All entries of the node's log are applied, even those not known to be committed, because the
 //! other nodes may have acknowledged them. Acknowledged entries that this node never received are
 //! lost. Revisions restart above those of the old cluster, so readers load a snapshot once.
+//! Publishers are `suspect` until their engines confirm them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use indexer_store::{History, HistorySettings, read_directory};
+use indexer_store::{History, HistorySettings, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
-use proto_model::Revision;
+use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
 use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
@@ -57,7 +58,10 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
         return Err(not_empty());
     }
     let (origin, history) = match standalone(from, &settings.history).await? {
-        Some(history) => (None, history),
+        Some(history) => {
+            let origin = history.configuration().map(|it| ClusterId(it.history.0));
+            (origin, history)
+        }
         None => Box::pin(stopped_node(from, settings)).await?,
     };
     let target = open(settings).await?.shared.disk.clone();
@@ -65,6 +69,12 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
         return Err(not_empty());
     }
     let cluster = ClusterId(random_id());
+    let offers = [Some(settings.history.offer())];
+    if let Some(agreed) = negotiate(HistoryId(cluster.0), history.configuration(), &offers) {
+        history
+            .apply(&configuring(agreed, true))
+            .map_err(unreadable)?;
+    }
     let publishers = history.stats().state.publishers;
     let (revision, state) = history.state();
     let revision = History::fresh_revision().max(Revision(revision.0 + 1));
@@ -90,6 +100,8 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupSummary {
     pub revision: u64,
+    /// The identity of its store, in hexadecimal; `None` in a backup of format 2.
+    pub history: Option<String>,
     pub publishers: u64,
     pub memberships: u64,
 }
@@ -103,18 +115,18 @@ pub async fn check_backup(
     settings: &HistorySettings,
 ) -> Result<BackupSummary, StartError> {
     let history = standalone(directory, settings).await?;
-    let stats = history
-        .ok_or_else(|| no_index(directory, "backup"))?
-        .stats();
+    let history = history.ok_or_else(|| no_index(directory, "backup"))?;
+    let stats = history.stats();
     Ok(BackupSummary {
         revision: stats.revision.0,
+        history: history.configuration().map(|it| it.history.to_string()),
         publishers: stats.state.publishers,
         memberships: stats.state.memberships,
     })
 }
 
-/// Looks for the cluster that this one replaces, if this one was made from a backup, which names
-/// none. That cluster is older, has a node at the place of one of the `peers`, and takes this node
+/// Looks for the cluster that this one replaces, if this one was made from a backup of format 2,
+/// which names none. That cluster is older, has a node at the place of one of the `peers`, and takes this node
 /// for its member.
 pub(crate) async fn find_predecessor(node: Arc<Node>) {
     let (cluster, settings) = (&node.cluster, &node.cluster.settings);

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use indexer_state::{ImagePiece, RestoreError, Restorer, State, StateLimits};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteRequest};
 use openraft::{LogId, Snapshot, Vote};
 use parking_lot::Mutex;
@@ -15,13 +16,13 @@ use proto_api::v1::store_raft_server::StoreRaft;
 use proto_api::v1::{
     RaftAppendRequest, RaftCall, RaftCommitted, RaftHeader, RaftReply, RaftSnapshotPiece, StoreNode,
 };
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Cluster;
 use crate::elections::{answer_pre_vote, take_over};
 use crate::host;
+use crate::network::{receive_state, send_state};
 use crate::node::Node;
 use crate::peers::{older_directory, other_directory};
 use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
@@ -244,6 +245,21 @@ impl StoreRaft for RaftService {
         Ok(self.reply(&response))
     }
 
+    type FetchStateStream = BoxStream<'static, Result<RaftSnapshotPiece, Status>>;
+
+    async fn fetch_state(
+        &self,
+        request: Request<RaftCall>,
+    ) -> Result<Response<Self::FetchStateStream>, Status> {
+        self.check(request.get_ref().header.as_ref())?;
+        let (revision, state) = self.node.machine.history.state();
+        let head = RaftSnapshotPiece {
+            header: None,
+            payload: wire::encode(&revision),
+        };
+        Ok(Response::new(send_state(head, state).map(Ok).boxed()))
+    }
+
     async fn stand_for_election(
         &self,
         request: Request<RaftCall>,
@@ -303,9 +319,6 @@ impl StoreRaft for RaftService {
     }
 }
 
-/// Pieces received ahead of the restorer.
-const PIECES_AHEAD: usize = 4;
-
 impl RaftService {
     /// Reassembles and installs a snapshot. A newer snapshot cancels an older one.
     async fn receive_snapshot(
@@ -325,7 +338,7 @@ impl RaftService {
         let limits = self.node.machine.disk.settings().limits.clone();
         let state = tokio::select! {
             () = mine.cancelled() => return Err(Status::aborted("a newer snapshot came")),
-            state = restore(limits, pieces) => state?,
+            state = receive_state(limits, pieces) => state?,
         };
         let snapshot = Snapshot {
             meta: head.meta,
@@ -341,29 +354,4 @@ impl RaftService {
         tracing::info!("snapshot installed");
         Ok(response)
     }
-}
-
-async fn restore(
-    limits: StateLimits,
-    mut pieces: Streaming<RaftSnapshotPiece>,
-) -> Result<State, Status> {
-    let (sender, mut receiver) = mpsc::channel::<RaftSnapshotPiece>(PIECES_AHEAD);
-    let restored = host::spawn_blocking(async move {
-        let damaged = |error: RestoreError| Status::data_loss(error.to_string());
-        let mut restorer = Restorer::new(limits);
-        while let Some(piece) = receiver.recv().await {
-            let piece: ImagePiece = wire::decode(&piece.payload)?;
-            restorer.push(piece).map_err(damaged)?;
-        }
-        restorer.finish().map_err(damaged)
-    });
-    while let Some(piece) = pieces.message().await? {
-        if sender.send(piece).await.is_err() {
-            // The restorer failed; its error is returned below.
-            break;
-        }
-    }
-    drop(sender);
-    let restored = restored.await;
-    restored.map_err(|error| Status::internal(error.to_string()))?
 }

@@ -25,7 +25,7 @@ pub struct RaftSettings {
     pub data: PathBuf,
     /// Its `limits` are replaced by those of `history`.
     pub disk: DiskSettings,
-    /// The state and its watchers. All nodes must use the same limits.
+    /// The state and its watchers.
     pub history: HistorySettings,
     /// For connections to other nodes; `None` is plain text. The caller that serves
     /// [`services`](crate::RaftStore::services) configures the server's TLS.

@@ -19,8 +19,8 @@ use openraft::{
     SnapshotMeta, StorageError, StorageIOError, StoredMembership,
 };
 use parking_lot::Mutex;
-use proto_model::{Batch, Revision};
-use tokio::sync::Notify;
+use proto_model::{Batch, Command, Revision};
+use tokio::sync::{Notify, Semaphore};
 
 use crate::disk::{Disk, DiskError};
 use crate::health::NodeHealth;
@@ -49,6 +49,10 @@ pub(crate) struct MachineShared {
     pub(crate) bytes_since_snapshot: AtomicU64,
     /// Notified when `bytes_since_snapshot` has grown.
     pub(crate) grown: Notify,
+    /// Its one permit is needed to change the state.
+    pub(crate) applying: Semaphore,
+    /// The leader's state, which takes the place of this one at its revision.
+    replacement: Mutex<Option<(Revision, State)>>,
 }
 
 impl StateMachine {
@@ -64,6 +68,8 @@ impl StateMachine {
                 running: AtomicBool::new(false),
                 bytes_since_snapshot: AtomicU64::new(0),
                 grown: Notify::new(),
+                applying: Semaphore::new(1),
+                replacement: Mutex::default(),
             }),
         }
     }
@@ -95,6 +101,34 @@ impl MachineShared {
     /// Whether a node with this id was removed, and has not joined since.
     pub(crate) fn was_removed(&self, id: NodeId) -> bool {
         self.at.lock().removed.contains(&id)
+    }
+
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.replacement.lock().is_some()
+    }
+
+    /// The caller must hold `applying`, and the history must not be beyond `revision`.
+    pub(crate) fn replace_at(&self, revision: Revision, state: State) {
+        *self.replacement.lock() = Some((revision, state));
+        self.replace_if_due();
+    }
+
+    fn replace_if_due(&self) {
+        let is_due = |(at, _): &mut (Revision, State)| *at == self.history.revision();
+        let due = self.replacement.lock().take_if(is_due);
+        if let Some((revision, state)) = due {
+            self.history.replace(state, revision);
+            self.health.set_diverged(false);
+            self.request_snapshot();
+            tracing::info!(revision = revision.0, "this node has the leader's state");
+        }
+    }
+
+    /// For a state that the saved snapshot and the log would not give again.
+    fn request_snapshot(&self) {
+        self.bytes_since_snapshot
+            .store(u64::MAX / 2, Ordering::Relaxed);
+        self.grown.notify_one();
     }
 
     /// Blocks.
@@ -138,7 +172,17 @@ impl MachineShared {
         let apply = |bytes: &Bytes| {
             let batch: Batch =
                 postcard::from_bytes(bytes).map_err(|error| AnyError::new(&error))?;
+            let configures = |it: &Command| matches!(it, Command::Configure { .. });
+            if batch.commands.iter().any(configures) && self.history.configuration().is_none() {
+                let raised = self.disk.raise_format();
+                raised.map_err(|error| AnyError::new(&error))?;
+                // Earlier entries depend on this process's limit, which may be another at a restart.
+                if self.history.stats().state.publishers > 0 {
+                    self.request_snapshot();
+                }
+            }
             let applied = self.history.apply(&batch);
+            self.replace_if_due();
             applied.map_err(|error| AnyError::new(&error))
         };
         batches.iter().map(apply).collect()
@@ -179,6 +223,7 @@ impl MachineShared {
 
     /// Installs a snapshot from the leader, on the disk first. The purge of the log waits for it.
     async fn install(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
+        let _applying = self.applying.acquire().await;
         let saved = self.disk.save_snapshot(snapshot.clone()).await;
         let saved = saved.map_err(|error| match error {
             DiskError::Failed { reason } => self.disk.fail(reason),
@@ -190,6 +235,7 @@ impl MachineShared {
         *self.at.lock() = meta.into();
         self.bytes_since_snapshot.store(0, Ordering::Relaxed);
         self.history.replace(image.state, image.revision);
+        *self.replacement.lock() = None;
         if let Some(cluster) = image.cluster {
             self.health.begin_history(cluster);
         }
@@ -218,6 +264,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries: Vec<_> = entries.into_iter().collect();
         let shared = Arc::clone(&self.shared);
+        let _applying = self.shared.applying.acquire().await;
         let applied = host::spawn_blocking(async move { shared.apply(entries) }).await;
         let applied = applied.unwrap_or_else(|error| Err(AnyError::new(&error)));
         applied.map_err(failed)

@@ -26,6 +26,14 @@ pub struct NodeStatus {
     /// The last entry applied to the state.
     pub applied: Option<u64>,
     pub revision: Option<u64>,
+    /// The hash of the state at `revision`, in hexadecimal; `None` under the first rules.
+    pub hash: Option<String>,
+    /// The version of the rules in force.
+    pub rules: u32,
+    /// The highest version that the node offers to apply.
+    pub rules_offered: u32,
+    /// The limit on blocks in force; `None` if the node's release does not say.
+    pub blocks: Option<u64>,
     /// The last entry in the snapshot.
     pub snapshot: Option<u64>,
     /// The last entry purged from the log.
@@ -70,6 +78,10 @@ impl From<v1::StoreNode> for NodeStatus {
             committed: node.committed,
             applied: node.applied,
             revision: node.revision,
+            hash: node.fingerprint.map(|it| format!("{:016x}", it.hash)),
+            rules: node.rules.max(1),
+            rules_offered: node.rules_offered.max(1),
+            blocks: Some(node.blocks).filter(|blocks| *blocks > 0),
             snapshot: node.snapshot,
             purged: node.purged,
             log_bytes: node.log_bytes,

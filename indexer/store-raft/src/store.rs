@@ -8,7 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use indexer_state::State;
 use indexer_store::{
-    AppendError, Appended, Backup, History, HistoryStats, IndexWatch, IndexWriter, WatchStream,
+    AppendError, Appended, Backup, History, HistoryStats, IndexWatch, IndexWriter, Position,
+    WatchStream,
 };
 use openraft::{Config, Raft, Snapshot, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ use crate::addresses::follow_addresses;
 use crate::admin::ClusterStatus;
 use crate::admin_service::AdminService;
 use crate::admission::AdmittedService;
+use crate::agreement::agree;
 use crate::cluster::Cluster;
 use crate::disk::{BACKUP, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::elections::campaign;
@@ -156,7 +158,7 @@ impl IndexWriter for RaftStore {
 }
 
 impl IndexWatch for RaftStore {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
         self.node.watches.watch(after)
     }
 }
@@ -260,6 +262,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     running.spawn(tasks::measure_disk(Arc::clone(&node)));
     running.spawn(tasks::detect_removal(Arc::clone(&node)));
     running.spawn(tasks::complete_changes(Arc::clone(&node)));
+    running.spawn(agree(Arc::clone(&node)));
     running.spawn(enrol(Arc::clone(&node)));
     running.spawn(find_predecessor(Arc::clone(&node)));
     running.spawn(follow_addresses(Arc::clone(&node)));

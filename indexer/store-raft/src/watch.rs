@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use indexer_store::{History, WatchError, WatchItem, WatchStream};
+use indexer_store::{History, IndexWatch, Position, WatchError, WatchItem, WatchStream};
 use proto_model::Revision;
 
 use crate::cluster::Cluster;
@@ -33,11 +33,11 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
-    pub(crate) fn watch(self: &Arc<Self>, after: Option<Revision>) -> WatchStream {
+    pub(crate) fn watch(self: &Arc<Self>, after: Option<Position>) -> WatchStream {
         let watches = Arc::clone(self);
         let begun = async move {
-            watches.admit(after).await?;
-            let items = watches.history.watch(after);
+            watches.admit(after.map(|at| at.revision)).await?;
+            let items = watches.history.watch_from(after);
             Ok(items.try_filter_map(move |item| ready(watches.backdate(item))))
         };
         // Nothing comes after an error.
@@ -87,8 +87,8 @@ impl Watches {
 
     /// Backdates a heartbeat to when the state was last caught up, or drops it if that was too long
     /// ago. Other items pass unchanged.
-    fn backdate(&self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
-        let WatchItem::Heartbeat { revision, at_ms } = item else {
+    fn backdate(&self, mut item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
+        let WatchItem::Heartbeat { at_ms, .. } = &mut item else {
             return Ok(Some(item));
         };
         self.check_ready()?;
@@ -98,11 +98,11 @@ impl Watches {
             .heartbeat
             .max(settings.elections.timeout_min);
         let age = self.cluster.health.caught_up_age();
-        let age = age.filter(|age| *age <= fresh);
-        Ok(age.map(|age| WatchItem::Heartbeat {
-            revision,
-            at_ms: at_ms.saturating_sub(millis(age)),
-        }))
+        let Some(age) = age.filter(|age| *age <= fresh) else {
+            return Ok(None);
+        };
+        *at_ms = at_ms.saturating_sub(millis(age));
+        Ok(Some(item))
     }
 
     /// The revision that the leader has committed; `None` before the history has begun.

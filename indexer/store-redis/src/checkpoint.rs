@@ -74,6 +74,7 @@ impl Checkpointer {
 
     /// Starts a checkpoint if one is due. `total` is the bytes of all batches in `history`,
     /// `last_total` those in the last checkpoint, and `last_bytes` that checkpoint's size.
+    /// `needs_reference`: the history is configured, but no checkpoint has a hash yet.
     pub(crate) fn start_if_due(
         &mut self,
         history: &History,
@@ -81,6 +82,7 @@ impl Checkpointer {
         total: u64,
         last_total: u64,
         last_bytes: u64,
+        needs_reference: bool,
     ) {
         let busy = self
             .running
@@ -90,7 +92,9 @@ impl Checkpointer {
             .not_before
             .lock()
             .is_some_and(|not_before| Instant::now() < not_before);
-        if busy || early || !is_due(&self.settings.checkpoint, total, last_total, last_bytes) {
+        let is_due = is_due(&self.settings.checkpoint, total, last_total, last_bytes)
+            || needs_reference && history.configuration().is_some();
+        if busy || early || !is_due {
             return;
         }
         let (revision, state) = history.state();
@@ -101,6 +105,7 @@ impl Checkpointer {
             token: self.token.clone(),
             epoch: epoch.to_owned(),
             revision,
+            hash: state.fingerprint().map(|it| it.hash),
             total,
         };
         let (metrics, not_before) = (self.metrics.clone(), Arc::clone(&self.not_before));
@@ -154,6 +159,7 @@ struct CheckpointWriter {
     token: String,
     epoch: String,
     revision: Revision,
+    hash: Option<u64>,
     total: u64,
 }
 
@@ -235,6 +241,7 @@ impl CheckpointWriter {
         invocation.arg(&self.token).arg(&self.epoch).arg(number);
         invocation.arg(self.revision.0).arg(bytes).arg(self.total);
         invocation.arg(count).arg(before);
+        invocation.arg(self.hash.map(|hash| hash.to_string()).unwrap_or_default());
         let answer = self.link.script(&mut invocation).await?.text()?;
         let why = match answer.as_str() {
             "done" => return Ok(CheckpointOutcome::Activated { bytes }),
@@ -255,14 +262,15 @@ fn encode_pieces(
     out: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), LinkError> {
     let mut index = 0;
-    let mut writer = PieceWriter::new(number, index)?;
+    let begin = |index| PieceWriter::new(number, index, state.configuration().is_some());
+    let mut writer = begin(index)?;
     for piece in state.image() {
         let bytes = writer.push(&piece)?;
         if bytes < size && piece != ImagePiece::End {
             continue;
         }
         index += 1;
-        let full = std::mem::replace(&mut writer, PieceWriter::new(number, index)?);
+        let full = std::mem::replace(&mut writer, begin(index)?);
         if out.blocking_send(full.finish()).is_err() {
             break;
         }

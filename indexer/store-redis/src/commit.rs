@@ -12,6 +12,7 @@
 //! has already appended costs few bytes.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use indexer_store::{AppendError, Appended};
@@ -57,6 +58,7 @@ struct QueuedBatch {
 pub(crate) struct Committer {
     queue: mpsc::Sender<QueuedBatch>,
     timeout: Duration,
+    pub(crate) losses: Arc<AtomicU64>,
     closed: CancellationToken,
 }
 
@@ -72,7 +74,11 @@ impl Committer {
     ) -> Self {
         let (queue, batches) = mpsc::channel(settings.queue);
         let timeout = settings.append_timeout;
+        let losses = Arc::default();
         let committer = GroupCommitter {
+            losses: Arc::clone(&losses),
+            origin: opened.origin,
+            revision: opened.revision,
             keys: Keys::new(&settings.prefix),
             settings,
             link,
@@ -89,6 +95,7 @@ impl Committer {
         Self {
             queue,
             timeout,
+            losses,
             closed,
         }
     }

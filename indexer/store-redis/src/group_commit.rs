@@ -1,11 +1,12 @@
 //! Commits one group optimistically: read headers, judge, commit, and retry on a conflict.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use indexer_store::{AppendError, Appended, Backoff};
-use proto_model::{Endpoint, Outcome, Revision};
+use proto_model::{Endpoint, HistoryId, Outcome, Revision};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
@@ -46,6 +47,11 @@ pub(crate) struct GroupCommitter {
     pub(crate) server: String,
     pub(crate) epoch: String,
     pub(crate) publishers: u64,
+    pub(crate) origin: Revision,
+    /// The newest revision that this writer has seen.
+    pub(crate) revision: Revision,
+    /// See [`indexer_store::IndexWriter::losses`].
+    pub(crate) losses: Arc<AtomicU64>,
 }
 
 /// What the script is to do for a group, and the outcomes for its writers.
@@ -111,6 +117,7 @@ impl GroupCommitter {
         let opened = open(&self.link, &self.keys, Revision(0)).await?;
         self.metrics.opened(&opened);
         if opened.epoch != self.epoch {
+            self.losses.fetch_add(1, Ordering::Relaxed);
             match previous_end(&self.link, &self.keys, &opened.epoch).await? {
                 Some(end) => {
                     let batches = self.tail.lose_after(end);
@@ -125,7 +132,7 @@ impl GroupCommitter {
             }
         }
         (self.epoch, self.server) = (opened.epoch, opened.server);
-        self.publishers = opened.publishers;
+        (self.publishers, self.origin) = (opened.publishers, opened.origin);
         self.must_reopen = false;
         Ok(())
     }
@@ -240,7 +247,11 @@ impl GroupCommitter {
             self.headers.put(endpoint, headers);
         }
         let first = last + 1 - plan.outcomes.len() as u64;
+        // Data was put back into the running server.
+        let went_back = std::mem::replace(&mut self.revision, Revision(last)).0 >= first;
+        self.losses.fetch_add(went_back.into(), Ordering::Relaxed);
         let appended = |(revision, outcomes)| Appended {
+            history: Some(HistoryId(self.origin.0)),
             revision: Revision(revision),
             outcomes,
         };

@@ -23,6 +23,7 @@ mod judge;
 mod link;
 mod master;
 mod metrics;
+mod negotiation;
 mod server;
 mod settings;
 mod store;

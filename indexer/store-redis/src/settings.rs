@@ -69,8 +69,7 @@ impl Default for CheckpointSettings {
     }
 }
 
-/// Settings of a store on Redis. Every process on one prefix must use the same
-/// `history.limits`: they decide outcomes.
+/// Settings of a store on Redis.
 #[derive(Debug, Clone)]
 pub struct RedisSettings {
     pub topology: Topology,
@@ -100,6 +99,9 @@ pub struct RedisSettings {
     pub batch_bytes_max: usize,
     /// Replicas that must have a commit before it is acknowledged; 0 for none.
     pub replicas_min: u32,
+    /// How long the offer of a process counts after it was last renewed. A challenge to processes
+    /// of older releases lasts a third of it.
+    pub registration: Duration,
     pub checkpoint: CheckpointSettings,
     pub history: HistorySettings,
 }
@@ -122,6 +124,7 @@ impl Default for RedisSettings {
             queue: 256,
             batch_bytes_max: 8 << 20,
             replicas_min: 0,
+            registration: Duration::from_secs(30),
             checkpoint: CheckpointSettings::default(),
             history: HistorySettings::default(),
         }

@@ -1,24 +1,26 @@
 //! The store traits, implemented on Redis.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use indexer_store::{
-    AppendError, Appended, IndexWatch, IndexWriter, WatchStream, batch_weight, needs_store_time,
-    stamped,
+    AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream, batch_weight,
+    needs_store_time, stamped,
 };
 use prometheus_client::registry::Registry;
 use proto_model::{Batch, Revision};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::Committer;
-use crate::epoch::open;
+use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
 use crate::follow::StreamFollower;
 use crate::link::{Link, check_tls};
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
+use crate::negotiation::Negotiator;
 use crate::server::check_commands;
 use crate::settings::RedisSettings;
 use crate::stored::Keys;
@@ -31,7 +33,7 @@ use crate::watch::watch;
 #[derive(Debug)]
 pub struct RedisStore {
     committer: Committer,
-    /// For reading the server's clock. The committer's `WAIT` needs a link that nobody reconnects.
+    /// For the server's clock and the negotiation. The committer's `WAIT` needs a link that nobody reconnects.
     clock: Link,
     follower: StreamFollower,
     metrics: RedisMetrics,
@@ -62,6 +64,10 @@ impl RedisStore {
             );
         }
         let closed = CancellationToken::new();
+        let began_history = opened.began == EpochStart::History;
+        let mut negotiator = Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
+        negotiator.negotiate().await;
+        tokio::spawn(negotiator.run(closed.clone()));
         let metrics = RedisMetrics::default();
         metrics.opened(&opened);
         metrics.stream(opened.total, opened.checkpoint.total);
@@ -122,10 +128,14 @@ impl IndexWriter for RedisStore {
         self.metrics.append_seconds.observe(seconds);
         appended
     }
+
+    fn losses(&self) -> u64 {
+        self.committer.losses.load(Ordering::Relaxed)
+    }
 }
 
 impl IndexWatch for RedisStore {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
         watch(self.follower.clone(), after)
     }
 }

@@ -4,7 +4,7 @@
 //! format byte, then postcard.
 
 use indexer_state::{ImagePiece, PublisherImage};
-use proto_model::{Batch, Endpoint};
+use proto_model::{Batch, Command, Endpoint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,6 +43,11 @@ impl Keys {
         format!("{}loading", self.base)
     }
 
+    /// What each process can read, and its limit.
+    pub(crate) fn readers(&self) -> String {
+        format!("{}readers", self.base)
+    }
+
     /// A temporary key for trying commands.
     pub(crate) fn probe(&self) -> String {
         format!("{}probe", self.base)
@@ -58,13 +63,21 @@ impl Keys {
     }
 }
 
-/// The format of everything that is stored. Format 1 is the same without routes,
-/// so it is read too.
-pub const FORMAT: u8 = 2;
-const FORMAT_WITHOUT_ROUTES: u8 = 1;
+/// The newest format. Format 2 is the same without a configuration, and format 1 also lacks routes.
+pub const FORMAT: u8 = 3;
+
+/// Older releases read every value that neither is nor has a configuration.
+fn format(has_configuration: bool) -> u8 {
+    if has_configuration { FORMAT } else { 2 }
+}
 
 pub(crate) fn encode_batch(batch: &Batch) -> Result<Vec<u8>, LinkError> {
-    encode(batch, "a batch")
+    let configures = |it: &Command| matches!(it, Command::Configure { .. });
+    encode(
+        format(batch.commands.iter().any(configures)),
+        batch,
+        "a batch",
+    )
 }
 
 pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
@@ -72,7 +85,7 @@ pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
 }
 
 pub(crate) fn encode_header(image: &PublisherImage) -> Result<Vec<u8>, LinkError> {
-    encode(image, "a header")
+    encode(format(false), image, "a header")
 }
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<PublisherImage, LinkError> {
@@ -87,8 +100,12 @@ pub(crate) struct PieceWriter {
 
 impl PieceWriter {
     /// Begins the value `index` of checkpoint `number`.
-    pub(crate) fn new(number: u64, index: u64) -> Result<Self, LinkError> {
-        let bytes = encode(&(number, index), "a checkpoint's piece")?;
+    pub(crate) fn new(number: u64, index: u64, is_configured: bool) -> Result<Self, LinkError> {
+        let bytes = encode(
+            format(is_configured),
+            &(number, index),
+            "a checkpoint's piece",
+        )?;
         Ok(Self { bytes })
     }
 
@@ -130,8 +147,8 @@ pub(crate) fn decode_piece(
     Ok(pieces)
 }
 
-fn encode(value: &impl Serialize, what: &'static str) -> Result<Vec<u8>, LinkError> {
-    postcard::to_extend(value, vec![FORMAT]).map_err(|_| LinkError::Malformed { what })
+fn encode(format: u8, value: &impl Serialize, what: &'static str) -> Result<Vec<u8>, LinkError> {
+    postcard::to_extend(value, vec![format]).map_err(|_| LinkError::Malformed { what })
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> Result<T, LinkError> {
@@ -143,7 +160,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> Result<T, Li
 
 fn formatted<'a>(bytes: &'a [u8], what: &'static str) -> Result<&'a [u8], LinkError> {
     match bytes {
-        [FORMAT | FORMAT_WITHOUT_ROUTES, rest @ ..] => Ok(rest),
+        [1..=FORMAT, rest @ ..] => Ok(rest),
         _ => Err(LinkError::Malformed { what }),
     }
 }
@@ -154,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_piece_is_read_only_where_it_belongs() {
-        let mut piece = PieceWriter::new(3, 7).expect("begins");
+        let mut piece = PieceWriter::new(3, 7, true).expect("begins");
         piece.push(&ImagePiece::End).expect("takes one");
         piece.push(&ImagePiece::End).expect("takes another");
         let bytes = piece.finish();

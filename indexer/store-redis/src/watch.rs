@@ -1,14 +1,14 @@
 //! One watch: the follower's history, served only while Redis confirms it.
 
 use futures::stream::{self, StreamExt};
-use indexer_store::{History, WatchError, WatchItem, WatchStream};
+use indexer_store::{History, IndexWatch, Position, WatchError, WatchItem, WatchStream};
 use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::follow::{Confirmed, FollowerStatus, StreamFollower};
 
-pub(crate) fn watch(follower: StreamFollower, after: Option<Revision>) -> WatchStream {
+pub(crate) fn watch(follower: StreamFollower, after: Option<Position>) -> WatchStream {
     let watcher = RedisWatcher {
         status: follower.status(),
         follower,
@@ -31,7 +31,7 @@ struct RedisWatcher {
 }
 
 enum RedisWatchPhase {
-    Start(Option<Revision>),
+    Start(Option<Position>),
     Live(WatchStream),
 }
 
@@ -41,8 +41,8 @@ impl RedisWatcher {
             match &mut self.phase {
                 RedisWatchPhase::Start(after) => {
                     let after = *after;
-                    let history = self.history(after).await?;
-                    self.phase = RedisWatchPhase::Live(history.watch(after));
+                    let history = self.history(after.map(|at| at.revision)).await?;
+                    self.phase = RedisWatchPhase::Live(history.watch_from(after));
                 }
                 RedisWatchPhase::Live(items) => {
                     let item = items.next().await.unwrap_or_else(|| Err(closed()))?;
@@ -86,10 +86,9 @@ impl RedisWatcher {
 
     /// Backdates an item to the last confirmation. Drops a heartbeat without a new confirmation,
     /// and fails if Redis has been silent for too long or takes no events.
-    fn confirm(&mut self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
-        let (revision, at_ms) = match item {
-            WatchItem::Heartbeat { revision, at_ms } => (revision, at_ms),
-            item => return Ok(Some(self.backdate_deltas(item))),
+    fn confirm(&mut self, mut item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
+        let WatchItem::Heartbeat { at_ms, .. } = &mut item else {
+            return Ok(Some(self.backdate_deltas(item)));
         };
         let status = self.status.borrow();
         let silent = status
@@ -113,10 +112,8 @@ impl RedisWatcher {
             return Ok(None);
         };
         self.last_confirmed = Some(confirmed);
-        Ok(Some(WatchItem::Heartbeat {
-            revision,
-            at_ms: at_ms.min(confirmed.at_ms),
-        }))
+        *at_ms = confirmed.at_ms.min(*at_ms);
+        Ok(Some(item))
     }
 
     /// Backdates deltas to the last confirmation. The history stamps them when it applies them,

@@ -54,9 +54,9 @@ pub use routes::{
     the_least_recently_used_routes_go_first, what_events_end_no_route_claims,
 };
 pub use watches::{
-    a_resumed_watch_gets_only_what_is_new, a_watch_from_beyond_the_end_starts_anew,
-    a_watch_from_nothing_gets_a_snapshot, an_idle_watch_says_that_it_is_alive,
-    too_old_a_revision_gets_a_snapshot,
+    a_copy_with_another_fingerprint_is_not_continued, a_resumed_watch_gets_only_what_is_new,
+    a_watch_from_beyond_the_end_starts_anew, a_watch_from_nothing_gets_a_snapshot,
+    an_idle_watch_says_that_it_is_alive, too_old_a_revision_gets_a_snapshot,
 };
 
 /// What a case needs of its store.
@@ -86,6 +86,7 @@ macro_rules! conformance_suite {
                 a_watch_from_nothing_gets_a_snapshot,
                 a_resumed_watch_gets_only_what_is_new,
                 a_watch_from_beyond_the_end_starts_anew,
+                a_copy_with_another_fingerprint_is_not_continued,
                 an_idle_watch_says_that_it_is_alive,
                 several_writers_of_one_stream_are_one,
                 readers_under_load_see_every_revision_as_it_was,

@@ -18,14 +18,14 @@ mod thread;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use proto_model::Revision;
+use proto_model::{HistoryId, Revision};
 
 use self::files::FileKind;
 pub use self::frame::FORMAT;
 use self::journal::Journal;
 pub use self::snapshot::Backup;
 pub(crate) use self::thread::JournalHandle;
-use crate::{History, HistorySettings, LoadProgress};
+use crate::{History, HistorySettings, LoadProgress, configuring, negotiate};
 
 /// Why a store's directory could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +115,7 @@ pub fn read_directory(
 /// The last journal: its base revision, its path, and how far it was read.
 type LastJournal = (Revision, PathBuf, journal::ReadOutcome);
 
-/// Reads the directory, and opens the last journal for appending.
+/// Reads the directory, opens the last journal for appending, and puts the settings in force.
 fn load(
     directory: &Path,
     settings: &HistorySettings,
@@ -125,23 +125,44 @@ fn load(
     let Some((history, last)) = read(directory, settings, progress)? else {
         return initialise(directory, settings);
     };
-    let Some((base, path, read)) = last else {
-        return start_journal(directory, history);
-    };
-    if read.length == 0 {
-        // Not even the header was finished, so nothing was acknowledged in it.
-        std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
-        return start_journal(directory, history);
+    // Only a backup has no journal.
+    let (current, is_restored) = (history.configuration(), last.is_none());
+    let id = current.filter(|_| !is_restored).map(|it| it.history);
+    let id = id.unwrap_or_else(|| HistoryId(rand::random()));
+    let agreed = negotiate(id, current, &[Some(settings.offer())]);
+    let format = frame::format(agreed.or(current).is_some());
+    let mut journal = last_journal(directory, history.revision(), format, last)?;
+    if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
+        let written = journal.append_one(Revision(history.revision().0 + 1), &batch);
+        written.map_err(io_error("write the journal in", directory))?;
+        // Nobody has closed this history, so applying cannot fail.
+        let _ = history.apply(&batch);
     }
-    let journal = Journal::resume(&path, read.length)?;
-    if read.format == FORMAT {
-        return Ok(DirectoryContent { history, journal });
+    Ok(DirectoryContent { history, journal })
+}
+
+/// The journal for the batches after `head`, of at least `format`.
+fn last_journal(
+    directory: &Path,
+    head: Revision,
+    format: u32,
+    last: Option<LastJournal>,
+) -> Result<Journal, OpenError> {
+    if let Some((base, path, read)) = last {
+        // Without a length not even the header was finished, so nothing was acknowledged in it.
+        if read.length > 0 {
+            let journal = Journal::resume(&path, read.length)?;
+            // New batches may not fit an older format, so they go into a new journal.
+            if read.format >= format {
+                return Ok(journal);
+            }
+        }
+        if read.length == 0 || base == head {
+            std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
+        }
     }
-    // New batches may not fit the older format, so they go into a new journal.
-    if base == history.revision() {
-        std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
-    }
-    start_journal(directory, history)
+    let path = files::path(directory, FileKind::Journal, head);
+    Journal::create(directory, format, head).map_err(io_error("create", path))
 }
 
 /// Reads the newest snapshot and the journals after it; `None` if the directory has neither.
@@ -207,15 +228,7 @@ fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryC
     let (revision, state) = history.state();
     snapshot::write(directory, &state, revision)
         .map_err(io_error("write the first snapshot in", directory))?;
-    start_journal(directory, history)
-}
-
-/// Creates a journal at the store's revision.
-fn start_journal(directory: &Path, history: History) -> Result<DirectoryContent, OpenError> {
-    let head = history.revision();
-    let journal = Journal::create(directory, head).map_err(io_error(
-        "create",
-        files::path(directory, FileKind::Journal, head),
-    ))?;
+    let format = frame::format(state.configuration().is_some());
+    let journal = last_journal(directory, revision, format, None)?;
     Ok(DirectoryContent { history, journal })
 }

@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use crate::batch::{batch_weight, clock, stamped};
 use crate::disk::{Backup, JournalHandle, OpenError};
 use crate::history::{History, HistoryStats};
-use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, WatchStream};
+use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
 use crate::{EmbeddedSettings, JournalSettings};
 
 /// A batch up to this weight is applied in a fraction of a millisecond, on the caller's thread.
@@ -137,7 +137,7 @@ impl IndexWriter for EmbeddedStore {
 }
 
 impl IndexWatch for EmbeddedStore {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
-        self.history.watch(after)
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
+        self.history.watch_from(after)
     }
 }

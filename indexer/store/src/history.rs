@@ -24,14 +24,15 @@ use std::sync::Arc;
 
 use indexer_state::{State, StateStats};
 use parking_lot::Mutex;
-use proto_model::{Batch, Cursor, Publisher, Revision};
+use proto_model::{Batch, Configuration, Cursor, HistoryId, Publisher, Revision};
 use tokio::sync::watch;
 
 pub use self::core::STORE_FULL;
 use self::core::{Core, SharedHistory};
-use crate::HistorySettings;
+use self::ring::After;
 use crate::batch::now_ms;
-use crate::seam::{AppendError, Appended, WatchStream};
+use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
+use crate::{HistorySettings, configuring, negotiate};
 
 /// A fresh history starts at the time in milliseconds times this number, which puts it above the
 /// revisions of earlier histories.
@@ -53,7 +54,14 @@ impl History {
 
     /// An empty state, at a revision above that of any earlier history.
     pub(crate) fn fresh(settings: HistorySettings) -> Self {
-        let state = State::new(settings.limits.clone());
+        let mut state = State::new(settings.limits.clone());
+        let agreed = negotiate(HistoryId(rand::random()), None, &[Some(settings.offer())]);
+        for command in agreed
+            .into_iter()
+            .flat_map(|it| configuring(it, false).commands)
+        {
+            state.apply(&command, &mut Vec::new());
+        }
         Self::new(state, Self::fresh_revision(), settings)
     }
 
@@ -62,8 +70,8 @@ impl History {
     pub fn new(state: State, revision: Revision, settings: HistorySettings) -> Self {
         Self {
             shared: Arc::new(SharedHistory {
+                core: Mutex::new(Core::at(&state, revision, &settings)),
                 state: Mutex::new(state),
-                core: Mutex::new(Core::at(revision, &settings)),
                 changed: watch::Sender::new(()),
                 settings,
             }),
@@ -83,9 +91,14 @@ impl History {
         let apply = |command| state.apply(command, &mut deltas);
         let outcomes = batch.commands.iter().map(apply).collect();
         let revision = self.shared.core.lock().applied(&state, deltas);
+        let history = state.fingerprint().map(|it| it.history);
         drop(state);
         self.shared.changed.send_replace(());
-        Ok(Appended { revision, outcomes })
+        Ok(Appended {
+            revision,
+            history,
+            outcomes,
+        })
     }
 
     /// Continues from another state, for instance a snapshot from a leader. Watchers
@@ -93,7 +106,7 @@ impl History {
     pub fn replace(&self, state: State, revision: Revision) {
         let old = {
             let (mut current, mut core) = (self.shared.state.lock(), self.shared.core.lock());
-            core.ring.restart(revision);
+            core.restart(&state, revision);
             (std::mem::replace(&mut *current, state), core.pinned.take())
         };
         self.shared.changed.send_replace(());
@@ -109,10 +122,25 @@ impl History {
         (self.revision(), state.clone())
     }
 
-    /// See [`IndexWatch::watch`](crate::IndexWatch::watch).
     #[must_use]
-    pub fn watch(&self, after: Option<Revision>) -> WatchStream {
-        watcher::watch(Arc::clone(&self.shared), after)
+    pub fn configuration(&self) -> Option<Configuration> {
+        self.shared.core.lock().configuration
+    }
+
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.shared.core.lock().ring.position()
+    }
+
+    /// Whether another copy of the state equals this one as it was at that copy's revision. `None`
+    /// if the other has no fingerprint, or its revision is not among the recent ones.
+    #[must_use]
+    pub fn agrees_with(&self, other: Position) -> Option<bool> {
+        other.fingerprint?;
+        match self.shared.core.lock().ring.after(other) {
+            After::Unknown => None,
+            after => Some(!matches!(after, After::Diverged)),
+        }
     }
 
     /// Returns once this history has reached `revision`, or is closed.
@@ -172,6 +200,12 @@ impl History {
         core.closed.get_or_insert_with(|| reason.to_owned());
         drop((core, state));
         self.shared.changed.send_replace(());
+    }
+}
+
+impl IndexWatch for History {
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
+        watcher::watch(Arc::clone(&self.shared), after)
     }
 }
 

@@ -5,6 +5,7 @@
 //! share: the state, recent deltas and watchers. `conformance` tests every implementation.
 //! `docs/state.md` describes the embedded store and its files.
 
+mod agreement;
 mod batch;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -16,12 +17,13 @@ pub mod seam;
 mod settings;
 mod source;
 
+pub use agreement::{Offer, configuring, negotiate, report_divergence};
 pub use batch::{batch_weight, clock, needs_store_time, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
 pub use history::{History, HistoryStats, STORE_FULL};
 pub use seam::{
-    AppendError, Appended, IndexWatch, IndexWriter, WatchError, WatchItem, WatchStream,
+    AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,
 };
 pub use services_edge::backoff::Backoff;
 pub use settings::{

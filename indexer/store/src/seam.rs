@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use proto_model::{Batch, Delta, Outcome, Revision};
+use proto_model::{Batch, Delta, Fingerprint, HistoryId, Outcome, Revision};
 
 /// Appends batches to the history.
 ///
@@ -28,6 +28,12 @@ use proto_model::{Batch, Delta, Outcome, Revision};
 pub trait IndexWriter: Send + Sync + 'static {
     /// Appends the batch and returns the outcome of each command, in order.
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError>;
+
+    /// Grows whenever the store may have lost batches that it acknowledged to this writer: it was
+    /// restored, put back or failed over. The writer then checks its publishers' cursors.
+    fn losses(&self) -> u64 {
+        0
+    }
 }
 
 /// The result of one append.
@@ -35,6 +41,8 @@ pub trait IndexWriter: Send + Sync + 'static {
 pub struct Appended {
     /// The batch's revision. A watcher that has reached it has seen the batch.
     pub revision: Revision,
+    /// May be `None` while the history has no configuration.
+    pub history: Option<HistoryId>,
     /// One per command, in the batch's order.
     pub outcomes: Vec<Outcome>,
 }
@@ -80,7 +88,31 @@ pub trait IndexWatch: Send + Sync + 'static {
     /// the stream begins with a snapshot (`SnapshotBegin`, pieces, `SnapshotEnd`)
     /// and the deltas continue from the snapshot's revision, with no hole and no
     /// overlap between them. Revisions never go back within a stream.
-    fn watch(&self, after: Option<Revision>) -> WatchStream;
+    ///
+    /// If the store has another fingerprint at that revision, the stream ends with `Diverged`.
+    fn watch_from(&self, after: Option<Position>) -> WatchStream;
+
+    /// As [`watch_from`](Self::watch_from), for a reader that keeps no fingerprint.
+    fn watch(&self, after: Option<Revision>) -> WatchStream {
+        self.watch_from(after.map(Position::from))
+    }
+}
+
+/// Where a copy of the state stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    pub revision: Revision,
+    /// `None` if it is not known, or the history has no configuration yet.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+impl From<Revision> for Position {
+    fn from(revision: Revision) -> Self {
+        Self {
+            revision,
+            fingerprint: None,
+        }
+    }
 }
 
 /// Ends only with an error.
@@ -94,7 +126,7 @@ pub enum WatchItem {
     /// A bounded piece of the snapshot.
     Snapshot(Arc<[Delta]>),
     /// The snapshot is complete and holds the state at this revision.
-    SnapshotEnd(Revision),
+    SnapshotEnd(Revision, Option<Fingerprint>),
     /// Changes that lead to `revision`.
     Deltas {
         revision: Revision,
@@ -103,6 +135,7 @@ pub enum WatchItem {
         /// translates the time); 0 if unknown.
         applied_at_ms: u64,
         deltas: Arc<[Delta]>,
+        fingerprint: Option<Fingerprint>,
     },
     /// Nothing new: the store is alive and at `revision`.
     Heartbeat {
@@ -110,11 +143,36 @@ pub enum WatchItem {
         /// When the store was at `revision`. Milliseconds since the Unix epoch by the reader's
         /// clock; 0 if unknown.
         at_ms: u64,
+        fingerprint: Option<Fingerprint>,
     },
 }
 
+impl WatchItem {
+    /// Where the reader stands after this item; `None` within a snapshot.
+    #[must_use]
+    pub fn position(&self) -> Option<Position> {
+        match *self {
+            Self::SnapshotBegin | Self::Snapshot(_) => None,
+            Self::SnapshotEnd(revision, fingerprint)
+            | Self::Deltas {
+                revision,
+                fingerprint,
+                ..
+            }
+            | Self::Heartbeat {
+                revision,
+                fingerprint,
+                ..
+            } => Some(Position {
+                revision,
+                fingerprint,
+            }),
+        }
+    }
+}
+
 /// Why a watch ended. The reader calls `watch` again, from its own revision unless the store went
-/// back.
+/// back or its copy has diverged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WatchError {
     #[error("watcher fell behind at revision {at:?}; start again from a snapshot")]
@@ -123,6 +181,8 @@ pub enum WatchError {
     /// later revisions are then other ones, and the reader must not resume from its own.
     #[error("the store offers revision {}, but the reader stands at {}", .offered.0, .at.0)]
     WentBack { offered: Revision, at: Revision },
+    #[error("the store has another fingerprint at revision {} than the reader", .at.0)]
+    Diverged { at: Revision },
     #[error("store unavailable: {reason}")]
     Unavailable { reason: String },
     #[error("store closed: {reason}")]

@@ -6,11 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use indexer_state::StateLimits;
+use proto_model::Rules;
+
+use crate::Offer;
 
 /// Limits of the state and of its watchers.
 #[derive(Debug, Clone)]
 pub struct HistorySettings {
+    /// Once the history has a configuration, `blocks` is only what this process asks for.
     pub limits: StateLimits,
+    /// Keeps the store at the format of older releases, so that they can be started again.
+    pub keep_format: bool,
     /// Memory for recent deltas, in bytes. A watcher that resumes from before the oldest delta gets
     /// a snapshot.
     pub ring_bytes: usize,
@@ -24,9 +30,23 @@ impl Default for HistorySettings {
     fn default() -> Self {
         Self {
             limits: StateLimits::default(),
+            keep_format: false,
             ring_bytes: 64 << 20,
             heartbeat: Duration::from_secs(1),
             watchers_max: 1024,
+        }
+    }
+}
+
+impl HistorySettings {
+    #[must_use]
+    pub fn offer(&self) -> Offer {
+        Offer {
+            rules: match self.keep_format {
+                true => Rules::FIRST,
+                false => Rules::NEWEST,
+            },
+            blocks: self.limits.blocks as u64,
         }
     }
 }

@@ -41,6 +41,8 @@ pub struct StoreSource {
     pub tls: StoreTls,
     /// On Redis: as `store.blocks` of the ingestors there. Default: as `store.blocks`.
     pub blocks: Option<NonZeroUsize>,
+    /// On Redis: as `store.keep_format`.
+    pub keep_format: bool,
 }
 
 impl StoreSource {

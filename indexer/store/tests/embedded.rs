@@ -40,7 +40,7 @@ mod on_disk {
     use indexer_store::{
         AppendError, Appended, IndexWatch, IndexWriter, JournalSettings, WatchStream,
     };
-    use proto_model::{Batch, Revision};
+    use proto_model::Batch;
 
     use super::{EmbeddedStore, Setup, options};
 
@@ -58,8 +58,8 @@ mod on_disk {
     }
 
     impl IndexWatch for OnDisk {
-        fn watch(&self, after: Option<Revision>) -> WatchStream {
-            self.store.watch(after)
+        fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+            self.store.watch_from(after)
         }
     }
 

@@ -8,9 +8,10 @@ use proto_api::v1::block_keys::Form;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
+use proto_api::v1::watch_response::Item;
 use proto_api::v1::{
     BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, ScoreResponse, StatsRequest,
-    StatsResponse, TokenIds,
+    StatsResponse, TokenIds, WatchRequest,
 };
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
@@ -96,6 +97,21 @@ impl Client {
     pub(crate) async fn stats(&mut self) -> Result<StatsResponse, Status> {
         let answer = self.index.stats(with_timeout(StatsRequest {})).await?;
         Ok(answer.into_inner())
+    }
+
+    /// Whether the store's snapshots come with a fingerprint.
+    pub(crate) async fn has_fingerprint(&mut self) -> Result<bool, Status> {
+        let mut items = self
+            .index
+            .watch(WatchRequest::default())
+            .await?
+            .into_inner();
+        while let Some(response) = items.message().await? {
+            if let Some(Item::SnapshotEnd(end)) = response.item {
+                return Ok(end.fingerprint.is_some());
+            }
+        }
+        Err(Status::unavailable("the watch ended within its snapshot"))
     }
 
     /// The longest match of the anchor's prompt, in blocks.

@@ -201,7 +201,10 @@ impl Cluster {
         if let Some(certificates) = &self.certificates {
             config["store"]["tls"] = certificates.setting();
         }
-        let mut program = Program::role(&self.settings.kvatlas, &self.dir, name, role, &config)?;
+        let is_upgrade = self.settings.scenario == Scenario::Upgrade;
+        let older = self.settings.other_release.as_ref().filter(|_| is_upgrade);
+        let binary = older.unwrap_or(&self.settings.kvatlas);
+        let mut program = Program::role(binary, &self.dir, name, role, &config)?;
         if self.settings.scenario == Scenario::ClockJump {
             let clock = self.dir.join(format!("{name}.clock"));
             std::fs::write(&clock, "+0")?;

@@ -73,7 +73,7 @@ pub(crate) struct Settings {
     /// The kvatlas binary; default: the one beside this program.
     #[arg(long, default_value_os_t = beside_this_program(), value_parser = binary)]
     pub(crate) kvatlas: PathBuf,
-    /// The kvatlas of another release, for upgrade.
+    /// The kvatlas of the release before the newest format, for upgrade.
     #[arg(long, value_parser = binary)]
     pub(crate) other_release: Option<PathBuf>,
     #[arg(long, default_value = "redis-server")]

@@ -59,7 +59,7 @@ pub(crate) enum Scenario {
     NewCertificates,
     /// Engines' packets are dropped, those of replays too.
     SilentEngines,
-    /// Every process changes to another release and back. Needs `--other-release`.
+    /// From `--other-release` to this one: half-way and back, then all the way.
     Upgrade,
     /// Everything, as the seed has it.
     Mixed,
@@ -116,6 +116,7 @@ impl Scenario {
             Self::StoreLost
                 | Self::SilentMaster
                 | Self::PlannedFailover
+                | Self::Upgrade
                 | Self::DamagedDisk
                 | Self::NewAddresses
                 | Self::OneSurvivor

@@ -1,8 +1,8 @@
 //! Deltas of the index, to the wire and back.
 
 use proto_model::{
-    BlockKey, Cursor, Delta, Holder, Incarnation, Medium, Publisher, PublisherStatus, Source,
-    SpaceAnnounced, Timestamp,
+    BlockKey, Cursor, Delta, Fingerprint, HistoryId, Holder, Incarnation, Medium, Publisher,
+    PublisherStatus, Source, SpaceAnnounced, Timestamp,
 };
 
 use crate::v1::delta::Change;
@@ -113,6 +113,20 @@ impl TryFrom<v1::Delta> for Delta {
                 },
             },
         )
+    }
+}
+
+impl From<Fingerprint> for v1::Fingerprint {
+    fn from(Fingerprint { history, hash }: Fingerprint) -> Self {
+        let history = history.0;
+        Self { history, hash }
+    }
+}
+
+impl From<v1::Fingerprint> for Fingerprint {
+    fn from(v1::Fingerprint { history, hash }: v1::Fingerprint) -> Self {
+        let history = HistoryId(history);
+        Self { history, hash }
     }
 }
 

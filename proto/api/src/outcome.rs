@@ -1,6 +1,8 @@
 //! The outcomes of a batch, to the wire and back.
 
-use proto_model::{Cursor, Incarnation, Outcome, Refusal, Revision, SequenceGap, Timestamp};
+use proto_model::{
+    Cursor, HistoryId, Incarnation, Outcome, Refusal, Revision, SequenceGap, Timestamp,
+};
 
 use crate::{InvalidResponse, names, v1};
 
@@ -37,9 +39,10 @@ impl From<Cursor> for v1::Cursor {
 impl v1::AppendResponse {
     /// A batch's revision, and one outcome per command.
     #[must_use]
-    pub fn of(revision: Revision, outcomes: &[Outcome]) -> Self {
+    pub fn of(revision: Revision, history: Option<HistoryId>, outcomes: &[Outcome]) -> Self {
         Self {
             revision: revision.0,
+            history: history.map(|history| history.0),
             outcomes: outcomes.iter().map(Into::into).collect(),
         }
     }

@@ -7,6 +7,7 @@
 //! | `Busy` | `RESOURCE_EXHAUSTED` | |
 //! | `NotLeader` | `FAILED_PRECONDITION` | `kvatlas-reason: not-leader`, `kvatlas-leader` if known |
 //! | `Lagged` | `ABORTED` | `kvatlas-reason: lagged`, `kvatlas-revision` |
+//! | `Diverged` | `FAILED_PRECONDITION` | `kvatlas-reason: diverged`, `kvatlas-revision` |
 //! | `Unavailable` | `UNAVAILABLE` | |
 //! | `Closed` | `UNAVAILABLE` | `kvatlas-reason: closed` |
 
@@ -46,6 +47,8 @@ pub enum StoreFailure {
     },
     #[error("fell behind at revision {}; watch again", at.0)]
     Lagged { at: Revision },
+    #[error("the store has another fingerprint at revision {}; watch again from a snapshot", at.0)]
+    Diverged { at: Revision },
     #[error("{message}")]
     Unavailable { message: String },
     #[error("{message}")]
@@ -66,6 +69,7 @@ impl StoreFailure {
             Self::Busy { .. } => "busy",
             Self::NotLeader { .. } => "not_leader",
             Self::Lagged { .. } => "lagged",
+            Self::Diverged { .. } => "diverged",
             Self::Unavailable { .. } => "unavailable",
             Self::Closed { .. } => "closed",
         }
@@ -75,7 +79,7 @@ impl StoreFailure {
         match self {
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::TooLarge { .. } | Self::Busy { .. } => Code::ResourceExhausted,
-            Self::NotLeader { .. } => Code::FailedPrecondition,
+            Self::NotLeader { .. } | Self::Diverged { .. } => Code::FailedPrecondition,
             Self::Lagged { .. } => Code::Aborted,
             Self::Unavailable { .. } | Self::Closed { .. } => Code::Unavailable,
         }
@@ -122,6 +126,10 @@ impl From<StoreFailure> for Status {
                 put(metadata, REASON, "lagged");
                 put(metadata, REVISION, &at.0.to_string());
             }
+            StoreFailure::Diverged { at } => {
+                put(metadata, REASON, "diverged");
+                put(metadata, REVISION, &at.0.to_string());
+            }
             StoreFailure::Closed { .. } => put(metadata, REASON, "closed"),
             StoreFailure::Busy { .. } | StoreFailure::Unavailable { .. } => {}
         }
@@ -155,6 +163,9 @@ impl From<&Status> for StoreFailure {
             // gRPC's own status for a message above the server's size limit.
             (Code::OutOfRange, _) => Self::TooLarge { bytes: 0, limit: 0 },
             (Code::Aborted, Some("lagged")) => Self::Lagged {
+                at: Revision(number(REVISION).unwrap_or_default()),
+            },
+            (Code::FailedPrecondition, Some("diverged")) => Self::Diverged {
                 at: Revision(number(REVISION).unwrap_or_default()),
             },
             (Code::InvalidArgument, _) => Self::Invalid {
@@ -202,6 +213,7 @@ mod tests {
             StoreFailure::Lagged {
                 at: Revision(u64::MAX),
             },
+            StoreFailure::Diverged { at: Revision(7) },
             StoreFailure::Closed { message: text() },
         ] {
             let status = Status::from(failure.clone());

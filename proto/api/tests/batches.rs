@@ -207,7 +207,7 @@ proptest! {
                 trust: trusts[trust],
             }),
         };
-        let bytes = v1::AppendResponse::of(Revision(7), &[outcome]).encode_to_vec();
+        let bytes = v1::AppendResponse::of(Revision(7), None, &[outcome]).encode_to_vec();
         let response = v1::AppendResponse::decode(bytes.as_slice()).expect("own encoding");
         prop_assert_eq!(response.read(1), Ok((Revision(7), vec![outcome])));
     }

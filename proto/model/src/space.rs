@@ -75,6 +75,12 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
+    /// Whether the first release cannot read it.
+    #[must_use]
+    pub fn needs_second_release(&self) -> bool {
+        !matches!(self.extras, Extras::Published | Extras::Hidden)
+    }
+
     /// The number that separates this space's keys from every other's.
     ///
     /// XXH3-64 with seed [`KEY_VERSION`] over

@@ -59,7 +59,7 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
             source,
             json,
         } => {
-            let history = stores::history(config::load(&source, flags, None)?.store.blocks);
+            let history = stores::history(&config::load(&source, flags, None)?.store.source());
             let progress = Progress::of(format!("reading {}", backup.display()));
             let held = indexer_store_raft::check_backup(&backup, &history).await?;
             drop(progress);

@@ -150,11 +150,10 @@ pub(crate) fn library(hub: &HubSection) -> Result<LibrarySettings> {
 /// The memory per block in the store's tables.
 const BLOCK_BYTES: usize = 48;
 
-/// The embedded store's settings. Processes that apply the same log need equal limits, whatever
-/// their memory. An embedded store has only one process, so by default it may fill a quarter of the
-/// memory.
+/// The embedded store's settings. It has only one process, so by default it may fill a quarter of
+/// the memory.
 pub(crate) fn store(config: &Config) -> EmbeddedSettings {
-    let mut history = stores::history(config.store.blocks);
+    let mut history = stores::history(&config.store.source());
     history.ring_bytes = config.store.history.as_usize();
     if config.store.blocks.is_none() {
         let room = memory::share(4) / BLOCK_BYTES;

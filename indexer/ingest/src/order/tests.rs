@@ -1,4 +1,5 @@
 mod clocks;
+mod losses;
 mod model;
 mod replays;
 mod steps;

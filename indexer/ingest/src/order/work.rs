@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use proto_model::{Command, EventsCommand, Incarnation, Publisher};
 
-use super::{Sequencer, SequencerPhase};
+use super::Sequencer;
 use crate::pending::{PendingMessage, events_command};
 
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
@@ -86,7 +86,7 @@ impl Sequencer {
                     next: cursor.next,
                 })
             }
-            None => matches!(self.phase, SequencerPhase::Asking { .. }).then_some(Work::AskCursor),
+            None => self.asks_cursor().then_some(Work::AskCursor),
         }
     }
 

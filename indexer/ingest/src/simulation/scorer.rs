@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
-use indexer_store::{WatchItem, WatchStream};
+use indexer_store::{IndexWatch, WatchItem, WatchStream};
 use proto_model::{Delta, Holder, Publisher, Revision, Trust};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 
@@ -92,7 +92,7 @@ impl Scorer {
                 let next = self.next.as_mut();
                 next.expect("a snapshot has begun").apply(&deltas);
             }
-            WatchItem::SnapshotEnd(revision) => {
+            WatchItem::SnapshotEnd(revision, _) => {
                 self.replica = self.next.take().expect("a snapshot has begun");
                 self.advance(revision);
             }

@@ -157,7 +157,7 @@ impl Rig {
                 .expect("a watch does not end")
                 .expect("the store answers")
             {
-                WatchItem::SnapshotEnd(_) => break,
+                WatchItem::SnapshotEnd(_, _) => break,
                 WatchItem::Snapshot(deltas) => {
                     for delta in deltas.iter() {
                         match delta {

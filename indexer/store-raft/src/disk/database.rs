@@ -5,7 +5,7 @@ use std::fs::File;
 
 use sled::IVec;
 
-use super::marker::Marker;
+use super::marker::{FORMAT, Marker};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tree {
@@ -42,6 +42,11 @@ pub(crate) trait Database: Debug + Send + Sync {
 
     /// Makes all changes durable, and records that the write of this number is.
     fn sync(&self, write: u64) -> Result<(), String>;
+
+    /// Durably records that the data has a configuration.
+    fn raise_format(&self) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 #[derive(Debug)]
@@ -71,6 +76,11 @@ impl Database for SledDatabase {
 
     fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()> {
         self.trees[tree as usize].remove(key).map(drop)
+    }
+
+    fn raise_format(&self) -> Result<(), String> {
+        let raised = self.marker.set_format(FORMAT);
+        raised.map_err(|error| error.to_string())
     }
 
     fn sync(&self, write: u64) -> Result<(), String> {

@@ -21,9 +21,10 @@ use super::error::{OpenError, io_error};
 use super::record::{CHECK, checked, checksum, record};
 use crate::types::NodeId;
 
-/// The format that is written. Format 2 is the same without routes. It is upgraded to format 3 on
-/// opening, because later writes may contain routes.
-pub const FORMAT: u32 = 3;
+/// The newest format. A directory gets it with its first configuration.
+pub const FORMAT: u32 = 4;
+const FORMAT_WITHOUT_CONFIGURATION: u32 = 3;
+/// Raised on opening, because later writes may contain routes.
 const FORMAT_WITHOUT_ROUTES: u32 = 2;
 const MAGIC: &[u8; 8] = b"KVARAFT\n";
 const HEADER: usize = 28;
@@ -51,7 +52,7 @@ impl Marker {
     pub(super) fn create(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
         let path = directory.join(NAME);
         let mut bytes = vec![0; LENGTH];
-        bytes[..HEADER].copy_from_slice(&header(FORMAT, node));
+        bytes[..HEADER].copy_from_slice(&header(FORMAT_WITHOUT_CONFIGURATION, node));
         // Write under a temporary name and rename, so that a marker is never partial.
         let unfinished = directory.join("marker.new");
         std::fs::write(&unfinished, &bytes).map_err(io_error("write", &unfinished))?;
@@ -113,7 +114,7 @@ impl Marker {
         }
         let format = bytes.get(8..12).and_then(|bytes| bytes.try_into().ok());
         let format = format.map_or(0, u32::from_le_bytes);
-        if ![FORMAT, FORMAT_WITHOUT_ROUTES].contains(&format) {
+        if !(FORMAT_WITHOUT_ROUTES..=FORMAT).contains(&format) {
             return Err(OpenError::Format {
                 path: self.path.clone(),
                 seen: format,
@@ -130,8 +131,8 @@ impl Marker {
     /// The last write acknowledged; `None` if the database was never finished.
     pub(super) fn read(&mut self) -> Result<Option<u64>, OpenError> {
         let (format, bytes) = self.check()?;
-        if format != FORMAT {
-            self.raise_format()?;
+        if format == FORMAT_WITHOUT_ROUTES {
+            self.set_format(FORMAT_WITHOUT_CONFIGURATION)?;
         }
         let slots = SLOTS.map(|at| &bytes[at..at + SLOT]);
         if slots.iter().all(|slot| slot.iter().all(|byte| *byte == 0)) {
@@ -164,10 +165,9 @@ impl Marker {
         })
     }
 
-    /// Upgrades the header to the current format. The header lies within one sector, which a disk
-    /// writes atomically.
-    fn raise_format(&self) -> Result<(), OpenError> {
-        let written = self.file.write_all_at(&header(FORMAT, self.node), 0);
+    /// The header lies within one sector, which a disk writes atomically.
+    pub(super) fn set_format(&self, format: u32) -> Result<(), OpenError> {
+        let written = self.file.write_all_at(&header(format, self.node), 0);
         written
             .and_then(|()| self.file.sync_all())
             .map_err(io_error("write", &self.path))
@@ -240,7 +240,19 @@ mod tests {
         let mut again = Marker::open(directory.path(), 7).expect("opened");
         assert_eq!(again.read().expect("read"), Some(5));
         let bytes = std::fs::read(directory.path().join(NAME)).expect("read");
-        assert_eq!(bytes[..HEADER], header(FORMAT, 7));
+        assert_eq!(bytes[..HEADER], header(FORMAT_WITHOUT_CONFIGURATION, 7));
+    }
+
+    #[test]
+    fn a_marker_keeps_its_format_until_it_is_raised() {
+        let (directory, marker) = with_format(FORMAT_WITHOUT_CONFIGURATION);
+        for format in [FORMAT_WITHOUT_CONFIGURATION, FORMAT] {
+            marker.set_format(format).expect("written");
+            let mut again = Marker::open(directory.path(), 7).expect("opened");
+            assert_eq!(again.read().expect("read"), Some(5));
+            let bytes = std::fs::read(directory.path().join(NAME)).expect("read");
+            assert_eq!(bytes[..HEADER], header(format, 7));
+        }
     }
 
     #[test]

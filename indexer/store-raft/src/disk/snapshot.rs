@@ -114,6 +114,9 @@ impl Disk {
         {
             return Err(DiskError::Cluster { mine, other });
         }
+        if image.state.configuration().is_some() {
+            self.raise_format()?;
+        }
         let current = self.snapshot();
         let newer = |stored: &StoredSnapshot| stored.meta.last_log_id > meta.last_log_id;
         if current.as_ref().is_some_and(newer) {

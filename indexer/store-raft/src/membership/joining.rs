@@ -195,6 +195,15 @@ impl MembershipChanges {
                 format!("at {address} is node {seen}, not node {id}"),
             );
         }
+        let (known, rules) = (
+            report.rules_known.max(1),
+            self.machine.history.configuration(),
+        );
+        if let Some(rules) = rules.map(|it| it.rules.0).filter(|rules| *rules > known) {
+            let seen = format!("node {id} knows version {known} of the rules");
+            let message = format!("{seen}, and the store has version {rules}; upgrade the node");
+            return refuse(BadNode, message);
+        }
         let mine = self.cluster.health.cluster().map(|cluster| cluster.0);
         let may_join = match report.cluster {
             Some(theirs) => Some(theirs) == mine,

@@ -3,7 +3,7 @@
 //! - No task panics. A node starts, and ends only for a fault of its disk (`fleet` checks these two).
 //! - Nothing acknowledged is lost: a state at or after a message's revision has that message.
 //! - Acknowledged revisions rise.
-//! - Copies are equal: all states at one revision have one image.
+//! - Copies are equal: all states at one revision have one image, with its limit and its hash.
 //! - One directory at most leads with each vote.
 
 use std::collections::BTreeMap;
@@ -32,6 +32,8 @@ pub(super) struct Checks {
     /// The last entry that each machine has purged.
     purged: BTreeMap<usize, u64>,
     ticks: u64,
+    /// A node whose state a script has falsified.
+    pub(super) corrupted: Option<NodeId>,
 }
 
 impl Checks {
@@ -90,6 +92,9 @@ impl Checks {
             return Err(format!(
                 "machine {at} has {blocks} messages where {due} were acknowledged"
             ));
+        }
+        if self.corrupted.is_some() {
+            return Ok(());
         }
         let mut hash = Xxh3::new();
         state

@@ -221,13 +221,15 @@ impl Fleet {
         let machine = &mut self.machines[at];
         let (volume, trap) = (Arc::clone(&machine.volume), machine.trap.take());
         let mount = Arc::new(Mount::new(at, volume, trap));
-        let settings = RaftSettings {
+        let mut settings = RaftSettings {
             node_id: machine.id,
             peers,
             advertise: machine.address.clone(),
             data: world().add_mount(Arc::clone(&mount)).into(),
             ..self.settings.clone()
         };
+        // Every start asks for another limit, above what the writer stores.
+        settings.history.limits.blocks = world().draw(1000..=1003) as usize;
         let store = match RaftStore::start(settings).await {
             Ok(store) => store,
             Err(error) if error.to_string().contains(DISK_ERROR) => {

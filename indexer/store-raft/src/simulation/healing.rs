@@ -3,7 +3,7 @@
 //! 1. Any majority of the voters elects a leader and acknowledges an append, while the other voters
 //!    are down.
 //! 2. With all machines up, every member serves, at one revision and with all acknowledged messages.
-//!    No joint configuration is left.
+//!    No joint configuration is left, and the highest of the members' limits is in force.
 //! 3. With `peers`, every node that was never to be removed votes, without a command. A removed node
 //!    is no member.
 
@@ -173,6 +173,22 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
     let members = leader.node.cluster.membership();
     if members.membership().get_joint_config().len() > 1 {
         return Err("a joint configuration is left".to_owned());
+    }
+    let asked = members.nodes().filter_map(|(id, _)| {
+        let holder = fleet.holder(&members, *id);
+        let (_, store) = fleet.running().find(|(at, _)| Some(*at) == holder)?;
+        Some(store.node.cluster.settings.history.offer().blocks)
+    });
+    let limit = leader
+        .node
+        .machine
+        .history
+        .configuration()
+        .map(|it| it.blocks);
+    if limit != asked.max() {
+        return Err(format!(
+            "the limit is {limit:?}, not the highest of the members"
+        ));
     }
     let last = fleet.writer.lock().acknowledged.last().copied();
     let (voters, intents) = (leader.node.cluster.voters(), fleet.operator.intents.lock());

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use proto_model::{Command, Trust};
+
 use super::fleet::Fleet;
 use super::host::world;
 use super::schedule::form;
@@ -201,4 +203,74 @@ fn status_shows_an_interrupted_change_until_the_leader_completes_it() {
         })
         .await
     });
+}
+
+/// Changes the node's state behind its log, as a bit that flips would.
+fn falsify(fleet: &mut Fleet, id: NodeId) {
+    fleet.checks.corrupted = Some(id);
+    let history = &node(fleet, id).expect("runs").node.machine.history;
+    let (revision, mut state) = history.state();
+    let publisher = state.publishers().next().expect("one").clone();
+    let cursor = state.cursor(&publisher).expect("known");
+    let (incarnation, next) = (Some(cursor.incarnation), cursor.next);
+    state.apply(
+        &Command::Gap {
+            publisher,
+            incarnation,
+            next,
+        },
+        &mut Vec::new(),
+    );
+    history.replace(state, revision);
+}
+
+fn all_are_exact(fleet: &Fleet) -> bool {
+    let is_exact = |store: &RaftStore| {
+        let (_, state) = store.node.machine.history.state();
+        let mut cursors = state.publishers().filter_map(|name| state.cursor(name));
+        store.unready().is_none() && cursors.all(|cursor| cursor.trust == Trust::Exact)
+    };
+    fleet.running().filter(|(_, store)| is_exact(store)).count() == 3
+}
+
+#[test]
+fn a_node_whose_state_differs_takes_that_of_the_majority_and_keeps_it() {
+    for (wrong, is_busy) in [(1, true), (2, true), (2, false)] {
+        play(3, true, async |fleet| {
+            first_leads(fleet).await;
+            fleet.pass(Duration::from_secs(3)).await?;
+            falsify(fleet, wrong);
+            assert!(!all_are_exact(fleet));
+            if is_busy {
+                fleet.writer.lock().pause_ms = 200;
+                fleet.writer.lock().limit = 150;
+            }
+            expect(fleet, "all states are right", all_are_exact).await?;
+            fleet.checks.corrupted = None;
+            append(fleet, 3).await?;
+            fleet.pass(Duration::from_secs(1)).await?;
+            restart(fleet, wrong).await?;
+            expect(fleet, "it is right after a restart", all_are_exact).await
+        });
+    }
+}
+
+#[test]
+fn the_format_is_raised_when_the_last_member_offers_it() {
+    let run = simulate(0, async |fleet| {
+        let is_raised = |fleet: &Fleet| fleet.running().any(|(_, it)| it.status().rules > 1);
+        fleet.settings.history.keep_format = true;
+        form(fleet, 3).await?;
+        fleet.settings.history.keep_format = false;
+        for id in [1, 2] {
+            restart(fleet, id).await?;
+            ready(fleet, id).await?;
+        }
+        assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 keeps it");
+        fleet.kill(machine(3), None);
+        assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 is silent");
+        restart(fleet, 3).await?;
+        expect(fleet, "the format is raised", is_raised).await
+    });
+    assert_eq!(run.result, Ok(()));
 }

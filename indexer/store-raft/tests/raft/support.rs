@@ -268,9 +268,9 @@ impl IndexWriter for Cluster {
 impl IndexWatch for Cluster {
     /// At the last node, which does not lead unless it is the only one or the
     /// first one has failed.
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
         let node = self.nodes.last().expect("a node runs");
-        node.store.watch(after)
+        node.store.watch_from(after)
     }
 }
 
@@ -304,7 +304,7 @@ pub(crate) async fn read_to(stream: &mut WatchStream, revision: Revision) -> boo
                 continue;
             }
             WatchItem::Snapshot(_) => continue,
-            WatchItem::SnapshotEnd(at)
+            WatchItem::SnapshotEnd(at, _)
             | WatchItem::Deltas { revision: at, .. }
             | WatchItem::Heartbeat { revision: at, .. } => at,
         };

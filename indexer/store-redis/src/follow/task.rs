@@ -3,8 +3,8 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use indexer_store::Backoff;
-use proto_model::Revision;
+use indexer_store::{Backoff, History, Position, report_divergence};
+use proto_model::{Fingerprint, Revision};
 use redis::Script;
 use tokio::time::Instant;
 
@@ -58,7 +58,7 @@ pub(super) struct FollowerTask {
 enum ReadEnd {
     /// The server may have changed or lost data.
     OpenAgain,
-    /// The next entry does not follow the position.
+    /// The next entry does not follow the position, or the state differs from the checkpoint.
     Gap,
 }
 
@@ -246,6 +246,8 @@ impl FollowerTask {
         let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
         self.shared.metrics.stream(total, checkpoint_total);
         let (refusal, server) = (answer.text()?, self.link.server().await?);
+        let needs_reference = answer.number()? == 1;
+        let reference = (Revision(answer.number()?), answer.number()?);
         let reason = self.why_unwritable(&refusal, &server);
         self.shared.status.send_modify(|status| {
             let since_ms = status
@@ -262,12 +264,17 @@ impl FollowerTask {
         }
         let up_to_date = revision == position.revision && position.served().is_some();
         if let (Some(history), Some(epoch)) = (position.served(), &position.epoch) {
+            if differs(history, reference) {
+                report_divergence("the store on Redis", reference.0);
+                return Ok(Some(ReadEnd::Gap));
+            }
             self.checkpointer.start_if_due(
                 history,
                 epoch,
                 position.total,
                 checkpoint_total,
                 checkpoint_bytes,
+                needs_reference,
             );
         }
         self.record_reply(sent, up_to_date);
@@ -314,6 +321,17 @@ impl FollowerTask {
             self.shared.metrics.confirmed_seconds.set(seconds);
         }
     }
+}
+
+/// Whether the history had another hash at the checkpoint's revision. The checkpoint is the
+/// reference, because every process that starts loads it.
+fn differs(history: &History, (revision, hash): (Revision, u64)) -> bool {
+    let own = history.position().fingerprint;
+    let fingerprint = own.map(|own| Fingerprint { hash, ..own });
+    history.agrees_with(Position {
+        revision,
+        fingerprint,
+    }) == Some(false)
 }
 
 fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadEnd> {

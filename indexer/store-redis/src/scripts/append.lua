@@ -9,7 +9,7 @@
 local server = ARGV[#ARGV]
 local meta = redis.call('HMGET', KEYS[1],
   'epoch', 'revision', 'server', 'publishers', 'total', 'cp_total', 'cp_bytes')
-if not meta[1] or meta[3] ~= server then return {'server'} end
+if not meta[1] or string.match(meta[3], '%S*') ~= server then return {'server'} end
 if meta[1] ~= ARGV[1] then return {'epoch'} end
 
 local endpoints, at = #KEYS - 2, 5

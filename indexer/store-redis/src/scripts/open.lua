@@ -22,7 +22,7 @@ if not meta[1] then
   what = 'fresh'
 else
   local revision = tonumber(meta[2])
-  if meta[3] ~= server or revision < tonumber(ARGV[2]) then
+  if string.match(meta[3], '%S*') ~= server or revision < tonumber(ARGV[2]) then
     local next = math.max(revision + 1, tonumber(ARGV[2]) + 1, tonumber(ARGV[1]))
     local text = begin(next)
     -- Readers learn from this entry where the epoch before it ended.

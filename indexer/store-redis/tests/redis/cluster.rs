@@ -82,10 +82,14 @@ async fn each_prefix_is_on_the_node_of_its_slot() {
     let mut keys = 0;
     for node in &nodes {
         let here: u64 = node.ask(&["DBSIZE"]).await;
-        assert_eq!(here % 3, 0, "meta, stream and headers are together");
+        assert_eq!(
+            here % 4,
+            0,
+            "meta, readers, stream and headers are together"
+        );
         keys += here;
     }
-    assert_eq!(keys, 4 * 3);
+    assert_eq!(keys, 4 * 4);
 }
 
 /// The only configured node owns the prefix and goes silent. The others were learnt from it.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use indexer_store::conformance::Setup;
 use indexer_store::{AppendError, Appended, IndexWatch, IndexWriter, WatchStream};
 use indexer_store_redis::RedisStore;
-use proto_model::{Batch, Revision};
+use proto_model::Batch;
 
 use crate::support::{Server, connect};
 
@@ -24,8 +24,8 @@ impl<T: Send + Sync + 'static> IndexWriter for On<T> {
 }
 
 impl<T: Send + Sync + 'static> IndexWatch for On<T> {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
-        self.store.watch(after)
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+        self.store.watch_from(after)
     }
 }
 

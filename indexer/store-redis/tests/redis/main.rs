@@ -3,7 +3,9 @@
 mod checkpoints;
 mod cluster;
 mod conformance;
+mod golden;
 mod make;
+mod negotiation;
 mod proxy;
 mod reader;
 mod restarts;

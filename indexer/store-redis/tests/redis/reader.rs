@@ -143,7 +143,7 @@ impl Reader {
                 self.within_snapshot = true;
             }
             WatchItem::Snapshot(deltas) => deltas.iter().for_each(|delta| self.index.apply(delta)),
-            WatchItem::SnapshotEnd(revision) => {
+            WatchItem::SnapshotEnd(revision, _) => {
                 self.within_snapshot = false;
                 self.snapshots += 1;
                 self.advance(*revision);
@@ -175,7 +175,7 @@ pub(crate) async fn expect_failover(
     let (store, engine) = (connect(options).await, publisher(1, 0));
     let mut reader = Reader::new(&store);
     append(&store, &one(&engine, 0)).await;
-    replica.until(&["INFO"], "keys=3").await;
+    replica.until(&["INFO"], "keys=4").await;
     reader.until_held(&store, &engine, 1).await;
     fail_over().await;
     let next = append(&store, &one(&engine, 1)).await;

@@ -115,7 +115,11 @@ async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
         assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     }
     let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
-    assert_eq!(entries, 2 * 101 + 1, "each batch once, and the epoch");
+    assert_eq!(
+        entries,
+        2 * 101 + 2,
+        "each batch once, the configuration and the epoch"
+    );
 }
 
 /// What was on the disk is there after a crash, in a new epoch.

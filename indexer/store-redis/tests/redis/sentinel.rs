@@ -229,7 +229,7 @@ async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
     options.sentinel_login.password_file = Some(password.path().to_owned());
     let (store, engine) = (connect(options).await, publisher(1, 0));
     append(&store, &one(&engine, 0)).await;
-    replica.until(&["INFO"], "keys=3").await;
+    replica.until(&["INFO"], "keys=4").await;
     master
         .ask::<()>(&[
             "ACL",

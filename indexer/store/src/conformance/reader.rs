@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use proto_model::Revision;
+use proto_model::{Fingerprint, Revision};
 
 use super::replica::Replica;
-use crate::seam::{IndexWatch, WatchError, WatchItem, WatchStream};
+use crate::seam::{IndexWatch, Position, WatchError, WatchItem, WatchStream};
 
 /// A case that waits this long is assumed to hang.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,6 +20,7 @@ pub(super) struct Reader {
     pub(super) replica: Replica,
     /// The position reached; `None` before and within a snapshot.
     pub(super) at: Option<Revision>,
+    pub(super) fingerprint: Option<Fingerprint>,
     within_snapshot: bool,
     pub(super) snapshots: usize,
     pub(super) heartbeats: usize,
@@ -33,6 +34,7 @@ impl Reader {
             stream: store.watch(None),
             replica: Replica::default(),
             at: None,
+            fingerprint: None,
             within_snapshot: false,
             snapshots: 0,
             heartbeats: 0,
@@ -54,7 +56,11 @@ impl Reader {
     }
 
     pub(super) fn resume_at(&mut self, store: &impl IndexWatch, after: Option<Revision>) {
-        self.stream = store.watch(after);
+        let fingerprint = self.fingerprint.filter(|_| after == self.at);
+        self.stream = store.watch_from(after.map(|revision| Position {
+            revision,
+            fingerprint,
+        }));
         self.within_snapshot = false;
     }
 
@@ -86,7 +92,11 @@ impl Reader {
         let item = next
             .expect("a watch is never silent")
             .expect("a watch ends with an error");
-        match item? {
+        let item = item?;
+        self.fingerprint = item
+            .position()
+            .map_or(self.fingerprint, |at| at.fingerprint);
+        match item {
             WatchItem::SnapshotBegin => {
                 assert!(!self.within_snapshot, "a snapshot began within a snapshot");
                 (self.within_snapshot, self.replica) = (true, Replica::default());
@@ -96,7 +106,7 @@ impl Reader {
                 assert!(self.within_snapshot, "a piece came outside a snapshot");
                 deltas.iter().for_each(|delta| self.replica.apply(delta));
             }
-            WatchItem::SnapshotEnd(revision) => {
+            WatchItem::SnapshotEnd(revision, _) => {
                 assert!(
                     std::mem::take(&mut self.within_snapshot),
                     "a snapshot ended twice"

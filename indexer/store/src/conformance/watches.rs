@@ -1,11 +1,13 @@
 //! Cases about reading.
 
-use proto_model::Revision;
+use futures::StreamExt;
+use proto_model::{Fingerprint, HistoryId, Revision};
 
+use super::append;
 use super::make::one;
 use super::reader::Reader;
 use super::workload::Workload;
-use crate::seam::{IndexWatch, IndexWriter, WatchError};
+use crate::seam::{IndexWatch, IndexWriter, Position, WatchError};
 
 /// A watch without a position begins with a snapshot, even of an empty store, and continues with
 /// live changes.
@@ -119,4 +121,41 @@ pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexW
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, revision).await;
     assert_eq!(reader.replica, fresh.replica);
+}
+
+/// A reader resumes with the fingerprint that came with its revision. With any other it gets no change.
+pub async fn a_copy_with_another_fingerprint_is_not_continued(
+    store: impl IndexWriter + IndexWatch,
+) {
+    let mut reader = Reader::new(&store);
+    // A store may still be agreeing on its first configuration.
+    while reader.fingerprint.is_none() {
+        reader.step_or_resume(&store).await;
+    }
+    let appended = append(&store, &one(1, 0, 0, 0)).await;
+    reader.follow(&store, appended.revision).await;
+    let (revision, own) = (
+        reader.at.expect("followed"),
+        reader.fingerprint.expect("known"),
+    );
+    assert_eq!(appended.history, Some(own.history));
+    let last = append(&store, &one(1, 1, 1, 1)).await.revision;
+    let (hash, history) = (!own.hash, HistoryId(!own.history.0));
+    for other in [Fingerprint { hash, ..own }, Fingerprint { history, ..own }] {
+        let fingerprint = Some(other);
+        let first = store
+            .watch_from(Some(Position {
+                revision,
+                fingerprint,
+            }))
+            .next()
+            .await;
+        assert!(
+            matches!(first, Some(Err(WatchError::Diverged { at })) if at == revision),
+            "{first:?}"
+        );
+    }
+    reader.resume(&store);
+    reader.follow(&store, last).await;
+    assert_ne!(reader.fingerprint, Some(own));
 }

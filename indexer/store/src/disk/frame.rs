@@ -16,9 +16,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{OpenError, files, io_error};
 
-/// The format that is written. Format 1 is the same without routes, so it is read
-/// too.
-pub const FORMAT: u32 = 2;
+/// The newest format. Format 2 is the same without a configuration, and format 1 also lacks routes.
+pub const FORMAT: u32 = 3;
+
+/// The format of a new file. Older releases read it until the history has a configuration.
+pub(super) fn format(is_configured: bool) -> u32 {
+    if is_configured { FORMAT } else { 2 }
+}
 
 /// The oldest format that is read.
 const FORMAT_MIN: u32 = 1;
@@ -39,9 +43,9 @@ const LENGTH_SEED: u64 = 0x6b76_6c65_6e00;
 const PAYLOAD_SEED: u64 = 0x6b76_7061_7900;
 
 /// The header of a file that continues from `revision`.
-pub(super) fn file_header(magic: &[u8; 8], revision: Revision) -> Vec<u8> {
+pub(super) fn file_header(magic: &[u8; 8], format: u32, revision: Revision) -> Vec<u8> {
     let mut bytes = magic.to_vec();
-    bytes.extend_from_slice(&FORMAT.to_le_bytes());
+    bytes.extend_from_slice(&format.to_le_bytes());
     bytes.extend_from_slice(&revision.0.to_le_bytes());
     bytes.extend_from_slice(&xxh3_64_with_seed(&bytes, HEADER_SEED).to_le_bytes());
     bytes

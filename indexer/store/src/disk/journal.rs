@@ -42,13 +42,13 @@ impl From<io::Error> for WriteError {
 
 impl Journal {
     /// Durably creates a journal for the batches after `revision`.
-    pub(super) fn create(directory: &Path, revision: Revision) -> io::Result<Self> {
+    pub(super) fn create(directory: &Path, format: u32, revision: Revision) -> io::Result<Self> {
         let path = files::path(directory, FileKind::Journal, revision);
         let mut file = OpenOptions::new()
             .create_new(true)
             .append(true)
             .open(path)?;
-        let header = file_header(MAGIC, revision);
+        let header = file_header(MAGIC, format, revision);
         file.write_all(&header)?;
         file.sync_data()?;
         files::sync_directory(directory)?;
@@ -76,6 +76,13 @@ impl Journal {
             length,
             frame: Vec::new(),
         })
+    }
+
+    /// Writes one batch as `revision`, durably.
+    pub(super) fn append_one(&mut self, revision: Revision, batch: &Batch) -> io::Result<()> {
+        let encoded = postcard::to_stdvec(batch).map_err(io::Error::other)?;
+        let written = self.append(revision, std::iter::once(&encoded[..]));
+        written.map_err(|(WriteError::Full(error) | WriteError::Failed(error))| error)
     }
 
     pub(super) fn length(&self) -> u64 {

@@ -18,7 +18,7 @@ use proto_model::{Batch, Revision};
 use tokio::sync::{mpsc, oneshot};
 
 use super::journal::{Journal, WriteError};
-use super::{OpenError, files, io_error, load, snapshot};
+use super::{OpenError, files, frame, io_error, load, snapshot};
 use crate::seam::{AppendError, Appended};
 use crate::{EmbeddedSettings, History, JournalSettings};
 
@@ -192,7 +192,8 @@ impl JournalWriter {
             return Ok(());
         }
         let (revision, state) = self.history.state();
-        self.journal = Journal::create(&self.directory, revision).map_err(|error| {
+        let format = frame::format(state.configuration().is_some());
+        self.journal = Journal::create(&self.directory, format, revision).map_err(|error| {
             format!(
                 "beginning a journal in {} failed: {error}",
                 self.directory.display()

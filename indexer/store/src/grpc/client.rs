@@ -12,8 +12,9 @@ mod watch;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use proto_model::{Batch, Revision};
+use proto_model::Batch;
 
 use self::diagnosis::Warnings;
 pub use self::diagnosis::call_failure;
@@ -21,7 +22,8 @@ use self::nodes::Nodes;
 pub use self::settings::RemoteSettings;
 use super::metrics::ClientMetrics;
 use crate::{
-    AppendError, Appended, IndexWatch, IndexWriter, InvalidSettings, WatchStream, batch_weight,
+    AppendError, Appended, IndexWatch, IndexWriter, InvalidSettings, Position, WatchStream,
+    batch_weight,
 };
 
 /// A store behind gRPC, on one node or several. Clones share one client.
@@ -51,6 +53,7 @@ struct ClientState {
     nodes: Nodes,
     metrics: ClientMetrics,
     warnings: Warnings,
+    acknowledged: Mutex<append::Acknowledged>,
 }
 
 impl RemoteStore {
@@ -63,6 +66,7 @@ impl RemoteStore {
             settings,
             metrics: ClientMetrics::default(),
             warnings: Warnings::default(),
+            acknowledged: Mutex::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -90,10 +94,14 @@ impl IndexWriter for RemoteStore {
         }
         append::append(&self.shared, batch).await
     }
+
+    fn losses(&self) -> u64 {
+        self.shared.acknowledged.lock().losses
+    }
 }
 
 impl IndexWatch for RemoteStore {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
         watch::watch(Arc::clone(&self.shared), after)
     }
 }

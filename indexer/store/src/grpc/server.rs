@@ -203,6 +203,7 @@ impl From<WatchError> for StoreFailure {
     fn from(error: WatchError) -> Self {
         match error {
             WatchError::Lagged { at } => Self::Lagged { at },
+            WatchError::Diverged { at } => Self::Diverged { at },
             WatchError::Unavailable { reason } => Self::Unavailable { message: reason },
             WatchError::WentBack { .. } => Self::Unavailable {
                 message: error.to_string(),

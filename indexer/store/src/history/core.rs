@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use indexer_state::State;
 use parking_lot::Mutex;
-use proto_model::{Delta, Revision};
+use proto_model::{Configuration, Delta, Revision};
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::sync::watch;
 
@@ -42,6 +42,8 @@ pub(crate) struct SharedHistory {
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) ring: Ring,
+    /// The state's, for those who must not wait for a batch.
+    pub(crate) configuration: Option<Configuration>,
     /// The snapshot that watchers are reading, if any.
     pub(crate) pinned: Option<Arc<PinnedSnapshot>>,
     pub(crate) pinned_readers: usize,
@@ -59,9 +61,10 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn at(revision: Revision, settings: &HistorySettings) -> Self {
+    pub(crate) fn at(state: &State, revision: Revision, settings: &HistorySettings) -> Self {
         Self {
-            ring: Ring::new(revision, settings.ring_bytes),
+            ring: Ring::new(revision, state.fingerprint(), settings.ring_bytes),
+            configuration: state.configuration(),
             pinned: None,
             pinned_readers: 0,
             closed: None,
@@ -75,11 +78,17 @@ impl Core {
         }
     }
 
+    pub(crate) fn restart(&mut self, state: &State, revision: Revision) {
+        self.ring.restart(revision, state.fingerprint());
+        self.configuration = state.configuration();
+    }
+
     /// Records the deltas of the batch that has led to `state`.
     pub(crate) fn applied(&mut self, state: &State, deltas: Vec<Delta>) -> Revision {
         // Keeps timestamps monotonic when the clock is set back.
         let applied_at_ms = now_ms().max(self.ring.last_applied_at_ms());
-        let revision = self.ring.push(applied_at_ms, deltas);
+        let revision = self.ring.push(applied_at_ms, deltas, state.fingerprint());
+        self.configuration = state.configuration();
         self.batches += 1;
         if self
             .pinned
@@ -109,7 +118,7 @@ impl Core {
                 seen: format!("the limit of {limit}, or that of one publisher, is reached; blocks are left out"),
                 expected: "room for everything that engines hold".to_owned(),
                 advice:
-                    "raise store.blocks, alike in all processes of this store, and restart them"
+                    "raise store.blocks in all processes of this store, and restart one at a time"
                         .to_owned(),
             }]);
         } else if let Some(full) = self

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use proto_model::{Delta, Revision};
+use proto_model::{Delta, Fingerprint, Revision};
 
+use crate::Position;
 use crate::batch::delta_weight;
 
 /// What one batch changed.
@@ -13,6 +14,7 @@ pub(crate) struct Applied {
     pub(crate) revision: Revision,
     pub(crate) applied_at_ms: u64,
     pub(crate) deltas: Arc<[Delta]>,
+    pub(crate) fingerprint: Option<Fingerprint>,
     bytes: usize,
 }
 
@@ -21,6 +23,7 @@ pub(crate) struct Applied {
 pub(crate) struct Ring {
     items: VecDeque<Applied>,
     floor: Revision,
+    floor_fingerprint: Option<Fingerprint>,
     bytes: usize,
     bytes_max: usize,
     /// How many readers hold the deltas after each revision.
@@ -37,13 +40,16 @@ pub(crate) enum After {
     AtHead,
     /// The position is older than the ring, or ahead of it.
     Unknown,
+    /// The history has another fingerprint at that revision.
+    Diverged,
 }
 
 impl Ring {
-    pub(crate) fn new(at: Revision, bytes_max: usize) -> Self {
+    pub(crate) fn new(at: Revision, fingerprint: Option<Fingerprint>, bytes_max: usize) -> Self {
         Self {
             items: VecDeque::new(),
             floor: at,
+            floor_fingerprint: fingerprint,
             bytes: 0,
             bytes_max,
             holds: BTreeMap::new(),
@@ -53,6 +59,18 @@ impl Ring {
 
     pub(crate) fn head(&self) -> Revision {
         Revision(self.floor.0 + self.items.len() as u64)
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        Position {
+            revision: self.head(),
+            fingerprint: self.fingerprint_after(self.items.len()),
+        }
+    }
+
+    fn fingerprint_after(&self, items: usize) -> Option<Fingerprint> {
+        let last = items.checked_sub(1).and_then(|last| self.items.get(last));
+        last.map_or(self.floor_fingerprint, |item| item.fingerprint)
     }
 
     /// The oldest position that a watcher can continue from.
@@ -70,7 +88,12 @@ impl Ring {
 
     /// Adds the next revision, and evicts the oldest ones to stay within the limits. A revision
     /// that alone exceeds them is evicted at once.
-    pub(crate) fn push(&mut self, applied_at_ms: u64, deltas: Vec<Delta>) -> Revision {
+    pub(crate) fn push(
+        &mut self,
+        applied_at_ms: u64,
+        deltas: Vec<Delta>,
+        fingerprint: Option<Fingerprint>,
+    ) -> Revision {
         let revision = Revision(self.head().0 + 1);
         let weigh = |delta| size_of::<Delta>() + delta_weight(delta);
         let bytes = size_of::<Applied>() + deltas.iter().map(weigh).sum::<usize>();
@@ -78,6 +101,7 @@ impl Ring {
             revision,
             applied_at_ms,
             deltas: deltas.into(),
+            fingerprint,
             bytes,
         });
         self.bytes += bytes;
@@ -109,28 +133,27 @@ impl Ring {
                 break;
             };
             self.bytes -= oldest.bytes;
-            self.floor = oldest.revision;
+            (self.floor, self.floor_fingerprint) = (oldest.revision, oldest.fingerprint);
         }
     }
 
     /// Empties the ring and continues from `at`.
-    pub(crate) fn restart(&mut self, at: Revision) {
+    pub(crate) fn restart(&mut self, at: Revision, fingerprint: Option<Fingerprint>) {
         self.items.clear();
-        (self.floor, self.bytes) = (at, 0);
+        (self.floor, self.floor_fingerprint, self.bytes) = (at, fingerprint, 0);
     }
 
-    pub(crate) fn after(&self, revision: Revision) -> After {
-        let Some(index) = revision.0.checked_sub(self.floor.0) else {
+    pub(crate) fn after(&self, at: Position) -> After {
+        let index = at.revision.0.checked_sub(self.floor.0);
+        let index = index.and_then(|index| usize::try_from(index).ok());
+        let Some(index) = index.filter(|index| *index <= self.items.len()) else {
             return After::Unknown;
         };
-        let next = usize::try_from(index)
-            .ok()
-            .and_then(|index| self.items.get(index));
-        match next {
-            Some(applied) => After::Next(applied.clone()),
-            None if revision == self.head() => After::AtHead,
-            None => After::Unknown,
+        if at.fingerprint.is_some() && at.fingerprint != self.fingerprint_after(index) {
+            return After::Diverged;
         }
+        let next = self.items.get(index).cloned();
+        next.map_or(After::AtHead, After::Next)
     }
 }
 
@@ -141,25 +164,25 @@ mod tests {
     #[test]
     fn forgets_the_oldest_and_knows_it() {
         let item = size_of::<Applied>();
-        let mut ring = Ring::new(Revision(10), 2 * item);
-        assert!(matches!(ring.after(Revision(10)), After::AtHead));
+        let mut ring = Ring::new(Revision(10), None, 2 * item);
+        assert!(matches!(ring.after(Revision(10).into()), After::AtHead));
         for revision in 11..=13 {
-            assert_eq!(ring.push(revision, Vec::new()), Revision(revision));
+            assert_eq!(ring.push(revision, Vec::new(), None), Revision(revision));
         }
         assert_eq!((ring.floor(), ring.head()), (Revision(11), Revision(13)));
-        assert!(matches!(ring.after(Revision(10)), After::Unknown));
-        let After::Next(next) = ring.after(Revision(11)) else {
+        assert!(matches!(ring.after(Revision(10).into()), After::Unknown));
+        let After::Next(next) = ring.after(Revision(11).into()) else {
             panic!("12 is there")
         };
         assert_eq!(next.revision, Revision(12));
-        assert!(matches!(ring.after(Revision(13)), After::AtHead));
-        assert!(matches!(ring.after(Revision(14)), After::Unknown));
+        assert!(matches!(ring.after(Revision(13).into()), After::AtHead));
+        assert!(matches!(ring.after(Revision(14).into()), After::Unknown));
     }
 
     #[test]
     fn an_item_beyond_the_bound_leaves_nothing_to_resume_from() {
-        let mut ring = Ring::new(Revision(0), 1);
-        ring.push(1, Vec::new());
+        let mut ring = Ring::new(Revision(0), None, 1);
+        ring.push(1, Vec::new(), None);
         assert_eq!(
             (ring.floor(), ring.head(), ring.bytes()),
             (Revision(1), Revision(1), 0)

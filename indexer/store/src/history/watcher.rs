@@ -11,9 +11,9 @@ use super::core::SharedHistory;
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
 use crate::batch::now_ms;
-use crate::seam::{WatchError, WatchItem, WatchStream};
+use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
-pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Revision>) -> WatchStream {
+pub(super) fn watch(shared: Arc<SharedHistory>, after: Option<Position>) -> WatchStream {
     let changed = shared.changed.subscribe();
     let watcher = HistoryWatcher {
         shared,
@@ -40,11 +40,11 @@ struct HistoryWatcher {
 
 enum WatchPhase {
     /// Nothing was read yet.
-    Start(Option<Revision>),
+    Start(Option<Position>),
     Snapshot(Snapshot),
     /// Everything up to `at` was delivered.
     Live {
-        at: Revision,
+        at: Position,
         heartbeat_due: bool,
     },
 }
@@ -55,7 +55,7 @@ enum WatchPhase {
 /// reader that hangs cannot keep a second copy of the state for ever.
 struct Snapshot {
     pinned: Weak<PinnedSnapshot>,
-    revision: Revision,
+    at: Position,
     last: Option<Publisher>,
     pieces: VecDeque<Arc<[Delta]>>,
     complete: bool,
@@ -123,7 +123,7 @@ impl HistoryWatcher {
         }
     }
 
-    fn start(&mut self, after: Option<Revision>) -> Result<Option<WatchItem>, WatchError> {
+    fn start(&mut self, after: Option<Position>) -> Result<Option<WatchItem>, WatchError> {
         let mut core = self.shared.core.lock();
         if let Some(reason) = &core.closed {
             return Err(WatchError::Closed {
@@ -158,7 +158,10 @@ impl HistoryWatcher {
         core.snapshots += 1;
         self.phase = WatchPhase::Snapshot(Snapshot {
             pinned: Arc::downgrade(&pinned),
-            revision: pinned.revision,
+            at: Position {
+                revision: pinned.revision,
+                fingerprint: pinned.state.fingerprint(),
+            },
             last: None,
             pieces: VecDeque::new(),
             complete: false,
@@ -174,16 +177,16 @@ impl HistoryWatcher {
         if let Some(piece) = snapshot.pieces.pop_front() {
             return Ok(Some(WatchItem::Snapshot(piece)));
         }
-        let at = snapshot.revision;
+        let at = snapshot.at;
         if snapshot.complete {
             self.phase = WatchPhase::Live {
                 at,
                 heartbeat_due: false,
             };
-            return Ok(Some(WatchItem::SnapshotEnd(at)));
+            return Ok(Some(WatchItem::SnapshotEnd(at.revision, at.fingerprint)));
         }
         let Some(pinned) = snapshot.pinned.upgrade() else {
-            return Err(self.lagged(at));
+            return Err(self.lagged(at.revision));
         };
         let last = snapshot.last.take();
         // Copying and sorting a large publisher's keys takes milliseconds.
@@ -204,17 +207,18 @@ impl HistoryWatcher {
         self.changed.mark_unchanged();
         let was_due = std::mem::replace(heartbeat_due, false);
         match read_ring(&self.shared, *at) {
-            RingRead::Applied(item, revision) => {
-                *at = revision;
+            RingRead::Applied(item, position) => {
+                *at = position;
                 if let Some(hold) = &mut self.hold {
-                    hold.advance(revision);
+                    hold.advance(position.revision);
                 }
                 return Ok(Some(item));
             }
             RingRead::Lagged => {
-                let at = *at;
+                let at = at.revision;
                 return Err(self.lagged(at));
             }
+            RingRead::Diverged => return Err(WatchError::Diverged { at: at.revision }),
             RingRead::Closed(reason) => return Err(WatchError::Closed { reason }),
             // A resumed or idle watch tells its reader that it is up to date.
             RingRead::UpToDate(heartbeat) if was_due => return Ok(Some(heartbeat)),
@@ -235,35 +239,42 @@ impl HistoryWatcher {
 
 /// What the ring has for a watcher.
 enum RingRead {
-    Applied(WatchItem, Revision),
+    Applied(WatchItem, Position),
     UpToDate(WatchItem),
     Lagged,
+    Diverged,
     Closed(String),
 }
 
-fn read_ring(shared: &SharedHistory, at: Revision) -> RingRead {
+fn read_ring(shared: &SharedHistory, at: Position) -> RingRead {
     let core = shared.core.lock();
     match core.ring.after(at) {
         After::Next(applied) => {
-            let revision = applied.revision;
+            let (revision, fingerprint) = (applied.revision, applied.fingerprint);
             let (applied_at_ms, deltas) = (applied.applied_at_ms, applied.deltas);
             RingRead::Applied(
                 WatchItem::Deltas {
                     revision,
                     applied_at_ms,
                     deltas,
+                    fingerprint,
                 },
-                revision,
+                Position {
+                    revision,
+                    fingerprint,
+                },
             )
         }
         After::Unknown => RingRead::Lagged,
+        After::Diverged => RingRead::Diverged,
         After::AtHead => match &core.closed {
             Some(reason) => RingRead::Closed(reason.clone()),
             None => {
                 let at_ms = now_ms().max(core.ring.last_applied_at_ms());
                 RingRead::UpToDate(WatchItem::Heartbeat {
-                    revision: at,
+                    revision: at.revision,
                     at_ms,
+                    fingerprint: core.ring.position().fingerprint,
                 })
             }
         },

@@ -1,5 +1,6 @@
 //! The embedded store's directory: restarts, crashes, damage, compaction.
 
+mod configuration;
 mod crash;
 mod damage;
 mod full;

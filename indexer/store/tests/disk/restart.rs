@@ -129,6 +129,8 @@ async fn a_renamed_backup_is_refused_with_the_name_that_opens_it() {
     };
     std::fs::rename(path, expected).expect("renamed");
     let restored = open(directory.path()).expect("opens");
+    // The newest message, as a replay brings it, confirms the publisher.
+    restored.append(&batch(0, 0)).await.expect("appended");
     assert_eq!(content(&restored).await, content(&store).await);
 }
 

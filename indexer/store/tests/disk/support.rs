@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
 use indexer_store::{
-    EmbeddedSettings, EmbeddedStore, IndexWatch, JournalSettings, OpenError, WatchItem,
+    EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch, JournalSettings, OpenError,
+    WatchItem,
 };
 use proto_model::*;
 
@@ -98,6 +99,12 @@ pub(crate) fn open_with(directory: &Path, journal_bytes: u64) -> Result<Embedded
     EmbeddedStore::open(directory, EmbeddedSettings::default(), disk)
 }
 
+pub(crate) fn open_set(directory: &Path, set: impl FnOnce(&mut HistorySettings)) -> EmbeddedStore {
+    let mut settings = EmbeddedSettings::default();
+    set(&mut settings.history);
+    EmbeddedStore::open(directory, settings, JournalSettings::default()).expect("opens")
+}
+
 /// A new reader's snapshot, one line per delta.
 pub(crate) async fn content(store: &EmbeddedStore) -> Vec<String> {
     let mut watch = store.watch(None);
@@ -105,7 +112,7 @@ pub(crate) async fn content(store: &EmbeddedStore) -> Vec<String> {
     loop {
         match watch.next().await.expect("an item").expect("no error") {
             WatchItem::Snapshot(deltas) => lines.extend(deltas.iter().map(|d| format!("{d:?}"))),
-            WatchItem::SnapshotEnd(_) => return lines,
+            WatchItem::SnapshotEnd(_, _) => return lines,
             _ => {}
         }
     }

@@ -10,7 +10,7 @@ use indexer_store::{
     AppendError, Appended, EmbeddedSettings, EmbeddedStore, HistorySettings, IndexWatch,
     IndexWriter, WatchStream,
 };
-use proto_model::{Batch, Revision};
+use proto_model::Batch;
 
 use super::node::{Node, quick};
 use super::writers::Follower;
@@ -29,8 +29,8 @@ impl IndexWriter for OverLoopback {
 }
 
 impl IndexWatch for OverLoopback {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
-        self.client.watch(after)
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+        self.client.watch_from(after)
     }
 }
 

@@ -26,11 +26,11 @@ fn now_ms() -> u64 {
 }
 
 impl IndexWatch for Late {
-    fn watch(&self, _: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
         let begun = now_ms();
         let begin = [
             WatchItem::SnapshotBegin,
-            WatchItem::SnapshotEnd(Revision(1)),
+            WatchItem::SnapshotEnd(Revision(1), None),
         ];
         let beats = self
             .seconds
@@ -39,6 +39,7 @@ impl IndexWatch for Late {
             .map(move |seconds| WatchItem::Heartbeat {
                 revision: Revision(1),
                 at_ms: begun + AHEAD_MS - seconds * 1000,
+                fingerprint: None,
             });
         stream::iter(begin.into_iter().chain(beats).map(Ok))
             .chain(stream::pending())

@@ -78,7 +78,8 @@ impl Flood {
 }
 
 impl IndexWatch for Flood {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+        let after = after.map(|at| at.revision);
         let large = Arc::clone(&self.large);
         if self.endless_snapshot {
             let begun = stream::iter([WatchItem::SnapshotBegin, WatchItem::Snapshot(large)]);
@@ -90,7 +91,7 @@ impl IndexWatch for Flood {
             Some(_) => vec![],
             None => vec![
                 WatchItem::SnapshotBegin,
-                WatchItem::SnapshotEnd(Revision(0)),
+                WatchItem::SnapshotEnd(Revision(0), None),
             ],
         };
         let first = after.map_or(1, |after| after.0 + 1);
@@ -98,11 +99,16 @@ impl IndexWatch for Flood {
             revision: Revision(revision),
             applied_at_ms: 0,
             deltas: Arc::clone(&large),
+            fingerprint: None,
         });
         let revision = self.last();
         let heartbeats = stream::repeat(()).then(move |()| async move {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            WatchItem::Heartbeat { revision, at_ms: 0 }
+            WatchItem::Heartbeat {
+                revision,
+                at_ms: 0,
+                fingerprint: None,
+            }
         });
         let items = stream::iter(snapshot.into_iter().chain(changes)).chain(heartbeats);
         items

@@ -35,8 +35,8 @@ impl IndexWriter for Copy {
 }
 
 impl IndexWatch for Copy {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
-        self.0.watch(after)
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+        self.0.watch_from(after)
     }
 }
 

@@ -2,13 +2,22 @@
 //! upgrades.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::Dice;
-use super::processes::{CATCH_UP_LIMIT, restart_all};
+use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
+use crate::client::Client;
+use crate::links::Who;
+use crate::load;
 use crate::world::World;
+
+/// Longer than a Raft leader takes to notice that all nodes are upgraded.
+const NEGOTIATION: Duration = Duration::from_secs(5);
+
+/// Longer than processes on Redis take to challenge older ones.
+const CHALLENGE: Duration = Duration::from_secs(25);
 
 /// How long nodes may take to read a certificate again.
 const RELOAD: Duration = Duration::from_secs(12);
@@ -76,12 +85,59 @@ pub(super) async fn new_certificates(world: &mut World, dice: &mut Dice) -> Resu
     restart_all(world, dice, None).await
 }
 
-/// A rolling upgrade to the other release in random order, and back.
+/// The system begins with the older release. All processes but one that holds the state are
+/// upgraded, in random order, and rolled back. Then all are upgraded, and the new format comes on.
 pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     let settings = world.cluster.settings.clone();
-    let other = settings.other_release.context("no other release")?;
-    for binary in [other, settings.kvatlas] {
-        restart_all(world, dice, Some(&binary)).await?;
+    let older = settings.other_release.context("no other release")?;
+    let mut order = restart_order(world, dice);
+    let holds_state = |who: &Who| match who {
+        Who::Scorer(_) => settings.backend.is_redis(),
+        other => matches!(other, Who::Node(_)),
+    };
+    order.remove(order.iter().position(holds_state).context("no state")?);
+    restart_each(world, dice, &order, Some(&settings.kvatlas)).await?;
+    world.step("one process of the older release is left");
+    let load = load::start(&world.cluster.scorers, &world.findings)?;
+    tokio::time::sleep(if settings.backend.is_redis() {
+        CHALLENGE
+    } else {
+        NEGOTIATION
+    })
+    .await;
+    drop(load);
+    ensure!(
+        !has_new_format(world).await?,
+        "the new format is on too early"
+    );
+    dice.shuffle(&mut order);
+    restart_each(world, dice, &order, Some(&older)).await?;
+    world.compare().await?;
+    world.resume();
+    restart_all(world, dice, Some(&settings.kvatlas)).await?;
+    world.step("wait for the new format");
+    let _load = load::start(&world.cluster.scorers, &world.findings)?;
+    let upgraded = Instant::now();
+    while !has_new_format(world).await? {
+        ensure!(
+            upgraded.elapsed() < 4 * CHALLENGE,
+            "the new format stays off"
+        );
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
+    world
+        .findings
+        .measure("new format after", upgraded.elapsed());
+    // Scorers on Redis compare their copies with the first checkpoint.
+    tokio::time::sleep(NEGOTIATION).await;
     Ok(())
+}
+
+async fn has_new_format(world: &World) -> Result<bool> {
+    for scorer in &world.cluster.scorers {
+        if Client::new(scorer.grpc)?.has_fingerprint().await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -107,6 +107,11 @@ pub(super) async fn restart_all(
     dice: &mut Dice,
     binary: Option<&Path>,
 ) -> Result<()> {
+    let order = restart_order(world, dice);
+    restart_each(world, dice, &order, binary).await
+}
+
+pub(super) fn restart_order(world: &mut World, dice: &mut Dice) -> Vec<Who> {
     // Redis is left out: it has no replica here.
     let raft = world.backend() == Backend::Raft;
     let members = world.cluster.members().map(|member| member.who);
@@ -114,9 +119,18 @@ pub(super) async fn restart_all(
         .filter(|who| raft || !matches!(who, Who::Node(_)))
         .collect();
     dice.shuffle(&mut order);
+    order
+}
+
+pub(super) async fn restart_each(
+    world: &mut World,
+    dice: &mut Dice,
+    order: &[Who],
+    binary: Option<&Path>,
+) -> Result<()> {
     let load = load::start(&world.cluster.scorers, &world.findings)?;
     dice.wait(200..400).await;
-    for who in order {
+    for &who in order {
         world.check_exits();
         world.step(format!("stop {who}"));
         world.cluster.member(who)?.terminate().await?;

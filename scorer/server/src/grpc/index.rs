@@ -3,15 +3,13 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
-use indexer_store::{IndexWatch, WatchError, WatchItem};
+use indexer_store::{IndexWatch, Position, WatchError};
 use proto_api::v1::index_server::Index;
-use proto_api::v1::watch_response::Item;
 use proto_api::v1::{
-    Changes, Delta, Heartbeat, ListEndpointsRequest, ListEndpointsResponse, SnapshotBegin,
-    SnapshotEnd, SnapshotPiece, StatsRequest, StatsResponse, WatchRequest, WatchResponse,
+    ListEndpointsRequest, ListEndpointsResponse, StatsRequest, StatsResponse, WatchRequest,
+    WatchResponse,
 };
-use proto_api::{Failure, FailureKind};
-use proto_model::Revision;
+use proto_api::{Failure, FailureKind, StoreFailure};
 use tonic::{Request, Response, Status};
 
 use super::GrpcService;
@@ -82,11 +80,11 @@ impl Index for GrpcService {
         let request = request.into_inner();
         let store = self.store(request.cluster.as_deref())?;
         let permit = self.scorer.open_stream().map_err(Failure::from)?;
-        let items = store.watch(request.after.map(Revision));
+        let items = store.watch_from(Position::requested(&request));
         let responses = items.map(move |item| {
             // The closure owns the permit, so dropping the stream releases it.
             let _ = &permit;
-            item.map(response).map_err(|error| failure(&error).into())
+            item.map(WatchResponse::from).map_err(failure)
         });
         // A watch never ends by itself, so a shutdown must end it.
         let stopped = self.stop.clone().cancelled_owned();
@@ -94,35 +92,10 @@ impl Index for GrpcService {
     }
 }
 
-fn response(item: WatchItem) -> WatchResponse {
-    let wire = |deltas: &[proto_model::Delta]| deltas.iter().map(Delta::from).collect();
-    let item = match item {
-        WatchItem::SnapshotBegin => Item::SnapshotBegin(SnapshotBegin {}),
-        WatchItem::Snapshot(deltas) => Item::Snapshot(SnapshotPiece {
-            deltas: wire(&deltas),
-        }),
-        WatchItem::SnapshotEnd(revision) => Item::SnapshotEnd(SnapshotEnd {
-            revision: revision.0,
-        }),
-        WatchItem::Deltas {
-            revision,
-            applied_at_ms,
-            deltas,
-        } => Item::Changes(Changes {
-            revision: revision.0,
-            applied_at_ms,
-            deltas: wire(&deltas),
-            more: false,
-        }),
-        WatchItem::Heartbeat { revision, at_ms } => Item::Heartbeat(Heartbeat {
-            revision: revision.0,
-            at_ms,
-        }),
-    };
-    WatchResponse { item: Some(item) }
-}
-
 /// `Unavailable` makes the caller watch again from its last revision.
-fn failure(error: &WatchError) -> Failure {
-    Failure::new(FailureKind::Unavailable, error.to_string())
+fn failure(error: WatchError) -> Status {
+    match error {
+        WatchError::Diverged { at } => StoreFailure::Diverged { at }.into(),
+        other => Failure::new(FailureKind::Unavailable, other.to_string()).into(),
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt;
-use indexer_store::{Backoff, IndexWatch, WatchError, WatchItem};
+use indexer_store::{Backoff, IndexWatch, Position, WatchError, WatchItem, report_divergence};
 use proto_model::Revision;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -72,12 +72,12 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let settings = replica.settings;
     let store = replica.name();
     let mut failures = 0_u32;
-    let mut needs_snapshot = false;
+    let mut resume = replica.resume_from().map(Position::from);
     loop {
         let (began, mut progressed) = (Instant::now(), false);
         let end = tokio::select! {
             () = stop.cancelled() => return,
-            end = follow_watch(replica, watch, &mut progressed, &mut needs_snapshot) => end,
+            end = follow_watch(replica, watch, &mut progressed, &mut resume) => end,
         };
         replica.freshness.disconnected(end.to_string());
         if progressed {
@@ -93,6 +93,7 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
                     wait = began.elapsed() * 4;
                 }
             }
+            WatchEnd::Failed(WatchError::Diverged { at }) => report_divergence(store, *at),
             // The store may be reopened, so retry at the longest interval.
             WatchEnd::Failed(error) if !error.retryable() => failures = u32::MAX,
             _ => {}
@@ -123,16 +124,16 @@ fn refused(replica: &Replica, back: &RevisionWentBack) {
 
 /// Follows one watch to its end. Sets `progressed` once the replica was up to date.
 ///
-/// `needs_snapshot` is set from when the store cannot continue the replica until a snapshot is
+/// `resume` is `None` from when the store cannot continue the replica until a snapshot is
 /// installed. A store that went back reaches the replica's revision again, with other changes.
 async fn follow_watch(
     replica: &Replica,
     watch: &dyn IndexWatch,
     progressed: &mut bool,
-    needs_snapshot: &mut bool,
+    resume: &mut Option<Position>,
 ) -> WatchEnd {
     let timeout = replica.settings.silent_after;
-    let mut items = watch.watch(replica.resume_from().filter(|_| !*needs_snapshot));
+    let mut items = watch.watch_from(*resume);
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
     loop {
@@ -140,7 +141,7 @@ async fn follow_watch(
             Err(_) => return WatchEnd::Silent(timeout),
             Ok(None) => return WatchEnd::Finished,
             Ok(Some(Err(WatchError::WentBack { offered, at }))) => {
-                *needs_snapshot = true;
+                *resume = None;
                 return RevisionWentBack {
                     from: at,
                     to: offered,
@@ -148,19 +149,22 @@ async fn follow_watch(
                 .into();
             }
             Ok(Some(Err(error))) => {
-                *needs_snapshot |= matches!(error, WatchError::Lagged { .. });
+                if let WatchError::Lagged { .. } | WatchError::Diverged { .. } = error {
+                    *resume = None;
+                }
                 return error.into();
             }
             Ok(Some(Ok(item))) => item,
         };
         if item == WatchItem::SnapshotBegin {
-            *needs_snapshot = true;
-        } else if *needs_snapshot && staged.is_none() {
+            *resume = None;
+        } else if resume.is_none() && staged.is_none() {
             return WatchEnd::Unexpected("no snapshot at its beginning");
         }
+        let position = item.position();
         match apply_item(replica, &mut staged, item) {
             Ok(ItemEffect::Progress) => {
-                (*progressed, *needs_snapshot) = (true, false);
+                (*progressed, *resume) = (true, position);
                 deadline = Instant::now() + timeout;
             }
             Ok(ItemEffect::Staged) => deadline = Instant::now() + timeout,
@@ -219,7 +223,7 @@ fn apply_item(
             *staged = Some(snapshot);
             ItemEffect::Staged
         }
-        (WatchItem::SnapshotEnd(revision), Some(snapshot)) => {
+        (WatchItem::SnapshotEnd(revision, _), Some(snapshot)) => {
             install_snapshot(replica, snapshot.content, revision)?;
             replica
                 .freshness
@@ -229,7 +233,7 @@ fn apply_item(
         (WatchItem::Snapshot(_), None) => {
             return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
         }
-        (WatchItem::SnapshotEnd(_), None) => {
+        (WatchItem::SnapshotEnd(_, _), None) => {
             return Err(WatchEnd::Unexpected("an end outside a snapshot"));
         }
         (WatchItem::Deltas { .. }, Some(_)) => {

@@ -18,13 +18,18 @@ use tokio_util::sync::CancellationToken;
 
 /// Plays one list of items per watch, then stays silent; notes where each began.
 #[derive(Default)]
-struct Script {
+pub(crate) struct Script {
     plays: Mutex<VecDeque<Vec<Result<WatchItem, WatchError>>>>,
-    began: Mutex<Vec<Option<Revision>>>,
+    pub(crate) began: Mutex<Vec<Option<Revision>>>,
+    pub(crate) fingerprints: Mutex<Vec<Option<proto_model::Fingerprint>>>,
 }
 
 impl IndexWatch for Script {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<indexer_store::Position>) -> WatchStream {
+        self.fingerprints
+            .lock()
+            .push(after.and_then(|at| at.fingerprint));
+        let after = after.map(|at| at.revision);
         self.began.lock().push(after);
         match self.plays.lock().pop_front() {
             Some(play) => stream::iter(play).boxed(),
@@ -39,7 +44,7 @@ fn lost() -> Result<WatchItem, WatchError> {
     })
 }
 
-fn snapshot(revision: u64, keys: &[u64]) -> Vec<Result<WatchItem, WatchError>> {
+pub(crate) fn snapshot(revision: u64, keys: &[u64]) -> Vec<Result<WatchItem, WatchError>> {
     let publisher = publisher("a", 0);
     let began = Delta::HolderBegan {
         holder: Holder(1),
@@ -49,7 +54,7 @@ fn snapshot(revision: u64, keys: &[u64]) -> Vec<Result<WatchItem, WatchError>> {
     vec![
         Ok(WatchItem::SnapshotBegin),
         Ok(WatchItem::Snapshot(vec![began, stores(keys)].into())),
-        Ok(WatchItem::SnapshotEnd(Revision(revision))),
+        Ok(WatchItem::SnapshotEnd(Revision(revision), None)),
     ]
 }
 
@@ -62,11 +67,12 @@ fn stores(keys: &[u64]) -> Delta {
     }
 }
 
-fn deltas(revision: u64, keys: &[u64]) -> Result<WatchItem, WatchError> {
+pub(crate) fn deltas(revision: u64, keys: &[u64]) -> Result<WatchItem, WatchError> {
     Ok(WatchItem::Deltas {
         revision: Revision(revision),
         applied_at_ms: 0,
         deltas: vec![stores(keys)].into(),
+        fingerprint: None,
     })
 }
 
@@ -77,6 +83,7 @@ fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError> {
     Ok(WatchItem::Heartbeat {
         revision: Revision(revision),
         at_ms: now - seconds * 1000,
+        fingerprint: None,
     })
 }
 
@@ -95,7 +102,7 @@ async fn what_comes_late_is_as_old_as_it_is() {
     assert_eq!(stale.state(), ReplicaState::Stale);
 }
 
-fn held(replica: &Replica, keys: &[u64]) -> usize {
+pub(crate) fn held(replica: &Replica, keys: &[u64]) -> usize {
     let keys: Vec<_> = keys.iter().copied().map(BlockKey).collect();
     let mut scratch = Scratch::new();
     let content = replica.content();
@@ -106,7 +113,7 @@ fn held(replica: &Replica, keys: &[u64]) -> usize {
         .map_or(0, |found| found.blocks as usize)
 }
 
-async fn play(
+pub(crate) async fn play(
     plays: Vec<Vec<Result<WatchItem, WatchError>>>,
     until: u64,
 ) -> (Arc<Replica>, Arc<Script>) {
@@ -162,21 +169,6 @@ async fn a_replica_never_goes_back() {
     assert_eq!(held(&replica, &[1, 2]), 2);
     assert_eq!(replica.resets(), 2, "the older snapshot was refused");
     assert_eq!(replica.content().revision(), Revision(6));
-}
-
-/// The revisions of a store that went back meet the replica's again, but mean other changes.
-#[tokio::test(start_paused = true)]
-async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
-    let (offered, at) = (Revision(3), Revision(5));
-    let went_back = WatchError::WentBack { offered, at };
-    for (end, refusals) in [(went_back, 1), (WatchError::Lagged { at }, 0)] {
-        let mut plays = vec![snapshot(5, &[1]), vec![Err(end)]];
-        plays.extend([vec![deltas(6, &[2])], snapshot(6, &[9])]);
-        let (replica, script) = play(plays, 6).await;
-        assert_eq!(*script.began.lock(), [None, Some(at), None, None]);
-        assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
-        assert_eq!(replica.refusals(), refusals);
-    }
 }
 
 /// One node's older history is nothing; the same again and again is the store's.
@@ -236,7 +228,7 @@ struct Behind {
 }
 
 impl IndexWatch for Behind {
-    fn watch(&self, _: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
         match self.watches.fetch_add(1, Ordering::Relaxed) {
             0 => stream::iter(snapshot(5, &[1]))
                 .chain(stream::iter([lost()]))
@@ -251,6 +243,7 @@ impl IndexWatch for Behind {
                         let beat = WatchItem::Heartbeat {
                             revision: Revision(4),
                             at_ms: 0,
+                            fingerprint: None,
                         };
                         Some((Ok(beat), beats + 1))
                     }
@@ -285,7 +278,7 @@ struct Silent {
 }
 
 impl IndexWatch for Silent {
-    fn watch(&self, _: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
         match self.first.lock().take() {
             Some(items) => stream::iter(items).chain(stream::pending()).boxed(),
             None => {
@@ -384,7 +377,7 @@ struct Cut {
 }
 
 impl IndexWatch for Cut {
-    fn watch(&self, _: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
         let cuts = Arc::clone(&self.cuts);
         let cut = Box::pin(async move { cuts.notified().await });
         self.world

@@ -5,6 +5,7 @@ mod dialects;
 mod engines;
 mod errors;
 mod follow;
+mod follow_histories;
 mod grpc;
 mod grpc_connections;
 mod grpc_index;

@@ -33,10 +33,14 @@ pub(crate) struct StoreSection {
     pub(crate) data: Option<PathBuf>,
     /// Recent changes kept for readers that reconnect.
     pub(crate) history: ByteSize,
-    /// Blocks that all endpoints together may hold in the index, 48 bytes each. Must be the same on
-    /// all nodes of a store, and in all processes on one Redis. A standalone allows more if they
-    /// fit into a quarter of its memory. Default: 134,217,728.
+    /// Blocks that all endpoints together may hold in the index, 48 bytes each. The highest value
+    /// among the nodes of a store, or the processes on one Redis, [applies to all](store.md#limits).
+    /// A standalone allows more if they fit into a quarter of its memory. Default: 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
+    /// Keeps the store at the format of the previous release, so that an
+    /// [upgrade](store.md#restart-and-upgrade) can be rolled back. One node, or one process on
+    /// Redis, with this setting is enough.
+    pub(crate) keep_format: bool,
     /// `kvatlas store`: the unique number of this node, from 1.
     pub(crate) node_id: Option<u64>,
     /// Where a node listens for ingestors, scorers and other nodes (gRPC).
@@ -66,6 +70,7 @@ impl Default for StoreSection {
             data: None,
             history: ByteSize(HistorySettings::default().ring_bytes as u64),
             blocks: None,
+            keep_format: false,
             node_id: None,
             listen: ListenAddress::any(7400),
             advertise: None,
@@ -87,6 +92,7 @@ impl StoreSection {
             redis: self.redis.clone(),
             tls: self.tls.clone(),
             blocks: self.blocks,
+            keep_format: self.keep_format,
         }
     }
 

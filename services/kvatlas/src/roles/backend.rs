@@ -13,12 +13,12 @@ use futures::StreamExt;
 use indexer_store::grpc::RemoteStore;
 use indexer_store::{
     AppendError, Appended, Backend, Backup, EmbeddedStore, IndexWatch, IndexWriter,
-    JournalSettings, LoadProgress, StoreSource, WatchError, WatchStream,
+    JournalSettings, LoadProgress, Position, StoreSource, WatchError, WatchStream,
 };
 use indexer_store_redis::{ConnectError, RedisSettings, RedisStore};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use proto_model::{Batch, Revision};
+use proto_model::Batch;
 use services_edge::metrics::Metrics;
 use services_edge::tls::watch_certificate;
 use tokio::sync::mpsc;
@@ -233,12 +233,16 @@ impl IndexWriter for LazyRedis {
             }),
         }
     }
+
+    fn losses(&self) -> u64 {
+        self.store.get().map_or(0, |store| store.losses())
+    }
 }
 
 impl IndexWatch for LazyRedis {
-    fn watch(&self, after: Option<Revision>) -> WatchStream {
+    fn watch_from(&self, after: Option<Position>) -> WatchStream {
         match self.store.get() {
-            Some(store) => store.watch(after),
+            Some(store) => store.watch_from(after),
             None => {
                 let reason = self.last_error.lock().clone();
                 futures::stream::iter([Err(WatchError::Unavailable { reason })]).boxed()

@@ -94,6 +94,10 @@ impl IndexWriter for MonitoredWriter {
         self.record(&result);
         result
     }
+
+    fn losses(&self) -> u64 {
+        self.writer.losses()
+    }
 }
 
 #[cfg(test)]
@@ -117,6 +121,7 @@ mod tests {
                 return Err(AppendError::Unavailable { reason });
             }
             Ok(Appended {
+                history: None,
                 revision: proto_model::Revision(1),
                 outcomes: Vec::new(),
             })

@@ -1,6 +1,5 @@
 //! Converts configuration sections to the stores' settings.
 
-use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
@@ -19,10 +18,11 @@ pub(crate) fn remote(source: &StoreSource) -> Result<RemoteSettings> {
     Ok(options)
 }
 
-/// The default history settings, with an optional limit on blocks.
-pub(crate) fn history(blocks: Option<NonZeroUsize>) -> HistorySettings {
+/// The default history settings, with what the process asks of its store.
+pub(crate) fn history(source: &StoreSource) -> HistorySettings {
     let mut history = HistorySettings::default();
-    if let Some(blocks) = blocks {
+    history.keep_format = source.keep_format;
+    if let Some(blocks) = source.blocks {
         history.limits.blocks = blocks.get();
     }
     history
@@ -37,7 +37,7 @@ pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
     let raft = &section.raft;
     let mut options = RaftSettings::new(node_id, advertise, data);
     options.peers = section.numbered_peers().collect();
-    options.history = history(section.blocks);
+    options.history = history(&section.source());
     options.history.ring_bytes = section.history.as_usize();
     options.tls = client_tls(&section.tls)?;
     options.elections = ElectionSettings {
@@ -82,7 +82,7 @@ pub(crate) fn redis(source: &StoreSource) -> Result<RedisSettings> {
         }),
         prefix: section.prefix.clone(),
         replicas_min: section.replicas_min,
-        history: history(source.blocks),
+        history: history(source),
         ..RedisSettings::default()
     })
 }

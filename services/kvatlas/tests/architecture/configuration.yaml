@@ -66,6 +66,7 @@ store:
   data: null
   history: 64MiB
   blocks: null
+  keep_format: false
   node_id: null
   listen: :7400
   advertise: null
@@ -123,6 +124,7 @@ scorer:
       key: null
       ca: null
     blocks: null
+    keep_format: false
   engines:
     prompts: false
     media: false

@@ -85,7 +85,15 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             ],
             &[],
         ),
-        "indexer-store-redis" => (&["proto-model", "indexer-state", "indexer-store"], &[]),
+        "indexer-store-redis" => (
+            &[
+                "proto-model",
+                "indexer-state",
+                "indexer-store",
+                "services-edge",
+            ],
+            &[],
+        ),
         "scorer-server" => (
             &[
                 "proto-model",

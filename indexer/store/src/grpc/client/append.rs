@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure};
-use proto_model::Batch;
+use proto_model::{Batch, HistoryId, Revision};
 use services_edge::telemetry::inject_current;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
@@ -22,6 +22,26 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// A shorter attempt would only time out, and hide why the previous one failed.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
+/// The store's latest answers, by which a store that has lost batches is noticed.
+#[derive(Debug, Default)]
+pub(super) struct Acknowledged {
+    newest: Option<(Option<HistoryId>, Revision)>,
+    pub(super) losses: u64,
+}
+
+impl Acknowledged {
+    /// `before` was the newest answer when the append began. Concurrent ones come in any order.
+    fn record(&mut self, before: Option<(Option<HistoryId>, Revision)>, appended: &Appended) {
+        let is_lost = before.is_some_and(|(history, revision)| {
+            history != appended.history || revision >= appended.revision
+        });
+        self.losses += u64::from(is_lost);
+        if is_lost || self.newest.is_none_or(|(_, at)| at < appended.revision) {
+            self.newest = Some((appended.history, appended.revision));
+        }
+    }
+}
+
 /// Sends the batch until it is accepted, refused permanently, or the deadline has passed.
 pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
     let begun = Instant::now();
@@ -34,7 +54,11 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
         hints: 0,
         tried: 0,
     };
+    let before = client.acknowledged.lock().newest;
     let result = attempts.run().await;
+    if let Ok(appended) = &result {
+        client.acknowledged.lock().record(before, appended);
+    }
     client.metrics.append_ended(match &result {
         Ok(_) => "ok",
         Err(AppendError::TooLarge { .. }) => "too_large",
@@ -132,9 +156,14 @@ impl Attempts<'_> {
             return Err(unavailable(format!("no answer within {limit:?}")));
         };
         let answer = answer.map_err(|status| failure(&status, settings.tls.is_some()))?;
+        let history = answer.get_ref().history.map(HistoryId);
         let read = answer.into_inner().read(self.commands);
         let (revision, outcomes) = read.map_err(unavailable)?;
-        Ok(Appended { revision, outcomes })
+        Ok(Appended {
+            revision,
+            history,
+            outcomes,
+        })
     }
 
     fn next_step(&self, failure: &StoreFailure) -> Next {
@@ -150,6 +179,7 @@ impl Attempts<'_> {
             StoreFailure::NotLeader { .. }
             | StoreFailure::Unavailable { .. }
             | StoreFailure::Closed { .. }
+            | StoreFailure::Diverged { .. }
             | StoreFailure::Lagged { .. } => Next::OtherNode,
         }
     }

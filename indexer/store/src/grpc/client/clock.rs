@@ -40,23 +40,16 @@ impl NodeClock {
     }
 
     /// Rewrites the item's timestamp to the best estimate on this process's clock.
-    pub(super) fn translate(&mut self, item: WatchItem) -> WatchItem {
-        match item {
-            WatchItem::Deltas {
-                revision,
-                applied_at_ms,
-                deltas,
-            } => WatchItem::Deltas {
-                revision,
-                applied_at_ms: self.local_ms(applied_at_ms),
-                deltas,
-            },
-            WatchItem::Heartbeat { revision, at_ms } => WatchItem::Heartbeat {
-                revision,
-                at_ms: self.local_ms(at_ms),
-            },
-            other => other,
+    pub(super) fn translate(&mut self, mut item: WatchItem) -> WatchItem {
+        if let WatchItem::Deltas {
+            applied_at_ms: at_ms,
+            ..
         }
+        | WatchItem::Heartbeat { at_ms, .. } = &mut item
+        {
+            *at_ms = self.local_ms(*at_ms);
+        }
+        item
     }
 
     fn local_ms(&mut self, at_ms: u64) -> u64 {
@@ -154,6 +147,7 @@ mod tests {
         let beat = |at_ms| WatchItem::Heartbeat {
             revision: proto_model::Revision(1),
             at_ms,
+            fingerprint: None,
         };
         let mut clock = NodeClock::new();
         assert_eq!(clock.translate(beat(0)), beat(0));

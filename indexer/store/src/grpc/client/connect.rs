@@ -3,13 +3,12 @@
 use proto_api::v1::store_client::StoreClient;
 use proto_api::v1::watch_response::Item;
 use proto_api::{StoreFailure, v1};
-use proto_model::Revision;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
 use super::ClientState;
 use super::diagnosis::{SLOW, failure, unavailable};
-use crate::WatchError;
+use crate::{Position, WatchError};
 
 /// The server splits messages far below this size.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -28,7 +27,7 @@ pub(super) struct NodeWatch {
 /// reachable node continues.
 pub(super) async fn open(
     client: &ClientState,
-    after: Option<Revision>,
+    after: Option<Position>,
 ) -> Result<NodeWatch, WatchError> {
     let begun = Instant::now();
     let until = begun + client.settings.watch_patience;
@@ -45,6 +44,7 @@ pub(super) async fn open(
                     snapshot.get_or_insert(watch);
                 }
                 Ok(watch) => return Ok(opened(client, watch)),
+                Err(StoreFailure::Diverged { at }) => return Err(WatchError::Diverged { at }),
                 Err(failure) => {
                     tracing::debug!(node = address, %failure, "no watch here");
                     client.metrics.watch_opened(failure.as_str());
@@ -86,13 +86,14 @@ fn begins_with_snapshot(watch: &NodeWatch) -> bool {
 async fn open_at(
     client: &ClientState,
     address: &str,
-    after: Option<Revision>,
+    after: Option<Position>,
 ) -> Result<NodeWatch, StoreFailure> {
     let (settings, tls) = (&client.settings, client.settings.tls.is_some());
     let channel = settings.channel(address).map_err(unavailable)?;
     let mut store = StoreClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = Request::new(v1::WatchRequest {
-        after: after.map(|revision| revision.0),
+        after: after.map(|at| at.revision.0),
+        fingerprint: after.and_then(|at| at.fingerprint).map(Into::into),
         ..Default::default()
     });
     let opening = async {

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use proto_api::v1::watch_response::Item;
 use proto_api::{InvalidResponse, v1};
-use proto_model::{Delta, Revision};
+use proto_model::{Delta, Fingerprint, Revision};
 
 use super::watch::NodeFault;
-use crate::WatchItem;
+use crate::{Position, WatchItem};
 
 /// Validates what nodes send. Rejects anything that precedes the reader's position, was already
 /// delivered, or follows a gap.
 pub(super) struct ResumePosition {
     /// The revision that the reader resumed from, then the last one delivered.
     at: Option<Revision>,
+    fingerprint: Option<Fingerprint>,
     /// Whether this watch has delivered anything.
     begun: bool,
     within_snapshot: bool,
@@ -31,9 +32,10 @@ pub(super) enum MessageAction {
 }
 
 impl ResumePosition {
-    pub(super) fn new(after: Option<Revision>, revision_bytes_max: usize) -> Self {
+    pub(super) fn new(after: Option<Position>, revision_bytes_max: usize) -> Self {
         Self {
-            at: after,
+            at: after.map(|at| at.revision),
+            fingerprint: after.and_then(|at| at.fingerprint),
             begun: false,
             within_snapshot: false,
             partial: PartialRevision::default(),
@@ -41,8 +43,11 @@ impl ResumePosition {
         }
     }
 
-    pub(super) fn at(&self) -> Option<Revision> {
-        self.at
+    pub(super) fn at(&self) -> Option<Position> {
+        Some(Position {
+            revision: self.at?,
+            fingerprint: self.fingerprint,
+        })
     }
 
     pub(super) fn within_snapshot(&self) -> bool {
@@ -61,11 +66,16 @@ impl ResumePosition {
                 MessageAction::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
             }
             Item::Snapshot(_) => return Err(NodeFault::Unexpected("a snapshot piece")),
-            Item::SnapshotEnd(end) => self.snapshot_end(Revision(end.revision))?,
+            Item::SnapshotEnd(end) => self.snapshot_end(end)?,
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
         };
-        self.begun |= matches!(action, MessageAction::Deliver(_));
+        if let MessageAction::Deliver(item) = &action {
+            self.begun = true;
+            self.fingerprint = item
+                .position()
+                .map_or(self.fingerprint, |at| at.fingerprint);
+        }
         Ok(action)
     }
 
@@ -82,7 +92,8 @@ impl ResumePosition {
         }
     }
 
-    fn snapshot_end(&mut self, revision: Revision) -> Result<MessageAction, NodeFault> {
+    fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, NodeFault> {
+        let (revision, fingerprint) = (Revision(end.revision), end.fingerprint.map(Into::into));
         if !self.within_snapshot {
             return Err(NodeFault::Unexpected("the end of a snapshot"));
         }
@@ -97,7 +108,10 @@ impl ResumePosition {
             });
         }
         (self.at, self.within_snapshot) = (Some(revision), false);
-        Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(revision)))
+        Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(
+            revision,
+            fingerprint,
+        )))
     }
 
     fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
@@ -131,6 +145,7 @@ impl ResumePosition {
         Ok(MessageAction::Deliver(WatchItem::Heartbeat {
             revision: at,
             at_ms: heartbeat.at_ms,
+            fingerprint: heartbeat.fingerprint.map(Into::into),
         }))
     }
 }
@@ -156,10 +171,12 @@ impl PartialRevision {
         bytes_max: usize,
     ) -> Result<Option<WatchItem>, NodeFault> {
         let (revision, applied_at_ms) = (changes.revision, changes.applied_at_ms);
+        let fingerprint = changes.fingerprint.map(Into::into);
         let complete = |deltas| WatchItem::Deltas {
             revision: Revision(revision),
             applied_at_ms,
             deltas,
+            fingerprint,
         };
         if !changes.more && !self.is_open() {
             return Ok(Some(complete(deltas(changes.deltas)?)));
@@ -199,6 +216,7 @@ mod tests {
                 change: Some(removed),
             }],
             more,
+            fingerprint: None,
         }
     }
 

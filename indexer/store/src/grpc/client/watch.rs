@@ -12,7 +12,7 @@ use super::ClientState;
 use super::clock::NodeClock;
 use super::connect::{NodeWatch, open};
 use super::position::{MessageAction, ResumePosition};
-use crate::{WatchError, WatchItem, WatchStream};
+use crate::{Position, WatchError, WatchItem, WatchStream};
 
 /// Why a watch cannot continue at its node.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub(super) enum NodeFault {
     Invalid(#[from] InvalidResponse),
 }
 
-pub(super) fn watch(client: Arc<ClientState>, after: Option<Revision>) -> WatchStream {
+pub(super) fn watch(client: Arc<ClientState>, after: Option<Position>) -> WatchStream {
     let watcher = RemoteWatcher {
         position: ResumePosition::new(after, client.settings.revision_bytes_max),
         client,
@@ -120,6 +120,9 @@ impl RemoteWatcher {
             self.client.metrics.lagged.inc();
         } else {
             self.client.nodes.failed(address);
+        }
+        if let NodeFault::Failed(StoreFailure::Diverged { at }) = *fault {
+            return Err(WatchError::Diverged { at });
         }
         if let NodeFault::OlderSnapshot { offered, at } = *fault {
             return Err(WatchError::WentBack { offered, at });

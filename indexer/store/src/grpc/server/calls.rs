@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::Stream;
 use proto_api::v1::store_server::Store;
 use proto_api::{AppendRequest, StoreFailure, v1};
-use proto_model::{Batch, Revision};
+use proto_model::Batch;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::watch::WatchMessages;
 use super::{AppendPermit, StoreServiceSettings, draining};
 use crate::grpc::metrics::ServerMetrics;
-use crate::{Appended, IndexWatch, IndexWriter};
+use crate::{Appended, IndexWatch, IndexWriter, Position};
 
 /// A batch in memory takes less than this times its size on the wire, unless it was
 /// crafted to take more.
@@ -79,7 +79,8 @@ impl Store for Calls {
         let seconds = since.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
         let appended = result?;
-        let response = v1::AppendResponse::of(appended.revision, &appended.outcomes);
+        let response =
+            v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes);
         Ok(Response::new(response))
     }
 
@@ -97,7 +98,9 @@ impl Store for Calls {
             let message = format!("{limit} watches are open already; watch at another node");
             return Err(StoreFailure::Busy { message }.into());
         };
-        let items = self.watch.watch(request.into_inner().after.map(Revision));
+        let items = self
+            .watch
+            .watch_from(Position::requested(request.get_ref()));
         Ok(Response::new(Box::pin(WatchMessages::new(
             items,
             permit,

@@ -6,8 +6,8 @@ use proto_api::v1;
 use proto_api::v1::watch_response::Item;
 use proto_model::{Delta, Revision};
 
-use crate::WatchItem;
 use crate::batch::delta_weight;
+use crate::{Position, WatchItem};
 
 /// Most revisions in one message, so that building a message never takes long.
 const REVISIONS_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(super) struct MessageBuilder {
 }
 
 struct SplitRevision {
-    revision: Revision,
+    at: Position,
     applied_at_ms: u64,
     deltas: Arc<[Delta]>,
     sent: usize,
@@ -60,34 +60,30 @@ impl MessageBuilder {
 
     /// Call only if [`has_room`](Self::has_room).
     pub(super) fn push(&mut self, item: WatchItem) {
-        let (item, bytes) = match item {
+        let bytes = match item {
             WatchItem::Deltas {
                 revision,
                 applied_at_ms,
                 deltas,
-            } => return self.push_revision(revision, applied_at_ms, deltas),
-            WatchItem::SnapshotBegin => (Item::SnapshotBegin(v1::SnapshotBegin {}), 0),
-            WatchItem::Snapshot(deltas) => {
-                let bytes = deltas.iter().map(wire_weight).sum();
-                let deltas = deltas.iter().map(Into::into).collect();
-                (Item::Snapshot(v1::SnapshotPiece { deltas }), bytes)
+                fingerprint,
+            } => {
+                let at = Position {
+                    revision,
+                    fingerprint,
+                };
+                return self.push_revision(at, applied_at_ms, deltas);
             }
-            WatchItem::SnapshotEnd(Revision(revision)) => {
-                (Item::SnapshotEnd(v1::SnapshotEnd { revision }), 0)
-            }
-            WatchItem::Heartbeat { revision, at_ms } => {
-                let revision = revision.0;
-                (Item::Heartbeat(v1::Heartbeat { revision, at_ms }), 0)
-            }
+            WatchItem::Snapshot(ref deltas) => deltas.iter().map(wire_weight).sum(),
+            _ => 0,
         };
-        self.last = Some((message(item), 16 + bytes));
+        self.last = Some((item.into(), 16 + bytes));
     }
 
-    fn push_revision(&mut self, revision: Revision, applied_at_ms: u64, deltas: Arc<[Delta]>) {
+    fn push_revision(&mut self, at: Position, applied_at_ms: u64, deltas: Arc<[Delta]>) {
         let bytes = deltas.iter().map(wire_weight).sum::<usize>();
         if self.gathered_bytes + bytes > self.bytes_max {
             self.split = Some(SplitRevision {
-                revision,
+                at,
                 applied_at_ms,
                 deltas,
                 sent: 0,
@@ -95,7 +91,8 @@ impl MessageBuilder {
             return;
         }
         let changes = self.gathered.get_or_insert_default();
-        (changes.revision, changes.applied_at_ms) = (revision.0, applied_at_ms);
+        (changes.revision, changes.applied_at_ms) = (at.revision.0, applied_at_ms);
+        changes.fingerprint = at.fingerprint.map(Into::into);
         changes.deltas.extend(deltas.iter().map(v1::Delta::from));
         self.gathered_bytes += bytes;
         self.revisions += 1;
@@ -131,7 +128,8 @@ impl SplitRevision {
         let part: Vec<_> = rest.iter().take_while(fits).map(v1::Delta::from).collect();
         self.sent += part.len();
         let changes = v1::Changes {
-            revision: self.revision.0,
+            revision: self.at.revision.0,
+            fingerprint: self.at.fingerprint.map(Into::into),
             applied_at_ms: self.applied_at_ms,
             deltas: part,
             more: self.sent < self.deltas.len(),
@@ -142,6 +140,51 @@ impl SplitRevision {
 
 fn message(item: Item) -> v1::WatchResponse {
     v1::WatchResponse { item: Some(item) }
+}
+
+impl From<WatchItem> for v1::WatchResponse {
+    fn from(item: WatchItem) -> Self {
+        let wire = |deltas: &[Delta]| deltas.iter().map(v1::Delta::from).collect();
+        let at = item.position().unwrap_or_else(|| Revision(0).into());
+        let (revision, fingerprint) = (at.revision.0, at.fingerprint.map(Into::into));
+        message(match item {
+            WatchItem::SnapshotBegin => Item::SnapshotBegin(v1::SnapshotBegin {}),
+            WatchItem::Snapshot(deltas) => Item::Snapshot(v1::SnapshotPiece {
+                deltas: wire(&deltas),
+            }),
+            WatchItem::SnapshotEnd(..) => Item::SnapshotEnd(v1::SnapshotEnd {
+                revision,
+                fingerprint,
+            }),
+            WatchItem::Deltas {
+                applied_at_ms,
+                deltas,
+                ..
+            } => Item::Changes(v1::Changes {
+                revision,
+                applied_at_ms,
+                deltas: wire(&deltas),
+                more: false,
+                fingerprint,
+            }),
+            WatchItem::Heartbeat { at_ms, .. } => Item::Heartbeat(v1::Heartbeat {
+                revision,
+                at_ms,
+                fingerprint,
+            }),
+        })
+    }
+}
+
+impl Position {
+    /// Where the caller of a watch resumes.
+    #[must_use]
+    pub fn requested(request: &v1::WatchRequest) -> Option<Self> {
+        Some(Self {
+            revision: Revision(request.after?),
+            fingerprint: request.fingerprint.map(Into::into),
+        })
+    }
 }
 
 /// Approximate size of a delta on the wire, in bytes.
@@ -169,6 +212,7 @@ mod tests {
             revision: Revision(revision),
             applied_at_ms: revision,
             deltas: deltas.into(),
+            fingerprint: None,
         }
     }
 
@@ -191,6 +235,7 @@ mod tests {
         messages.push(WatchItem::Heartbeat {
             revision: Revision(3),
             at_ms: 9,
+            fingerprint: None,
         });
         assert!(!messages.has_room(), "nothing may overtake the heartbeat");
         assert_eq!(pop(&mut messages), Some((3, 3, false)));

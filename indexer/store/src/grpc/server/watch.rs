@@ -20,8 +20,8 @@ use tonic::Status;
 
 use super::messages::MessageBuilder;
 use super::{StoreServiceSettings, draining};
+use crate::WatchStream;
 use crate::grpc::metrics::ServerMetrics;
-use crate::{WatchItem, WatchStream};
 
 /// Approximate size of one message.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -86,11 +86,7 @@ impl WatchMessages {
             match items.poll_next_unpin(cx) {
                 Poll::Pending => return,
                 Poll::Ready(Some(Ok(item))) => {
-                    if let WatchItem::Deltas { revision, .. } | WatchItem::SnapshotEnd(revision) =
-                        &item
-                    {
-                        source.at = *revision;
-                    }
+                    source.at = item.position().map_or(source.at, |at| at.revision);
                     self.messages.push(item);
                 }
                 Poll::Ready(Some(Err(error))) => self.end = Some(error.into()),

@@ -186,9 +186,10 @@ fn a_backup_is_taken_while_serving_and_moves_between_stores() {
     let backup = back_up(&cluster.nodes[0].role.at("http"), "of-a-node");
     let again = Running::start(&["--data", &backup]);
     let after = running::settled(&again, &publisher);
-    for field in ["incarnation", "next_sequence", "blocks", "trust"] {
+    for field in ["incarnation", "next_sequence", "blocks"] {
         assert_eq!(before[field], after[field], "{field}");
     }
+    assert_eq!(after["trust"], "suspect", "no engine has confirmed it");
     drop((cluster, again));
     publisher.publish(10);
     running::settled(&alone, &publisher);

@@ -1,0 +1,70 @@
+//! An idle publisher whose store may have lost batches.
+
+use proto_model::{Cursor, Incarnation, Trust};
+
+use super::super::*;
+use super::steps::{append, at, cursor, entry, replay, rules, take};
+
+/// The store has acknowledged messages 0 to 4. After a loss it answers `found`.
+fn verified(replayable: bool, found: Option<Cursor>) -> Sequencer {
+    let mut sequencer = Sequencer::new(rules(replayable));
+    (0..5).for_each(|sequence| sequencer.live(entry(sequence, 100 + sequence), true, true));
+    append(&mut sequencer, &[0, 1, 2, 3, 4], &at(cursor(1, 5, 104)));
+    sequencer.verify(true);
+    answer(&mut sequencer, found);
+    sequencer
+}
+
+fn answer(sequencer: &mut Sequencer, found: Option<Cursor>) {
+    assert!(sequencer.has_work());
+    assert_eq!(take(sequencer), Some(Work::AskCursor));
+    sequencer.done(Work::AskCursor, &at(found));
+}
+
+fn suspect_at(next: u64) -> Work {
+    let incarnation = Some(Incarnation(1));
+    Work::Gap { incarnation, next }
+}
+
+#[test]
+fn a_store_that_has_everything_costs_no_replay() {
+    for found in [cursor(1, 5, 104), cursor(1, 9, 108), cursor(2, 0, 0)] {
+        assert!(!verified(true, found).has_work());
+    }
+}
+
+#[test]
+fn without_a_replay_what_is_missing_makes_the_publisher_suspect() {
+    let mut sequencer = verified(false, cursor(1, 3, 102));
+    assert_eq!(take(&mut sequencer), Some(suspect_at(3)));
+    assert!(!verified(false, None).has_work());
+}
+
+#[test]
+fn what_is_missing_is_replayed() {
+    let mut sequencer = verified(true, cursor(1, 3, 102));
+    let order = replay(&mut sequencer, cursor(1, 3, 102));
+    assert_eq!(order.from, 2);
+    (2..5).for_each(|sequence| sequencer.replayed(order.run, entry(sequence, 100 + sequence)));
+    sequencer.replay_ended(order.run, ReplayEnd::Complete);
+    append(&mut sequencer, &[2, 3, 4], &at(cursor(1, 5, 104)));
+    answer(&mut sequencer, cursor(1, 5, 104));
+    assert!(!sequencer.has_work());
+}
+
+#[test]
+fn a_replay_that_is_not_answered_leaves_the_publisher_suspect() {
+    let mut sequencer = verified(true, cursor(1, 3, 102));
+    let order = replay(&mut sequencer, cursor(1, 3, 102));
+    sequencer.replay_ended(order.run, ReplayEnd::Unanswered);
+    answer(&mut sequencer, cursor(1, 3, 102));
+    assert_eq!(take(&mut sequencer), Some(suspect_at(3)));
+}
+
+#[test]
+fn a_restored_publisher_is_confirmed_by_its_newest_message() {
+    let trust = Trust::Suspect;
+    let restored = cursor(1, 5, 104).map(|cursor| Cursor { trust, ..cursor });
+    let mut sequencer = verified(true, restored);
+    assert_eq!(replay(&mut sequencer, restored).from, 4);
+}

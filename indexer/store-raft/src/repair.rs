@@ -1,0 +1,31 @@
+//! Replaces a state that differs by the leader's.
+//!
+//! openraft ignores a snapshot of entries that the node has committed, so the state is swapped
+//! behind it. The log is equal on all nodes, and so are the revisions. The node stops applying while
+//! the leader's state arrives, then applies up to that state's revision, and swaps there. It goes on
+//! storing entries and voting meanwhile.
+
+use proto_model::Revision;
+use tonic::Status;
+
+use crate::network::receive_state;
+use crate::node::Node;
+use crate::peers::{Lane, Peer};
+use crate::wire;
+
+pub(crate) async fn repair(node: &Node, leader: &Peer) -> Result<(), Status> {
+    let (machine, peers) = (&node.machine, &node.cluster.peers);
+    let _paused = machine.applying.acquire().await;
+    let (_, call) = peers.call(leader, bytes::Bytes::new())?;
+    let mut client = peers.client(leader, Lane::Snapshot)?;
+    let mut pieces = client.fetch_state(call).await?.into_inner();
+    let head = pieces.message().await?;
+    let head = head.ok_or_else(|| Status::data_loss("no pieces came"))?;
+    let revision: Revision = wire::decode(&head.payload)?;
+    if revision < machine.history.revision() {
+        return Err(Status::unavailable("it is older than this node's"));
+    }
+    let state = receive_state(machine.disk.settings().limits.clone(), pieces).await?;
+    machine.replace_at(revision, state);
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! Processes with other limits, and processes of older releases.
+
+use std::time::Duration;
+
+use indexer_store::{IndexWriter, WatchItem};
+use indexer_store_redis::{RedisSettings, RedisStore};
+use proto_model::{Fingerprint, Revision};
+use tokio::time::{Instant, sleep};
+
+use crate::make::{append, batch, events, message, one, publisher};
+use crate::reader::Reader;
+use crate::support::{PATIENCE, Server, ask, connect};
+
+/// The script with which the last release opens the history. It runs it whenever `server` differs.
+const OLDER_OPEN: &str = include_str!("../../../../testdata/store/redis/open-of-format-2.lua");
+
+fn settings(server: &Server, blocks: usize, keep_format: bool) -> RedisSettings {
+    let mut settings = server.options();
+    settings.registration = Duration::from_millis(1500);
+    settings.history.limits.blocks = blocks;
+    settings.history.keep_format = keep_format;
+    settings
+}
+
+async fn meta(server: &Server, field: &str) -> Option<String> {
+    server.ask(&["HGET", "{test}:meta", field]).await
+}
+
+async fn until(server: &Server, field: &str, holds: impl Fn(Option<&str>) -> bool) {
+    let begun = Instant::now();
+    while !holds(meta(server, field).await.as_deref()) {
+        assert!(begun.elapsed() < PATIENCE, "{field} does not come there");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn store_blocks(store: &RedisStore, engine: u32, blocks: u64) -> Revision {
+    let command = events(&publisher(engine, 0), vec![message(0, blocks)]);
+    append(store, &batch(vec![command])).await.revision
+}
+
+/// What a new reader of this process finds of engine 1, and under which fingerprint.
+pub(crate) async fn found(store: &RedisStore, at: Revision) -> (usize, Option<Fingerprint>) {
+    let mut reader = Reader::new(store);
+    reader.follow(store, at).await;
+    loop {
+        match reader.step().await {
+            Ok(WatchItem::Heartbeat { fingerprint, .. }) => {
+                return (reader.index.held(&publisher(1, 0)), fingerprint);
+            }
+            Ok(_) => {}
+            Err(_) => reader.resume(store),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_processes_apply_the_highest_limit() {
+    let server = Server::start().await;
+    let lasting = |blocks| RedisSettings {
+        registration: PATIENCE,
+        ..settings(&server, blocks, false)
+    };
+    let (low, high) = (connect(lasting(4)).await, connect(lasting(10)).await);
+    let last = store_blocks(&low, 1, 20).await;
+    let seen = found(&low, last).await;
+    assert_eq!((seen.0, seen.1.is_some()), (10, true));
+    assert_eq!(found(&high, last).await, seen);
+    let late = connect(lasting(1000)).await;
+    let last = append(&late, &batch(Vec::new())).await.revision;
+    assert_eq!(found(&late, last).await.0, 10, "the past stays as it was");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
+    let server = Server::start().await;
+    let high = connect(settings(&server, 10, false)).await;
+    let _low = connect(settings(&server, 4, false)).await;
+    assert_eq!(
+        meta(&server, "configuration").await.as_deref(),
+        Some("2 10")
+    );
+    drop(high);
+    until(&server, "configuration", |it| it == Some("2 4")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_format_waits_until_no_older_process_answers_a_challenge() {
+    let server = Server::start().await;
+    let info: String = server.ask(&["INFO", "server"]).await;
+    let identity = info.lines().find_map(|line| line.strip_prefix("run_id:"));
+    let (port, identity) = (server.port(), identity.expect("named").to_owned());
+    let open = async move || {
+        let keys = ["EVAL", OLDER_OPEN, "2", "{test}:meta", "{test}:stream"];
+        let words = [&keys[..], &["1024", "0", &identity]].concat();
+        ask::<redis::Value>(port, &words).await.expect("opened");
+    };
+    open().await;
+    let mut patient = settings(&server, 100, false);
+    patient.registration = Duration::from_secs(6);
+    let store = connect(patient).await;
+    append(&store, &one(&publisher(1, 0), 0)).await;
+    until(&server, "server", |it| {
+        it.is_some_and(|it| it.ends_with('?'))
+    })
+    .await;
+    let epoch = meta(&server, "epoch").await;
+    open().await;
+    assert_ne!(meta(&server, "epoch").await, epoch);
+    let challenged = meta(&server, "challenged").await;
+    until(&server, "challenged", |it| it != challenged.as_deref()).await;
+    assert_eq!(meta(&server, "configuration").await, None);
+    // Nobody answers the second challenge.
+    until(&server, "configuration", |it| it.is_some()).await;
+    let last = append(&store, &one(&publisher(1, 0), 1)).await.revision;
+    let (held, fingerprint) = found(&store, last).await;
+    assert_eq!((held, fingerprint.is_some()), (2, true));
+}
+
+/// Before the first configuration each process applies its own limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_that_diverged_under_the_older_format_become_equal() {
+    let server = Server::start().await;
+    let keeping = connect(settings(&server, 50, true)).await;
+    let lasting = |blocks| RedisSettings {
+        registration: Duration::from_secs(6),
+        ..settings(&server, blocks, false)
+    };
+    let stores = [connect(lasting(4)).await, connect(lasting(10)).await];
+    let last = store_blocks(&keeping, 1, 20).await;
+    assert_eq!(found(&stores[0], last).await, (4, None));
+    assert_eq!(found(&stores[1], last).await, (10, None));
+    drop(keeping);
+    until(&server, "cp_hash", |it| it.is_some()).await;
+    let begun = Instant::now();
+    while found(&stores[0], last).await != found(&stores[1], last).await {
+        assert!(begun.elapsed() < PATIENCE, "the copies still differ");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_writer_learns_that_redis_may_have_lost_batches() {
+    let mut server = Server::start().await;
+    let store = connect(settings(&server, 10, false)).await;
+    let first = append(&store, &one(&publisher(1, 0), 0)).await;
+    assert_eq!(store.losses(), 0);
+    server.start_again().await;
+    let second = append(&store, &batch(Vec::new())).await;
+    assert_eq!(store.losses(), 1);
+    assert_ne!(first.history, second.history);
+    until(&server, "configuration", |it| it == Some("2 10")).await;
+}

@@ -1,0 +1,70 @@
+//! The limit, the format and the identity of a directory.
+
+use std::fs;
+use std::path::Path;
+
+use indexer_store::{EmbeddedStore, IndexWriter};
+use proto_model::{HistoryId, Trust};
+
+use crate::golden::golden;
+use crate::support::*;
+
+async fn append(store: &EmbeddedStore, number: u32, sequence: u64) -> Option<HistoryId> {
+    let appended = store.append(&batch(number, sequence)).await;
+    appended.expect("appended").history
+}
+
+/// The formats in the headers of the snapshots, then of the journals.
+fn formats(directory: &Path) -> Vec<u8> {
+    let files = [all(directory, "snapshot-"), all(directory, "journal-")].concat();
+    let format = |path| fs::read(path).expect("read")[8];
+    files.iter().map(format).collect()
+}
+
+#[tokio::test]
+async fn a_raised_limit_applies_to_later_batches_only() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = open_set(directory.path(), |history| history.limits.blocks = 3);
+    for sequence in 0..6 {
+        append(&store, 1, sequence).await;
+    }
+    let (before, history) = (content(&store).await, append(&store, 1, 0).await);
+    assert_eq!(store.stats().state.blocks, 3);
+    store.close().await;
+    let store = open_set(directory.path(), |history| history.limits.blocks = 100);
+    assert_eq!(content(&store).await, before);
+    assert_eq!(append(&store, 2, 0).await, history);
+    assert_eq!(store.stats().state.blocks, 4);
+}
+
+#[tokio::test]
+async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
+    let directory = tempfile::tempdir().expect("a directory");
+    copy(&golden(2), directory.path());
+    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 3]), (true, &[2, 2, 3])] {
+        let store = open_set(directory.path(), |it| it.keep_format = keep_format);
+        let history = append(&store, 3, 0).await;
+        store.close().await;
+        assert_eq!(formats(directory.path()), expected);
+        assert_eq!(history.is_some(), expected.contains(&3));
+    }
+}
+
+#[tokio::test]
+async fn a_backup_of_any_format_becomes_another_history_that_engines_must_confirm() {
+    for keep_format in [true, false] {
+        let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let store = open_set(live.path(), |it| it.keep_format = keep_format);
+        append(&store, 1, 0).await;
+        let (original, backup) = (append(&store, 2, 0).await, store.backup());
+        let bytes: Vec<_> = backup.bytes().flat_map(|it| it.expect("encoded")).collect();
+        fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+        let restored = open(copy.path()).expect("opens");
+        let history = append(&restored, 1, 1).await;
+        assert!(history.is_some() && history != original);
+        restored.close().await;
+        let restored = open(copy.path()).expect("opens again");
+        let trust = |number| restored.cursor(&publisher(number)).expect("known").trust;
+        assert_eq!([trust(1), trust(2)], [Trust::Exact, Trust::Suspect]);
+    }
+}

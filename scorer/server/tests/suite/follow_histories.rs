@@ -1,0 +1,36 @@
+//! A replica and a store whose histories have parted.
+
+use indexer_store::{WatchError, WatchItem};
+use proto_model::Revision;
+
+use crate::follow::{deltas, held, play, snapshot};
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
+    let (history, at) = (proto_model::HistoryId(1), Revision(5));
+    let own = Some(proto_model::Fingerprint { history, hash: 2 });
+    let mut first = snapshot(5, &[1]);
+    first[2] = Ok(WatchItem::SnapshotEnd(at, own));
+    let diverged = vec![Err(WatchError::Diverged { at })];
+    let (replica, script) = play(vec![first, diverged, snapshot(6, &[9])], 6).await;
+    assert_eq!(*script.began.lock(), [None, Some(at), None]);
+    assert_eq!(*script.fingerprints.lock(), [None, own, None]);
+    assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
+    let mut findings = services_edge::diagnosis::current().into_iter();
+    assert!(findings.any(|it| it.subject == "the copy of store-1"));
+}
+
+/// The revisions of a store that went back meet the replica's again, but mean other changes.
+#[tokio::test(start_paused = true)]
+async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
+    let (offered, at) = (Revision(3), Revision(5));
+    let went_back = WatchError::WentBack { offered, at };
+    for (end, refusals) in [(went_back, 1), (WatchError::Lagged { at }, 0)] {
+        let mut plays = vec![snapshot(5, &[1]), vec![Err(end)]];
+        plays.extend([vec![deltas(6, &[2])], snapshot(6, &[9])]);
+        let (replica, script) = play(plays, 6).await;
+        assert_eq!(*script.began.lock(), [None, Some(at), None, None]);
+        assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
+        assert_eq!(replica.refusals(), refusals);
+    }
+}
