@@ -100,8 +100,8 @@ impl Peers {
     /// Records a member's write count, which is 0 if its release sends none. Returns whether the
     /// count went down.
     ///
-    /// Call it only for appends, votes and their responses. These arrive in order, so a delayed
-    /// message cannot look like a rolled-back directory.
+    /// A message that another has overtaken looks the same, so a lower count may only refuse that
+    /// message.
     pub(crate) fn record_writes(&self, directory: DirectoryId, writes: u64) -> bool {
         let mut heard = self.writes.lock();
         let most = heard.entry(directory).or_default();

@@ -64,9 +64,14 @@ impl RaftService {
             )));
         }
         if DirectoryId(header.to_directory) != self.node.machine.disk.identity() {
+            let mut peers = self.node.cluster.settings.peers.keys();
+            if self.node.is_new() && peers.any(|id| *id != node_id) {
+                return Err(Status::failed_precondition(format!(
+                    "node {node_id} has an empty directory, and asks its peers for admission"
+                )));
+            }
             let wrong = other_directory(node_id);
-            let enrols = !self.node.cluster.settings.peers.is_empty();
-            if self.node.is_new() && header.to_directory != 0 && !enrols {
+            if self.node.is_new() && header.to_directory != 0 {
                 // The data of the member with this id is lost, and only an operator replaces it.
                 self.node.fail(&wrong);
             }
@@ -186,8 +191,8 @@ impl StoreRaft for RaftService {
         // then hears no leader and asks for a pre-vote, which ends that leader.
         let peers = &self.node.cluster.peers;
         if peers.record_writes(DirectoryId(header.from_directory), header.from_writes) {
-            let wrong = older_directory(header.from);
-            return Err(Status::failed_precondition(wrong));
+            // The sender logs no warning for this code. Its message may only have been overtaken.
+            return Err(Status::aborted(older_directory(header.from)));
         }
         self.record_cluster(header).await?;
         let vote = request.vote;

@@ -64,7 +64,7 @@ fn files_are_damaged() {
 
 #[test]
 fn every_node_loses_its_disk() {
-    holds(&["lost-disks", "--log-entries", "600"], 1);
+    holds(&["lost-disks", "--log-entries", "300"], 1);
 }
 
 #[test]

@@ -58,13 +58,17 @@ pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()>
         world.findings.measure("voted again after", lost.elapsed());
     }
     world.measure_write_gap();
+    let failed = world.findings.counted("scores_retried");
+    ensure!(failed == 0, "{failed} questions failed at a scorer");
+    let Some(wanted) = settings.events_per_second else {
+        return Ok(());
+    };
     let events = world.findings.counted("block_events") - before;
     let rate = events as f64 / began.elapsed().as_secs_f64();
-    world.step(format!("the engines published {rate:.0} events a second"));
-    if let Some(wanted) = settings.events_per_second
-        && rate < wanted as f64 * RATE_MIN
-    {
-        let what = format!("this machine published {rate:.0} events a second, not {wanted}");
+    let published = format!("the engines published {rate:.0} events a second");
+    world.step(&published);
+    if rate < wanted as f64 * RATE_MIN {
+        let what = format!("{published}, not {wanted}; is the machine too busy?");
         world.findings.violation("load", what);
     }
     // The time shows whether the store has kept up with the engines.

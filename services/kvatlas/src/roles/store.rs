@@ -204,8 +204,8 @@ async fn report_readiness(gate: ReadyGate, node: Arc<RaftStore>, stop: Cancellat
 
 /// Creates the cluster from the peer with the lowest id, if that peer has none yet.
 ///
-/// A second cluster cannot arise. A node that is in a cluster refuses, and a new node refuses while
-/// any peer is unreachable or in a cluster.
+/// No second cluster arises among the peers. A node that is in a cluster refuses, and a new node
+/// refuses while any peer is unreachable or in a cluster.
 fn spawn_bootstrap(
     config: &Config,
     options: &RaftSettings,
@@ -219,7 +219,14 @@ fn spawn_bootstrap(
     }
     let client = AdminClient::new(&options.advertise, options.tls.clone());
     let (node, stop) = (Arc::clone(node), roles.stop());
+    // A store of one may have grown. Its members call within an election timeout, which ends a
+    // node that has lost its disk.
+    let listen = match peers.len() {
+        1 => options.elections.timeout_max + options.elections.heartbeat,
+        _ => Duration::ZERO,
+    };
     roles.spawn("bootstrap", async move {
+        stop.run_until_cancelled(tokio::time::sleep(listen)).await;
         stop.run_until_cancelled(make_cluster(client, &node, &peers))
             .await;
         // A role must run until `stop`.
@@ -232,15 +239,15 @@ async fn make_cluster(client: AdminClient, node: &RaftStore, peers: &[(u64, Stri
     while node.status().last_log.is_none() {
         match client.init(peers).await {
             Ok(()) => tracing::info!(?peers, "made a new store of these nodes"),
-            Err(AdminError::Refused {
-                reason: RefusalReason::AlreadyInitialised,
-                message,
-            }) => {
-                tracing::warn!(message, "no new store is made");
-                return;
-            }
             Err(error) => {
-                let error = error.to_string();
+                let error = match error {
+                    // Asked again, because the peers may be emptied too.
+                    AdminError::Refused {
+                        reason: RefusalReason::AlreadyInitialised,
+                        ..
+                    } => "a store exists; this node waits for its admission".to_owned(),
+                    other => other.to_string(),
+                };
                 if logged.as_ref() != Some(&error) {
                     tracing::info!(error, "no store is made yet");
                     logged = Some(error);

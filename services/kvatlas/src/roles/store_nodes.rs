@@ -57,13 +57,12 @@ pub(super) async fn learn_members(store: RemoteStore, settings: RemoteSettings) 
         let client = |address| AdminClient::new(address, settings.tls.clone());
         addresses.iter().map(client).collect()
     };
-    let has_leader = |status: &ClusterStatus| status.leader_id.is_some();
     let (mut cluster, mut members) = (None, Vec::new());
     loop {
-        let mut status = ask(&clients(&settings.addresses)).await.filter(has_leader);
+        let mut status = ask(&clients(&settings.addresses)).await.filter(is_current);
         if status.is_none() {
             // Another store may have taken a learnt address.
-            let learnt = ask(&clients(&members)).await.filter(has_leader);
+            let learnt = ask(&clients(&members)).await.filter(is_current);
             status = learnt.filter(|status| status.cluster == cluster);
         }
         if let Some(status) = status {
@@ -79,14 +78,20 @@ pub(super) async fn learn_members(store: RemoteStore, settings: RemoteSettings) 
     }
 }
 
-/// The status from a node that knows the leader, or else from any node. A single node may be
+/// Whether the leader that the status names answers as one. A removed node names its last leader.
+fn is_current(status: &ClusterStatus) -> bool {
+    let mut answered = status.nodes.iter().flat_map(|member| &member.node);
+    answered.any(|node| Some(node.node_id) == status.leader_id && node.role == Role::Leader)
+}
+
+/// The status from a node that reaches the leader, or else from any node. A single node may be
 /// partitioned from the others.
 async fn ask(clients: &[AdminClient]) -> Option<ClusterStatus> {
     let mut last = None;
     for client in clients {
         let asked = timeout(ANSWER_TIMEOUT, client.status()).await;
         match asked {
-            Ok(Ok(status)) if status.leader_id.is_some() => return Some(status),
+            Ok(Ok(status)) if is_current(&status) => return Some(status),
             Ok(Ok(status)) => last = Some(status),
             _ => {}
         }
@@ -237,6 +242,16 @@ mod tests {
             let mut current = services_edge::diagnosis::current().into_iter();
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);
+        }
+    }
+
+    #[test]
+    fn a_status_is_current_only_if_its_leader_answers_as_one() {
+        assert!(!is_current(&status(Some(1), ["refused", "", ""])));
+        let mut status = status(Some(1), ["", "", ""]);
+        for role in [Role::Removed, Role::Leader] {
+            status.nodes[0].node.as_mut().unwrap().role = role;
+            assert_eq!(is_current(&status), role == Role::Leader);
         }
     }
 

@@ -63,6 +63,23 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
 }
 
 #[test]
+fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
+    let mut cluster = Cluster::three();
+    // Without a leader, node 1 is not admitted, and finds the data of node 2.
+    cluster.nodes[2].role.kill();
+    restart_empty(&mut cluster, 0);
+    let url = cluster.nodes[0].role.at("http");
+    wait_for("a request for admission", || {
+        let (_, said) = http("GET", &format!("{url}/readyz"));
+        said.contains("through store.peers").then_some(())
+    });
+    for at in [1, 2] {
+        restart_empty(&mut cluster, at);
+    }
+    await_voters(&cluster, 3);
+}
+
+#[test]
 fn a_removal_that_leaves_no_majority_is_refused() {
     let mut cluster = Cluster::three();
     cluster.nodes[2].role.kill();
