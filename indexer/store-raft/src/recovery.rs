@@ -125,13 +125,13 @@ pub async fn check_backup(
     })
 }
 
-/// Looks for the cluster that this one replaces, if this one was made from a backup of format 2,
-/// which names none. That cluster is older, has a node at the place of one of the `peers`, and takes this node
+/// Looks for the cluster that this one replaces, which the backup does not name if it
+/// is of format 2, or was recovered from before. That cluster is older, has a node at the place of one of the `peers`, and takes this node
 /// for its member.
 pub(crate) async fn find_predecessor(node: Arc<Node>) {
     let (cluster, settings) = (&node.cluster, &node.cluster.settings);
     loop {
-        if node.machine.disk.recovered_from().as_deref() == Some(BACKUP) {
+        if node.machine.disk.recovered_from().is_some() {
             let others = settings
                 .peers
                 .iter()

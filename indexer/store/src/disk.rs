@@ -134,6 +134,11 @@ fn load(
     let mut journal = last_journal(directory, history.revision(), format, last)?;
     if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
         let written = journal.append_one(Revision(history.revision().0 + 1), &batch);
+        if written.is_err() && is_restored {
+            // With a journal, the next start would not take the directory for a backup.
+            let journal = files::path(directory, FileKind::Journal, history.revision());
+            let _ = std::fs::remove_file(journal);
+        }
         written.map_err(io_error("write the journal in", directory))?;
         // Nobody has closed this history, so applying cannot fail.
         let _ = history.apply(&batch);

@@ -146,7 +146,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
     let have: u64 = master.ask(&["WAIT", "1", "0"]).await;
     assert_eq!(have, 1);
     let begun = tokio::time::Instant::now();
-    while replica.ask::<u64>(&["XLEN", "{test}:stream"]).await < 5 {
+    while replica.ask::<u64>(&["XLEN", "{test}:stream"]).await < 6 {
         assert!(begun.elapsed() < PATIENCE, "the replica does not get it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -247,7 +247,7 @@ async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
     for sequence in 1..10 {
         append(&store, &one(&engine, sequence)).await;
     }
-    assert_eq!(replica.ask::<u64>(&["XLEN", "{test}:stream"]).await, 1);
+    assert_eq!(replica.ask::<u64>(&["XLEN", "{test}:stream"]).await, 2);
     sentinel.fail_over_to(&replica).await;
     let direct = replica.store().await;
     Reader::new(&direct).until_held(&direct, &engine, 10).await;

@@ -38,8 +38,8 @@ pub(crate) struct StoreSection {
     /// A standalone allows more if they fit into a quarter of its memory. Default: 134,217,728.
     pub(crate) blocks: Option<NonZeroUsize>,
     /// Keeps the store at the format of the previous release, so that an
-    /// [upgrade](store.md#restart-and-upgrade) can be rolled back. One node, or one process on
-    /// Redis, with this setting is enough.
+    /// [upgrade](store.md#restart-and-upgrade) can be rolled back. Set it in all upgraded
+    /// processes.
     pub(crate) keep_format: bool,
     /// `kvatlas store`: the unique number of this node, from 1.
     pub(crate) node_id: Option<u64>,
