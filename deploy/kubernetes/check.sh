@@ -50,7 +50,7 @@ for size in small replicated; do
       own=(--set store.node_id=1)
       [ "$front_end" = gateway ] || own+=(--set epp.kubernetes=true --set epp.pool.name=check)
       for role in "${roles[@]}"; do
-        "$kvatlas" config check --config "$kept/config.yaml" --role "$role" "${own[@]}" >/dev/null ||
+        "$kvatlas" config check --no-files --config "$kept/config.yaml" --role "$role" "${own[@]}" >/dev/null ||
           { echo "refused: $size, $front_end, $provider, $role" >&2; exit 1; }
       done
     done

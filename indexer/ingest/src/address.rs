@@ -105,7 +105,11 @@ impl FromStr for TcpAddress {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let seen = || text.chars().take(64).collect::<String>();
-        let rest = text.strip_prefix("tcp://").unwrap_or(text);
+        let typed = text.trim().trim_end_matches('/');
+        let rest = typed.strip_prefix("tcp://").unwrap_or(typed);
+        if let Ok(port) = typed.trim_start_matches(':').parse() {
+            return Self::new("*", port);
+        }
         if rest.contains("://") {
             return Err(AddressError::NotTcp { seen: seen() });
         }
@@ -125,7 +129,8 @@ mod tests {
 
     #[test]
     fn reads_what_zeromq_users_write() {
-        assert_eq!("h:1".parse::<TcpAddress>(), TcpAddress::new("h", 1));
+        assert_eq!("1".parse::<TcpAddress>(), TcpAddress::new("*", 1));
+        assert_eq!("h:1/".parse::<TcpAddress>(), TcpAddress::new("h", 1));
         for text in [
             "tcp://*:5557",
             "tcp://10.0.0.1:0",

@@ -140,14 +140,24 @@ impl ReceiveContext {
             payloads: PayloadReader::new(self.payloads.clone()),
         };
         let receiving = receiver.run(&mut connection);
-        if let Some(error) = stop.run_until_cancelled(receiving).await {
+        let ended = stop.run_until_cancelled(receiving).await;
+        if let Some(error) = &ended {
             self.metrics.connection_errors.add(error.label(), 1);
-            let error = &error as &dyn Error;
+            let error = error as &dyn Error;
             tracing::info!(%peer, error, "connection ended");
         }
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
         self.findings.forget(&peer.ip().to_string());
+        if let Some(error @ ZmtpError::TooLarge { .. }) = ended {
+            let subject = peer.ip().to_string();
+            self.findings
+                .add(FindingKind::Unreadable, &subject, || Description {
+                    seen: error.to_string(),
+                    expected: "messages within ingest.message_bytes".to_owned(),
+                    advice: "raise ingest.message_bytes".to_owned(),
+                });
+        }
         let closed = Inbound::Closed { connection: id };
         self.queue.send(closed).await;
     }

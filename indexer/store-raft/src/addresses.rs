@@ -24,7 +24,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Finds nodes that have moved, this one included, until the node stops.
 pub(crate) async fn follow_addresses(node: Arc<Node>) {
     let cluster = &node.cluster;
-    let silence = cluster.settings.elections.timeout_max * 2;
+    let silence = cluster.settings.tuning.election_timeout_max * 2;
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         if node.is_new() || cluster.health.removed() {

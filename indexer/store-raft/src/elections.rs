@@ -42,12 +42,12 @@ pub(crate) enum PreVote {
 
 /// Campaigns whenever no leader is heard, until the node stops.
 pub(crate) async fn campaign(cluster: Cluster) {
-    let settings = &cluster.settings.elections;
-    let spread = settings.timeout_max - settings.timeout_min;
+    let settings = &cluster.settings.tuning;
+    let spread = settings.election_timeout_max - settings.election_timeout_min;
     // The start counts as a leader's message, so that a restart triggers no election.
     let mut since = Instant::now();
     loop {
-        let wait = settings.timeout_min + jitter(spread);
+        let wait = settings.election_timeout_min + jitter(spread);
         let heard_since = |since: Instant| {
             let heard = cluster.health.leader_heard_at();
             heard.map_or(since, |at| at.max(since))
@@ -57,7 +57,7 @@ pub(crate) async fn campaign(cluster: Cluster) {
         let asleep = (heard + wait).saturating_duration_since(now);
         if !asleep.is_zero() {
             tokio::time::sleep(asleep).await;
-            if now.elapsed() > asleep + settings.timeout_min / 2 {
+            if now.elapsed() > asleep + settings.election_timeout_min / 2 {
                 // This process was not running, so a leader may have sent messages.
                 since = Instant::now();
             }
@@ -87,7 +87,7 @@ fn can_campaign(cluster: &Cluster) -> bool {
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
 pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
     let heard = cluster.health.leader_heard_at();
-    if heard.is_some_and(|at| at.elapsed() < cluster.settings.elections.timeout_min) {
+    if heard.is_some_and(|at| at.elapsed() < cluster.settings.tuning.election_timeout_min) {
         PreVote::LeaderHeard
     } else if last < cluster.last_log() {
         PreVote::LogBehind
@@ -100,7 +100,7 @@ pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) ->
 async fn pre_vote(cluster: &Cluster) -> bool {
     let membership = cluster.membership();
     let last = cluster.last_log();
-    let limit = cluster.settings.elections.timeout_min / 2;
+    let limit = cluster.settings.tuning.election_timeout_min / 2;
     let others = cluster.other_voters().into_iter();
     let asked =
         others.map(|other| async move { (other.id, ask(cluster, &other, last, limit).await) });
@@ -122,7 +122,7 @@ async fn pre_vote(cluster: &Cluster) -> bool {
 /// The members that answer from the directory that they were added with, this node included. A
 /// pre-vote for an empty log checks that, changes nothing, and is known to every release.
 pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let limit = cluster.settings.elections.timeout_max * 2;
+    let limit = cluster.settings.tuning.election_timeout_max * 2;
     let asked = cluster.others().into_iter().map(|other| async move {
         let answer = ask(cluster, &other, None, limit).await;
         answer.ok().map(|_| other.id)
@@ -158,7 +158,7 @@ pub(crate) async fn take_over(
     }
     let mut metrics = raft.data_metrics();
     let caught_up = metrics.wait_for(|metrics| metrics.last_log >= last);
-    let limit = cluster.settings.elections.timeout_max;
+    let limit = cluster.settings.tuning.election_timeout_max;
     if !matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_))) || !cluster.is_voter() {
         return Err(Status::failed_precondition("not caught up"));
     }

@@ -27,7 +27,10 @@ pub(crate) async fn enrol(node: Arc<Node>) {
                 tracing::info!(reason = refusal, "this node has not joined a store yet");
             }
         } else if !cluster.is_voter()
-            && cluster.health.unready(settings.contact_max).is_none()
+            && cluster
+                .health
+                .unready(settings.tuning.contact_max)
+                .is_none()
             && let Some(leader) = cluster.leader()
         {
             let leader = AdminClient::of_node(settings, &cluster.peers.addresses.current(&leader));

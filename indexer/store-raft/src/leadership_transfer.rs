@@ -52,7 +52,7 @@ impl LeadershipTransfer {
         if !self.cluster.leads() || self.cluster.other_voters().is_empty() {
             return;
         }
-        let timeout = self.cluster.settings.elections.timeout_min;
+        let timeout = self.cluster.settings.tuning.election_timeout_min;
         // A new leader also refuses other candidates for `timeout_min`.
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
@@ -80,7 +80,7 @@ impl LeadershipTransfer {
             round += 1;
         }
         // This node stops leading when the election begins. Callers need the winner's address.
-        let limit = self.cluster.settings.elections.timeout_max * 3;
+        let limit = self.cluster.settings.tuning.election_timeout_max * 3;
         self.wait_for_other_leader(limit).await;
     }
 
@@ -97,7 +97,7 @@ impl LeadershipTransfer {
     async fn ask_to_campaign(&self, successor: &Peer) -> Result<(), Status> {
         let last = wire::encode(&self.cluster.last_log());
         let (mut client, call) = self.cluster.peers.call(successor, last)?;
-        let limit = self.cluster.settings.elections.timeout_max;
+        let limit = self.cluster.settings.tuning.election_timeout_max;
         within(limit, client.stand_for_election(call)).await?;
         Ok(())
     }

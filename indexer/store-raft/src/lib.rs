@@ -52,7 +52,7 @@ mod wire;
 pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
 pub use peers::server;
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
-pub use settings::{ElectionSettings, RaftSettings};
+pub use settings::{RaftSettings, RaftTuning};
 #[cfg(test)]
 use simulation::host;
 pub use status::{NodeStatus, Role};

@@ -184,7 +184,7 @@ impl MembershipChanges {
                     format!("node {id} has {lag} to catch up with; try again when it has");
                 return refuse(NotCaughtUp, message);
             }
-            sleep(self.cluster.settings.elections.heartbeat).await;
+            sleep(self.cluster.settings.tuning.heartbeat_interval).await;
         }
         Ok(())
     }

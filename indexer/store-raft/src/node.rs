@@ -43,7 +43,7 @@ impl Node {
     /// The time since a majority last answered, if it exceeds `contact_max` and this is a member.
     fn majority_lost(&self) -> Option<Duration> {
         let health = &self.cluster.health;
-        let lost = health.majority_lost(self.cluster.settings.contact_max);
+        let lost = health.majority_lost(self.cluster.settings.tuning.contact_max);
         lost.filter(|_| !self.is_new() && !health.removed())
     }
 
@@ -56,7 +56,7 @@ impl Node {
     /// Why readers should go to another node; `None` if they are served here.
     pub(crate) fn unready(&self) -> Option<String> {
         let health = &self.cluster.health;
-        let Some(reason) = health.unready(self.cluster.settings.contact_max) else {
+        let Some(reason) = health.unready(self.cluster.settings.tuning.contact_max) else {
             // Whoever waits for readiness goes on to stop the next node, so the vote must count.
             let reason = || "this node has caught up, and waits for its vote".to_owned();
             return self.awaits_vote().then(reason);

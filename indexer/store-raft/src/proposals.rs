@@ -72,7 +72,7 @@ impl Proposals {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let proposer = Proposer {
             raft: cluster.raft.clone(),
-            deadline: cluster.settings.append_deadline,
+            deadline: cluster.settings.tuning.append_timeout,
             metrics: Arc::clone(&metrics),
         };
         let proposals = Self {
@@ -117,7 +117,7 @@ impl Proposals {
         }
         // Plain data: postcard cannot fail.
         let encoded = postcard::to_allocvec(batch.as_ref()).expect("a batch encodes");
-        let deadline = self.cluster.settings.append_deadline;
+        let deadline = self.cluster.settings.tuning.append_timeout;
         let appended = tokio::time::timeout(deadline, self.propose(encoded.into())).await;
         appended.unwrap_or_else(|_| {
             Err(AppendError::Unavailable {
@@ -142,7 +142,7 @@ impl Proposals {
             return Err(AppendError::NotLeader { leader });
         }
         // Check this before naming a leader, because the last known leader may be lost.
-        let contact_max = self.cluster.settings.contact_max;
+        let contact_max = self.cluster.settings.tuning.contact_max;
         let lost = self.cluster.health.majority_lost(contact_max);
         if let Some(silent) = lost.filter(|_| self.cluster.health.cluster().is_some()) {
             let reason = majority_lost(silent);

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use indexer_store::HistorySettings;
+use serde::{Deserialize, Serialize};
+use services_edge::config::{ByteSize, HumanDuration, Mistakes, human_duration};
 use services_edge::tls::TlsClient;
 
 use crate::disk::DiskSettings;
@@ -33,14 +35,7 @@ pub struct RaftSettings {
     /// The address that plain connections to other nodes come from, on a machine that
     /// has several; `None` leaves it to the system.
     pub local_address: Option<IpAddr>,
-    pub elections: ElectionSettings,
-    /// An append that takes longer ends with `Unavailable`.
-    pub append_deadline: Duration,
-    /// A node that has not been caught up for this long refuses watches.
-    pub contact_max: Duration,
-    /// Bytes of log growth after which a snapshot is taken and the log is purged. More means less
-    /// writing and a slower start.
-    pub log_bytes: u64,
+    pub tuning: RaftTuning,
     /// The log must also have grown by this percentage of the snapshot's size, so that a large
     /// state is not rewritten too often.
     pub log_share_percent: u64,
@@ -50,17 +45,86 @@ pub struct RaftSettings {
     pub entries_per_message: u64,
 }
 
-/// Elections and heartbeats. The same on all nodes.
-#[derive(Debug, Clone)]
-pub struct ElectionSettings {
-    /// Silence after which a leader counts as lost. Until then a node refuses other candidates.
-    pub timeout_min: Duration,
-    /// A node campaigns at a random time between `timeout_min` and this, counted from
-    /// the leader's last message.
-    pub timeout_max: Duration,
-    /// How often a leader sends heartbeats; also how long it waits for an answer before
-    /// it sends again.
-    pub heartbeat: Duration,
+/// Section `store.raft` of the configuration: timeouts and log size. Must be the same on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RaftTuning {
+    /// Silence after which a leader counts as lost. Until then nodes vote for no other candidate.
+    /// All of `store.raft` must be the same on all nodes.
+    #[serde(with = "human_duration")]
+    pub election_timeout_min: Duration,
+    /// The latest time at which a node stands for election, counted from the leader's last message.
+    #[serde(with = "human_duration")]
+    pub election_timeout_max: Duration,
+    /// How often an idle leader sends a heartbeat; at most a third of `election_timeout_min`.
+    #[serde(with = "human_duration")]
+    pub heartbeat_interval: Duration,
+    /// The log is replaced by a snapshot when it is larger than this, and larger than the snapshot.
+    pub log_bytes: ByteSize,
+    /// How long an append may take. After that its outcome is unknown, and the ingestor repeats it.
+    #[serde(with = "human_duration")]
+    pub append_timeout: Duration,
+    /// A node that has been behind the leader or cut off from it for this long ends its watches.
+    #[serde(with = "human_duration")]
+    pub contact_max: Duration,
+}
+
+impl Default for RaftTuning {
+    fn default() -> Self {
+        Self {
+            election_timeout_min: Duration::from_millis(800),
+            election_timeout_max: Duration::from_millis(1_500),
+            heartbeat_interval: Duration::from_millis(200),
+            log_bytes: ByteSize::mib(128),
+            append_timeout: Duration::from_secs(10),
+            contact_max: Duration::from_secs(5),
+        }
+    }
+}
+
+impl RaftTuning {
+    pub fn validate(&self, mistakes: &mut Mistakes) {
+        let heartbeat = self.heartbeat_interval;
+        if heartbeat.as_millis() < 10 {
+            mistakes.push(
+                "heartbeat_interval",
+                HumanDuration(self.heartbeat_interval),
+                "at least 10ms",
+            );
+        }
+        if self.election_timeout_min < heartbeat * 3 {
+            let want = format!(
+                "at least three of heartbeat_interval ({})",
+                HumanDuration(self.heartbeat_interval)
+            );
+            mistakes.push(
+                "election_timeout_min",
+                HumanDuration(self.election_timeout_min),
+                want,
+            );
+        }
+        if self.election_timeout_max <= self.election_timeout_min {
+            let want = format!(
+                "more than election_timeout_min ({})",
+                HumanDuration(self.election_timeout_min)
+            );
+            mistakes.push(
+                "election_timeout_max",
+                HumanDuration(self.election_timeout_max),
+                want,
+            );
+        }
+        if self.contact_max < self.election_timeout_max {
+            let want = format!(
+                "at least election_timeout_max ({})",
+                HumanDuration(self.election_timeout_max)
+            );
+            mistakes.push("contact_max", HumanDuration(self.contact_max), want);
+        }
+        if self.log_bytes.bytes() < 1 << 20 {
+            mistakes.push("log_bytes", self.log_bytes, "at least 1MiB");
+        }
+    }
 }
 
 impl RaftSettings {
@@ -75,14 +139,7 @@ impl RaftSettings {
             history: HistorySettings::default(),
             tls: None,
             local_address: None,
-            elections: ElectionSettings {
-                timeout_min: Duration::from_millis(800),
-                timeout_max: Duration::from_millis(1500),
-                heartbeat: Duration::from_millis(200),
-            },
-            append_deadline: Duration::from_secs(10),
-            contact_max: Duration::from_secs(5),
-            log_bytes: 128 << 20,
+            tuning: RaftTuning::default(),
             log_share_percent: 100,
             log_keep_entries: 64,
             entries_per_message: 256,

@@ -309,12 +309,12 @@ pub(crate) fn unreadable(error: impl std::fmt::Display) -> StartError {
 }
 
 fn config(settings: &RaftSettings) -> Result<Config, StartError> {
-    let elections = &settings.elections;
+    let elections = &settings.tuning;
     // How long openraft's voters refuse other candidates after they heard a leader.
-    let lease = millis(elections.timeout_min);
+    let lease = millis(elections.election_timeout_min);
     let config = Config {
         cluster_name: "kvatlas".into(),
-        heartbeat_interval: millis(elections.heartbeat),
+        heartbeat_interval: millis(elections.heartbeat_interval),
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         // See `elections`.

@@ -60,7 +60,7 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
         };
         if let Err(error) = Box::pin(node.cluster.raft.client_write(proposal)).await {
             tracing::debug!("the history has not begun: {error}");
-            tokio::time::sleep(node.cluster.settings.elections.heartbeat).await;
+            tokio::time::sleep(node.cluster.settings.tuning.heartbeat_interval).await;
         }
     }
 }
@@ -72,7 +72,7 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
         let grown = node.machine.bytes_since_snapshot.load(Ordering::Relaxed);
         let settings = &node.cluster.settings;
         let share = node.machine.disk.stats().snapshot_bytes / 100 * settings.log_share_percent;
-        if grown < settings.log_bytes.max(share) {
+        if grown < settings.tuning.log_bytes.0.max(share) {
             continue;
         }
         let before = node.machine.saved_index();
@@ -122,7 +122,7 @@ pub(crate) async fn follow_disk(node: Arc<Node>) {
 /// no leader is heard, because the node may have been down when it was removed.
 pub(crate) async fn detect_removal(node: Arc<Node>) {
     let cluster = &node.cluster;
-    let silence = cluster.settings.elections.timeout_max * 2;
+    let silence = cluster.settings.tuning.election_timeout_max * 2;
     loop {
         let notified = tokio::time::timeout(ASK_EVERY, node.removal_notice.notified()).await;
         let heard = cluster.health.leader_heard_at();

@@ -78,7 +78,7 @@ impl Watches {
     }
 
     fn check_ready(&self) -> Result<(), WatchError> {
-        let contact_max = self.cluster.settings.contact_max;
+        let contact_max = self.cluster.settings.tuning.contact_max;
         match self.cluster.health.unready(contact_max) {
             None => Ok(()),
             Some(reason) => Err(WatchError::Unavailable { reason }),
@@ -96,7 +96,7 @@ impl Watches {
         let fresh = settings
             .history
             .heartbeat
-            .max(settings.elections.timeout_min);
+            .max(settings.tuning.election_timeout_min);
         let age = self.cluster.health.caught_up_age();
         let Some(age) = age.filter(|age| *age <= fresh) else {
             return Ok(None);

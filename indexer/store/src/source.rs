@@ -34,6 +34,7 @@ pub struct StoreSource {
     /// `raft` or `redis`. Required.
     pub backend: Backend,
     /// As `store.addresses`. Default: `[]`.
+    #[serde(deserialize_with = "host_port::list")]
     pub addresses: Vec<String>,
     /// The same keys as `store.redis`. Default: as `store.redis`.
     pub redis: RedisSource,

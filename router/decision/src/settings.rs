@@ -29,9 +29,10 @@ pub struct PickerSettings {
     pub http: ListenAddress,
     /// Scorers as `host:port`, or `https://host:port` where they use TLS. A name stands for all its
     /// addresses. A standalone uses its own scorer. None: requests are routed by load.
+    #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
-    /// Manifest files, and folders of them ([picker.md](picker.md#manifests)); read again when they
-    /// change.
+    /// Manifest files, folders of them ([picker.md](picker.md#manifests)), and files with one
+    /// endpoint on each line; read again when they change.
     pub manifests: Vec<PathBuf>,
     /// Endpoints beside those of manifests ([picker.md](picker.md#endpoints)): `host:port`,
     /// `http://host:port` or `https://host:port/prefix`, each also with `=name`; `announced`: every
@@ -178,13 +179,19 @@ impl PickerSettings {
 
     /// Whether engines become endpoints by publishing their events.
     pub fn is_announced(&self) -> bool {
-        self.endpoints.iter().any(|text| text == ANNOUNCED)
+        self.typed_endpoints().any(|text| text == ANNOUNCED)
     }
 
     /// Parses the entries of `endpoints` other than `announced`.
     pub fn named_endpoints(&self) -> impl Iterator<Item = Result<NamedEndpoint, EndpointError>> {
-        let named = self.endpoints.iter().filter(|text| *text != ANNOUNCED);
-        named.map(|text| text.parse())
+        let named = self.typed_endpoints().filter(|text| *text != ANNOUNCED);
+        named.map(str::parse)
+    }
+
+    fn typed_endpoints(&self) -> impl Iterator<Item = &str> {
+        self.endpoints
+            .iter()
+            .flat_map(|text| host_port::split(text))
     }
 
     fn is_listed(&self) -> bool {
@@ -206,7 +213,7 @@ impl PickerSettings {
             host_port::check_url(format!("scorers.{index}"), scorer, mistakes);
         }
         for error in self.named_endpoints().filter_map(Result::err) {
-            let want = "an address, a URL, or `announced`";
+            let want = "an address, a URL, or `announced`; a file of them goes into epp.manifests";
             mistakes.push("endpoints", error, want);
         }
         if !(1..=CHOICES_MAX).contains(&self.choices) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::Uri;
+use services_edge::config::host_port;
 use services_edge::engine::{BaseUrl, EngineLocation};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +60,9 @@ impl PoolEndpoint {
 
     /// Whether `id` is this endpoint's name, address or URL.
     pub(crate) fn matches_id(&self, id: &str) -> bool {
-        self.name == id || id.parse() == Ok(self.address) || self.url.matches_text(id)
+        // The index names an endpoint `cluster/ip:port`.
+        let address = id.split_once('/').map_or(id, |(_, address)| address);
+        self.name == id || address.parse() == Ok(self.address) || self.url.matches_text(id)
     }
 }
 
@@ -107,6 +110,8 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     if name == Some("") {
         return None;
     }
+    let typed = location.trim();
+    let location = host_port::tidy(typed);
     if let Ok(address) = location.parse::<SocketAddr>() {
         let endpoint = PoolEndpoint::new(name.unwrap_or_default(), address);
         let address = endpoint.address;
@@ -118,8 +123,8 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         });
     }
     let (url, default_port) = match location.split_once("://") {
-        Some(("http", _)) => (location.to_owned(), Some(80)),
-        Some(("https", _)) => (location.to_owned(), Some(443)),
+        Some(("http", _)) => (location.clone(), Some(80)),
+        Some(("https", _)) => (location.clone(), Some(443)),
         Some(_) => return None,
         None => (format!("http://{location}"), None),
     };
@@ -127,7 +132,7 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     let url = BaseUrl {
         scheme: uri.scheme()?.clone(),
         authority: uri.authority()?.clone(),
-        path_prefix: path_prefix(uri.path()),
+        path_prefix: uri.path().trim_end_matches('/').to_owned(),
     };
     // A user's name and password before the host are not accepted.
     let port = match url.authority.as_str().strip_prefix(url.authority.host())? {
@@ -137,9 +142,7 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     let ip: Option<IpAddr> = url.host().parse().ok();
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let is_valid_host = ip.is_some() || (!url.host().is_empty() && url.host().chars().all(is_name));
-    let without_scheme = location
-        .split_once("://")
-        .map_or(location, |(_, rest)| rest);
+    let without_scheme = typed.split_once("://").map_or(typed, |(_, rest)| rest);
     let shown = without_scheme.trim_end_matches('/');
     (is_valid_host && port > 0 && uri.query().is_none()).then(|| NamedEndpoint {
         name: name.unwrap_or(shown).to_owned(),
@@ -147,12 +150,6 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         address: ip.map(|ip| canonical(SocketAddr::new(ip, port))),
         url,
     })
-}
-
-/// Strips a trailing `/v1`. OpenAI base URLs end with it, but each request's path has it already.
-fn path_prefix(path: &str) -> String {
-    let path = path.trim_end_matches('/');
-    path.strip_suffix("/v1").unwrap_or(path).to_owned()
 }
 
 impl NamedEndpoint {
@@ -187,7 +184,8 @@ impl NamedEndpoint {
         Ok(addresses.into_iter().map(at).collect())
     }
 
-    pub(crate) fn url(&self) -> &BaseUrl {
+    #[must_use]
+    pub fn url(&self) -> &BaseUrl {
         &self.url
     }
 
@@ -264,6 +262,17 @@ mod tests {
             assert_eq!(seen, (name, url.to_owned(), port), "{given}");
         }
         assert_eq!(read("https://[fd00::1]:1").url.host(), "fd00::1");
+        assert_eq!(read("8000"), read("127.0.0.1:8000"));
+        let endpoint = PoolEndpoint::new("e", ([10, 0, 0, 1], 80).into());
+        for id in [
+            "e",
+            "http://10.0.0.1:80/v1",
+            "10.0.0.1:80/",
+            "default/10.0.0.1:80",
+        ] {
+            assert!(endpoint.matches_id(id), "{id}");
+        }
+        assert!(!endpoint.matches_id("http://10.0.0.1:80/other"));
         assert_eq!(read("[::ffff:127.0.0.1]:8000"), read("127.0.0.1:8000"));
         for wrong in [
             "",

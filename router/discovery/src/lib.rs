@@ -5,6 +5,7 @@ mod departures;
 mod endpoint;
 mod files;
 mod kubernetes;
+mod list_file;
 mod manifest;
 mod monitor;
 mod source;
@@ -17,6 +18,7 @@ pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
     AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,
 };
+pub use list_file::{EndpointLists, ListError};
 pub use manifest::{Mistake, Mistakes, Origin, PickerConfig, PickerConfigError, PoolGroup};
 pub use monitor::{
     Attempt, Cause, Engine, EngineId, EngineLoad, EngineState, Engines, Explanation, LoadCounters,

@@ -25,6 +25,7 @@ use parking_lot::RwLock;
 
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
+pub use self::clients::check_clients;
 pub use self::layer::{AccessLayer, GuardedService};
 pub use self::reviews::AccountOfToken;
 use self::reviews::Reviews;

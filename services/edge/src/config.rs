@@ -13,9 +13,11 @@ mod lines;
 mod mistakes;
 mod read;
 mod sources;
+mod text;
 mod units;
 
 pub use address::{BindError, ListenAddress};
 pub use mistakes::{Mistake, Mistakes, Origin};
-pub use sources::{MAX_FILE_BYTES, Sources, read_bounded, stray_characters, to_yaml};
+pub use sources::{MAX_FILE_BYTES, Sources, stray_characters, to_yaml};
+pub use text::{decode_text, entries, read_bounded, read_text};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};

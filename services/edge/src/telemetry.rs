@@ -113,7 +113,7 @@ where
         .with_default(LevelFilter::TRACE)
         .with_targets(QUIET_TARGETS.map(|target| (target, LevelFilter::WARN)));
     let filter = EnvFilter::builder()
-        .parse(format!("{NAMED_ONLY},{}", settings.log_level))
+        .parse(format!("{NAMED_ONLY},{}", settings.filter()))
         .map_err(|source| TelemetryError::Filter {
             level: settings.log_level.clone(),
             source,

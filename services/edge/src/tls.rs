@@ -235,6 +235,8 @@ impl CertificateFiles {
 
 async fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let read = tokio::fs::read(path).await;
+    // Text before a PEM block may be in any encoding.
+    let read = read.map(|pem| crate::config::decode_text(&pem).map_or(pem, String::into_bytes));
     read.map_err(|source| TlsError::Read {
         path: path.to_owned(),
         source,

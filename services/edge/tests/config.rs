@@ -173,6 +173,19 @@ fn lists_maps_and_texts_from_variables() {
 }
 
 #[test]
+fn values_are_taken_as_they_are_meant() {
+    let yaml = "\u{feff}store: Disk\rconnect: a, ~/b,\rscorer: {http_listen: 9, cache_size: 6.7108864e+07}";
+    let demo = load(yaml, &[], &[]).unwrap();
+    let home = std::env::home_dir().unwrap().join("b");
+    assert_eq!(demo.connect, ["a", home.to_str().unwrap()]);
+    assert_eq!(demo.store, Store::Disk);
+    assert_eq!(demo.scorer.http_listen, ListenAddress::any(9));
+    assert_eq!(demo.scorer.cache_size, ByteSize::mib(64));
+    let demo = load(r#"{"note": "\ud83d\ude00"}"#, &[], &[]).unwrap();
+    assert_eq!(demo.note.as_deref(), Some("😀"));
+}
+
+#[test]
 fn what_is_printed_reads_back() {
     let yaml = "store: disk\nmodels: {\"a.b\": {block_size: 16}}\nnote: ~\n";
     let demo = load(yaml, &[], &[]).unwrap();
@@ -190,7 +203,7 @@ scorer:
   deadline: 5
   max_prompts: 70000
   fast: 'yes'
-  cache_size: 5 mb
+  cache_size: 5 m
   block_size: 3
 conect: []
 connect: {}

@@ -3,18 +3,20 @@
 mod client;
 mod flags;
 mod other_pickers;
+mod other_routers;
 mod store;
 
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 pub(crate) use client::{
-    AskArgs, ClientArgs, DoctorArgs, ForgetArgs, PoolAction, PoolArgs, ScoreArgs, ScoreInput,
-    WhyArgs,
+    AskArgs, DoctorArgs, ForgetArgs, PoolAction, PoolArgs, ScoreArgs, ScoreInput, WhyArgs,
 };
 pub(crate) use other_pickers::RoleFlags;
 pub(crate) use store::{AdminArgs, StoreAction, StoreArgs};
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap_complete::Shell;
 
 use crate::config::Role;
 use crate::roles::LONG_VERSION;
@@ -44,14 +46,10 @@ pub(crate) struct Cli {
 
 impl Cli {
     /// All commands, with the flags that stand for settings.
-    fn with_flags() -> clap::Command {
+    fn with_own_flags() -> clap::Command {
         Self::command().mut_subcommands(|command| {
             let flags = flags::of(command.get_name());
-            let of_other_pickers = match command.get_name() {
-                "standalone" | "epp" => other_pickers::flags(),
-                _ => Vec::new(),
-            };
-            let command = command.args(flags).args(of_other_pickers);
+            let command = command.args(flags);
             match command.get_name() {
                 "store" => {
                     command.mut_subcommand("recover", |recover| recover.args(flags::of("store")))
@@ -59,6 +57,38 @@ impl Cli {
                 _ => command,
             }
         })
+    }
+
+    /// Also with the flags of other pickers and routers.
+    fn with_flags() -> clap::Command {
+        Self::with_own_flags().mut_subcommands(|command| match command.get_name() {
+            "standalone" | "epp" => command.args(other_pickers::flags()),
+            "gateway" => command.args(other_routers::flags()),
+            _ => command,
+        })
+    }
+
+    /// The environment variables that any command reads, beside those of settings.
+    pub(crate) fn variables() -> Vec<String> {
+        let (all, mut names) = (
+            Self::command(),
+            vec![crate::doctor::KEY_VARIABLE.to_owned()],
+        );
+        let mut commands = vec![&all];
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands());
+            let variables = command.get_arguments().filter_map(clap::Arg::get_env);
+            names.extend(variables.map(|name| name.to_string_lossy().into_owned()));
+        }
+        names
+    }
+
+    #[expect(clippy::print_stdout, reason = "the script is this command's output")]
+    pub(crate) fn print_completion(shell: Shell) -> ExitCode {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Self::with_own_flags(), "kvatlas", &mut script);
+        print!("{}", String::from_utf8_lossy(&script));
+        ExitCode::SUCCESS
     }
 
     /// Parses the command line. Prints the error and exits if it is wrong.
@@ -75,6 +105,9 @@ impl Cli {
                 .subcommand()
                 .map_or(command_matches, |(_, inner)| inner);
             cli.flags = RoleFlags::of_other_pickers(command_matches)?;
+            if matches!(cli.command, Command::Gateway(_)) {
+                other_routers::apply(command_matches, &mut cli.flags)?;
+            }
             cli.flags.settings.extend(flags::settings(command_matches));
         }
         Ok(cli)
@@ -126,7 +159,7 @@ pub(crate) enum Command {
     /// Ask a running scorer how much of a prompt each endpoint would reuse.
     Score(ScoreArgs),
     /// List the endpoints that a running scorer knows.
-    Endpoints(ClientArgs),
+    Endpoints(AskArgs),
     /// List the endpoints that requests go to; add, drain or remove one while serving.
     #[command(
         after_help = "A drained endpoint gets no new requests and finishes those that it has; `add` ends that.\n  \
@@ -152,6 +185,9 @@ pub(crate) enum Command {
         #[command(subcommand)]
         action: ConfigAction,
     },
+    /// Print a script with which a shell completes commands and flags.
+    #[command(after_help = "In ~/.bashrc:  source <(kvatlas completion bash)")]
+    Completion { shell: Shell },
 }
 
 /// Where the configuration comes from.
@@ -186,13 +222,17 @@ pub(crate) struct DemoArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigAction {
-    /// Read the configuration and report every mistake.
+    /// Read the configuration and its files, and report every mistake.
     Check {
         #[command(flatten)]
         source: ConfigArgs,
         /// Also what this role needs of it.
         #[arg(long)]
         role: Option<Role>,
+        /// Do not read manifests, keys, clients and ports' certificates: they are on another
+        /// machine.
+        #[arg(long)]
+        no_files: bool,
         /// Print JSON instead of text, also of mistakes.
         #[arg(long)]
         json: bool,

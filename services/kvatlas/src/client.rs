@@ -7,6 +7,8 @@ use anyhow::{Context, Result, anyhow};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{EndpointInfo, ListEndpointsRequest, Trust};
+use services_edge::access::read_keys;
+use services_edge::config::{decode_text, read_bounded};
 use services_edge::diagnosis::with_causes;
 use services_edge::tls::{TlsSettingNames, system_authorities};
 use tonic::metadata::AsciiMetadataValue;
@@ -17,6 +19,7 @@ use tonic::{Request, Status};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 use crate::cli::AskArgs;
+use crate::config::Config;
 use crate::progress::Progress;
 
 /// The largest accepted response, sized for the endpoint list of a whole fleet.
@@ -49,6 +52,26 @@ impl Interceptor for AddToken {
 }
 
 impl AskArgs {
+    pub(crate) fn http_url(&self) -> String {
+        let usual = || at_port(self.server.as_deref(), Config::default().scorer.http.port());
+        self.http.clone().unwrap_or_else(usual)
+    }
+
+    /// With only `--http`, that process is asked for its gRPC port.
+    pub(crate) async fn grpc_url(&self) -> Result<String> {
+        let mut port = Config::default().scorer.grpc.port();
+        match (&self.server, &self.http) {
+            (Some(server), _) => return Ok(server.clone()),
+            (None, Some(http)) => {
+                let (_, ports) = self.http("GET", format!("{http}/v1/ports"), None).await?;
+                let ports = serde_json::from_str::<serde_json::Value>(&ports).unwrap_or_default();
+                port = serde_json::from_value(ports["grpc"].clone()).unwrap_or(port);
+            }
+            (None, None) => {}
+        }
+        Ok(at_port(self.http.as_deref(), port))
+    }
+
     /// Sends an HTTP request and returns the response's status and body. `body` is JSON.
     pub(crate) async fn http(
         &self,
@@ -130,16 +153,16 @@ impl AskArgs {
         let Some(path) = &self.token_file else {
             return Ok(None);
         };
-        let token = std::fs::read_to_string(path);
-        let token = token.with_context(|| format!("--token-file {}", path.display()))?;
-        Ok(Some(format!("Bearer {}", token.trim())))
+        let tokens = read_keys(path).with_context(|| format!("--token-file {}", path.display()))?;
+        Ok(tokens.first().map(|token| format!("Bearer {token}")))
     }
 
     fn authority(&self) -> Result<Option<Vec<u8>>> {
-        let read = self
-            .ca
-            .as_ref()
-            .map(|path| std::fs::read(path).with_context(|| format!("--ca {}", path.display())));
+        let read = self.ca.as_ref().map(|path| {
+            let pem = read_bounded(path, ANSWER_LIMIT as u64);
+            let pem = pem.with_context(|| format!("--ca {}", path.display()))?;
+            Ok(decode_text(&pem).map_or(pem, String::into_bytes))
+        });
         read.transpose()
     }
 
@@ -161,6 +184,17 @@ impl AskArgs {
         let tls = TlsConfig::builder().root_certs(RootCerts::from(authorities));
         Ok(tls.build())
     }
+}
+
+/// Another port of the host of `url`, or of this machine.
+fn at_port(url: Option<&str>, port: u16) -> String {
+    let uri: ureq::http::Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
+    let (scheme, host) = (uri.scheme_str(), uri.host());
+    format!(
+        "{}://{}:{port}",
+        scheme.unwrap_or("http"),
+        host.unwrap_or("127.0.0.1")
+    )
 }
 
 /// A connection error with advice: about TLS if that may be the reason, else `otherwise`.

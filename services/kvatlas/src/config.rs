@@ -6,6 +6,7 @@
 
 mod access;
 mod models;
+mod notes;
 mod store;
 
 pub(crate) use access::AccessSection;

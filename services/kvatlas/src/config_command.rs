@@ -1,15 +1,20 @@
 //! `kvatlas config`: check or print the configuration.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
+use router_gateway::Keys;
 use scorer_prompt::{HubError, LibraryError, ModelLibrary, with_causes};
 use serde_json::{Value, json};
+use services_edge::access::{check_clients, read_keys};
 use services_edge::config::{Mistakes, to_yaml};
+use services_edge::tls::{Certificates, TlsSource};
 
 use crate::cli::{ConfigAction, ConfigArgs};
 use crate::config::{self, Config, Role};
 use crate::progress::Progress;
+use crate::roles::epp::Pool;
 use crate::wiring;
 
 /// Checks or prints. A wrong configuration is an error that lists every mistake.
@@ -17,10 +22,15 @@ use crate::wiring;
     clippy::print_stdout,
     reason = "the configuration is this command's output"
 )]
-pub(crate) fn run(action: &ConfigAction) -> Result<ExitCode> {
+pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
     match action {
-        ConfigAction::Check { source, role, json } => {
-            let checked = check(source, *role);
+        ConfigAction::Check {
+            source,
+            role,
+            no_files,
+            json,
+        } => {
+            let checked = Box::pin(check(source, *role, *no_files)).await;
             if *json {
                 let notes = checked.as_deref().unwrap_or_default();
                 let mistakes = checked.as_ref().err().map(mistakes).unwrap_or_default();
@@ -58,15 +68,68 @@ fn mistakes(error: &Error) -> Vec<Value> {
 }
 
 /// Checks the configuration, and returns notes on settings that are valid but noteworthy.
-fn check(source: &ConfigArgs, role: Option<Role>) -> Result<Vec<String>> {
+async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Result<Vec<String>> {
     let config = config::load(source, Vec::new(), role)?;
-    let mut notes = match role.is_none_or(Role::scores) {
-        true => check_models(&config)?,
-        false => Vec::new(),
-    };
+    let mut notes = config.notes().await;
+    if !no_files {
+        check_files(&config, role, &mut notes).await?;
+    }
+    if role.is_none_or(Role::scores) {
+        notes.extend(check_models(&config)?);
+    }
     notes.extend(config.scorer.without_effect().map(str::to_owned));
     notes.extend(config.epp.policy.without_effect());
     Ok(notes)
+}
+
+/// Reads the files that `role` reads at its start, or those of all roles. A file that the role
+/// starts without is a note.
+async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String>) -> Result<()> {
+    let is = |roles: &[Role]| role.is_none_or(|role| roles.contains(&role));
+    let (epp, gateway) = (&config.epp, &config.gateway);
+    let mut read: Vec<(&str, Result<()>)> = Vec::new();
+    let mut ports = vec![("access.certificate", config.access.server_tls())];
+    if let Some(file) = &config.access.clients {
+        read.push((
+            "access.clients",
+            check_clients(file).await.map(drop).map_err(Error::from),
+        ));
+    }
+    if is(&[Role::Standalone, Role::Epp, Role::Gateway]) {
+        read.push(("epp.manifests", Pool::check_files(epp).await));
+    }
+    if is(&[Role::Standalone, Role::Epp]) && epp.is_used() {
+        ports.push(("epp.serve.certificates", epp.serve.tls_source()));
+    }
+    if is(&[Role::Store]) {
+        ports.push(("store.tls", wiring::stores::server_tls(&config.store.tls)?));
+    }
+    if is(&[Role::Gateway]) {
+        let keys = |clients, engines| Keys::read(clients, engines).map(drop).map_err(Error::from);
+        read.push(("gateway.keys", keys(gateway.keys.clone(), None)));
+        read.push(("gateway.engine_key", keys(None, gateway.engine_key.clone())));
+        let source = gateway.certificates.as_deref().map(TlsSource::directory);
+        ports.extend(source.map(|source| ("gateway.certificates", source)));
+    }
+    for (key, source) in ports {
+        let loaded = Certificates::load(&source, &[], Duration::from_secs(60)).await;
+        read.push((key, loaded.map(drop).map_err(Error::from)));
+    }
+    for (key, file) in [
+        ("access.token_file", &config.access.token_file),
+        ("epp.scrape.key_file", &epp.scrape.key_file),
+        ("scorer.engines.key_file", &config.scorer.engines.key_file),
+    ] {
+        let error = file.as_deref().and_then(|file| read_keys(file).err());
+        notes.extend(error.map(|error| format!("{key}: no key is sent: {error}")));
+    }
+    let mut mistakes = Mistakes::new();
+    for (key, result) in read {
+        if let Err(error) = result {
+            mistakes.push(key, format!("{error:#}"), "files that can be used");
+        }
+    }
+    Ok(mistakes.into_result()?)
 }
 
 /// Loads every model's tokenizer and chat template, as a scorer does, but without

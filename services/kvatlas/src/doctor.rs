@@ -25,6 +25,7 @@ use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use scorer_server::{Scorer, index_listing};
 use services_edge::diagnosis::{Diagnosis, Level, current};
 
+pub(crate) use self::engine::KEY_VARIABLE;
 pub(crate) use self::reports::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 use crate::cli::DoctorArgs;
 use crate::client::{self, status_error};
@@ -112,7 +113,7 @@ fn now_s() -> u64 {
     reason = "the diagnosis is this command's output"
 )]
 pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
-    let (ask, server) = (&args.client.ask, &args.client.server);
+    let (ask, server) = (&args.ask, &args.ask.grpc_url().await?);
     let connection = ask.connect(server).await?;
     let mut index = client::index(connection.clone());
     let progress = Progress::of("reading the lists of endpoints and models");
@@ -132,7 +133,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         args.silent_after,
     );
     found.extend(from_processes);
-    found.extend(reports::pool(ask, &args.http.url).await);
+    found.extend(reports::pool(ask, &ask.http_url()).await);
     if let Some(url) = &args.engine {
         let engine = engine::Engine::new(url, args.engine_key_file.clone())?;
         let _progress = Progress::of(format!("comparing tokens with {url}"));
@@ -168,9 +169,9 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
 /// The findings of each process, and the ingestors' reports. Without `--ingestor` the scorer's
 /// address is taken for a standalone, which includes an ingestor.
 async fn processes(args: &DoctorArgs) -> (Vec<Diagnosis>, Vec<IngestReport>) {
-    let ask = &args.client.ask;
+    let (ask, http) = (&args.ask, args.ask.http_url());
     let (mut found, mut reports) = (Vec::new(), Vec::new());
-    let scorer = once((&args.http.url, args.ingestor.is_empty()));
+    let scorer = once((&http, args.ingestor.is_empty()));
     let ingestors = args.ingestor.iter().map(|url| (url, true));
     let others = args.process.iter().map(|url| (url, false));
     for (url, is_ingestor) in scorer.chain(ingestors).chain(others) {

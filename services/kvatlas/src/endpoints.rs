@@ -5,18 +5,19 @@ use std::time::Duration;
 use anyhow::Result;
 use proto_api::v1::EndpointInfo;
 
-use crate::cli::ClientArgs;
+use crate::cli::AskArgs;
 use crate::client::{self, trust_name};
 use crate::progress::Progress;
 use crate::table::{Table, ago};
 
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
-pub(crate) async fn run(args: ClientArgs) -> Result<()> {
-    let connection = args.ask.connect(&args.server).await?;
+pub(crate) async fn run(args: AskArgs) -> Result<()> {
+    let server = args.grpc_url().await?;
+    let connection = args.connect(&server).await?;
     let progress = Progress::of("reading the list");
-    let endpoints = client::endpoints(&mut client::index(connection), &args.server).await?;
+    let endpoints = client::endpoints(&mut client::index(connection), &server).await?;
     drop(progress);
-    if args.ask.json {
+    if args.json {
         let list: Vec<_> = endpoints.iter().map(as_json).collect();
         println!("{}", serde_json::Value::Array(list));
     } else if endpoints.is_empty() {

@@ -17,7 +17,7 @@ use crate::cli::ForgetArgs;
 )]
 pub(crate) async fn run(args: ForgetArgs) -> Result<ExitCode> {
     let endpoint: Endpoint = args.endpoint.parse().context("the endpoint")?;
-    let url = format!("{}/v1/endpoints", args.http.url);
+    let url = format!("{}/v1/endpoints", args.ask.http_url());
     let rank = args
         .rank
         .map_or_else(String::new, |rank| format!("&rank={rank}"));

@@ -65,7 +65,7 @@ pub(crate) struct ListedLoad {
 /// Prints the pool, or applies a change and prints the affected endpoints.
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
 pub(crate) async fn run(args: PoolArgs) -> Result<()> {
-    let url = format!("{}/v1/pool", args.http.url);
+    let url = format!("{}/v1/pool", args.ask.http_url());
     let (status, text) = match &args.action {
         None => args.ask.http("GET", url.clone(), None).await?,
         Some(action) => {

@@ -23,14 +23,14 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
         candidates: args.candidate,
         ..Default::default()
     };
-    let server = &args.client.server;
-    let connection = args.client.ask.connect(server).await?;
+    let server = &args.ask.grpc_url().await?;
+    let connection = args.ask.connect(server).await?;
     let progress = Progress::of("waiting for the scorer, which may be loading the model");
     let answer = client::scorer(connection).score(request).await;
     drop(progress);
     let answer = answer.map_err(|status| status_error(&status, server));
     let answer = answer?.into_inner();
-    if args.client.ask.json {
+    if args.ask.json {
         print_json(&answer)
     } else {
         print_table(&answer)

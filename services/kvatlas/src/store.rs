@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use indexer_store_raft::{AdminClient, AdminError, ClusterStatus, MemberStatus, NodeStatus};
 use serde_json::{Value, json};
+use services_edge::config::host_port;
 
 use crate::cli::{AdminArgs, StoreAction};
 use crate::config::{self, Role};
@@ -125,7 +126,8 @@ async fn ask<T>(
     };
     let tls = stores::client_tls(&config.store.tls)?;
     let mut last = None;
-    for address in addresses {
+    for address in addresses.iter().flat_map(|text| host_port::split(text)) {
+        let address = &host_port::plain(address);
         let _progress = Progress::of(format!("asking node {address}"));
         match request(AdminClient::new(address, tls.clone())).await {
             Err(error @ AdminError::Unreachable { .. }) => last = Some(error),

@@ -65,7 +65,7 @@ pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
 }
 
 async fn ask(args: &WhyArgs) -> Result<Decisions> {
-    let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.http.url);
+    let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.ask.http_url());
     if let Some(id) = &args.request_id {
         url += "&request_id=";
         // Pickers report only the beginning of a long id.

@@ -118,7 +118,9 @@ fn rendered_by(model: &ModelSection) -> Engine {
 }
 
 fn template_file(path: &Path) -> Result<String> {
+    // As it is: engines keep a byte order mark, which then begins every prompt.
     read_bounded(path, TEMPLATE_LIMIT)
+        .and_then(|bytes| String::from_utf8(bytes).map_err(std::io::Error::other))
         .with_context(|| format!("models[].chat_template {}", path.display()))
 }
 

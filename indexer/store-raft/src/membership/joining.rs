@@ -168,7 +168,7 @@ impl MembershipChanges {
                 && report.directory.is_none()
                 && report.cluster.map(ClusterId) == cluster
             {
-                sleep(self.cluster.settings.elections.heartbeat).await;
+                sleep(self.cluster.settings.tuning.heartbeat_interval).await;
             }
         };
         let _ = timeout(NOTICE_TIMEOUT, noticed).await;

@@ -76,7 +76,7 @@ impl Fleet {
         let mut one_of = |values: &[u64]| *values.choose(&mut random).expect("not empty");
         let mut settings = RaftSettings::new(0, "", "");
         // An entry counts about 350 bytes. With the largest value the log is never purged.
-        settings.log_bytes = one_of(&[2_000, 2_000, 15_000, 1 << 30]);
+        settings.tuning.log_bytes.0 = one_of(&[2_000, 2_000, 15_000, 1 << 30]);
         settings.log_keep_entries = one_of(&[0, 2, 16]);
         settings.entries_per_message = one_of(&[4, 32, 256]);
         settings.disk.tail_bytes = one_of(&[0, 4_000, 1 << 20]) as usize;

@@ -19,7 +19,7 @@ fn play(nodes: NodeId, with_peers: bool, script: impl AsyncFn(&mut Fleet) -> Out
     for (seed, log_bytes) in [(0, 2_000), (1, 1 << 30)] {
         let run = simulate(seed, async |fleet| {
             fleet.with_peers = with_peers;
-            fleet.settings.log_bytes = log_bytes;
+            fleet.settings.tuning.log_bytes.0 = log_bytes;
             fleet.settings.entries_per_message = 4;
             fleet.settings.log_keep_entries = 2;
             fleet.writer.lock().limit = 0;

@@ -10,12 +10,12 @@ use crate::support::{Change, Cluster};
 fn change(setup: Setup) -> Change {
     fn short_log(options: &mut RaftSettings) {
         // Snapshots are written all the time.
-        options.log_bytes = 1 << 16;
+        options.tuning.log_bytes.0 = 1 << 16;
         options.log_share_percent = 0;
         options.log_keep_entries = 4;
         // Freshness is not what is tested here, and a large batch takes a while on
         // a busy machine.
-        options.contact_max = Duration::from_secs(60);
+        options.tuning.contact_max = Duration::from_secs(60);
     }
     fn short_history(options: &mut RaftSettings) {
         options.history.ring_bytes = 1 << 14;

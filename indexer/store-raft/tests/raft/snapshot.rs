@@ -6,7 +6,7 @@ use crate::batches::{message, publisher};
 use crate::support::{Cluster, wait_for};
 
 fn short_log(options: &mut RaftSettings) {
-    options.log_bytes = 1 << 16;
+    options.tuning.log_bytes.0 = 1 << 16;
     options.log_share_percent = 0;
     options.log_keep_entries = 4;
 }

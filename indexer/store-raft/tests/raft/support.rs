@@ -93,10 +93,10 @@ impl TestNode {
 /// Short timeouts, but long enough for a busy machine.
 fn options(id: NodeId, address: &str, data: &Path) -> RaftSettings {
     let mut options = RaftSettings::new(id, address, data);
-    options.elections.heartbeat = Duration::from_millis(150);
-    options.elections.timeout_min = Duration::from_millis(600);
-    options.elections.timeout_max = Duration::from_millis(1200);
-    options.contact_max = Duration::from_secs(3);
+    options.tuning.heartbeat_interval = Duration::from_millis(150);
+    options.tuning.election_timeout_min = Duration::from_millis(600);
+    options.tuning.election_timeout_max = Duration::from_millis(1200);
+    options.tuning.contact_max = Duration::from_secs(3);
     options.history.heartbeat = Duration::from_millis(50);
     options
 }

@@ -114,7 +114,7 @@ async fn read_file(path: &Path) -> Result<String, LinkError> {
         let mut text = String::new();
         let file = File::open(path).await?;
         file.take(FILE_MAX).read_to_string(&mut text).await?;
-        std::io::Result::Ok(text)
+        std::io::Result::Ok(text.trim_start_matches('\u{feff}').to_owned())
     };
     let read = read.await;
     read.map_err(|error| LinkError::Redis(format!("{}: {error}", path.display())))

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use services_edge::config::{Mistakes, read_bounded};
+use services_edge::config::{Mistakes, read_text};
 
 /// The largest file of certificates that is read, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;
@@ -51,7 +51,7 @@ impl StoreTls {
 
 /// Checks that the file has at least one PEM block with this label.
 fn check_file(path: &Path, label: &str) -> Result<(), String> {
-    let text = read_bounded(path, FILE_LIMIT);
+    let text = read_text(path, FILE_LIMIT);
     let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
     let end = format!("{label}-----");
     let begins = |line: &str| line.starts_with("-----BEGIN ") && line.ends_with(&end);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use services_edge::config::decode_text;
+
 use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
@@ -47,9 +49,8 @@ pub(super) fn load(
 /// Reports files that had manifests and have none now. Such a file was emptied by mistake or is
 /// being written.
 fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<Mistake> {
-    let is_blank = |file: &FileContent| {
-        str::from_utf8(&file.bytes).is_ok_and(|text| documents(text).is_empty())
-    };
+    let is_blank =
+        |file: &FileContent| decode_text(&file.bytes).is_ok_and(|text| documents(&text).is_empty());
     let was_emptied = |file: &&FileContent| {
         let before = applied.iter().find(|before| before.path == file.path);
         before.is_some_and(|before| {
@@ -121,8 +122,9 @@ fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
         pool_unread: true,
         ..Read::default()
     };
-    let Ok(text) = str::from_utf8(&file.bytes) else {
-        return vec![unreadable(0, "not UTF-8".to_owned())];
+    let text = match decode_text(&file.bytes) {
+        Ok(text) => text,
+        Err(error) => return vec![unreadable(0, error.to_string())],
     };
     let read = |document: Document| match document.content {
         Ok(value) => {
@@ -134,5 +136,5 @@ fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
         }
         Err(reason) => unreadable(document.number, reason),
     };
-    documents(text).into_iter().map(read).collect()
+    documents(&text).into_iter().map(read).collect()
 }

@@ -34,6 +34,14 @@ pub(crate) fn documents(text: &str) -> Vec<Document> {
             content: Err(reason),
         }];
     }
+    // YAML refuses the surrogate pairs that JSON has for emoji.
+    let (mut json, budget) = (serde_json::Deserializer::from_str(text), &Budget::default());
+    if let Ok(value @ Value::Object(_)) = (Bounded { budget }).deserialize(&mut json)
+        && json.end().is_ok()
+    {
+        let content = Ok(value);
+        return vec![Document { number: 1, content }];
+    }
     let mut found = Vec::new();
     for (index, yaml) in serde_yaml_ng::Deserializer::from_str(text).enumerate() {
         let number = index + 1;
@@ -224,6 +232,12 @@ mod tests {
                 (3, r#"{"b":[true,null,2.5]}"#.to_owned()),
             ]
         );
+    }
+
+    #[test]
+    fn json_may_have_surrogate_pairs() {
+        let found = documents(r#"{"a": "\ud83d\ude00"}"#);
+        assert_eq!(found[0].content, Ok(serde_json::json!({"a": "😀"})));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{ClientFileError, Right, digest};
+use crate::config::decode_text;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
@@ -19,11 +20,20 @@ pub(super) struct Clients {
     by_certificate: HashMap<String, Client>,
     /// Keyed by `NAMESPACE/NAME`.
     by_account: HashMap<String, Client>,
+    /// A note on each line that replaces an earlier one.
+    repeated: Vec<String>,
+}
+
+/// Reads a file of clients, and returns notes on the lines that replace earlier ones.
+pub async fn check_clients(path: &Path) -> Result<Vec<String>, ClientFileError> {
+    Ok(Clients::read(path).await?.repeated)
 }
 
 impl Clients {
     pub(super) async fn read(path: &Path) -> Result<Self, ClientFileError> {
-        let text = tokio::fs::read_to_string(path).await;
+        let text = tokio::fs::read(path)
+            .await
+            .and_then(|bytes| decode_text(&bytes));
         let text = text.map_err(|source| ClientFileError::Read {
             path: path.to_owned(),
             source,
@@ -44,23 +54,32 @@ impl Clients {
                 let name = name.into();
                 Ok(Client { name, right })
             };
-            match words.as_slice() {
-                [] => {}
-                [first, ..] if first.starts_with('#') => {}
-                [right, "token", name, token] => {
+            // A token may begin with `#`, so a comment begins only behind a whole entry.
+            let ends = |rest: &[&str]| rest.first().is_none_or(|word| word.starts_with('#'));
+            let replaced = match words.as_slice() {
+                words if ends(words) => None,
+                [right, "token", name, token, rest @ ..] if ends(rest) && *token != "#" => {
                     let client = client(right, name)?;
-                    clients.by_token.insert(digest(token.as_bytes()), client);
+                    clients.by_token.insert(digest(token.as_bytes()), client)
                 }
-                [right, "certificate", name] => {
+                [right, "certificate", name, rest @ ..] if ends(rest) => {
                     let client = client(right, name)?;
-                    clients.by_certificate.insert((*name).to_owned(), client);
+                    clients.by_certificate.insert((*name).to_owned(), client)
                 }
-                [right, "service-account", account] if account.contains('/') => {
+                [right, "service-account", account, rest @ ..]
+                    if ends(rest) && account.contains('/') =>
+                {
                     let client = client(right, account)?;
-                    clients.by_account.insert((*account).to_owned(), client);
+                    clients.by_account.insert((*account).to_owned(), client)
                 }
                 _ => return Err(number),
-            }
+            };
+            clients.repeated.extend(replaced.map(|Client { name, .. }| {
+                format!(
+                    "access.clients, line {number}: the same credential as that of {name:?}, whose \
+                     name and right it replaces; give each client its own"
+                )
+            }));
         }
         Ok(clients)
     }
@@ -103,10 +122,21 @@ mod tests {
     }
 
     #[test]
+    fn a_token_that_comes_twice_is_noted_and_comments_are_left_out() {
+        let text = "ask token grafana #1 # until May\nadminister token ops #1\n";
+        let clients = Clients::parse(text).ok().unwrap();
+        assert_eq!(&*clients.with_token(b"#1").unwrap().name, "ops");
+        assert!(
+            matches!(&clients.repeated[..], [note] if note.contains("line 2") && note.contains("grafana"))
+        );
+    }
+
+    #[test]
     fn a_wrong_line_is_named() {
         for line in [
             "own token a b",
             "ask token a",
+            "ask token a # to come",
             "ask",
             "ask certificate a b",
             "ask service-account a",

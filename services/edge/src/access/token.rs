@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use crate::config::read_bounded;
+use crate::config::{entries, read_text};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,12 +34,10 @@ pub fn digest(secret: &[u8]) -> [u8; 32] {
 /// The keys in a file, one on each line. A word that begins with `#` opens a comment. A file without
 /// a key is an error.
 pub fn read_keys(path: &Path) -> io::Result<Vec<String>> {
-    let text = read_bounded(path, FILE_BYTES_MAX)?;
-    let text = text.trim_start_matches('\u{feff}').replace('\t', " ");
-    let lines = text.split(['\n', '\r']);
-    let lines = lines.map(|line| line.split_once(" #").map_or(line, |(key, _)| key).trim());
-    let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let keys: Vec<_> = keys.map(str::to_owned).collect();
+    let text = read_text(path, FILE_BYTES_MAX)?;
+    let keys: Vec<_> = entries(&text)
+        .map(|(_, key)| key.replace('\t', " "))
+        .collect();
     if keys.is_empty() {
         return Err(io::Error::other(
             "the file has no key: it is empty, or all comments",

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use super::units::ParseVisitor;
 
-/// `host:port`. An empty host or `*` means every interface, IPv4 and IPv6; port 0 lets the system
+/// `host:port`, or a port alone. An empty host or `*` means every interface, IPv4 and IPv6; port 0 lets the system
 /// choose.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ListenAddress {
@@ -72,6 +72,10 @@ impl ListenAddress {
     }
 
     fn parse(text: &str) -> Option<Self> {
+        if let Ok(port) = text.trim().parse() {
+            return Some(Self::any(port));
+        }
+        let text = super::host_port::plain(text);
         let (host, port) = text.rsplit_once(':')?;
         let host = match host.strip_prefix('[') {
             Some(bracketed) => {
@@ -124,6 +128,8 @@ mod tests {
         for (text, host, port, printed) in [
             ("0.0.0.0:8090", "0.0.0.0", 8090, "0.0.0.0:8090"),
             (":8090", "", 8090, ":8090"),
+            ("8090", "", 8090, ":8090"),
+            ("http://[::1]:80/v1/", "::1", 80, "[::1]:80"),
             ("*:8090", "", 8090, ":8090"),
             ("[::1]:0", "::1", 0, "[::1]:0"),
             ("localhost:1", "localhost", 1, "localhost:1"),
@@ -137,11 +143,10 @@ mod tests {
     #[test]
     fn wrong_addresses_are_refused() {
         let wrong = [
-            "8090",
             "::1:80",
             "[::1:80",
             "[x]:80",
-            "tcp://*:80",
+            "https://*:80",
             "",
             "host:65536",
         ];

@@ -1,8 +1,63 @@
-//! Validates the addresses of other processes: `host:port`, where the host may be a DNS name.
+//! Addresses of other processes, as people type them: `host:port`, where the host may be a DNS name.
+
+use serde::{Deserialize, Deserializer};
 
 use super::Mistakes;
 
 const WANT: &str = "host:port, such as store-1:7400 or 10.0.0.1:7400";
+
+/// Removes what people paste with an address: blanks, a last slash, and OpenAI's `/v1` with its
+/// usual routes. A bare port is one of this machine.
+#[must_use]
+pub fn tidy(text: &str) -> String {
+    let text = text.trim().trim_end_matches('/');
+    let routes = [
+        "/v1",
+        "/v1/models",
+        "/v1/completions",
+        "/v1/chat/completions",
+    ];
+    let base = routes.iter().find_map(|route| text.strip_suffix(route));
+    let base = base.filter(|base| !base.ends_with('/')).unwrap_or(text);
+    match (base.split_once("://"), base.parse::<u16>()) {
+        (Some((scheme, rest)), _) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+        (None, Ok(port)) => format!("127.0.0.1:{port}"),
+        (None, Err(_)) => base.to_owned(),
+    }
+}
+
+/// Like [`tidy`], and without a scheme that says nothing. `https://` stays.
+#[must_use]
+pub fn plain(text: &str) -> String {
+    let text = tidy(text);
+    match text.split_once("://") {
+        Some(("http" | "grpc" | "tcp", address)) => address.to_owned(),
+        _ => text,
+    }
+}
+
+/// For lists of addresses: `#[serde(deserialize_with = "host_port::list")]`.
+pub fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let texts = Vec::<String>::deserialize(deserializer)?;
+    Ok(texts
+        .iter()
+        .flat_map(|text| split(text))
+        .map(plain)
+        .collect())
+}
+
+/// The addresses in a text, between commas or blanks. A text with a `=NAME` is one address unless
+/// every part has a `:` or a `=`, because a name may have commas and blanks.
+#[must_use]
+pub fn split(text: &str) -> Vec<&str> {
+    let parts = text.split(|c: char| c == ',' || c.is_whitespace());
+    let parts: Vec<_> = parts.filter(|part| !part.is_empty()).collect();
+    let has_name = text.contains('=') && !parts.iter().all(|part| part.contains([':', '=']));
+    match has_name || parts.is_empty() {
+        true => vec![text],
+        false => parts,
+    }
+}
 
 pub fn check(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
     if !is_host_port(text) {
@@ -34,7 +89,24 @@ pub fn is_host_port(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::is_host_port;
+    use super::*;
+
+    #[test]
+    fn spellings_of_one_address_are_equal() {
+        for text in [
+            "8000",
+            " 127.0.0.1:8000/",
+            "HTTP://127.0.0.1:8000/v1/",
+            "grpc://127.0.0.1:8000",
+            "http://127.0.0.1:8000/v1/chat/completions",
+        ] {
+            assert_eq!(plain(text), "127.0.0.1:8000", "{text}");
+        }
+        assert_eq!(plain("https://a/llm/v1"), "https://a/llm");
+        assert_eq!(tidy("http://v1"), "http://v1");
+        assert_eq!(split("a:1=x, b:2 c:3,"), ["a:1=x", "b:2", "c:3"]);
+        assert_eq!(split("a:1=rack 3, left"), ["a:1=rack 3, left"]);
+    }
 
     #[test]
     fn names_and_addresses_with_a_port_are_right() {

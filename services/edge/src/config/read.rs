@@ -12,6 +12,7 @@ use serde_yaml_ng::Value;
 use super::key_path::KeyPath;
 use super::mistakes::Mistakes;
 use super::sources::NO_BREAK_SPACE;
+use super::text::from_home;
 
 /// Deserialization gives up after this many attempts: such a file is not a KVAtlas configuration.
 const MISTAKES_MAX: usize = 200;
@@ -22,11 +23,12 @@ const SHOWN_CHARS_MAX: usize = 60;
 /// The settings, with defaults in place of wrong values, or `None` if they cannot be built.
 /// `raw_texts` holds the values from the environment and the command line as they were written.
 pub(super) fn read_all<T: DeserializeOwned>(
-    tree: Value,
+    mut tree: Value,
     defaults: &Value,
     mut raw_texts: BTreeMap<KeyPath, String>,
     mistakes: &mut Mistakes,
 ) -> Option<T> {
+    expand_homes(&mut tree);
     let mut remaining = Remaining {
         tree,
         removed: BTreeSet::new(),
@@ -40,10 +42,10 @@ pub(super) fn read_all<T: DeserializeOwned>(
         let message = error.into_inner().to_string();
         let want = message.rsplit_once(", expected ").map(|(_, want)| want);
         if let Some(value) = remaining.at_mut(&setting)
-            && let Some(text) = raw_texts.remove(&setting.original)
-            && let Some(coerced) = coerce(value, text, want)
+            && let Some(coerced) = coerce(value, raw_texts.remove(&setting.original), want)
         {
             *value = coerced;
+            expand_homes(value);
             continue;
         }
         let mut report = |path: &KeyPath, saw: String, want: String| {
@@ -148,18 +150,39 @@ impl Remaining {
     }
 }
 
-/// Variables and flags are untyped. If serde wants a string, `1.10` is that string. If it wants a
-/// list, `a,b` has two elements.
-fn coerce(value: &Value, text: String, want: Option<&str>) -> Option<Value> {
+/// What a value of the wrong type plainly means: `a,b` is a list, and `JSON` is `json`. Variables
+/// and flags are untyped and have a `raw_text`: if serde wants a string, `1.10` is that string.
+fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option<Value> {
+    let list = |text: &str| {
+        text.split(',')
+            .map(str::trim)
+            .filter(|it| !it.is_empty())
+            .collect()
+    };
     match (value, want?) {
         (Value::Number(_) | Value::Bool(_) | Value::Null, "a string" | "path string") => {
-            Some(Value::String(text))
+            raw_text.map(Value::String)
         }
-        (Value::String(_), "a sequence") => {
-            let elements = text.split(',').map(|element| element.trim().into());
-            Some(Value::Sequence(elements.collect()))
+        (Value::Number(_), "a sequence") => Some(list(&raw_text?)),
+        (Value::String(text), "a sequence") => Some(list(text)),
+        (Value::String(text), want) => {
+            let mut names = names_in(want).into_iter();
+            let name = names.find(|name| name != text && name.eq_ignore_ascii_case(text.trim()));
+            name.map(Value::from)
         }
         _ => None,
+    }
+}
+
+/// No shell has seen the values of a file, or those behind a `=`.
+fn expand_homes(value: &mut Value) {
+    match value {
+        Value::String(text) if text.starts_with("~/") => {
+            *text = from_home(text.as_ref()).to_string_lossy().into_owned();
+        }
+        Value::Sequence(list) => list.iter_mut().for_each(expand_homes),
+        Value::Mapping(section) => section.values_mut().for_each(expand_homes),
+        _ => {}
     }
 }
 

@@ -1,8 +1,6 @@
 //! Merges the three sources of settings.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -13,6 +11,7 @@ use super::key_path::KeyPath;
 use super::lines::line_of;
 use super::mistakes::{Mistakes, Origin};
 use super::read::read_all;
+use super::text::read_text;
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -145,11 +144,13 @@ impl Sources {
             mistakes.push_from("", saw, want, Origin::File { path, line });
             (String::new(), Value::Null)
         };
-        let text = match read_bounded(path, MAX_FILE_BYTES) {
+        let text = match read_text(path, MAX_FILE_BYTES) {
             Ok(text) => text,
             Err(error) => return wrong(error.to_string(), "a file of at most 1 MiB of text", None),
         };
-        match serde_yaml_ng::from_str::<Value>(&text) {
+        // YAML refuses the surrogate pairs that JSON has for emoji.
+        let as_json = |error| serde_json::from_str(&text).map_err(|_| error);
+        match serde_yaml_ng::from_str::<Value>(&text).or_else(as_json) {
             Ok(tree) if depth(&tree) > MAX_DEPTH => {
                 let want = "at most 16 sections or lists inside each other";
                 wrong("deeper nesting".to_owned(), want, None)
@@ -284,16 +285,5 @@ fn depth(value: &Value) -> usize {
         Value::Mapping(mapping) => 1 + mapping.values().map(depth).max().unwrap_or(0),
         Value::Tagged(tagged) => depth(&tagged.value),
         _ => 0,
-    }
-}
-
-/// The text of a file. Fails if it has more than `bytes_max` bytes.
-pub fn read_bounded(path: &Path, bytes_max: u64) -> io::Result<String> {
-    let mut text = String::new();
-    let file = File::open(path)?;
-    file.take(bytes_max + 1).read_to_string(&mut text)?;
-    match text.len() as u64 > bytes_max {
-        true => Err(io::Error::other(format!("more than {bytes_max} bytes"))),
-        false => Ok(text),
     }
 }

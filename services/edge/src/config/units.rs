@@ -6,36 +6,39 @@ use std::time::Duration;
 use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A span of time with its unit: `500ms`, `5s`, `1m30s`, `2h`, `1d`.
+/// A span of time with its unit: `500ms`, `0.5s`, `1m30s`, `2min`, `1d`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HumanDuration(pub Duration);
 
-/// A number of bytes: `512`, `64KiB`, `64MiB`, `2GiB`, `100MB`.
+/// A number of bytes: `512`, `64KiB`, `64Mi`, `1.5GiB`, `100MB`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u64);
 
-/// Microseconds per unit, largest first.
-const DURATION_UNITS: [(&str, u64); 6] = [
-    ("d", 86_400_000_000),
-    ("h", 3_600_000_000),
-    ("m", 60_000_000),
-    ("s", 1_000_000),
-    ("ms", 1_000),
-    ("us", 1),
+/// A unit's spellings, the printed one first, and its size.
+type Unit = (&'static [&'static str], u64);
+
+/// In microseconds, largest first.
+const DURATION_UNITS: [Unit; 6] = [
+    (&["d", "day", "days"], 86_400_000_000),
+    (&["h", "hr", "hour", "hours"], 3_600_000_000),
+    (&["m", "min", "mins", "minute", "minutes"], 60_000_000),
+    (&["s", "sec", "secs", "second", "seconds"], 1_000_000),
+    (&["ms", "msec"], 1_000),
+    (&["us", "µs"], 1),
 ];
 
-/// Bytes per unit; the binary ones first, because they are printed.
-const SIZE_UNITS: [(&str, u64); 10] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1_000),
-    ("B", 1),
-    ("", 1),
+/// In bytes; the binary ones first, because they are printed. The short forms are those of
+/// Kubernetes, where `m` is a thousandth and so no size.
+const SIZE_UNITS: [Unit; 9] = [
+    (&["TiB", "Ti"], 1 << 40),
+    (&["GiB", "Gi"], 1 << 30),
+    (&["MiB", "Mi"], 1 << 20),
+    (&["KiB", "Ki"], 1 << 10),
+    (&["TB", "T"], 1_000_000_000_000),
+    (&["GB", "G"], 1_000_000_000),
+    (&["MB", "M"], 1_000_000),
+    (&["kB", "k", "K"], 1_000),
+    (&["B", "bytes", ""], 1),
 ];
 
 impl HumanDuration {
@@ -55,11 +58,14 @@ impl HumanDuration {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let mut rest = text.trim();
+        let mut rest = match text.trim() {
+            "0" => "0s",
+            other => other,
+        };
         let mut micros = 0_u64;
         loop {
-            let (count, after) = split_at_first(rest, |c| !c.is_ascii_digit());
-            let (unit, after) = split_at_first(after, |c| c.is_ascii_digit());
+            let (count, after) = split_number(rest);
+            let (unit, after) = after.split_at(after.find(char::is_numeric).unwrap_or(after.len()));
             micros = micros.checked_add(scaled(count, unit, &DURATION_UNITS)?)?;
             rest = after;
             if rest.is_empty() {
@@ -87,19 +93,31 @@ impl ByteSize {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let (count, unit) = split_at_first(text.trim(), |c| !c.is_ascii_digit());
+        let (count, unit) = split_number(text.trim());
         scaled(count, unit, &SIZE_UNITS).map(Self)
     }
 }
 
-fn split_at_first(text: &str, is_end: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(is_end).unwrap_or(text.len()))
+/// The number at the beginning of `text`, and the rest.
+fn split_number(text: &str) -> (&str, &str) {
+    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
+    text.split_at(end.unwrap_or(text.len()))
 }
 
-/// `None` for no number, an unknown unit, or more than 64 bits.
-fn scaled(count: &str, unit: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (_, scale) = units.iter().find(|(known, _)| *known == unit.trim())?;
-    count.parse::<u64>().ok()?.checked_mul(*scale)
+/// `None` for no number, an unknown unit, a fraction of the smallest unit, or more than 64 bits.
+/// Case matters only in units of one letter.
+fn scaled(number: &str, unit: &str, units: &[Unit]) -> Option<u64> {
+    let unit = unit.trim();
+    let is_unit =
+        |name: &&str| *name == unit || (name.len() > 1 && name.eq_ignore_ascii_case(unit));
+    let (_, scale) = units.iter().find(|(names, _)| names.iter().any(is_unit))?;
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits = format!("{whole}{fraction}").parse::<u128>().ok();
+    let digits = digits.filter(|_| *scale > 1 || fraction.is_empty())?;
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    (digits.checked_mul(u128::from(*scale))? / divisor)
+        .try_into()
+        .ok()
 }
 
 impl fmt::Display for HumanDuration {
@@ -110,7 +128,7 @@ impl fmt::Display for HumanDuration {
         }
         for (unit, scale) in DURATION_UNITS {
             if micros >= scale {
-                write!(f, "{}{unit}", micros / scale)?;
+                write!(f, "{}{}", micros / scale, unit[0])?;
                 micros %= scale;
             }
         }
@@ -124,7 +142,7 @@ impl fmt::Display for ByteSize {
             .iter()
             .find(|(_, scale)| self.0 >= *scale && self.0.is_multiple_of(*scale));
         match exact {
-            Some((unit, scale)) => write!(f, "{}{unit}", self.0 / scale),
+            Some((unit, scale)) => write!(f, "{}{}", self.0 / scale, unit[0]),
             None => write!(f, "{}B", self.0),
         }
     }
@@ -204,6 +222,12 @@ impl<T> Visitor<'_> for ParseVisitor<T> {
         parsed.ok_or_else(|| E::invalid_value(Unexpected::Unsigned(number), &self))
     }
 
+    /// Helm writes large whole numbers as `6.7108864e+07`.
+    fn visit_f64<E: Error>(self, number: f64) -> Result<T, E> {
+        let parsed = (self.parse)(&number.to_string());
+        parsed.ok_or_else(|| E::invalid_value(Unexpected::Float(number), &self))
+    }
+
     fn visit_str<E: Error>(self, text: &str) -> Result<T, E> {
         let parsed = (self.parse)(text);
         parsed.ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
@@ -224,7 +248,10 @@ mod tests {
             ("1m", 60_000, "1m"),
             ("90s", 90_000, "1m30s"),
             ("1h 30m", 5_400_000, "1h30m"),
-            ("0s", 0, "0s"),
+            ("0.5s", 500, "500ms"),
+            ("2min", 120_000, "2m"),
+            ("1.5 Hours", 5_400_000, "1h30m"),
+            ("0", 0, "0s"),
         ] {
             let parsed = HumanDuration::parse(text).unwrap();
             assert_eq!(parsed, HumanDuration::from_millis(millis), "{text}");
@@ -239,6 +266,9 @@ mod tests {
             ("64 MiB", 67_108_864, "64MiB"),
             ("1024KiB", 1_048_576, "1MiB"),
             ("100MB", 100_000_000, "100000000B"),
+            ("1Gi", 1 << 30, "1GiB"),
+            ("1.5GiB", 3 << 29, "1536MiB"),
+            ("5 mb", 5_000_000, "5000000B"),
             ("12", 12, "12B"),
             ("0", 0, "0B"),
         ] {
@@ -255,7 +285,9 @@ mod tests {
             "5",
             "s",
             "-5s",
-            "1.5s",
+            "1,5s",
+            "1.2.3s",
+            "1M",
             "5s3",
             "5 parsecs",
             "9999999999d",
@@ -263,7 +295,7 @@ mod tests {
         for text in durations {
             assert_eq!(HumanDuration::parse(text), None, "{text}");
         }
-        for text in ["", "1.5MiB", "5mb", "-1", "20000000TiB"] {
+        for text in ["", "1,5MiB", "1.024", "64m", ".", "-1", "20000000TiB"] {
             assert_eq!(ByteSize::parse(text), None, "{text}");
         }
     }

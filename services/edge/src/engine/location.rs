@@ -97,10 +97,10 @@ impl BaseUrl {
         self.scheme == Scheme::HTTPS
     }
 
-    /// Whether `text` is this URL, with or without the scheme.
+    /// Whether `text` is this URL, with or without the scheme, in any spelling that people use.
     #[must_use]
     pub fn matches_text(&self, text: &str) -> bool {
-        let url = self.to_string();
+        let (url, text) = (self.to_string(), crate::config::host_port::tidy(text));
         url == text || url.split_once("://").is_some_and(|(_, rest)| rest == text)
     }
 }

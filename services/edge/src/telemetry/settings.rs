@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 use crate::config::Mistakes;
 
@@ -11,7 +12,7 @@ use crate::config::Mistakes;
 pub struct TelemetrySettings {
     /// `text` or `json`, to standard error.
     pub log_format: LogFormat,
-    /// The log filter: `error`, `warn`, `info`, `debug`, `trace`, or `info,some_crate=debug`.
+    /// The log filter: `error`, `warn` (or `warning`), `info`, `debug`, `trace`, or `info,some_crate=debug`.
     pub log_level: String,
     pub otlp: OtlpSettings,
 }
@@ -54,8 +55,49 @@ impl Default for OtlpSettings {
 }
 
 impl TelemetrySettings {
+    /// `log_level` with other tools' names of levels replaced. A bare word that is no level names
+    /// a crate, and alone it would turn the rest of the log off.
+    pub(super) fn filter(&self) -> String {
+        let directives: Vec<_> = self.directives().collect();
+        let usual = self.note().is_some() || directives.is_empty();
+        let has_level = directives
+            .iter()
+            .any(|it| it.parse::<LevelFilter>().is_ok());
+        let usual = (usual && !has_level).then(|| "info".to_owned());
+        usual
+            .into_iter()
+            .chain(directives)
+            .collect::<Vec<_>>()
+            .join(",")
+    }
+
+    /// A note on a word of `log_level` that is no level.
+    #[must_use]
+    pub fn note(&self) -> Option<String> {
+        let is_word = |it: &String| !it.contains(['=', '[']) && it.parse::<LevelFilter>().is_err();
+        let word = self.directives().find(is_word)?;
+        Some(format!(
+            "telemetry.log_level: {word:?} is no level, and counts as the name of a crate; the \
+             levels are error, warn, info, debug and trace"
+        ))
+    }
+
+    fn directives(&self) -> impl Iterator<Item = String> {
+        let directives = self.log_level.split(',').map(str::trim);
+        directives.filter(|it| !it.is_empty()).map(|directive| {
+            let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+            let level = match level.to_lowercase().as_str() {
+                "warning" => "warn",
+                "critical" | "fatal" => "error",
+                "verbose" => "debug",
+                _ => level,
+            };
+            format!("{target}{level}")
+        })
+    }
+
     pub fn validate(&self, mistakes: &mut Mistakes) {
-        if EnvFilter::builder().parse(&self.log_level).is_err() {
+        if EnvFilter::builder().parse(self.filter()).is_err() {
             mistakes.push(
                 "log_level",
                 format_args!("{:?}", self.log_level),
@@ -84,6 +126,23 @@ fn is_http(endpoint: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_word_turns_the_log_off() {
+        for (typed, filter, is_noted) in [
+            ("WARNING", "warn", false),
+            ("critical, openraft=warning", "error,openraft=warn", false),
+            ("inf", "info,inf", true),
+            ("", "info", false),
+        ] {
+            let settings = TelemetrySettings {
+                log_level: typed.to_owned(),
+                ..TelemetrySettings::default()
+            };
+            assert_eq!(settings.filter(), filter);
+            assert_eq!(settings.note().is_some(), is_noted, "{typed}");
+        }
+    }
 
     #[test]
     fn wrong_settings_are_all_named() {

@@ -4,12 +4,21 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use services_edge::config::host_port;
 
 use crate::doctor::SILENT_AFTER;
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AskArgs {
+    /// The HTTP address of the process to ask; default: port 8090 of this machine, or of --server.
+    /// A standalone answers everything; else `pool` asks a gateway or a picker (port 9090),
+    /// `forget` an ingestor (port 7501), the others a scorer.
+    #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
+    pub(crate) http: Option<String>,
+    /// The scorer's gRPC address; default: the one that --http tells, or port 50051 of this machine.
+    #[arg(long, global = true, env = "KVATLAS_SERVER", value_name = "URL", value_parser = url)]
+    pub(crate) server: Option<String>,
     /// The authority of the certificates at https:// addresses (PEM file); default: those that
     /// the system trusts.
     #[arg(long, global = true, env = "KVATLAS_CA", value_name = "FILE")]
@@ -22,41 +31,10 @@ pub(crate) struct AskArgs {
     pub(crate) json: bool,
 }
 
-/// Which scorer to ask.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ClientArgs {
-    #[command(flatten)]
-    pub(crate) ask: AskArgs,
-    /// The scorer's gRPC address.
-    #[arg(
-        long,
-        env = "KVATLAS_SERVER",
-        value_name = "URL",
-        value_parser = url,
-        default_value = "http://127.0.0.1:50051"
-    )]
-    pub(crate) server: String,
-}
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct HttpAddress {
-    /// The HTTP address of the process to ask. A standalone answers everything; else `pool` asks a
-    /// gateway or a picker (port 9090), `forget` an ingestor (port 7501), the others a scorer.
-    #[arg(
-        long = "http",
-        global = true,
-        env = "KVATLAS_HTTP",
-        value_name = "URL",
-        value_parser = url,
-        default_value = "http://127.0.0.1:8090"
-    )]
-    pub(crate) url: String,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct ScoreArgs {
     #[command(flatten)]
-    pub(crate) client: ClientArgs,
+    pub(crate) ask: AskArgs,
     /// The model that the request would name (a LoRA adapter's name is fine); default: the body's.
     #[arg(long, required_unless_present_any = ["chat", "responses", "messages"])]
     pub(crate) model: Option<String>,
@@ -66,7 +44,7 @@ pub(crate) struct ScoreArgs {
     #[arg(long, env = "KVATLAS_CACHE_SALT", hide_env_values = true)]
     pub(crate) cache_salt: Option<String>,
     /// Only these endpoints, as IP:PORT or CLUSTER/IP:PORT. May be repeated.
-    #[arg(long, value_name = "ENDPOINT")]
+    #[arg(long, value_name = "ENDPOINT", value_parser = endpoint, value_delimiter = ',')]
     pub(crate) candidate: Vec<String>,
 }
 
@@ -86,7 +64,7 @@ pub(crate) struct ScoreInput {
     #[arg(long, value_name = "FILE")]
     pub(crate) messages: Option<PathBuf>,
     /// Token ids.
-    #[arg(long, value_name = "ID,ID,...", value_delimiter = ',')]
+    #[arg(long, value_name = "ID,ID,...", value_parser = token, value_delimiter = ',', num_args = 1..)]
     pub(crate) tokens: Vec<u32>,
 }
 
@@ -94,8 +72,6 @@ pub(crate) struct ScoreInput {
 pub(crate) struct PoolArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    #[command(flatten)]
-    pub(crate) http: HttpAddress,
     #[command(subcommand)]
     pub(crate) action: Option<PoolAction>,
 }
@@ -114,8 +90,6 @@ pub(crate) enum PoolAction {
 pub(crate) struct WhyArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    #[command(flatten)]
-    pub(crate) http: HttpAddress,
     /// The request's id; none: the latest requests are listed.
     pub(crate) request_id: Option<String>,
 }
@@ -124,9 +98,8 @@ pub(crate) struct WhyArgs {
 pub(crate) struct ForgetArgs {
     #[command(flatten)]
     pub(crate) ask: AskArgs,
-    #[command(flatten)]
-    pub(crate) http: HttpAddress,
-    /// The endpoint, as CLUSTER/IP:PORT or as `kvatlas endpoints` prints it.
+    /// The endpoint, as CLUSTER/IP:PORT or as `kvatlas endpoints` prints it, or its URL.
+    #[arg(value_parser = endpoint)]
     pub(crate) endpoint: String,
     /// Only this data-parallel rank.
     #[arg(long)]
@@ -136,9 +109,7 @@ pub(crate) struct ForgetArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
-    pub(crate) client: ClientArgs,
-    #[command(flatten)]
-    pub(crate) http: HttpAddress,
+    pub(crate) ask: AskArgs,
     /// An ingestor's HTTP address, for what it found; default: the scorer's, as in
     /// a standalone. May be repeated.
     #[arg(
@@ -173,13 +144,24 @@ pub(crate) struct DoctorArgs {
     pub(crate) silent_after: u64,
 }
 
-/// Accepts `host:port` too. Strips trailing slashes, so that paths can be appended.
+/// Accepts what [`host_port::tidy`] does. Paths can be appended to the result.
 fn url(text: &str) -> Result<String, Infallible> {
-    let text = text.trim_end_matches('/');
+    let text = host_port::plain(text);
     Ok(match text.contains("://") {
-        true => text.to_owned(),
+        true => text,
         false => format!("http://{text}"),
     })
+}
+
+/// An endpoint as the index names it, also from its URL.
+fn endpoint(text: &str) -> Result<String, Infallible> {
+    let text = host_port::plain(text);
+    Ok(text.trim_start_matches("https://").to_owned())
+}
+
+/// One of a list such as `[1, 2]`.
+fn token(text: &str) -> Result<u32, std::num::ParseIntError> {
+    text.trim_matches([' ', '\n', '[', ']']).parse()
 }
 
 #[cfg(test)]
@@ -189,6 +171,8 @@ mod tests {
     #[test]
     fn an_address_needs_no_scheme() {
         assert_eq!(url("10.0.0.1:8090"), Ok("http://10.0.0.1:8090".to_owned()));
+        assert_eq!(url("8090"), Ok("http://127.0.0.1:8090".to_owned()));
+        assert_eq!(endpoint("https://a:1/v1"), Ok("a:1".to_owned()));
         assert_eq!(url("https://x/"), Ok("https://x".to_owned()));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, ArgMatches};
 use indexer_ingest::{BindSettings, ConnectSettings};
 use serde_json::{Value, json};
+use services_edge::config::host_port;
 
 use self::FlagArity::{List, One, Switch};
 
@@ -21,7 +22,7 @@ struct Flag {
 #[derive(Clone, Copy)]
 enum FlagArity {
     One(Parse),
-    /// May be repeated: the setting is a list, and each flag gives one element.
+    /// May be repeated, or have several values: the setting is a list.
     List(Parse),
     /// `--name`, or `--name=false`.
     Switch,
@@ -40,11 +41,11 @@ const FLAGS: &[Flag] = &[
     flag("standalone gateway ingestor", "replay-port", "PORT", "ingest.replay_port", One(number),
         "Port of the replay sockets of engines that connect to us"),
     flag("standalone gateway scorer", "model", "NAME=SOURCE", "models", List(model),
-        "A model's tokenizer: NAME=DIRECTORY or NAME=HUB_NAME"),
+        "A model's tokenizer: NAME=DIRECTORY, NAME=HUB_NAME, or HUB_NAME alone"),
     flag("ingestor scorer", "store", "HOST:PORT", "store.addresses", List(text),
         "A node of the store; store.backend is then raft"),
     flag("standalone gateway epp ingestor", "manifests", "FILE|DIR", "epp.manifests", List(path),
-        "Manifests: a file, or a folder of them"),
+        "Manifests: a file, or a folder of them; or a file with one endpoint on each line"),
     flag("standalone gateway epp ingestor", "endpoint", "HOST:PORT", "epp.endpoints", List(text),
         "An endpoint beside those of manifests: IP:PORT, HOST:PORT or a URL, each also with \
          =NAME; `announced`: every engine that publishes its events here"),
@@ -93,9 +94,11 @@ const FLAGS: &[Flag] = &[
         "HTTP listen address: queries, metrics, health"),
     flag("ingestor", "http", "ADDR:PORT", "ingest.http", One(text),
         "HTTP listen address: metrics, health, operators"),
+    flag("standalone gateway epp ingestor scorer store", "log-level", "LEVEL", "telemetry.log_level", One(text),
+        "error, warn, info, debug or trace"),
     flag("store", "node-id", "N", "store.node_id", One(number),
         "The number of this node: no other node may have it"),
-    flag("store", "advertise", "HOST:PORT", "store.advertise", One(text),
+    flag("store", "advertise", "HOST:PORT", "store.advertise", One(address),
         "What others reach it by"),
     flag("store", "listen", "ADDR:PORT", "store.listen", One(text),
         "gRPC listen address"),
@@ -157,6 +160,8 @@ impl Flag {
             List(parse) => argument
                 .help(format!("{help} ({setting}). May be repeated"))
                 .action(ArgAction::Append)
+                .num_args(1..)
+                .aliases((self.name == "endpoint").then_some("worker-urls"))
                 .value_parser(move |text: &str| {
                     parse(text).map(|element| FlagValue {
                         setting,
@@ -200,6 +205,10 @@ pub(super) fn settings(matches: &ArgMatches) -> Vec<(String, String)> {
 
 fn text(text: &str) -> Result<Value, String> {
     Ok(text.into())
+}
+
+fn address(text: &str) -> Result<Value, String> {
+    Ok(host_port::plain(text).into())
 }
 
 fn path(path: &str) -> Result<Value, String> {
@@ -250,10 +259,8 @@ fn connect(text: &str) -> Result<Value, String> {
 }
 
 fn model(text: &str) -> Result<Value, String> {
-    match text.split_once('=') {
-        Some((name, source)) => Ok(json!({ "name": name, "source": source })),
-        None => Err("write NAME=DIRECTORY or NAME=HUB_NAME".to_owned()),
-    }
+    let (name, source) = text.split_once('=').unwrap_or((text, text));
+    Ok(json!({ "name": name, "source": source }))
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 //! except those that would send requests to other endpoints.
 
 use std::ffi::OsString;
-use std::fs;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches};
 use router_discovery::PickerConfig;
+use services_edge::config::{MAX_FILE_BYTES, read_text};
 
 /// The configuration of plugins, as a file and as text.
 const CONFIG_FILE: &str = "config-file";
@@ -134,7 +134,7 @@ impl RoleFlags {
         match (name, value) {
             (CONFIG_FILE | CONFIG_TEXT, "") => {}
             (CONFIG_FILE, path) => {
-                let text = fs::read_to_string(path);
+                let text = read_text(path.as_ref(), MAX_FILE_BYTES);
                 let text = text.map_err(|error| format!("--{name} {path}: {error}"))?;
                 self.configure(name, &text)?;
             }
@@ -176,19 +176,21 @@ impl RoleFlags {
         Ok(())
     }
 
-    fn set(&mut self, key: &str, value: &str) {
+    pub(super) fn set(&mut self, key: &str, value: &str) {
         self.settings.push((key.to_owned(), value.to_owned()));
     }
 }
 
 /// Inserts the command `epp` if the command line has no command and names a pool. The charts of
-/// other pickers pass only flags to the image.
+/// other pickers pass only flags to the image. With other routers' `--worker-urls` it is `gateway`.
 pub(super) fn with_command(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args: Vec<OsString> = args.into_iter().collect();
     let begins = |word: &OsString, start: &str| word.to_string_lossy().starts_with(start);
     let flag_first = args.get(1).is_some_and(|word| begins(word, "-"));
     if flag_first && args.iter().any(|word| begins(word, "--pool-name")) {
         args.insert(1, "epp".into());
+    } else if flag_first && args.iter().any(|word| begins(word, "--worker-urls")) {
+        args.insert(1, "gateway".into());
     }
     args
 }
@@ -209,16 +211,17 @@ fn explained(name: &str) -> Option<String> {
 
 /// The clap arguments for these flags, hidden from the help.
 pub(super) fn flags() -> Vec<Arg> {
-    let flag = |name: &'static str| {
-        let flag = Arg::new(name).long(name).hide(true);
-        let flag = flag.action(ArgAction::Append).num_args(0..=1);
-        let flag = flag.default_missing_value("true");
-        match name {
-            "v" => flag.short('v'),
-            _ => flag,
-        }
-    };
-    names().map(flag).collect()
+    names().map(hidden).collect()
+}
+
+pub(super) fn hidden(name: &'static str) -> Arg {
+    let flag = Arg::new(name).long(name).hide(true);
+    let flag = flag.action(ArgAction::Append).num_args(0..=1);
+    let flag = flag.default_missing_value("true");
+    match name {
+        "v" => flag.short('v'),
+        _ => flag,
+    }
 }
 
 #[cfg(test)]

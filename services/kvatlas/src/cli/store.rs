@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use services_edge::config::host_port::is_host_port;
+use services_edge::config::host_port::{self, is_host_port};
 
 use super::ConfigArgs;
 
@@ -117,7 +117,8 @@ pub(crate) enum StoreAction {
 fn node(text: &str) -> Result<(u64, String), String> {
     let pair = text.split_once('=').and_then(|(id, address)| {
         let id = id.parse::<u64>().ok().filter(|id| *id > 0)?;
-        is_host_port(address).then(|| (id, address.to_owned()))
+        let address = host_port::plain(address);
+        is_host_port(&address).then_some((id, address))
     });
     pair.ok_or_else(|| format!("{text:?}: want ID=HOST:PORT, such as 2=store-2:7400"))
 }
@@ -136,7 +137,7 @@ mod tests {
             "0=a:1",
             "2=",
             "2=a",
-            "2=http://a:1",
+            "2=https://a:1",
         ] {
             let said = node(text).unwrap_err();
             assert!(said.contains("ID=HOST:PORT"), "{said}");

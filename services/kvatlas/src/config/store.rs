@@ -8,9 +8,9 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
-pub(crate) use node::RaftSection;
+use indexer_store_raft::RaftTuning;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes};
+use services_edge::config::{ByteSize, ListenAddress, Mistakes, host_port};
 
 use super::Role;
 
@@ -25,6 +25,7 @@ pub(crate) struct StoreSection {
     /// or `redis`.
     pub(crate) backend: Backend,
     /// `raft`: nodes of the store as `host:port`. One that answers is enough to find the leader.
+    #[serde(deserialize_with = "host_port::list")]
     pub(crate) addresses: Vec<String>,
     pub(crate) redis: RedisSource,
     pub(crate) tls: StoreTls,
@@ -57,7 +58,7 @@ pub(crate) struct StoreSection {
     /// Whether the lowest-numbered node of `store.peers` creates the cluster once it reaches all
     /// others and none has data. Otherwise `kvatlas store init` does.
     pub(crate) bootstrap: bool,
-    pub(crate) raft: RaftSection,
+    pub(crate) raft: RaftTuning,
 }
 
 impl Default for StoreSection {
@@ -77,7 +78,7 @@ impl Default for StoreSection {
             http: ListenAddress::any(7401),
             peers: BTreeMap::new(),
             bootstrap: false,
-            raft: RaftSection::default(),
+            raft: RaftTuning::default(),
         }
     }
 }

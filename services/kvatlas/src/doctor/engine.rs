@@ -15,7 +15,7 @@ use super::{Diagnosis, Level};
 use crate::client::{self, AuthorizedChannel, status_error};
 
 /// The variable with the engine's API key, where no file is named.
-const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
+pub(crate) const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -72,7 +72,13 @@ pub(crate) async fn run(
     let telemetry = services_edge::telemetry::init(&config.telemetry, &role)?;
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");
-        tracing::warn!(ignored, "flags of other pickers that have no effect here");
+        tracing::warn!(
+            ignored,
+            "flags of other pickers and routers that have no effect here"
+        );
+    }
+    for note in config.notes().await {
+        tracing::warn!("{note}");
     }
     raise_file_limit();
     let mut process = Process::new();

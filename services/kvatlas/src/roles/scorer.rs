@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use axum::Router;
+use axum::routing::get;
+use axum::{Json, Router};
 use indexer_store::{IndexWatch, StoreSource};
 use proto_api::{Failure, ScoreQuery, v1};
 use proto_model::Revision;
@@ -192,6 +193,9 @@ impl ScorerRole {
             roles.spawn("routes", writing.run(stop.clone()));
         }
         let runtime = Arc::new(self.runtime);
+        // Commands need only the HTTP address.
+        let port = self.grpc.address().ok().map(|address| address.port());
+        let ports = get(async move || Json(serde_json::json!({ "grpc": port })));
         let grpc = scorer_server::serve_grpc(
             self.grpc,
             Arc::clone(&self.scorer),
@@ -206,6 +210,7 @@ impl ScorerRole {
         let findings = doctor::routes(Arc::clone(&self.scorer), ingestor);
         let router = scorer_server::http_routes(self.scorer, self.instances)
             .merge(routes)
+            .route("/v1/ports", ports)
             .merge(findings)
             .merge(more);
         let http = answer_http(self.http, router, stop);

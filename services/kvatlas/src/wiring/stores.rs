@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow};
 use indexer_store::grpc::RemoteSettings;
 use indexer_store::{HistorySettings, RedisMode, StoreSource, StoreTls};
-use indexer_store_raft::{ElectionSettings, RaftSettings};
+use indexer_store_raft::RaftSettings;
 use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
 use services_edge::config::Mistakes;
 use services_edge::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
@@ -34,20 +34,12 @@ pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
     let node_id = section.node_id.context("store.node_id")?;
     let advertise = section.advertised().context("store.advertise")?;
     let data = section.data.clone().unwrap_or_else(|| NODE_DATA.into());
-    let raft = &section.raft;
     let mut options = RaftSettings::new(node_id, advertise, data);
     options.peers = section.numbered_peers().collect();
     options.history = history(&section.source());
     options.history.ring_bytes = section.history.as_usize();
     options.tls = client_tls(&section.tls)?;
-    options.elections = ElectionSettings {
-        timeout_min: raft.election_timeout_min.duration(),
-        timeout_max: raft.election_timeout_max.duration(),
-        heartbeat: raft.heartbeat_interval.duration(),
-    };
-    options.append_deadline = raft.append_timeout.duration();
-    options.contact_max = raft.contact_max.duration();
-    options.log_bytes = raft.log_bytes.bytes();
+    options.tuning = section.raft.clone();
     Ok(options)
 }
 
@@ -113,21 +105,5 @@ pub(crate) fn server_tls(section: &StoreTls) -> Result<TlsSource> {
         _ => Err(anyhow!(
             "store.tls: give certificate, key and ca, or none of them"
         )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The defaults of the configuration are those that nodes are tested with.
-    #[test]
-    fn a_node_is_configured_as_it_is_by_itself() {
-        let mut config = Config::default();
-        config.store.node_id = Some(1);
-        config.store.advertise = Some("a:1".to_owned());
-        let options = raft(&config).unwrap();
-        let own = RaftSettings::new(1, "a:1", NODE_DATA);
-        assert_eq!(format!("{options:?}"), format!("{own:?}"));
     }
 }

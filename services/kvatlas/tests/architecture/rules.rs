@@ -147,7 +147,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         | "opentelemetry_sdk"
         | "opentelemetry-otlp"
         | "tracing-opentelemetry" => &["services-edge"],
-        "clap" => &["kvatlas"],
+        "clap" | "clap_complete" => &["kvatlas"],
         "envoy-types" => &["router-ext-proc"],
         "x509-parser" => &["services-edge"],
         "rcgen" => &["services-edge", "router-ext-proc"],

@@ -34,7 +34,15 @@ fn every_role_takes_the_configuration_of_the_manifests() {
             let own = ["store.node_id=1", "epp.pool.name=q", "models=[]"];
             let own: Vec<_> = own.into_iter().flat_map(|set| ["--set", set]).collect();
             let file = config.to_str().expect("UTF-8");
-            let check = ["config", "check", "--config", file, "--role", role];
+            let check = [
+                "config",
+                "check",
+                "--no-files",
+                "--config",
+                file,
+                "--role",
+                role,
+            ];
             let checked = run(&[&check[..], &own[..]].concat());
             assert!(
                 checked.status.success(),

@@ -16,3 +16,4 @@ mod pool;
 mod replicated;
 mod running;
 mod traces;
+mod typed;

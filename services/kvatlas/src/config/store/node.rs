@@ -3,80 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, HumanDuration, Mistakes, host_port};
+use services_edge::config::{Mistakes, host_port};
 
 use super::{NODE_DATA, StoreSection};
-
-/// Raft's timeouts and log size. Must be the same on all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct RaftSection {
-    /// Silence after which a leader counts as lost. Until then nodes vote for no other candidate.
-    /// All of `store.raft` must be the same on all nodes.
-    pub(crate) election_timeout_min: HumanDuration,
-    /// The latest time at which a node stands for election, counted from the leader's last message.
-    pub(crate) election_timeout_max: HumanDuration,
-    /// How often an idle leader sends a heartbeat; at most a third of `election_timeout_min`.
-    pub(crate) heartbeat_interval: HumanDuration,
-    /// The log is replaced by a snapshot when it is larger than this, and larger than the snapshot.
-    pub(crate) log_bytes: ByteSize,
-    /// How long an append may take. After that its outcome is unknown, and the ingestor repeats it.
-    pub(crate) append_timeout: HumanDuration,
-    /// A node that has been behind the leader or cut off from it for this long ends its watches.
-    pub(crate) contact_max: HumanDuration,
-}
-
-impl Default for RaftSection {
-    fn default() -> Self {
-        Self {
-            election_timeout_min: HumanDuration::from_millis(800),
-            election_timeout_max: HumanDuration::from_millis(1_500),
-            heartbeat_interval: HumanDuration::from_millis(200),
-            log_bytes: ByteSize::mib(128),
-            append_timeout: HumanDuration::from_secs(10),
-            contact_max: HumanDuration::from_secs(5),
-        }
-    }
-}
-
-impl RaftSection {
-    /// Checks the relations between the settings. The node checks them again.
-    fn check(&self, mistakes: &mut Mistakes) {
-        let heartbeat = self.heartbeat_interval.duration();
-        if heartbeat.as_millis() < 10 {
-            mistakes.push(
-                "heartbeat_interval",
-                self.heartbeat_interval,
-                "at least 10ms",
-            );
-        }
-        if self.election_timeout_min.duration() < heartbeat * 3 {
-            let want = format!(
-                "at least three of heartbeat_interval ({})",
-                self.heartbeat_interval
-            );
-            mistakes.push("election_timeout_min", self.election_timeout_min, want);
-        }
-        if self.election_timeout_max <= self.election_timeout_min {
-            let want = format!(
-                "more than election_timeout_min ({})",
-                self.election_timeout_min
-            );
-            mistakes.push("election_timeout_max", self.election_timeout_max, want);
-        }
-        if self.contact_max < self.election_timeout_max {
-            let want = format!(
-                "at least election_timeout_max ({})",
-                self.election_timeout_max
-            );
-            mistakes.push("contact_max", self.contact_max, want);
-        }
-        if self.log_bytes.bytes() < 1 << 20 {
-            mistakes.push("log_bytes", self.log_bytes, "at least 1MiB");
-        }
-    }
-}
 
 impl StoreSection {
     /// The address at which other processes reach this node: `advertise`, else its entry in
@@ -119,7 +48,7 @@ impl StoreSection {
             (None, Some(_)) => {}
         }
         self.check_peers(mistakes);
-        mistakes.below("raft", |mistakes| self.raft.check(mistakes));
+        mistakes.below("raft", |mistakes| self.raft.validate(mistakes));
         let same_port = self.listen.port() == self.http.port() && self.listen.port() != 0;
         if same_port && self.listen.host() == self.http.host() {
             mistakes.push("http", &self.http, "another port than store.listen");

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use indexer_ingest::Monitor;
-use router_decision::StrategyKind;
+use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    Departure, Discovery, Engines, EstimatedRouting, FileSettings, KubernetesSettings, PoolControl,
-    PoolView, Strategy, SystemResolver, TrackingRouting, follow_files, follow_kubernetes,
+    Departure, Discovery, EndpointLists, Engines, EstimatedRouting, FileSettings,
+    KubernetesSettings, PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting,
+    follow_files, follow_kubernetes,
 };
 use services_edge::engine::Descriptions;
 use tokio::sync::mpsc;
@@ -42,8 +43,11 @@ impl Pool {
     /// Reads the pool. If manifests are invalid, the error lists all their mistakes.
     pub(crate) async fn open(config: &Config) -> Result<Self> {
         let section = &config.epp;
-        let named = section.named_endpoints().collect::<Result<_, _>>();
-        let named = named.context("epp.endpoints")?;
+        let named = section.named_endpoints().collect::<Result<Vec<_>, _>>();
+        let mut named = named.context("epp.endpoints")?;
+        let (lists, manifests) =
+            EndpointLists::among(&section.manifests).context("epp.manifests")?;
+        named.extend(lists.endpoints());
         let strategy = strategy(section.strategy);
         let (discovery, departures) = if section.is_in_kubernetes() {
             let name = section.pool.name.as_deref().unwrap_or_default();
@@ -57,7 +61,7 @@ impl Pool {
             let followed = follow_kubernetes(settings).await;
             let (discovery, departures) = followed.context("epp.kubernetes")?;
             (discovery, Some(departures))
-        } else if section.manifests.is_empty() {
+        } else if manifests.is_empty() {
             let view = PoolView {
                 pool: FIXED.to_owned(),
                 synced: true,
@@ -66,20 +70,13 @@ impl Pool {
             };
             (Discovery::fixed(view), None)
         } else {
-            let settings = FileSettings {
-                paths: section.manifests.clone(),
-                pool_name: section.pool.name.clone(),
-                pool_namespace: section.pool.namespace.clone(),
-                strategy,
-                departure_grace: section.departure_grace,
-                ..Default::default()
-            };
-            let followed = follow_files(settings).await;
+            let followed = follow_files(file_settings(section, manifests)).await;
             let (discovery, departures) = followed.context("epp.manifests")?;
             (discovery, Some(departures))
         };
         let resolver = Arc::new(SystemResolver);
-        let (discovery, control) = PoolControl::start(discovery, named, resolver).await;
+        let (mut discovery, control) = PoolControl::start(discovery, named, resolver).await;
+        lists.follow(control.clone(), &mut discovery);
         let settings = section.monitor(config.gateway.engine_key.clone());
         let engines = Arc::new(Engines::new(settings, discovery.views()).context("epp.scrape")?);
         Ok(Self {
@@ -91,6 +88,15 @@ impl Pool {
             ingestor: None,
             prompts_file: None,
         })
+    }
+
+    /// Reads the files of `epp.manifests` as [`open`](Self::open) does, and asks no engine.
+    pub(crate) async fn check_files(section: &PickerSettings) -> Result<()> {
+        let (_, manifests) = EndpointLists::among(&section.manifests)?;
+        if !manifests.is_empty() {
+            follow_files(file_settings(section, manifests)).await?;
+        }
+        Ok(())
     }
 
     /// What the engines say about themselves.
@@ -105,6 +111,17 @@ impl Pool {
         // After a timeout, the incomplete view is used.
         let _ = tokio::time::timeout(timeout, synced).await.map(drop);
         Arc::clone(&views.borrow())
+    }
+}
+
+fn file_settings(section: &PickerSettings, paths: Vec<PathBuf>) -> FileSettings {
+    FileSettings {
+        paths,
+        pool_name: section.pool.name.clone(),
+        pool_namespace: section.pool.namespace.clone(),
+        strategy: strategy(section.strategy),
+        departure_grace: section.departure_grace,
+        ..Default::default()
     }
 }
 

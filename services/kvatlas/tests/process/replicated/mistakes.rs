@@ -131,7 +131,15 @@ fn the_examples_in_deploy_are_right() {
         let path = format!("{folder}/{file}");
         for role in roles {
             let node = ["--set", "store.node_id=1"];
-            let args = ["config", "check", "--config", &path, "--role", role];
+            let args = [
+                "config",
+                "check",
+                "--no-files",
+                "--config",
+                &path,
+                "--role",
+                role,
+            ];
             let output = run(&[&args[..], &node].concat());
             assert!(
                 output.status.success(),

@@ -1,0 +1,120 @@
+//! Files with one endpoint on each line. Their endpoints are added and removed as by an operator.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use services_edge::config::{MAX_FILE_BYTES, entries, host_port, read_text};
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
+
+use crate::{Discovery, NamedEndpoint, PoolControl};
+
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The endpoints of such files, as they were typed.
+#[derive(Debug)]
+pub struct EndpointLists {
+    paths: Vec<PathBuf>,
+    listed: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ListError(String);
+
+impl EndpointLists {
+    /// Reads those of `paths` that begin with an endpoint. Returns the others too: the manifests.
+    pub fn among(paths: &[PathBuf]) -> Result<(Self, Vec<PathBuf>), ListError> {
+        let (paths, others): (Vec<_>, _) = paths.iter().cloned().partition(|path| is_list(path));
+        let listed = read(&paths)?;
+        Ok((Self { paths, listed }, others))
+    }
+
+    pub fn endpoints(&self) -> impl Iterator<Item = NamedEndpoint> {
+        self.listed.iter().filter_map(|text| text.parse().ok())
+    }
+
+    /// Applies the files' changes for as long as `pool` exists. A change counts when two readings
+    /// agree, so that a half-written file is not used.
+    pub fn follow(mut self, control: PoolControl, pool: &mut Discovery) {
+        if self.paths.is_empty() {
+            return;
+        }
+        pool.tasks.spawn(async move {
+            let (findings, mut last) = (Diagnoses::default(), None);
+            loop {
+                tokio::time::sleep(READ_INTERVAL).await;
+                let paths = self.paths.clone();
+                let reading = tokio::task::spawn_blocking(move || read(&paths)).await.ok();
+                let before = std::mem::replace(&mut last, reading.clone());
+                let troubles = match reading.filter(|_| before == last) {
+                    Some(Ok(listed)) => self.apply(listed, &control).await,
+                    Some(Err(error)) => vec![error.0],
+                    None => continue,
+                };
+                let finding = (!troubles.is_empty()).then(|| Diagnosis {
+                    level: Level::Error,
+                    subject: "epp.manifests".to_owned(),
+                    seen: troubles.join("; "),
+                    expected: "an endpoint on each line".to_owned(),
+                    advice: "repair the file; it is read again by itself".to_owned(),
+                });
+                findings.set(Vec::from_iter(finding));
+            }
+        });
+    }
+
+    /// Returns the errors of endpoints that could not be added. The next reading tries them again.
+    async fn apply(&mut self, mut listed: BTreeSet<String>, control: &PoolControl) -> Vec<String> {
+        let url = |text: &String| Some(text.parse::<NamedEndpoint>().ok()?.url().to_string());
+        for gone in self.listed.difference(&listed).filter_map(url) {
+            // An operator may have removed it already.
+            control.remove(&gone).ok();
+        }
+        let mut errors = Vec::new();
+        for new in &listed - &self.listed {
+            if let Err(error) = control.add(&new).await {
+                errors.push(error.to_string());
+                listed.remove(&new);
+            }
+        }
+        self.listed = listed;
+        errors
+    }
+}
+
+fn is_list(path: &Path) -> bool {
+    let text = path.is_file().then(|| read_text(path, MAX_FILE_BYTES).ok());
+    let text = text.flatten().unwrap_or_default();
+    let first = typed(&text).next();
+    first.is_some_and(|(_, endpoint)| endpoint.parse::<NamedEndpoint>().is_ok())
+}
+
+/// Each endpoint with its line, which may begin with the dash of a YAML list.
+fn typed(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    entries(text).flat_map(|(number, line)| {
+        let endpoints = host_port::split(line.trim_start_matches("- "));
+        endpoints
+            .into_iter()
+            .map(move |endpoint| (number, endpoint))
+    })
+}
+
+fn read(paths: &[PathBuf]) -> Result<BTreeSet<String>, ListError> {
+    let mut listed = BTreeSet::new();
+    for path in paths {
+        let wrong = |reason: String| ListError(format!("{}: {reason}", path.display()));
+        let text = read_text(path, MAX_FILE_BYTES).map_err(|error| wrong(error.to_string()))?;
+        if text.is_empty() {
+            return Err(wrong(
+                "empty; a list without endpoints needs a comment".to_owned(),
+            ));
+        }
+        for (number, endpoint) in typed(&text) {
+            let parsed = endpoint.parse::<NamedEndpoint>();
+            parsed.map_err(|error| wrong(format!("line {number}: {error}")))?;
+            listed.insert(endpoint.to_owned());
+        }
+    }
+    Ok(listed)
+}

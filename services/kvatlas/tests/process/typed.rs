@@ -1,0 +1,96 @@
+//! What people type is taken as meant, or refused with the cause.
+
+use std::fs;
+
+use crate::running::{Running, kvatlas, parsed, run, text, wait_for};
+
+#[test]
+fn the_check_reads_the_files_of_the_role() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut args = vec!["config".to_owned(), "check".to_owned()];
+    let files = [
+        ("epp.manifests", "kind: [\n"),
+        ("access.clients", "ask tokn anna t0ken\n"),
+        ("gateway.keys", "# none yet\n"),
+        ("gateway.engine_key", ""),
+        ("gateway.certificates", "no folder"),
+    ];
+    for (key, content) in files {
+        let path = folder.path().join(key);
+        fs::write(&path, content).unwrap();
+        args.push(format!("--set={key}={}", path.display()));
+    }
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
+    let said = |more: &[&str]| text(&run(&[&args, more].concat()).stderr);
+    let of_gateway = said(&["--role", "gateway"]);
+    for (key, _) in files {
+        assert!(of_gateway.contains(&format!("{key}: saw")), "{of_gateway}");
+    }
+    assert!(said(&["--role", "epp"]).contains("2 mistakes"));
+    assert_eq!(said(&["--no-files"]), "");
+}
+
+#[test]
+fn variables_that_are_not_read_are_named() {
+    let mut check = kvatlas(&["config", "check", "--json"]);
+    check.env_clear().envs([
+        ("KVATLAS_GATEWAY__KEYS", "keys"),
+        ("KVATLAS_HTTP", "8090"),
+        ("KVATLAS_EPP_SERVICE_HOST", "10.0.0.1"),
+        ("KVATLAS_PORT", "tcp://10.0.0.1:80"),
+    ]);
+    let note = "the variable KVATLAS_GATEWAY__KEYS is not read; a setting is written \
+                KVATLAS__GATEWAY__KEYS";
+    assert_eq!(
+        parsed(&check.output().unwrap())["notes"],
+        serde_json::json!([note])
+    );
+}
+
+#[test]
+fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
+    let folder = tempfile::tempdir().unwrap();
+    let sockets = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = sockets
+        .each_ref()
+        .map(|socket| socket.local_addr().unwrap());
+    let list = folder.path().join("engines.txt");
+    fs::write(
+        &list,
+        format!("\u{feff}# ours\r\nhttp://{first}/v1 # a\r\n"),
+    )
+    .unwrap();
+    let ports = ["--ext-proc", "127.0.0.1:0", "--health", "127.0.0.1:0"];
+    let standalone =
+        Running::start(&[&ports[..], &["--manifests", list.to_str().unwrap()]].concat());
+    let ask = |args: &[&str]| run(&[args, &["--json", "--http", &standalone.http]].concat());
+    let only = |address: std::net::SocketAddr| {
+        let pool = parsed(&ask(&["pool"]));
+        let listed = pool["endpoints"].as_array()?;
+        (listed.len() == 1 && listed[0]["address"] == address.to_string()).then_some(())
+    };
+    assert_eq!(only(first), Some(()));
+    fs::write(&list, "no address").unwrap();
+    wait_for("a finding", || {
+        standalone
+            .curl("/v1/process", None)
+            .1
+            .contains("line 1")
+            .then_some(())
+    });
+    assert_eq!(only(first), Some(()));
+    fs::write(&list, format!("{}\n", second.port())).unwrap();
+    wait_for("the other endpoint", || only(second));
+    assert!(
+        ask(&["pool", "drain", &format!("http://{second}/v1/")])
+            .status
+            .success()
+    );
+    assert_eq!(parsed(&ask(&["endpoints"])), serde_json::json!([]));
+}
+
+#[test]
+fn shells_complete_our_own_flags() {
+    let script = text(&run(&["completion", "bash"]).stdout);
+    assert!(script.contains("--manifests") && !script.contains("--zap-encoder"));
+}
