@@ -21,6 +21,7 @@ mod append;
 pub mod decode;
 mod dial;
 mod driver;
+mod expiry;
 mod findings;
 mod ingestor;
 mod metrics;
@@ -41,6 +42,7 @@ mod translate;
 mod zmtp;
 
 pub use address::{AddressError, TcpAddress};
+pub use expiry::{Expiry, StoredPublishers, cursors};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use ingestor::{Ingestor, Monitor, StartError};
 pub use pool::{FollowedPool, PoolEngine, RankSockets};

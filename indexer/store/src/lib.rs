@@ -13,7 +13,8 @@ mod disk;
 mod embedded;
 pub mod grpc;
 mod history;
-pub mod seam;
+pub mod monitored_writer;
+mod seam;
 mod settings;
 mod source;
 
@@ -22,6 +23,7 @@ pub use batch::{batch_weight, clock, needs_store_time, stamped};
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
 pub use history::{History, HistoryStats, STORE_FULL};
+pub use monitored_writer::MonitoredWriter;
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,
 };

@@ -13,7 +13,6 @@ pub(crate) mod backend;
 pub(crate) mod epp;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
-pub(crate) mod monitored_writer;
 mod port;
 mod process;
 pub(crate) mod scorer;

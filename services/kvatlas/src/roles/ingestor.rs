@@ -1,6 +1,5 @@
 //! The ingestor as a role: start, readiness, upkeep, drain.
 
-mod expiry;
 mod pool;
 mod routes;
 
@@ -9,19 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::Router;
-use indexer_ingest::{IngestSettings, Ingestor, Monitor};
+use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
+use indexer_store::MonitoredWriter;
+use proto_model::Publisher;
 use scorer_server::Replica;
 use services_edge::admin::ReadyGate;
 use services_edge::drain::Roles;
 use services_edge::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
-use self::expiry::Expiry;
 pub(crate) use self::pool::{follow_engines, wait_for_replays};
 pub(crate) use self::routes::ingest_report;
 use super::Process;
 use super::backend::OpenStore;
-use super::monitored_writer::MonitoredWriter;
 use super::port::{bind_http, local_url};
 use crate::config::Config;
 use crate::wiring;
@@ -119,7 +118,11 @@ impl IngestorRole {
     pub(crate) fn spawn(self, config: &Config, roles: &mut Roles) {
         let (drain, stop) = (config.drain_timeout.duration(), roles.stop());
         let forget_after = config.ingest.forget_after;
-        let expiry = Expiry::new(forget_after, self.replica.clone());
+        let stored = self
+            .replica
+            .clone()
+            .map(|replica| Box::new(move || known_to(&replica)) as _);
+        let expiry = Expiry::new(forget_after, stored);
         let (monitor, writer) = (self.ingestor.monitor(), Arc::clone(&self.writer));
         let is_remote = !self.store.is_embedded();
         let upkeep = upkeep(monitor, writer, is_remote, expiry, stop.clone());
@@ -150,6 +153,16 @@ impl IngestorRole {
             false => Err(IngestorError::NotDrained(drain)),
         }
     }
+}
+
+/// The replica's publishers, except those known only from routes, which never have a connection.
+fn known_to(replica: &Replica) -> Vec<Publisher> {
+    let content = replica.content();
+    let directory = content.directory();
+    let names = directory
+        .publishers()
+        .filter(|known| !known.is_routed_only());
+    names.map(|known| Publisher::clone(&known.name)).collect()
 }
 
 /// Probes a quiet store and expires absent publishers. Both may wait for the store, so they run

@@ -8,13 +8,12 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{delete, get};
-use indexer_ingest::{Monitor, PublisherView};
+use indexer_ingest::{Monitor, PublisherView, cursors};
 use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 use services_edge::audit::Caller;
 
-use super::expiry::cursors;
 use crate::doctor::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 
 /// The number of ranks to look up in the store if the request names none.

@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use indexer_store::{AppendError, Appended, IndexWriter};
 use parking_lot::Mutex;
 use proto_model::Batch;
 use services_edge::telemetry::SPANS;
 use tracing::{Instrument, info_span};
 
+use crate::{AppendError, Appended, IndexWriter};
+
 /// A writer that remembers the result of its last append.
-pub(crate) struct MonitoredWriter {
+pub struct MonitoredWriter {
     writer: Arc<dyn IndexWriter>,
     last: Mutex<AppendStatus>,
 }
@@ -30,7 +31,7 @@ const SLOW_APPEND: Duration = Duration::from_secs(5);
 
 impl MonitoredWriter {
     /// An embedded store counts as available from the start.
-    pub(crate) fn new(writer: Arc<dyn IndexWriter>, is_embedded: bool) -> Arc<Self> {
+    pub fn new(writer: Arc<dyn IndexWriter>, is_embedded: bool) -> Arc<Self> {
         let last = AppendStatus {
             answered: is_embedded.then(Instant::now),
             error: None,
@@ -43,7 +44,7 @@ impl MonitoredWriter {
     }
 
     /// Why the store counts as unavailable; `None` if it accepts batches.
-    pub(crate) fn unavailable_reason(&self) -> Option<String> {
+    pub fn unavailable_reason(&self) -> Option<String> {
         let last = self.last.lock();
         let slow = last.pending_since.map(|since| since.elapsed());
         match (&last.error, last.answered) {
@@ -58,7 +59,7 @@ impl MonitoredWriter {
 
     /// Appends an empty batch if the store has not answered for `quiet`, or if the last append
     /// failed.
-    pub(crate) async fn probe(&self, quiet: Duration) {
+    pub async fn probe(&self, quiet: Duration) {
         let known = {
             let last = self.last.lock();
             last.error.is_none() && last.answered.is_some_and(|at| at.elapsed() < quiet)

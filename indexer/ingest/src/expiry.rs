@@ -9,13 +9,15 @@
 //! meanwhile.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use indexer_ingest::Monitor;
 use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Incarnation, Publisher};
-use scorer_server::Replica;
+
+use crate::Monitor;
+
+/// Lists the publishers in the store that have had a connection.
+pub type StoredPublishers = Box<dyn Fn() -> Vec<Publisher> + Send + Sync>;
 
 /// A publisher's incarnation and next sequence in the store; `None` if it is unknown there.
 type KnownPosition = Option<(Incarnation, u64)>;
@@ -27,28 +29,28 @@ struct Absence {
 }
 
 /// Tracks how long publishers have been without a connection.
-pub(super) struct Expiry {
+pub struct Expiry {
     /// Set if no other process writes to the store. All its publishers may then be removed, not
     /// only those that this ingestor has seen.
-    replica: Option<Arc<Replica>>,
+    stored: Option<StoredPublishers>,
     after: Duration,
     absent: BTreeMap<Publisher, Absence>,
 }
 
 impl Expiry {
-    pub(super) fn new(after: Duration, replica: Option<Arc<Replica>>) -> Self {
+    pub fn new(after: Duration, stored: Option<StoredPublishers>) -> Self {
         Self {
-            replica,
+            stored,
             after,
             absent: BTreeMap::new(),
         }
     }
 
     /// Removes the publishers that have been without a connection for long enough.
-    pub(super) async fn remove_expired(&mut self, monitor: &Monitor, store: &dyn IndexWriter) {
+    pub async fn remove_expired(&mut self, monitor: &Monitor, store: &dyn IndexWriter) {
         let mut absent = BTreeMap::new();
-        if let Some(replica) = &self.replica {
-            absent.extend(known_to(replica).into_iter().map(|known| (known, None)));
+        if let Some(stored) = &self.stored {
+            absent.extend(stored().into_iter().map(|known| (known, None)));
         }
         for view in monitor.publishers().await {
             match view.connections {
@@ -91,7 +93,7 @@ impl Expiry {
         publisher: &Publisher,
         store: &dyn IndexWriter,
     ) -> Result<bool, AppendError> {
-        if self.replica.is_none() {
+        if self.stored.is_none() {
             let cursors = cursors(vec![publisher.clone()], store).await?;
             let now = cursors.into_iter().next().flatten().map(position);
             let Some(absence) = self.absent.get_mut(publisher) else {
@@ -113,22 +115,12 @@ impl Expiry {
     }
 }
 
-/// The replica's publishers, except those known only from routes, which never have a connection.
-fn known_to(replica: &Replica) -> Vec<Publisher> {
-    let content = replica.content();
-    let directory = content.directory();
-    let names = directory
-        .publishers()
-        .filter(|known| !known.is_routed_only());
-    names.map(|known| Publisher::clone(&known.name)).collect()
-}
-
 fn position(cursor: Cursor) -> (Incarnation, u64) {
     (cursor.incarnation, cursor.next)
 }
 
 /// Reads the publishers' cursors in the store by appending empty commands.
-pub(super) async fn cursors(
+pub async fn cursors(
     publishers: Vec<Publisher>,
     store: &dyn IndexWriter,
 ) -> Result<Vec<Option<Cursor>>, AppendError> {
