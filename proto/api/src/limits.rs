@@ -1,10 +1,10 @@
 //! Size limits, which are part of the API contract. A larger request is refused with the limit in
 //! the message, never truncated.
 
-/// One gRPC message or HTTP body, in bytes.
+/// One gRPC message or HTTP body, in bytes, unless `scorer.request_bytes` allows more.
 pub const MESSAGE_BYTES: usize = 8 << 20;
 
-/// Prompt text, or a request body, in bytes.
+/// The longest request body that a picker sends to a scorer, in bytes.
 pub const PROMPT_BYTES: usize = 4 << 20;
 
 /// Token ids of one prompt.

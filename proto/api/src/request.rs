@@ -84,13 +84,14 @@ fn input(input: Option<WireInput>) -> Result<Input, InvalidQuery> {
         }),
         _ => Ok(()),
     };
+    // A scorer bounds texts and bodies by its own setting.
     let sized = |form, body: Bytes| {
-        size(form, body.len(), "bytes", limits::PROMPT_BYTES)?;
+        size(form, body.len(), "bytes", usize::MAX)?;
         Ok(json_in_utf8(body))
     };
     Ok(match input.ok_or(InvalidQuery::InputMissing)? {
         WireInput::Text(text) => {
-            size("text", text.len(), "bytes", limits::PROMPT_BYTES)?;
+            size("text", text.len(), "bytes", usize::MAX)?;
             Input::Text(text)
         }
         WireInput::Chat(body) => Input::Chat(sized("chat", body)?),

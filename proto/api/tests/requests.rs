@@ -103,26 +103,10 @@ fn every_wrong_field_is_named() {
                 },
             ),
             (
-                "text",
-                TooLarge,
-                ScoreRequest {
-                    input: text(long(limits::PROMPT_BYTES)),
-                    ..good()
-                },
-            ),
-            (
                 "chat",
                 Invalid,
                 ScoreRequest {
                     input: Some(WireInput::Chat("".into())),
-                    ..good()
-                },
-            ),
-            (
-                "completion",
-                TooLarge,
-                ScoreRequest {
-                    input: Some(WireInput::Completion(long(limits::PROMPT_BYTES).into())),
                     ..good()
                 },
             ),

@@ -31,8 +31,6 @@ use crate::stored_responses::StoredResponses;
 use crate::upgrade::{Upgrade, set_upgrade_headers};
 use crate::upstream::{EngineAnswer, Upstreams};
 
-const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Answers clients of the engines of one pool.
 pub struct Gateway {
     decide: Arc<dyn Decide>,
@@ -230,11 +228,17 @@ impl Gateway {
         request: &EngineRequest,
         subset: Subset,
     ) -> Result<Routed, Refused> {
-        self.decide.decide(route_request(request, subset)).await
+        self.decide
+            .decide(route_request(
+                request,
+                subset,
+                self.settings.decision_timeout,
+            ))
+            .await
     }
 }
 
-fn route_request(request: &EngineRequest, subset: Subset) -> RouteRequest {
+fn route_request(request: &EngineRequest, subset: Subset, timeout: Duration) -> RouteRequest {
     let arrived = Instant::now();
     let id = request.headers.get(REQUEST_ID);
     RouteRequest {
@@ -247,7 +251,7 @@ fn route_request(request: &EngineRequest, subset: Subset) -> RouteRequest {
         body: (!request.body.is_empty()).then(|| request.body.clone()),
         subset,
         arrived,
-        deadline: arrived + DECISION_TIMEOUT,
+        deadline: arrived + timeout,
     }
 }
 

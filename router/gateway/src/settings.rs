@@ -40,6 +40,9 @@ pub struct GatewaySettings {
     /// How long an engine may send nothing. Whole answers have no limit.
     #[serde(with = "human_duration")]
     pub silence_timeout: Duration,
+    /// `epp.serve.decision_timeout`.
+    #[serde(skip)]
+    pub decision_timeout: Duration,
     /// An event stream gets a keep-alive comment after this much silence. Users cannot set it.
     #[serde(skip)]
     pub comment_interval: Duration,
@@ -65,6 +68,7 @@ impl Default for GatewaySettings {
             requests_max: 16_384,
             connect_timeout: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(30 * 60),
+            decision_timeout: router_decision::ServeSettings::default().decision_timeout,
             comment_interval: Duration::from_secs(15),
             drain_delay: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(10 * 60),

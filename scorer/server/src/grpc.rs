@@ -108,7 +108,10 @@ pub async fn serve(
     }
     let (reporter, health_service) = tonic_health::server::health_reporter();
     let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
-    let (max, route_max) = (limits::MESSAGE_BYTES, limits::ROUTE_MESSAGE_BYTES);
+    let (max, route_max) = (
+        scorer.settings().message_bytes(),
+        limits::ROUTE_MESSAGE_BYTES,
+    );
     let in_flight = scorer.settings().in_flight;
     let deadline = scorer.settings().deadline;
     let metrics = scorer.metrics().clone();

@@ -17,7 +17,7 @@ use axum::http::{Method, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use proto_api::{Failure, FailureKind, limits};
+use proto_api::{Failure, FailureKind};
 use services_edge::guard::catch_panics;
 use services_edge::telemetry::TraceRequests;
 use tower::ServiceBuilder;
@@ -42,7 +42,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
     let layers = ServiceBuilder::new()
         .layer(TraceRequests)
         .layer(bodies)
-        .layer(DefaultBodyLimit::max(limits::MESSAGE_BYTES))
+        .layer(DefaultBodyLimit::max(scorer.settings().message_bytes()))
         .layer(catch_panics(move || failed(panicked(&metrics))));
     let state = Http {
         scorer,

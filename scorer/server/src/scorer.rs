@@ -157,6 +157,20 @@ impl Scorer {
         mut query: ScoreQuery,
         timeout: Duration,
     ) -> Result<Outcome, ScoreError> {
+        let (size, limit) = (
+            query.input.text_bytes(),
+            self.settings.request_bytes.as_usize(),
+        );
+        if let Some(size) = size.filter(|size| *size > limit) {
+            let (form, unit) = (query.input.kind(), "bytes");
+            return Err(proto_api::InvalidQuery::InputTooLarge {
+                form,
+                size,
+                unit,
+                limit,
+            }
+            .into());
+        }
         let busy = |_| ScoreError::Busy {
             what: "queries",
             limit: self.settings.in_flight,

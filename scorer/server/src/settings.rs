@@ -37,7 +37,7 @@ pub struct ScorerSettings {
     /// The longest that a request may take.
     #[serde(with = "human_duration")]
     pub deadline: Duration,
-    /// The largest request.
+    /// The longest text or body of a prompt. Messages may have this size too, and always 8 MiB.
     pub request_bytes: ByteSize,
     /// Whether a request may bring its own `chat_template`, as engines allow with
     /// `--trust-request-chat-template`. Only for trusted callers, because a template can exhaust
@@ -94,6 +94,13 @@ impl Default for ScorerSettings {
 }
 
 impl ScorerSettings {
+    /// The largest gRPC message or HTTP body.
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.request_bytes
+            .as_usize()
+            .max(proto_api::limits::MESSAGE_BYTES)
+    }
+
     pub fn request_limits(&self) -> RequestLimits {
         let trusted = usize::from(self.trust_request_chat_template);
         RequestLimits {

@@ -138,10 +138,9 @@ impl Parsed {
 }
 
 impl Prompts {
-    /// Bodies are bounded by `limits` and by the API's own limits.
+    /// Token ids are bounded by `limits` and by the API's own limit.
     pub fn new(library: Arc<ModelLibrary>, limits: RequestLimits) -> Self {
         let limits = RequestLimits {
-            body_bytes: limits.body_bytes.min(limits::PROMPT_BYTES),
             token_ids: limits.token_ids.min(limits::TOKENS),
             ..limits
         };

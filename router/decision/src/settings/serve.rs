@@ -44,7 +44,7 @@ pub struct ServeSettings {
     /// more than one.
     #[serde(skip)]
     pub destinations_max: usize,
-    /// From a request's last byte to its decision; 503 after that.
+    /// From a request's last byte to its decision, in our gateway too; 503 after that.
     #[serde(with = "human_duration")]
     pub decision_timeout: Duration,
     /// How much longer that may take while requests wait for saturated endpoints.

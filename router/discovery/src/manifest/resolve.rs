@@ -292,7 +292,8 @@ fn choose<'r>(
         [] if !all_pools_read => return None,
         [] => format!(
             "no InferencePool of {} is in the manifests; there are: {available}. Endpoints in \
-             files need a pool too: add one, or check --pool-name and --pool-namespace",
+             files need a pool too: add one, or check --pool-name and --pool-namespace. Only a \
+             file with one address on each line needs none",
             choice.name.as_deref().unwrap_or("any name")
         ),
         _ => format!(

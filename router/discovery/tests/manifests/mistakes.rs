@@ -302,7 +302,7 @@ async fn mistakes_of_files() {
         missing.to_string().contains("nothing.yaml: cannot be read"),
         "{missing}"
     );
-    std::fs::write(folder.path("a.yaml"), [0xff, 0xfe]).expect("writable");
+    std::fs::write(folder.path("a.yaml"), [0xff, 0xfd]).expect("writable");
     let not_text = follow_files(folder.settings()).await.expect_err("not text");
     assert!(
         not_text.to_string().contains("a.yaml: not UTF-8"),

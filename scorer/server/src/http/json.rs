@@ -42,7 +42,10 @@ pub(super) fn read<T>(
 fn not_received(rejection: &BytesRejection) -> Failure {
     match rejection.status() {
         StatusCode::PAYLOAD_TOO_LARGE => {
-            let text = format!("the body exceeds {} bytes", limits::MESSAGE_BYTES);
+            let text = format!(
+                "the body exceeds {} bytes and scorer.request_bytes",
+                limits::MESSAGE_BYTES
+            );
             Failure::of_field(FailureKind::TooLarge, "body", text)
         }
         _ => Failure::of_field(FailureKind::InvalidArgument, "body", rejection.body_text()),

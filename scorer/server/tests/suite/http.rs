@@ -119,9 +119,12 @@ async fn every_status_is_as_documented() {
             "{body}: {reply}"
         );
     }
-    let text = "x".repeat(proto_api::limits::PROMPT_BYTES + 1);
+    let text = "x".repeat((1 << 20) + 1);
+    let mut settings = ScorerSettings::default();
+    settings.request_bytes.0 = 1 << 20;
+    let small = World::with(ModelsSettings::default(), settings).await;
     let (status, reply) = post(
-        &routes,
+        &http_routes(Arc::clone(&small.scorer), InstanceNames::default()),
         "/v1/score",
         json!({"model": "llama-3-8b", "text": text}),
     )

@@ -182,7 +182,7 @@ pub fn stray_characters(yaml: &str) -> Option<(usize, &'static str)> {
             Some("the ``` that marks code in Markdown")
         } else if indentation.contains('\t') {
             Some("a tab where YAML wants spaces")
-        } else if indentation.contains('\u{a0}') {
+        } else if indentation.contains('\u{a0}') || line.contains(":\u{a0}") {
             Some(NO_BREAK_SPACE)
         } else {
             None

@@ -84,7 +84,10 @@ impl GatewayRole {
         let picker = Picker::build(&epp, pool, scorers, None, process)?;
         let keys = Keys::read(section.keys.clone(), section.engine_key.clone());
         let keys = Arc::new(keys?);
-        let settings = section.clone();
+        let settings = GatewaySettings {
+            decision_timeout: epp.serve.decision_timeout,
+            ..section.clone()
+        };
         let source = section.certificates.as_deref();
         let source = source.map_or(TlsSource::Plaintext, TlsSource::directory);
         // API clients authenticate with keys. Section `access` applies only to clients of the
