@@ -6,6 +6,7 @@ mod engines;
 mod errors;
 mod follow;
 mod follow_histories;
+mod golden;
 mod grpc;
 mod grpc_connections;
 mod grpc_index;

@@ -12,6 +12,7 @@ mod engine_double;
 mod epp;
 mod gateway;
 mod hybrid;
+mod metrics;
 mod pool;
 mod replicated;
 mod running;
