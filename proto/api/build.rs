@@ -18,6 +18,50 @@ const FILES: [&str; 7] = [
 const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
+/// Answers that HTTP and the commands write in JSON, with every field under its own name.
+const ANSWERS: [&str; 12] = [
+    "ScoreResponse",
+    "EndpointScore",
+    "MediumTokens",
+    "RouteKeys",
+    "StoreStanding",
+    "ListEndpointsResponse",
+    "EndpointInfo",
+    "MediumBlocks",
+    "Space",
+    "StatsResponse",
+    "StoreStats",
+    "ModelInfo",
+];
+
+/// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
+#[rustfmt::skip]
+const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
+    ("skip", &[
+        "ScoreResponse.block_size", "ScoreResponse.error", "ScoreResponse.no_tokens",
+        "ScoreResponse.by_text", "Space.lookahead", "Space.group", "StatsResponse.left_out",
+        "StatsResponse.trouble", "StoreStats.trouble",
+    ]),
+    (r#"skip_serializing_if = "crate::json::is_default""#, &[
+        "ScoreResponse.request_id", "ScoreResponse.prompt_tokens_estimated", "ScoreResponse.stores",
+        "ScoreResponse.token_ids", "ScoreResponse.route_keys", "ScoreResponse.prompt_blocks",
+        "ListEndpointsResponse.stores", "StatsResponse.stores", "ModelInfo.tokenizer_error",
+        "ModelInfo.commit", "ModelInfo.token_difference",
+    ]),
+    ("flatten", &["StoreStats.standing"]),
+    (r#"serialize_with = "crate::json::null_if_zero""#, &["ScoreResponse.prompt_tokens"]),
+    (r#"serialize_with = "crate::json::hexadecimal""#, &["Space.scope"]),
+    (r#"serialize_with = "crate::json::keys""#, &["RouteKeys.keys"]),
+    (r#"serialize_with = "crate::json::trust""#, &["EndpointScore.trust", "EndpointInfo.trust"]),
+    (r#"serialize_with = "crate::json::extent""#, &["ScoreResponse.prompt_extent"]),
+    (r#"serialize_with = "crate::json::profile""#, &[
+        "EndpointScore.profile", "RouteKeys.profile", "Space.profile",
+    ]),
+    (r#"serialize_with = "crate::json::state""#, &[
+        "ScoreResponse.state", "StoreStanding.state", "StatsResponse.state",
+    ]),
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let include = [PathBuf::from(".."), PathBuf::from("../compat")];
     for folder in ["../kvatlas", "../compat"] {
@@ -26,7 +70,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, &include)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    for answer in ANSWERS {
+        let path = format!(".kvatlas.v1.{answer}");
+        builder = builder.type_attribute(path, "#[derive(serde::Serialize)]");
+    }
+    for (attribute, fields) in ANSWER_FIELDS {
+        for field in fields {
+            let path = format!(".kvatlas.v1.{field}");
+            builder = builder.field_attribute(path, format!("#[serde({attribute})]"));
+        }
+    }
+    builder
         // Prompts stay in the buffer that they came in.
         .bytes(".kvatlas.v1.ScoreRequest")
         // So do the entries of a log.

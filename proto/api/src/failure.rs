@@ -141,19 +141,50 @@ impl Failure {
         self.kind.retryable()
     }
 
+    fn received(code: Code, message: String, field: Option<String>) -> Self {
+        let kind = match code {
+            Code::InvalidArgument | Code::OutOfRange => FailureKind::InvalidArgument,
+            Code::NotFound => FailureKind::NotFound,
+            Code::FailedPrecondition | Code::Unimplemented => FailureKind::FailedPrecondition,
+            // Our servers name a field if the request is too large, and none if they are busy.
+            Code::ResourceExhausted if field.is_some() => FailureKind::TooLarge,
+            Code::ResourceExhausted => FailureKind::Busy,
+            Code::Unavailable | Code::Aborted => FailureKind::Unavailable,
+            Code::DeadlineExceeded => FailureKind::DeadlineExceeded,
+            Code::Cancelled => FailureKind::Cancelled,
+            _ => FailureKind::Internal,
+        };
+        Self {
+            field: field.map(Cow::Owned),
+            ..Self::new(kind, message)
+        }
+    }
+
     /// The response to one failed request of a stream. The stream stays open.
     #[must_use]
     pub fn on_stream(&self, request_id: String) -> v1::ScoreResponse {
-        let error = v1::ScoreError {
-            code: self.kind.code() as i32,
-            message: self.message.clone(),
-            field: self.field.as_deref().unwrap_or_default().to_owned(),
-        };
         v1::ScoreResponse {
             request_id,
-            error: Some(error),
+            error: Some(self.into()),
             ..Default::default()
         }
+    }
+}
+
+impl From<&Failure> for v1::ScoreError {
+    fn from(failure: &Failure) -> Self {
+        Self {
+            code: failure.kind.code() as i32,
+            message: failure.message.clone(),
+            field: failure.field.as_deref().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+impl From<v1::ScoreError> for Failure {
+    fn from(error: v1::ScoreError) -> Self {
+        let field = Some(error.field).filter(|field| !field.is_empty());
+        Self::received(error.code.into(), error.message, field)
     }
 }
 
@@ -178,25 +209,11 @@ impl From<Failure> for Status {
 impl From<&Status> for Failure {
     fn from(status: &Status) -> Self {
         let get = |key| status.metadata().get(key)?.to_str().ok();
-        let field = get(FIELD_KEY);
-        let kind = match status.code() {
-            Code::InvalidArgument | Code::OutOfRange => FailureKind::InvalidArgument,
-            Code::NotFound => FailureKind::NotFound,
-            Code::FailedPrecondition | Code::Unimplemented => FailureKind::FailedPrecondition,
-            // Our servers name a field if the request is too large, and none if they are busy.
-            Code::ResourceExhausted if field.is_some() => FailureKind::TooLarge,
-            Code::ResourceExhausted => FailureKind::Busy,
-            Code::Unavailable | Code::Aborted => FailureKind::Unavailable,
-            Code::DeadlineExceeded => FailureKind::DeadlineExceeded,
-            Code::Cancelled => FailureKind::Cancelled,
-            _ => FailureKind::Internal,
-        };
         let retry_after = get(RETRY_KEY).and_then(|after| after.parse().ok());
+        let (message, field) = (status.message().to_owned(), get(FIELD_KEY));
         Self {
-            kind,
-            message: status.message().to_owned(),
-            field: field.map(|field| Cow::Owned(field.to_owned())),
             retry_after: retry_after.map(Duration::from_millis),
+            ..Self::received(status.code(), message, field.map(str::to_owned))
         }
     }
 }

@@ -1,46 +1,40 @@
 //! The wire contract: generated gRPC code, conversions to checked types, and
 //! the one place where errors become statuses.
 //!
-//! Servers and clients share this crate. Other code works with the plain types ([`ScoreQuery`],
-//! [`ScoreAnswer`], the vocabulary of `proto-model`). Input from a socket becomes a plain type only
-//! through a validating `TryFrom`.
+//! Servers and clients share this crate. Input from a socket becomes a plain type ([`ScoreQuery`],
+//! the vocabulary of `proto-model`) only through a validating `TryFrom`. Answers have one form: the
+//! generated messages, which also write the JSON.
 
-mod answer;
 mod batch;
 mod candidate;
 mod change;
 mod decision;
-mod directory;
 mod encoding;
 mod failure;
 mod invalid;
+mod json;
 pub mod limits;
 mod names;
 mod outcome;
 mod query;
 mod request;
-mod response;
 mod routes;
 mod secret;
 mod store_failure;
 mod token_ids;
 mod varints;
 
-pub use answer::{
-    EndpointScore, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer, StoreStanding,
-};
 pub use batch::{AppendRequest, InvalidBatch};
 pub use candidate::{Candidate, CandidateError, host_and_port};
-pub use directory::{EndpointInfo, ModelInfo, StatsInfo, StoreStats};
 pub use encoding::json_in_utf8;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
-pub use query::{Estimation, Input, KeyForm, KeyList, ScoreQuery};
+pub use query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
 };
 pub use store_failure::StoreFailure;
-pub use v1::MediumWeights;
+pub use v1::{MediumWeights, PromptExtent, ReplicaState};
 
 /// `kvatlas.v1`, as generated.
 #[allow(

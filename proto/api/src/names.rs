@@ -5,7 +5,7 @@ use proto_model::{
     Rank, RouteKind, Trust,
 };
 
-use crate::{InvalidResponse, KeyProfile, PromptExtent, ReplicaState, v1};
+use crate::{InvalidResponse, v1};
 
 impl From<Trust> for v1::Trust {
     fn from(trust: Trust) -> Self {
@@ -23,36 +23,6 @@ impl From<Profile> for v1::Profile {
         match profile {
             Profile::Content => Self::Content,
             Profile::Engine => Self::Engine,
-        }
-    }
-}
-
-impl From<KeyProfile> for v1::Profile {
-    fn from(profile: KeyProfile) -> Self {
-        match profile {
-            KeyProfile::Content => Self::Content,
-            KeyProfile::Engine => Self::Engine,
-            KeyProfile::Text => Self::Text,
-        }
-    }
-}
-
-impl From<ReplicaState> for v1::ReplicaState {
-    fn from(state: ReplicaState) -> Self {
-        match state {
-            ReplicaState::Starting => Self::Starting,
-            ReplicaState::Live => Self::Live,
-            ReplicaState::Stale => Self::Stale,
-        }
-    }
-}
-
-impl From<PromptExtent> for v1::PromptExtent {
-    fn from(extent: PromptExtent) -> Self {
-        match extent {
-            PromptExtent::Whole => Self::Whole,
-            PromptExtent::UntilMedia => Self::UntilMedia,
-            PromptExtent::FirstPrompt => Self::FirstPrompt,
         }
     }
 }

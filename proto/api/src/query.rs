@@ -1,7 +1,10 @@
 //! A checked score request.
 
+use std::sync::{Arc, Mutex};
+
 use bytes::Bytes;
-use proto_model::{CacheSalt, MediaItem, Medium, TokenId};
+use proto_model::{Medium, PromptExtras, TokenId};
+use serde_json::{Map, Value};
 
 use crate::Candidate;
 #[cfg(doc)]
@@ -9,18 +12,17 @@ use crate::limits;
 use crate::v1::MediumWeights;
 
 /// Asks how much of a prompt each endpoint holds.
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 pub struct ScoreQuery {
     /// Echoed in a stream's response.
     pub request_id: String,
     /// The model, alias or adapter; empty if the body names it.
     pub model: String,
     pub input: Input,
-    /// The adapter, if `model` is the base model.
-    pub lora: Option<String>,
-    pub salt: Option<CacheSalt>,
-    /// Media items, in the order of their offsets; with [`Input::Tokens`] only.
-    pub items: Vec<MediaItem>,
+    /// The body in `input`, if the caller has parsed it.
+    pub document: Document,
+    /// The adapter is set if `model` is the base model. Items come with [`Input::Tokens`] only.
+    pub extras: PromptExtras,
     /// The endpoints to score; empty means all.
     pub candidates: Vec<Candidate>,
     /// Weights that differ from the scorer's own.
@@ -36,6 +38,8 @@ pub struct ScoreQuery {
     /// Answer from recorded routes alone, by the prompt's text; with
     /// [`Input::Text`] and request bodies only.
     pub estimation: Option<Estimation>,
+    /// The estimation to use where the prompt's tokens cannot be known.
+    pub fallback: Option<Estimation>,
     /// Whether tokenising may stop at the first block that no endpoint holds. The prompt's length
     /// is then estimated.
     pub held_prefix_only: bool,
@@ -49,9 +53,8 @@ impl ScoreQuery {
             request_id: String::new(),
             model: model.into(),
             input,
-            lora: None,
-            salt: None,
-            items: Vec::new(),
+            document: Document::default(),
+            extras: PromptExtras::default(),
             candidates: Vec::new(),
             weights: MediumWeights::default(),
             limit: None,
@@ -59,8 +62,28 @@ impl ScoreQuery {
             include_token_ids: false,
             include_route_keys: false,
             estimation: None,
+            fallback: None,
             held_prefix_only: false,
         }
+    }
+}
+
+/// A parsed request body, on its way from a picker to the scorer of its process. Reading a prompt
+/// uses the document up, so clones share it and only the first reader gets it.
+#[derive(Clone, Default)]
+pub struct Document(Option<Arc<Mutex<Option<JsonObject>>>>);
+
+type JsonObject = Map<String, Value>;
+
+impl Document {
+    #[must_use]
+    pub fn new(body: Option<JsonObject>) -> Self {
+        Self(body.map(|body| Arc::new(Mutex::new(Some(body)))))
+    }
+
+    #[must_use]
+    pub fn take(&self) -> Option<JsonObject> {
+        self.0.as_ref()?.lock().ok()?.take()
     }
 }
 

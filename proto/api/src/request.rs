@@ -1,14 +1,14 @@
 //! `ScoreRequest` to [`ScoreQuery`].
 
 use bytes::Bytes;
-use proto_model::{CacheSalt, MediaItem, Medium, TokenId};
+use proto_model::{CacheSalt, Lora, MediaItem, Medium, PromptExtras, TokenId};
 
 use crate::v1::block_keys::Form;
 use crate::v1::score_request::Input as WireInput;
 use crate::v1::{self, ScoreRequest};
 use crate::{
-    Candidate, Estimation, Input, InvalidQuery, KeyForm, KeyList, MediumWeights, ScoreQuery,
-    json_in_utf8, limits,
+    Candidate, Document, Estimation, Input, InvalidQuery, KeyForm, KeyList, MediumWeights,
+    ScoreQuery, json_in_utf8, limits,
 };
 
 /// Bytes of one id in `token_ids_le`.
@@ -22,19 +22,20 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             return Err(InvalidQuery::RequestIdTooLong(request.request_id.len()));
         }
         let input = input(request.input)?;
-        let estimation = request
-            .estimation
-            .map(|wire| estimation(&wire, &input))
-            .transpose()?;
+        let checked = |wire: Option<_>| wire.map(|wire| estimation(&wire, &input)).transpose();
+        let (estimation, fallback) = (checked(request.estimation)?, checked(request.fallback)?);
         if estimation.is_some() && request.include_token_ids {
             return Err(InvalidQuery::TokensWithEstimation);
         }
         Ok(Self {
             request_id: request.request_id,
             model: model(request.model, &input)?,
-            lora: lora(request.lora)?,
-            salt: salt(request.cache_salt, &input)?,
-            items: items(request.items, &input)?,
+            document: Document::default(),
+            extras: PromptExtras {
+                lora: lora(request.lora)?.map(Lora::named),
+                salt: salt(request.cache_salt, &input)?,
+                items: items(request.items, &input)?,
+            },
             candidates: candidates(&request.candidates)?,
             weights: weights(request.weights)?,
             limit: limit(request.limit)?,
@@ -42,6 +43,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             include_token_ids: request.include_token_ids,
             include_route_keys: request.include_route_keys,
             estimation,
+            fallback: fallback.filter(|_| estimation.is_none()),
             held_prefix_only: request.held_prefix_only,
             input,
         })

@@ -1,13 +1,10 @@
-//! Answers and changes on the wire; malformed changes are told.
+//! Changes on the wire; malformed changes are told.
 
-use proto_api::{
-    EndpointScore, InvalidResponse, KeyProfile, PromptExtent, ReplicaState, RouteKeys, ScoreAnswer,
-    StoreStanding, v1,
-};
+use proto_api::{InvalidResponse, v1};
 use proto_model::{
     BlockKey, CacheGroup, Cursor, Delta, Endpoint, Extras, GroupNeeds, Holder, Incarnation,
-    KeySpace, Medium, Profile, Publisher, PublisherStatus, Rank, Revision, Source, SpaceAnnounced,
-    Timestamp, Trust,
+    KeySpace, Medium, Profile, Publisher, PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp,
+    Trust,
 };
 
 fn publisher() -> Publisher {
@@ -16,119 +13,6 @@ fn publisher() -> Publisher {
         endpoint,
         rank: Rank(3),
     }
-}
-
-fn answer() -> ScoreAnswer {
-    ScoreAnswer {
-        model: "m".to_owned(),
-        lora: Some("a".to_owned()),
-        prompt_tokens: Some(100),
-        endpoints: vec![EndpointScore {
-            publisher: publisher(),
-            matched_blocks: 6,
-            reusable_tokens: 80,
-            by_medium: [48, 16, 16, 0],
-            score: 0.7,
-            trust: Trust::Partial,
-            incarnation: Incarnation(2),
-            block_size: 16,
-            profile: KeyProfile::Engine,
-            last_event: Timestamp(12),
-            speculative_tokens: 32,
-        }],
-        revision: Revision(9),
-        age_ms: 5,
-        state: ReplicaState::Stale,
-        stores: vec![StoreStanding {
-            cluster: "east".to_owned(),
-            revision: Revision(9),
-            age_ms: 5,
-            state: ReplicaState::Starting,
-        }],
-        warnings: vec!["w".to_owned()],
-        unknown_candidates: vec!["10.0.0.9".to_owned()],
-        token_ids: vec![1, 2, 3],
-        route_keys: vec![RouteKeys {
-            profile: KeyProfile::Text,
-            block_size: 64,
-            keys: vec![BlockKey(1), BlockKey(u64::MAX)],
-        }],
-        prompt_blocks: 7,
-        prompt_tokens_estimated: true,
-        prompt_extent: PromptExtent::UntilMedia,
-    }
-}
-
-#[test]
-fn an_answer_is_sent_whole() {
-    let expected = v1::ScoreResponse {
-        request_id: "7".to_owned(),
-        model: "m".to_owned(),
-        lora: Some("a".to_owned()),
-        prompt_tokens: 100,
-        block_size: 16,
-        endpoints: vec![v1::EndpointScore {
-            cluster: "east".to_owned(),
-            address: "10.0.0.1:8000".to_owned(),
-            rank: 3,
-            matched_blocks: 6,
-            matched_tokens: 96,
-            reusable_tokens: 80,
-            by_medium: Some(v1::MediumTokens {
-                gpu: 48,
-                cpu: 16,
-                disk: 16,
-                remote: 0,
-            }),
-            score: 0.7,
-            trust: v1::Trust::Partial.into(),
-            incarnation: 2,
-            block_size: 16,
-            profile: v1::Profile::Engine.into(),
-            last_event_us: 12,
-            speculative_tokens: 32,
-        }],
-        revision: 9,
-        age_ms: 5,
-        state: v1::ReplicaState::Stale.into(),
-        warnings: vec!["w".to_owned()],
-        unknown_candidates: vec!["10.0.0.9".to_owned()],
-        error: None,
-        token_ids: vec![1, 2, 3],
-        stores: vec![v1::StoreStanding {
-            cluster: "east".to_owned(),
-            revision: 9,
-            age_ms: 5,
-            state: v1::ReplicaState::Starting.into(),
-        }],
-        route_keys: vec![v1::RouteKeys {
-            profile: v1::Profile::Text.into(),
-            block_size: 64,
-            keys: vec![1, u64::MAX],
-        }],
-        prompt_blocks: 7,
-        prompt_tokens_estimated: true,
-        prompt_extent: v1::PromptExtent::UntilMedia.into(),
-    };
-    assert_eq!(answer().into_response("7".to_owned()), expected);
-}
-
-#[test]
-fn different_block_sizes_are_not_summed_up() {
-    let mut mixed = answer();
-    mixed.endpoints.push(EndpointScore {
-        block_size: 64,
-        ..mixed.endpoints[0].clone()
-    });
-    assert_eq!(mixed.into_response(String::new()).block_size, 0);
-}
-
-#[test]
-fn blocks_of_text_are_no_tokens() {
-    let mut estimated = answer();
-    estimated.endpoints[0].profile = KeyProfile::Text;
-    let response = estimated.into_response(String::new());
-    assert_eq!(response.endpoints[0].matched_tokens, 0);
 }
 
 fn deltas() -> Vec<Delta> {

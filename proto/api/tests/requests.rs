@@ -348,8 +348,8 @@ fn a_not_with_keys_error_names_the_other_field() {
         ..good()
     };
     assert_eq!(
-        ScoreQuery::try_from(request),
-        Err(InvalidQuery::NotWithKeys("cache_salt"))
+        ScoreQuery::try_from(request).err(),
+        Some(InvalidQuery::NotWithKeys("cache_salt"))
     );
 }
 
@@ -362,6 +362,7 @@ fn items_are_sorted_by_place() {
     let query = ScoreQuery::try_from(request).expect("valid");
     assert_eq!(
         query
+            .extras
             .items
             .iter()
             .map(|item| item.offset)

@@ -70,7 +70,7 @@ proptest! {
                 ..Default::default()
             };
             let bytes = request.encode_to_vec();
-            ScoreQuery::try_from(ScoreRequest::decode(&*bytes).expect("own encoding"))
+            ScoreQuery::try_from(ScoreRequest::decode(&*bytes).expect("own encoding")).map(|query| query.input)
         };
         let dense = query(WireInput::dense(&ids));
         prop_assert!(dense.is_ok());

@@ -29,6 +29,47 @@ pub struct Lora {
     pub path: Option<String>,
 }
 
+impl Lora {
+    /// An adapter of which only the name is known.
+    #[must_use]
+    pub fn named(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            id: None,
+            path: None,
+        }
+    }
+}
+
+/// What a request adds to its prompt's keys. It travels whole from the request to the key functions,
+/// and is taken apart without `..`, so that the compiler names every place that a new field needs.
+/// What an engine adds, such as its lookahead, is in the [`KeySpace`](crate::KeySpace).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PromptExtras {
+    pub lora: Option<Lora>,
+    /// Media items, sorted by offset.
+    pub items: Vec<MediaItem>,
+    pub salt: Option<CacheSalt>,
+}
+
+impl PromptExtras {
+    #[must_use]
+    pub fn context(&self) -> PromptContext<'_> {
+        let Self { lora, items, salt } = self;
+        PromptContext {
+            lora: lora.as_ref(),
+            items,
+            salt: salt.as_ref(),
+            embeds: &[],
+        }
+    }
+
+    #[must_use]
+    pub fn lora_name(&self) -> Option<&str> {
+        self.lora.as_ref().map(|lora| lora.name.as_str())
+    }
+}
+
 /// What a prompt's block hashes depend on, besides its tokens.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PromptContext<'a> {
@@ -53,7 +94,13 @@ impl<'a> PromptContext<'a> {
     /// Whether no block has extra keys (the adapter aside).
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.items.is_empty() && self.embeds.is_empty() && self.effective_salt().is_none()
+        let Self {
+            lora: _,
+            items,
+            salt: _,
+            embeds,
+        } = self;
+        items.is_empty() && embeds.is_empty() && self.effective_salt().is_none()
     }
 }
 

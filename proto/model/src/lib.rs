@@ -30,8 +30,8 @@ pub use content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_ha
 pub use delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use endpoint::{Endpoint, EndpointError, Publisher, Rank, Trust};
 pub use extras::{
-    CacheSalt, ExtraKey, ExtraRef, ItemForm, Lora, MediaItem, PromptContext, block_extras,
-    event_extras,
+    CacheSalt, ExtraKey, ExtraRef, ItemForm, Lora, MediaItem, PromptContext, PromptExtras,
+    block_extras, event_extras,
 };
 pub use group::{CacheGroup, GroupNeeds, marker_hash};
 pub use ids::{BlockKey, EngineHash, Holder, Incarnation, Revision, StreamId, Timestamp, TokenId};

@@ -10,16 +10,17 @@
 //! without a body are routed by load.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use router_discovery::{Engine, Engines, PoolView, PromptSize, Roster, Strategy};
+use router_discovery::{Engine, Engines, PoolView, PromptSize, Roster, Standing, Strategy};
 use services_edge::telemetry::{SPANS, adopt_parent};
 use tracing::{Instrument, info_span};
 
-use crate::ask::{MARGIN, ScoreCall, ScoredPrompt};
+use crate::ask::{MARGIN, ScoreCall};
+use crate::candidates::Candidates;
 use crate::eligible::{Need, allowed, eligible, eligible_for_prefill, keep_fitting, no_endpoint};
 use crate::encoding::BodyDecoder;
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, Room, tenant_of};
@@ -29,6 +30,7 @@ use crate::ranks::Slot;
 use crate::record::{Record, records_of};
 use crate::report;
 use crate::request::{ApiPath, ReadRequest};
+use crate::scored::ScoredPrompt;
 use crate::{Decide, DecisionStats, Mode, PickerSettings, Refused, RouteRequest, Routed, Scorers};
 
 /// Tells an engine with several data-parallel ranks which one to use.
@@ -45,8 +47,11 @@ const SIZE_WARNINGS_MAX: usize = 64;
 
 /// Picks endpoints of one pool.
 pub struct Decider {
-    engines: Arc<Engines>,
-    scorers: Arc<Scorers>,
+    pub(crate) engines: Arc<Engines>,
+    pub(crate) scorers: Arc<Scorers>,
+    pub(crate) candidates: Candidates,
+    /// A scorer of this process has read the last prompt, so the next body is parsed for it.
+    keeps_document: AtomicBool,
     pub(crate) settings: PickerSettings,
     decoder: BodyDecoder,
     /// `None`: requests do not wait.
@@ -78,6 +83,8 @@ impl Decider {
         });
         Self {
             in_flight: InFlightTracker::new(settings.speculation),
+            keeps_document: scorers.own().is_some().into(),
+            candidates: Candidates::default(),
             engines,
             scorers,
             settings,
@@ -111,7 +118,7 @@ impl Decider {
             match record {
                 Record::Route(route) => self.scorers.record(route),
                 Record::Needless => {}
-                Record::Unknown => self.stats.not_recorded.inc(),
+                Record::Unknown => _ = self.stats.not_recorded.inc(),
             }
         }
     }
@@ -165,17 +172,24 @@ impl Decider {
         };
         let first = eligible(&self.engines, &roster, need)?;
         let call = ScoreCall {
-            scorers: &self.scorers,
-            settings: &self.settings,
+            decider: self,
+            roster: &roster,
             route: &route,
             request: &request,
             eligible: &first,
             prefill: &allowed(&roster.prefill, &route.subset),
         };
         let mut scored = call.ask(&view.strategy).await;
+        if request.is_scored() && self.scorers.own().is_some() {
+            self.keeps_document.store(scored.scoring.is_some(), Relaxed);
+        }
         // Engines may have left the pool, or got their trial, during scoring.
         let latest = self.engines.current();
-        let mut eligible = eligible(&self.engines, &latest, need)?;
+        let is_open = |engine: &&Arc<Engine>| engine.standing() == Standing::Open;
+        let mut eligible = match Arc::ptr_eq(&latest, &roster) && first.iter().all(is_open) {
+            true => first,
+            false => eligible(&self.engines, &latest, need)?,
+        };
         if request.is_scored() && self.engines.same_models().is_none() {
             keep_fitting(&mut eligible, model, scored.prompt_tokens);
         }
@@ -301,7 +315,8 @@ impl Decider {
     ) -> Result<ReadRequest<'_>, Refused> {
         let until = route.deadline.checked_sub(MARGIN);
         let until = until.unwrap_or_else(Instant::now);
-        ReadRequest::read(route, view, &self.decoder, until).await
+        let keeps_document = self.keeps_document.load(Relaxed);
+        ReadRequest::read(route, view, &self.decoder, until, keeps_document).await
     }
 
     fn room(&self, to: &Destination) -> Room {

@@ -9,6 +9,7 @@
 
 mod ask;
 mod body;
+mod candidates;
 mod decider;
 mod decision;
 mod eligible;
@@ -29,6 +30,7 @@ mod report;
 mod request;
 mod request_queue;
 mod saved_prompts;
+mod scored;
 mod scorers;
 mod sent_prompts;
 mod settings;
@@ -46,13 +48,13 @@ pub use refusal::{Immediate, Refused, RefusedKind};
 pub use report::cut;
 pub use request::{names_model, plain_path};
 pub use router_discovery::Engine;
-pub use scorers::{ScoreError, ScorerApi, Scorers};
+pub use scorers::{Question, ScoreError, ScorerApi, Scorers};
 pub use settings::{
     FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
 pub use sse::Progress;
 pub use stats::{
-    BUCKETS_US, Count, DecisionStats, FALLBACK_REASONS, Histogram, Mode, ModelStats, PICK_REASONS,
-    QueueOutcome, QueueStats, ScorerStats, StatsByModel,
+    DecisionStats, FALLBACK_REASONS, Mode, ModelStats, QueueOutcome, QueueStats, ScorerStats,
+    StatsByModel,
 };
 pub use usage::UsageTap;

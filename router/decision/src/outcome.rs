@@ -113,11 +113,13 @@ impl ResponseObserver for RequestOutcome {
         }
         self.in_flight.refused();
         self.prefill = None;
-        self.end_attempt(if status >= 500 && !self.engine.is_adapter(&self.model) {
-            Outcome::Failed
-        } else {
-            Outcome::Unknown
-        });
+        self.end_attempt(
+            if status >= 500 && !self.engine.is_secondary_model(&self.model) {
+                Outcome::Failed
+            } else {
+                Outcome::Unknown
+            },
+        );
         if status >= 500 || (status == 404 && !self.is_sent_here) {
             self.engine.check_soon();
         }
@@ -144,7 +146,9 @@ impl ResponseObserver for RequestOutcome {
     fn progressed(&mut self) {
         if mem::take(&mut self.awaits_first_token) && self.status == Some(200) {
             let stats = self.stats.by_model.of(&self.model);
-            stats.first_token.observe(self.arrived.elapsed());
+            stats
+                .first_token
+                .observe(self.arrived.elapsed().as_secs_f64());
         }
         self.computed();
     }
@@ -168,9 +172,9 @@ impl ResponseObserver for RequestOutcome {
         }
         if let (Some(usage), Some(200)) = (usage, self.status) {
             let stats = self.stats.by_model.of(&self.model);
-            stats.prompt_tokens.add(usage.prompt_tokens);
-            stats.cached_tokens.add(cached.unwrap_or(0));
-            stats.completion_tokens.add(usage.completion_tokens);
+            stats.prompt_tokens.inc_by(usage.prompt_tokens);
+            stats.cached_tokens.inc_by(cached.unwrap_or(0));
+            stats.completion_tokens.inc_by(usage.completion_tokens);
         }
         if let Some(report) = &self.report {
             let result = v1::DecisionResult {
@@ -211,6 +215,6 @@ impl Drop for RequestOutcome {
         if self.is_sent_here || self.status.is_none() {
             self.end_attempt(Outcome::Abandoned);
         }
-        self.stats.ended.inc();
+        self.stats.in_flight.dec();
     }
 }

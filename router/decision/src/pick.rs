@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use router_discovery::{Attempt, Engine};
 use router_picker::{Ask, Candidate, Cost, PickError, Reason, share_of_others};
 
-use crate::ask::ScoredPrompt;
 use crate::in_flight::{InFlightGuard, LockedRecords, process_start_ms};
 use crate::model::hash_of;
 use crate::ranks::{Slot, Target, beats_engine, targets};
+use crate::scored::ScoredPrompt;
 use crate::sent_prompts::{hashes_of, rounded_up};
 use crate::{Decider, Refused, RefusedKind};
 
@@ -19,7 +19,7 @@ pub(crate) struct Choice<'a> {
     pub(crate) engine: &'a Arc<Engine>,
     /// The rank, and its number in the header, if the request names one.
     pub(crate) rank: Option<(u32, u32)>,
-    /// One of [`PICK_REASONS`](crate::PICK_REASONS).
+    /// One of `PICK_REASONS` in `stats`.
     pub(crate) reason: &'static str,
     /// The engine, then fallbacks, each with the tokens that it need not compute, unless that depends
     /// on a rank that the engine chooses.

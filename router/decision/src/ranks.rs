@@ -10,7 +10,7 @@ use router_discovery::{Engine, EngineId};
 use router_picker::{Candidate, Load, Policy};
 use smallvec::{SmallVec, smallvec};
 
-use crate::ask::ScoredPrompt;
+use crate::scored::ScoredPrompt;
 
 /// Ranks whose prefixes differ by less than this share of the prompt count as equal.
 const PREFIX_GAIN_MIN: f64 = 1.0 / 16.0;

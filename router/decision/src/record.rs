@@ -5,9 +5,9 @@ use std::time::Duration;
 use proto_api::v1;
 
 use crate::Mode;
-use crate::ask::ScoredPrompt;
 use crate::holdings::Holdings;
 use crate::ranks::Slot;
+use crate::scored::ScoredPrompt;
 
 /// A record is truncated to this many keys.
 const KEYS_MAX: usize = 65_536;

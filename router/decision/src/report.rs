@@ -9,10 +9,10 @@ use proto_api::v1;
 use router_discovery::{Criticality, PoolEndpoint};
 use router_picker::Candidate;
 
-use crate::ask::ScoredPrompt;
 use crate::pick::{Choice, Considered};
 use crate::ranks::Slot;
 use crate::request::ReadRequest;
+use crate::scored::ScoredPrompt;
 use crate::scorers::prediction;
 
 /// The log target, the same for every front end.

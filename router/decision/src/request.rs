@@ -27,6 +27,7 @@ impl<'a> ReadRequest<'a> {
         view: &PoolView,
         decoder: &'a BodyDecoder,
         until: Instant,
+        keeps_document: bool,
     ) -> Result<Self, Refused> {
         let body = request.body.as_ref().filter(|body| !body.is_empty());
         let (path, read) = match (body, ApiPath::of(&request.path)) {
@@ -34,7 +35,8 @@ impl<'a> ReadRequest<'a> {
             (None, _) | (_, ApiPath::Unknown) => (ApiPath::Unknown, None),
             (Some(body), path) => {
                 let text = decoder.read(&request.headers, body, until).await;
-                (path, fields(request, text, view)?)
+                let keeps_document = keeps_document && path != ApiPath::Named;
+                (path, fields(request, text, view, keeps_document)?)
             }
         };
         // No model rule applies to a body that is not read.
@@ -110,6 +112,7 @@ fn fields<'a>(
     request: &RouteRequest,
     text: BodyText<'a>,
     view: &PoolView,
+    keeps_document: bool,
 ) -> Result<Option<(BodyText<'a>, BodyFields)>, Refused> {
     let is_undecoded = !text.decoded && is_encoded(&request.headers);
     if is_undecoded && model_rules_matter(view) {
@@ -119,7 +122,7 @@ fn fields<'a>(
              that depend on its model: send it uncompressed, or with gzip or zstd",
         ));
     }
-    match BodyFields::read(&text.bytes) {
+    match BodyFields::read(&text.bytes, keeps_document) {
         Ok(fields) => Ok(Some((text, fields))),
         Err(_) if is_undecoded => Ok(None),
         Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),

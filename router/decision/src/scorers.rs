@@ -13,7 +13,7 @@ mod prediction;
 mod recorder;
 mod reporter;
 
-pub use api::ScorerApi;
+pub use api::{Question, ScorerApi};
 pub(crate) use prediction::prediction;
 pub(crate) use reporter::DecisionReport;
 
@@ -29,6 +29,7 @@ use crate::{PickerSettings, ScorerStats};
 
 use call::Call;
 use hedging::{Hedging, Latency};
+use node::ScorerNode;
 use pool::ScorerPool;
 use recorder::QueuedRecord;
 use reporter::Reports;
@@ -40,6 +41,8 @@ const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
 /// The scorers of one picker.
 #[derive(Debug)]
 pub struct Scorers {
+    /// The scorer of this process, if that is the one to ask.
+    own: Option<Arc<ScorerNode>>,
     shared: Arc<ScorerClient>,
     queue: mpsc::Sender<QueuedRecord>,
     tasks: TaskTracker,
@@ -95,7 +98,9 @@ impl Scorers {
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
     pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &PickerSettings) -> Self {
-        Self::of(ScorerPool::in_process(scorer), settings)
+        let mut scorers = Self::of(ScorerPool::in_process(scorer), settings);
+        scorers.own = scorers.shared.pool.choose(&[]);
+        scorers
     }
 
     fn of(pool: ScorerPool, settings: &PickerSettings) -> Self {
@@ -121,6 +126,7 @@ impl Scorers {
         let (prober, until) = (Arc::clone(&shared), stop.clone());
         tasks.spawn(async move { prober.pool.probe(until).await });
         Self {
+            own: None,
             shared,
             queue,
             tasks,
@@ -135,17 +141,21 @@ impl Scorers {
     /// [`ScoreError`]; the caller goes on without scores.
     pub async fn score(
         &self,
-        request: v1::ScoreRequest,
+        question: &Question,
         bytes: usize,
         deadline: Instant,
     ) -> Result<v1::ScoreResponse, ScoreError> {
         let Ok(_permit) = self.shared.in_flight.try_acquire() else {
             return Err(ScoreError::Busy(self.shared.in_flight_max));
         };
-        let call = Call::new(&self.shared, request, bytes, deadline);
+        let call = Call::new(&self.shared, question, bytes, deadline);
         let response = call.answer().await?;
         self.index_start().note(response.revision, Instant::now());
         Ok(response)
+    }
+
+    pub(crate) fn own(&self) -> Option<&dyn ScorerApi> {
+        self.own.as_ref().map(|node| &*node.api)
     }
 
     /// How long the index has received events. At most the age of this picker.
@@ -298,17 +308,21 @@ impl ScoreError {
             Self::Late(_) => "late",
             Self::NoTime => "deadline",
             Self::TooOld { .. } => "stale",
-            Self::Failed { failure, .. } => match failure.kind {
-                FailureKind::InvalidArgument => "refused",
-                FailureKind::NotFound => "unknown_model",
-                FailureKind::FailedPrecondition => "not_configured",
-                FailureKind::TooLarge => "too_large",
-                FailureKind::Busy => "scorer_busy",
-                FailureKind::Unavailable => "unavailable",
-                FailureKind::DeadlineExceeded => "late",
-                FailureKind::Cancelled | FailureKind::Internal => "internal",
-            },
+            Self::Failed { failure, .. } => reason_of(failure),
         }
+    }
+}
+
+pub(crate) fn reason_of(failure: &Failure) -> &'static str {
+    match failure.kind {
+        FailureKind::InvalidArgument => "refused",
+        FailureKind::NotFound => "unknown_model",
+        FailureKind::FailedPrecondition => "not_configured",
+        FailureKind::TooLarge => "too_large",
+        FailureKind::Busy => "scorer_busy",
+        FailureKind::Unavailable => "unavailable",
+        FailureKind::DeadlineExceeded => "late",
+        FailureKind::Cancelled | FailureKind::Internal => "internal",
     }
 }
 

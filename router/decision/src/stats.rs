@@ -1,52 +1,53 @@
-//! Plain counters of scoring and decisions. Services turn them into metrics.
+//! The metrics of scoring and decisions.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::ask::ScoredPrompt;
+use services_edge::metrics::{
+    Counter, Declare, Family, Gauge, Histogram, Registry, seconds_histogram,
+};
+
+use crate::scored::ScoredPrompt;
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;
 const OTHER: &str = "other";
 
-/// A number that only grows.
-#[derive(Debug, Default)]
-pub struct Count(AtomicU64);
-
-impl Count {
-    pub fn inc(&self) {
-        self.add(1);
-    }
-
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
-    }
-
-    #[must_use]
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
+/// Counts of one [`Scorers`](crate::Scorers).
+#[derive(Debug)]
+pub struct ScorerStats {
+    pub requests: Counter,
+    pub hedges: Counter,
+    pub hedges_won: Counter,
+    pub failovers: Counter,
+    pub left_out: Counter,
+    pub recorded: Counter,
+    pub records_lost: Counter,
+    pub registry: Arc<Registry>,
 }
 
-/// Counts of one [`Scorers`](crate::Scorers).
-#[derive(Debug, Default)]
-pub struct ScorerStats {
-    /// Requests sent to scorers, including hedges and failovers.
-    pub requests: Count,
-    /// Requests sent to a second scorer because the first was slow.
-    pub hedges: Count,
-    /// Hedges that answered first.
-    pub hedges_won: Count,
-    /// Requests sent to another scorer because one failed or kept silent.
-    pub failovers: Count,
-    /// Times that a scorer was left out.
-    pub left_out: Count,
-    pub recorded: Count,
-    /// Routes given up: the queue was full, no scorer took them in their lifetime,
-    /// or a scorer refused them.
-    pub records_lost: Count,
+impl Default for ScorerStats {
+    #[rustfmt::skip]
+    fn default() -> Self {
+        let mut all = Registry::default();
+        Self {
+            requests: all.declare("kvatlas_epp_scorer_requests",
+                "Requests to scorers, second ones too"),
+            hedges: all.declare("kvatlas_epp_scorer_hedges",
+                "Second requests because the first was slow"),
+            hedges_won: all.declare("kvatlas_epp_scorer_hedges_won", "Of those, answered first"),
+            failovers: all.declare("kvatlas_epp_scorer_failovers",
+                "Requests to another scorer because one failed or kept silent"),
+            left_out: all.declare("kvatlas_epp_scorers_left_out",
+                "Times that a scorer was left out"),
+            recorded: all.declare("kvatlas_epp_routes_recorded",
+                "Routes recorded through a scorer"),
+            records_lost: all.declare("kvatlas_epp_routes_lost",
+                "Routes that no scorer took in time"),
+            registry: all.into(),
+        }
+    }
 }
 
 /// How a decision came about.
@@ -96,42 +97,8 @@ pub const FALLBACK_REASONS: [&str; 15] = [
     "media",
 ];
 
-/// Why the first choice is the first; [`DecisionStats::reasons`] counts in this
-/// order.
-pub const PICK_REASONS: [&str; 4] = ["prefix", "load", "spill", "only"];
-
-/// Upper bounds of a [`Histogram`]'s buckets, in microseconds.
-pub const BUCKETS_US: [u64; 17] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
-    1_000_000, 2_500_000, 10_000_000, 25_000_000, 60_000_000,
-];
-
-/// Durations by bucket.
-#[derive(Debug, Default)]
-pub struct Histogram {
-    buckets: [AtomicU64; BUCKETS_US.len() + 1],
-    sum_us: AtomicU64,
-}
-
-impl Histogram {
-    pub fn observe(&self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let bucket = BUCKETS_US.partition_point(|bound| *bound < micros);
-        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum_us.fetch_add(micros, Ordering::Relaxed);
-    }
-
-    /// How many fell into each bucket, the last one beyond all bounds.
-    #[must_use]
-    pub fn counts(&self) -> [u64; BUCKETS_US.len() + 1] {
-        std::array::from_fn(|at| self.buckets[at].load(Ordering::Relaxed))
-    }
-
-    #[must_use]
-    pub fn sum_us(&self) -> u64 {
-        self.sum_us.load(Ordering::Relaxed)
-    }
-}
+/// Why the first choice is the first.
+const PICK_REASONS: [&str; 4] = ["prefix", "load", "spill", "only"];
 
 /// How a wait for saturated endpoints has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,87 +128,123 @@ impl QueueOutcome {
 }
 
 /// Counts of requests that found all endpoints saturated, and had to wait.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct QueueStats {
-    begun: Count,
-    begun_bytes: Count,
-    ended_bytes: Count,
-    /// By [`QueueOutcome::ALL`].
-    pub outcomes: [Count; QueueOutcome::ALL.len()],
-    pub waits: Histogram,
+    requests: Gauge,
+    bytes: Gauge,
+    pub outcomes: [Counter; QueueOutcome::ALL.len()],
+    waits: Histogram,
 }
 
 impl QueueStats {
+    #[rustfmt::skip]
+    fn new(all: &mut Registry) -> Self {
+        Self {
+            requests: all.declare("kvatlas_epp_queue_requests",
+                "Requests that wait because all endpoints are saturated"),
+            bytes: all.declare("kvatlas_epp_queue_bytes", "Bytes of their bodies"),
+            outcomes: all.declare_each("kvatlas_epp_queued",
+                "Requests that have waited, by how that ended",
+                ("outcome", QueueOutcome::ALL.map(QueueOutcome::as_str))),
+            waits: all.declare_as("kvatlas_epp_queue_seconds",
+                "How long requests waited", seconds_histogram()),
+        }
+    }
+
     /// Requests that wait now, and the bytes of their bodies.
     #[must_use]
     pub fn waiting(&self) -> (u64, u64) {
-        let ended = self.outcomes.iter().map(Count::get).sum();
-        let ended_bytes = self.ended_bytes.get();
-        (
-            self.begun.get().saturating_sub(ended),
-            self.begun_bytes.get().saturating_sub(ended_bytes),
-        )
+        (self.requests.get(), self.bytes.get())
     }
 
     pub(crate) fn entered(&self, bytes: usize) {
-        self.begun.inc();
-        self.begun_bytes.add(bytes as u64);
+        self.requests.inc();
+        self.bytes.inc_by(bytes as u64);
     }
 
     pub(crate) fn left(&self, outcome: QueueOutcome, bytes: usize, waited: Duration) {
         self.outcomes[outcome as usize].inc();
-        self.ended_bytes.add(bytes as u64);
-        self.waits.observe(waited);
+        self.requests.dec();
+        self.bytes.dec_by(bytes as u64);
+        self.waits.observe(waited.as_secs_f64());
     }
 }
 
 /// Counts of one decider.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DecisionStats {
-    /// Requests routed, by [`Mode::ALL`].
-    pub modes: [Count; Mode::ALL.len()],
-    /// By [`FALLBACK_REASONS`].
-    pub fallbacks: [Count; FALLBACK_REASONS.len()],
-    /// By [`PICK_REASONS`].
-    pub reasons: [Count; PICK_REASONS.len()],
-    /// The duration of a decision, without the time in the queue.
-    pub decision: Histogram,
-    /// The wait for scorers, if they answered.
-    pub scoring: Histogram,
-    /// Estimated: decisions whose matching ratio was above the threshold.
-    pub prefix_routed: Count,
-    /// Answers in which an engine's block size differed from the policy's.
-    pub block_size_differs: Count,
-    /// Decisions that could not be recorded: the endpoint's keys are not known.
-    pub not_recorded: Count,
-    /// Requests that were given a prefill endpoint.
-    pub prefills: Count,
+    pub modes: [Counter; Mode::ALL.len()],
+    pub fallbacks: [Counter; FALLBACK_REASONS.len()],
+    reasons: [Counter; PICK_REASONS.len()],
+    pub in_flight: Gauge,
+    pub prefix_routed: Counter,
+    pub block_size_differs: Counter,
+    pub not_recorded: Counter,
+    decision: Histogram,
+    scoring: Histogram,
+    pub prefills: Counter,
+    pub compared: Counter,
+    pub compared_exact: Counter,
+    pub predicted_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub error_tokens: Counter,
     pub queue: QueueStats,
-    /// Routed requests. Those that have not [`ended`](Self::ended) are in flight.
-    pub begun: Count,
-    /// Routed requests that are over.
-    pub ended: Count,
-    /// Finished requests with both a predicted and a reported number of cached tokens. The token
-    /// counters below cover these requests.
-    pub compared: Count,
-    /// Compared requests whose prediction was exact.
-    pub compared_exact: Count,
-    pub predicted_tokens: Count,
-    pub cached_tokens: Count,
-    /// The sum of the absolute differences.
-    pub error_tokens: Count,
     pub by_model: StatsByModel,
+    pub registry: Arc<Registry>,
+}
+
+impl Default for DecisionStats {
+    #[rustfmt::skip]
+    fn default() -> Self {
+        let mut all = Registry::default();
+        Self {
+            modes: all.declare_each("kvatlas_epp_decisions",
+                "Requests routed, by how it was decided", ("mode", Mode::ALL.map(Mode::as_str))),
+            fallbacks: all.declare_each("kvatlas_epp_fallbacks",
+                "Requests whose tokens could not be scored whole, by why",
+                ("reason", FALLBACK_REASONS)),
+            reasons: all.declare_each("kvatlas_epp_picks",
+                "Requests routed, by why the endpoint came first", ("reason", PICK_REASONS)),
+            in_flight: all.declare("kvatlas_epp_requests_in_flight",
+                "Requests routed and not over"),
+            prefix_routed: all.declare("kvatlas_epp_prefix_routed",
+                "Estimated: requests whose matching ratio was above the threshold"),
+            block_size_differs: all.declare("kvatlas_epp_block_size_differs",
+                "Answers in which an engine's block size differs from the policy's"),
+            not_recorded: all.declare("kvatlas_epp_routes_unknown",
+                "Decisions that could not be recorded: the endpoint's keys are not known"),
+            decision: all.declare_as("kvatlas_epp_decision_seconds",
+                "From the whole request to the decision", seconds_histogram()),
+            scoring: all.declare_as("kvatlas_epp_scorer_seconds",
+                "Of that, the wait for scorers that answered", seconds_histogram()),
+            prefills: all.declare("kvatlas_epp_prefills",
+                "Requests whose prompt another endpoint computes than the one that answers"),
+            compared: all.declare("kvatlas_epp_predictions",
+                "Tracking: finished requests whose engine said how much it reused"),
+            compared_exact: all.declare("kvatlas_epp_predictions_exact",
+                "Of those, the ones predicted to the token"),
+            predicted_tokens: all.declare("kvatlas_epp_predicted_cached_tokens",
+                "Cached tokens that were predicted for them"),
+            cached_tokens: all.declare("kvatlas_epp_cached_tokens",
+                "Cached tokens that their engines reported"),
+            error_tokens: all.declare("kvatlas_epp_prediction_error_tokens",
+                "Sum of the differences, each without its sign"),
+            queue: QueueStats::new(&mut all),
+            by_model: StatsByModel::new(&mut all),
+            registry: all.into(),
+        }
+    }
 }
 
 impl DecisionStats {
     pub(crate) fn note(&self, scored: &ScoredPrompt, reason: &str, decision: Duration) {
-        self.begun.inc();
+        self.in_flight.inc();
         self.modes[scored.mode as usize].inc();
         count(&FALLBACK_REASONS, &self.fallbacks, scored.fallback);
         count(&PICK_REASONS, &self.reasons, Some(reason));
-        self.decision.observe(decision);
+        self.decision.observe(decision.as_secs_f64());
         if let Some(took) = scored.scoring {
-            self.scoring.observe(took);
+            self.scoring.observe(took.as_secs_f64());
         }
         if scored.ratio_above().is_some() {
             self.prefix_routed.inc();
@@ -253,70 +256,78 @@ impl DecisionStats {
         if predicted == cached {
             self.compared_exact.inc();
         }
-        self.predicted_tokens.add(predicted);
-        self.cached_tokens.add(cached);
-        self.error_tokens.add(predicted.abs_diff(cached));
+        self.predicted_tokens.inc_by(predicted);
+        self.cached_tokens.inc_by(cached);
+        self.error_tokens.inc_by(predicted.abs_diff(cached));
     }
 }
 
-fn count(names: &[&str], counts: &[Count], name: Option<&str>) {
+fn count(names: &[&str], counts: &[Counter], name: Option<&str>) {
     let mut pairs = names.iter().zip(counts);
     if let Some((_, count)) = pairs.find(|(known, _)| Some(**known) == name) {
         count.inc();
     }
 }
 
-/// Counts only responses with status 200.
-#[derive(Debug, Default)]
+/// Counts only responses with status 200, and tokens only of those with `usage`.
+#[derive(Debug)]
 pub struct ModelStats {
-    /// Time to first token, for streamed responses.
     pub first_token: Histogram,
-    /// Tokens are counted only for responses with `usage`.
-    pub prompt_tokens: Count,
-    pub cached_tokens: Count,
-    pub completion_tokens: Count,
+    pub prompt_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub completion_tokens: Counter,
 }
 
-#[derive(Debug, Default)]
-pub struct StatsByModel(Mutex<BTreeMap<String, Arc<ModelStats>>>);
+type ByModel<M> = Family<[(&'static str, String); 1], M>;
+
+#[derive(Debug)]
+pub struct StatsByModel {
+    prompt_tokens: ByModel<Counter>,
+    cached_tokens: ByModel<Counter>,
+    completion_tokens: ByModel<Counter>,
+    first_token: ByModel<Histogram>,
+    known: Mutex<BTreeMap<String, Arc<ModelStats>>>,
+}
 
 impl StatsByModel {
-    pub(crate) fn of(&self, model: &str) -> Arc<ModelStats> {
-        let mut models = self.models();
-        let is_known = models.contains_key(model) || models.len() < MODELS_MAX;
-        let name = if is_known { model } else { OTHER };
-        if let Some(stats) = models.get(name) {
+    #[rustfmt::skip]
+    fn new(all: &mut Registry) -> Self {
+        Self {
+            prompt_tokens: all.declare("kvatlas_epp_prompt_tokens",
+                "Tokens of prompts, as engines report them"),
+            cached_tokens: all.declare("kvatlas_epp_prompt_cached_tokens",
+                "Of those, the ones that were not computed again"),
+            completion_tokens: all.declare("kvatlas_epp_completion_tokens",
+                "Tokens of answers, as engines report them"),
+            first_token: all.declare_as("kvatlas_epp_time_to_first_token_seconds",
+                "Streamed answers: from the request to the first part",
+                ByModel::new_with_constructor(seconds_histogram)),
+            known: Mutex::default(),
+        }
+    }
+
+    pub fn of(&self, model: &str) -> Arc<ModelStats> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_room = known.len() < MODELS_MAX || known.contains_key(model);
+        let name = if has_room { model } else { OTHER };
+        if let Some(stats) = known.get(name) {
             return Arc::clone(stats);
         }
-        Arc::clone(models.entry(name.to_owned()).or_default())
-    }
-
-    /// In the order of their names.
-    pub fn all(&self) -> Vec<(String, Arc<ModelStats>)> {
-        let models = self.models();
-        let all = models.iter();
-        all.map(|(name, stats)| (name.clone(), Arc::clone(stats)))
-            .collect()
-    }
-
-    fn models(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ModelStats>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let label = [("model", name.to_owned())];
+        let stats = Arc::new(ModelStats {
+            first_token: self.first_token.get_or_create_owned(&label),
+            prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
+            cached_tokens: self.cached_tokens.get_or_create_owned(&label),
+            completion_tokens: self.completion_tokens.get_or_create_owned(&label),
+        });
+        known.insert(name.to_owned(), Arc::clone(&stats));
+        stats
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_fall_into_their_buckets() {
-        let histogram = Histogram::default();
-        for micros in [0, 100, 101, 999_999, 1_000_000, 60_000_001, u64::MAX / 4] {
-            histogram.observe(Duration::from_micros(micros));
-        }
-        let counts = histogram.counts();
-        assert_eq!((counts[0], counts[1], counts[12], counts[17]), (2, 1, 2, 2));
-    }
 
     #[test]
     fn predictions_are_compared_without_sign() {
@@ -334,16 +345,13 @@ mod tests {
 
     #[test]
     fn clients_cannot_make_up_names_without_end() {
-        let stats = StatsByModel::default();
+        let stats = DecisionStats::default().by_model;
         for number in 0..2 * MODELS_MAX {
             stats.of(&format!("{number:04}")).prompt_tokens.inc();
         }
         stats.of("0000").prompt_tokens.inc();
-        let all = stats.all();
-        assert_eq!(all.len(), MODELS_MAX + 1);
-        assert_eq!(all[0].1.prompt_tokens.get(), 2);
-        let (name, others) = &all[MODELS_MAX];
-        assert_eq!(name, OTHER);
-        assert_eq!(others.prompt_tokens.get(), MODELS_MAX as u64);
+        assert_eq!(stats.known.lock().unwrap().len(), MODELS_MAX + 1);
+        assert_eq!(stats.of("0000").prompt_tokens.get(), 2);
+        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64);
     }
 }

@@ -5,4 +5,4 @@ mod server;
 mod stream;
 mod wire;
 
-pub use server::{Gauge, Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};
+pub use server::{Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};

@@ -33,7 +33,7 @@ use limits::StreamContext;
 use service::Processor;
 
 pub use router_decision::ServeSettings as Settings;
-pub use stats::{Gauge, StreamStats};
+pub use stats::StreamStats;
 
 /// The interval of HTTP/2 pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_decision::{Count, RefusedKind, cut};
+use router_decision::{RefusedKind, cut};
+use services_edge::metrics::{Counter, Declare, Gauge, Registry};
 use tracing::Span;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -31,17 +32,33 @@ impl Ending {
     }
 }
 
-/// Counts since the start.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct GatewayStats {
-    pub begun: Count,
-    pub ended: Count,
-    /// Answers by the first digit of their status, from 1 to 5.
-    pub answers: [Count; 5],
-    pub clients_left: Count,
-    pub broken_off: Count,
-    /// Requests that were sent to another engine because one refused, failed or was busy.
-    pub sent_elsewhere: Count,
+    open: Gauge,
+    answers: [Counter; 5],
+    clients_left: Counter,
+    broken_off: Counter,
+    pub sent_elsewhere: Counter,
+    pub registry: Arc<Registry>,
+}
+
+impl Default for GatewayStats {
+    #[rustfmt::skip]
+    fn default() -> Self {
+        let mut all = Registry::default();
+        Self {
+            open: all.declare("kvatlas_gateway_requests_open", "Requests that are not over"),
+            answers: all.declare_each("kvatlas_gateway_answers",
+                "Answers, by status", ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"])),
+            clients_left: all.declare("kvatlas_gateway_clients_left",
+                "Requests whose client left before the end"),
+            broken_off: all.declare("kvatlas_gateway_broken_off",
+                "Answers that an engine broke off, or ended with silence"),
+            sent_elsewhere: all.declare("kvatlas_gateway_sent_elsewhere",
+                "Attempts at another engine because one refused, failed or was busy"),
+            registry: all.into(),
+        }
+    }
 }
 
 /// One request's access log line, written on drop.
@@ -72,7 +89,7 @@ impl AccessLine {
         request_id: &HeaderValue,
         stats: &Arc<GatewayStats>,
     ) -> Self {
-        stats.begun.inc();
+        stats.open.inc();
         let copied = HeaderValue::from_bytes(request_id.as_bytes());
         Self {
             request_id: copied.unwrap_or_else(|_| request_id.clone()),
@@ -102,14 +119,14 @@ impl AccessLine {
 impl Drop for AccessLine {
     fn drop(&mut self) {
         let stats = &self.stats;
-        stats.ended.inc();
+        stats.open.dec();
         let class = self.status.map(|status| usize::from(status.as_u16() / 100));
         if let Some(answers) = class.and_then(|class| stats.answers.get(class.checked_sub(1)?)) {
             answers.inc();
         }
         match self.end {
-            Ending::ClientLeft => stats.clients_left.inc(),
-            Ending::BrokenOff => stats.broken_off.inc(),
+            Ending::ClientLeft => _ = stats.clients_left.inc(),
+            Ending::BrokenOff => _ = stats.broken_off.inc(),
             Ending::Complete | Ending::Refused(_) => {}
         }
         tracing::info!(

@@ -82,7 +82,7 @@ impl Gateway {
             _ if tries
                 .tried
                 .iter()
-                .any(|it| it.is_adapter(&tries.routed.model)) =>
+                .any(|it| it.is_secondary_model(&tries.routed.model)) =>
             {
                 Outcome::Unknown
             }
@@ -122,7 +122,10 @@ impl Tries<'_> {
                 continue;
             }
             let is_first = first == Some(engine.id);
-            self.gateway.stats.sent_elsewhere.add(u64::from(!is_first));
+            self.gateway
+                .stats
+                .sent_elsewhere
+                .inc_by(u64::from(!is_first));
             self.tried.push(Arc::clone(&engine));
             let (answer, status) = match self.ask(&engine, is_first).await {
                 Ok(answered) => answered,
@@ -272,7 +275,8 @@ impl Tries<'_> {
     /// The engines that may serve what `refuser` has refused with `status`, best first.
     async fn better_than(&self, refuser: &Engine, status: u16) -> VecDeque<Arc<Engine>> {
         let (model, engines) = (self.routed.model.clone(), &self.gateway.engines);
-        if status == 404 || self.lists(refuser) == Some(false) || refuser.is_adapter(&model) {
+        if status == 404 || self.lists(refuser) == Some(false) || refuser.is_secondary_model(&model)
+        {
             engines
                 .relist(self.request.headers.get(AUTHORIZATION))
                 .await;

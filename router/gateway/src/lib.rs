@@ -17,6 +17,7 @@ mod connection;
 mod dispatch;
 mod gateway;
 mod request;
+mod self_wakes;
 mod server;
 mod settings;
 mod stored_responses;

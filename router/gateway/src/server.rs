@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::gateway::Gateway;
+use crate::self_wakes::without_self_wakes;
 use crate::upstream::IDLE_TIMEOUT;
 
 /// How long a connection may be unused, and the head of a request may take. Longer than
@@ -118,7 +119,7 @@ impl Server {
         // connections share.
         let stop = self.stop.child_token();
         let ended: Result<(), Box<dyn Error + Send + Sync>> = tokio::select! {
-            ended = connection.as_mut() => ended,
+            ended = without_self_wakes(connection.as_mut()) => ended,
             () = stop.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await

@@ -23,7 +23,11 @@ pub(crate) fn parse_file(text: &[u8]) -> Result<Value, JsonError> {
 
 /// Parses `text`, keeping the order of keys.
 pub(crate) fn parse(text: &[u8]) -> Result<Value, JsonError> {
-    let value = parse_file(text)?;
+    exact(parse_file(text)?, text)
+}
+
+/// Refuses `value`, which was parsed from `text`, if an integer was rounded.
+pub(crate) fn exact(value: Value, text: &[u8]) -> Result<Value, JsonError> {
     let integer = has_large_float(&value).then(|| oversized_integer(text));
     match integer.flatten() {
         Some(at) => Err(JsonError::Integer { at }),

@@ -31,7 +31,7 @@ pub use limits::{RenderLimits, RequestLimits};
 pub use model::{LoadError, Model, ModelFiles, PromptText, ServingSettings};
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
-    BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
+    Body, BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
     PlainPrompt, PromptLogprobs, TokenizeOptions, Truncate,
 };
 pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};

@@ -28,6 +28,20 @@ use proto_model::CacheSalt;
 use crate::engine::Engine;
 use crate::json::JsonError;
 
+/// A request body. Contains prompt text: never log it.
+pub struct Body<'a> {
+    pub bytes: &'a [u8],
+    /// The same bytes, if the caller has parsed them.
+    pub document: Option<serde_json::Map<String, serde_json::Value>>,
+}
+
+impl<'a> From<&'a [u8]> for Body<'a> {
+    fn from(bytes: &'a [u8]) -> Self {
+        let document = None;
+        Self { bytes, document }
+    }
+}
+
 /// How the prompt's text becomes token ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenizeOptions {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
-use proto_model::{CacheSalt, TokenId};
+use proto_model::{CacheSalt, PromptExtras, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use services_edge::engine::EngineKey;
@@ -129,7 +129,7 @@ impl Engines {
     pub(crate) fn may_know(&self, result: &Result<Outcome, ScoreError>) -> bool {
         match result {
             Ok(outcome) => {
-                self.settings.media && outcome.answer.prompt_extent == PromptExtent::UntilMedia
+                self.settings.media && outcome.answer.prompt_extent() == PromptExtent::UntilMedia
             }
             Err(ScoreError::Prompt(error)) => self.settings.prompts && error.engines_may_know(),
             Err(_) => false,
@@ -156,21 +156,18 @@ impl Engines {
             let engine_query = EngineQuery::read(&scoring, original, input).await?;
             Self::learn(&scoring, &engine_query.served.base);
             let engines = scoring.engines();
-            let ask = async {
-                engines
-                    .ask(&engine_query)
-                    .await
-                    .map(|(_, tokens)| tokens)
-                    .ok_or(())
-            };
+            let ask = async { Ok::<_, ()>(engines.ask(&engine_query).await.ok_or(())?.1) };
             let tokens = engines.answers.get_or_insert_async(&engine_query.hash, ask);
             Some((tokens.await.ok()?, engine_query))
         });
         let (tokens, engine_query) = timeout(patience, answer).await.ok()?.ok()??;
         let query = ScoreQuery {
             model: engine_query.model,
-            salt: engine_query.salt,
-            items: tokens.items.clone(),
+            extras: PromptExtras {
+                lora: query.extras.lora.clone(),
+                items: tokens.items.clone(),
+                salt: engine_query.salt,
+            },
             ..(**query).clone()
         };
         Some((query, Input::Tokens(tokens.ids.clone())))
@@ -187,7 +184,7 @@ impl Engines {
         let Some(Ok(loaded)) = scoring.library().known(&outcome.answer.model) else {
             return;
         };
-        let (made_for, extent) = (loaded.model.engine(), outcome.answer.prompt_extent);
+        let (made_for, extent) = (loaded.model.engine(), outcome.answer.prompt_extent());
         let (scoring, query) = (Arc::clone(scoring), Arc::clone(query));
         tokio::spawn(async move {
             let comparisons = &scoring.engines().comparisons;
@@ -290,10 +287,11 @@ impl EngineQuery {
     async fn read(scoring: &Arc<Scoring>, query: Arc<ScoreQuery>, input: Input) -> Option<Self> {
         let scoring = Arc::clone(scoring);
         let read = tokio::task::spawn_blocking(move || {
-            let Engines {
-                settings, seeds, ..
-            } = scoring.engines();
-            let parsed = scoring.prompts().parse(input.clone()).ok()?;
+            let (settings, seeds) = (&scoring.engines().settings, &scoring.engines().seeds);
+            let parsed = scoring
+                .prompts()
+                .parse(input.clone(), &Default::default())
+                .ok()?;
             let named = match query.model.as_str() {
                 "" => parsed.model().unwrap_or_default(),
                 model => model,
@@ -303,7 +301,12 @@ impl EngineQuery {
                 "" => served.base.clone(),
                 named => named.to_owned(),
             };
-            let salt = query.salt.as_ref().or_else(|| parsed.salt()).cloned();
+            let salt = query
+                .extras
+                .salt
+                .as_ref()
+                .or_else(|| parsed.salt())
+                .cloned();
             let adapter = served.adapter.as_deref();
             let request = RenderRequest::of(scoring.prompts(), input, parsed, &model, adapter)?;
             let is_allowed = settings.media || !request.has_media;
@@ -333,7 +336,7 @@ impl ModelEngines {
     fn find(scoring: &Scoring, model: &str, query: &ScoreQuery, port: u16) -> Option<Self> {
         let view = View::of(scoring.replicas());
         let directories = view.directories();
-        let lora = query.lora.as_deref();
+        let lora = query.extras.lora_name();
         let target = Target::resolve(scoring, &directories, model, lora).ok()?;
         let candidates = CandidateSet::new(&query.candidates);
         let known = directories.iter().flat_map(|each| candidates.known(each));

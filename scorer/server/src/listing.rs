@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use proto_api::{
-    Candidate, EndpointInfo, Failure, FailureKind, ModelInfo, StatsInfo, StoreStats, limits, v1,
+use proto_api::v1::{
+    self, EndpointInfo, ListEndpointsResponse, MediumBlocks, ModelInfo, StatsResponse, StoreStats,
 };
-use proto_model::{Publisher, PublisherStatus, Trust};
+use proto_api::{Candidate, Failure, FailureKind, limits};
+use proto_model::{Publisher, Trust};
 use scorer_prompt::with_causes;
 use serde::Deserialize;
 
-use crate::replica::{Content, KnownPublisher, StoreFreshness};
+use crate::replica::{Content, KnownPublisher};
 use crate::scoring::{Directories, Scoring, View, serves};
 
 /// Separates the parts of a page token. No name contains it.
@@ -31,13 +32,6 @@ pub(crate) struct EndpointFilter {
     pub(crate) page_token: String,
 }
 
-#[derive(Debug)]
-pub(crate) struct EndpointPage {
-    pub(crate) endpoints: Vec<EndpointInfo>,
-    pub(crate) next_page_token: String,
-    pub(crate) freshness: StoreFreshness,
-}
-
 /// The position just after this entry of the list.
 #[derive(Debug)]
 struct ListCursor {
@@ -49,7 +43,7 @@ struct ListCursor {
 pub(crate) fn endpoints(
     scoring: &Scoring,
     filter: &EndpointFilter,
-) -> Result<EndpointPage, Failure> {
+) -> Result<ListEndpointsResponse, Failure> {
     let after = ListCursor::of_token(&filter.page_token)?;
     let size = match filter.page_size {
         0 => limits::PAGE,
@@ -87,23 +81,24 @@ pub(crate) fn endpoints(
         .map(|(store, known)| info(&contents[*store], known));
     let endpoints = endpoints.collect();
     drop(directories);
-    Ok(EndpointPage {
+    let freshness = view.into_freshness();
+    Ok(ListEndpointsResponse {
         endpoints,
         next_page_token,
-        freshness: view.into_freshness(),
+        revision: freshness.revision.0,
+        age_ms: freshness.age_ms,
+        stores: freshness.stores,
     })
 }
 
 /// Every endpoint and all sizes, as `kvatlas.v1.Index` has them.
-pub fn index_listing(
-    scoring: &Scoring,
-) -> Result<(Vec<v1::EndpointInfo>, v1::StatsResponse), Failure> {
+pub fn index_listing(scoring: &Scoring) -> Result<(Vec<EndpointInfo>, StatsResponse), Failure> {
     let (mut all, mut filter) = (Vec::new(), EndpointFilter::default());
     loop {
         let page = endpoints(scoring, &filter)?;
-        all.extend(page.endpoints.iter().map(v1::EndpointInfo::from));
+        all.extend(page.endpoints);
         if page.next_page_token.is_empty() {
-            return Ok((all, v1::StatsResponse::from(&stats(scoring))));
+            return Ok((all, stats(scoring)));
         }
         filter.page_token = page.next_page_token;
     }
@@ -149,43 +144,44 @@ impl ListCursor {
 }
 
 fn info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
-    let mut status = known
-        .status
-        .clone()
-        .unwrap_or_else(|| unreported(&known.name));
+    let status = known.status.as_ref();
+    let cursor = status.map(|status| status.cursor);
+    let mut trust = cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
     if content.has_overflowed() {
-        status.cursor.trust = status.cursor.trust.min(Trust::Suspect);
+        trust = trust.min(Trust::Suspect);
     }
     let held = known.holder.map(|holder| content.index().held_by(holder));
     let mut blocks = held.unwrap_or_default();
-    for (blocks, markers) in blocks.iter_mut().zip(status.markers) {
+    for (blocks, markers) in blocks
+        .iter_mut()
+        .zip(status.iter().flat_map(|it| it.markers))
+    {
         *blocks = blocks.saturating_sub(markers);
     }
+    let [gpu, cpu, disk, remote] = blocks;
+    let name = status.map_or(&*known.name, |status| &status.publisher);
     EndpointInfo {
-        status,
-        blocks,
-        spaces: known.spaces.iter().map(|space| (**space).clone()).collect(),
+        cluster: name.endpoint.cluster().to_owned(),
+        address: name.endpoint.address().to_owned(),
+        rank: name.rank.0,
+        model: known.model().to_owned(),
+        trust: v1::Trust::from(trust).into(),
+        incarnation: cursor.map_or(0, |cursor| cursor.incarnation.0),
+        next_sequence: cursor.map_or(0, |cursor| cursor.next),
+        last_event_us: cursor.map_or(0, |cursor| cursor.timestamp.0),
+        blocks: Some(MediumBlocks {
+            gpu,
+            cpu,
+            disk,
+            remote,
+        }),
+        parked: status.map_or(0, |status| status.parked),
+        lost: status.map_or(0, |status| status.lost),
+        spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
     }
 }
 
-/// A placeholder for a publisher whose status the store has not sent yet.
-fn unreported(name: &Publisher) -> PublisherStatus {
-    PublisherStatus {
-        publisher: name.clone(),
-        model: String::new(),
-        cursor: proto_model::Cursor {
-            incarnation: proto_model::Incarnation(0),
-            next: 0,
-            timestamp: proto_model::Timestamp(0),
-            trust: Trust::Estimated,
-        },
-        parked: 0,
-        lost: 0,
-        markers: Default::default(),
-    }
-}
-
-pub(crate) fn stats(scoring: &Scoring) -> StatsInfo {
+pub(crate) fn stats(scoring: &Scoring) -> StatsResponse {
     let replicas = scoring.replicas();
     let view = View::of(replicas);
     let models = models(scoring, &view.directories());
@@ -203,21 +199,21 @@ pub(crate) fn stats(scoring: &Scoring) -> StatsInfo {
         .zip(&sizes)
         .zip(replicas.iter());
     let stores = stores.map(|((standing, (publishers, index)), replica)| StoreStats {
-        standing,
+        standing: Some(standing),
         publishers: *publishers,
         memberships: index.memberships,
         blocks: index.blocks as u64,
         bytes: index.bytes as u64,
         resets: replica.resets(),
-        trouble: replica.last_error(),
+        trouble: replica.last_error().unwrap_or_default(),
     });
-    StatsInfo {
-        revision: freshness.revision,
+    StatsResponse {
+        revision: freshness.revision.0,
         age_ms: freshness.age_ms,
-        state: freshness.state,
+        state: freshness.state.into(),
         stores: stores.collect(),
         left_out: sizes.iter().map(|(_, index)| index.overflowed).sum(),
-        trouble: replicas.first().last_error(),
+        trouble: replicas.first().last_error().unwrap_or_default(),
         publishers: sizes.iter().map(|(publishers, _)| publishers).sum(),
         memberships: sizes.iter().map(|(_, index)| index.memberships).sum(),
         blocks: sizes.iter().map(|(_, index)| index.blocks as u64).sum(),
@@ -253,22 +249,26 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
             Err(error) => Some(with_causes(error)),
         });
         let is_left_to_engines = problem.is_some() && engines.asks_about_prompts();
+        let problem = if is_left_to_engines {
+            engines.failure()
+        } else {
+            problem
+        };
+        let commit = known
+            .as_ref()
+            .and_then(|known| known.as_ref().ok()?.commit.as_ref());
         ModelInfo {
             name: name.to_owned(),
             publishers: publishers.get(name).copied().unwrap_or(0),
             spaces: directories
                 .spaces(name)
                 .into_iter()
-                .map(|space| (**space).clone())
+                .map(|space| (&**space).into())
                 .collect(),
             tokenizer: is_left_to_engines || known.as_ref().map_or(configured, Result::is_ok),
-            tokenizer_error: if is_left_to_engines {
-                engines.failure()
-            } else {
-                problem
-            },
-            token_difference: engines.difference(name),
-            commit: known.and_then(|known| Some(known.ok()?.commit?.as_ref().to_owned())),
+            tokenizer_error: problem.unwrap_or_default(),
+            token_difference: engines.difference(name).unwrap_or_default(),
+            commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
         }
     };
     names.into_iter().map(info).collect()

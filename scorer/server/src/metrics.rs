@@ -146,7 +146,7 @@ impl ScorerMetrics {
     }
 
     pub(crate) fn matched(&self, outcome: &Outcome) {
-        let Some(tokens) = outcome.answer.prompt_tokens.filter(|tokens| *tokens > 0) else {
+        let tokens @ 1.. = outcome.answer.prompt_tokens else {
             return;
         };
         self.prompt_tokens.observe(f64::from(tokens));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1::Decision;
-use proto_api::{Failure, Input, ScoreQuery};
+use proto_api::{Failure, Input, PromptExtent, ScoreQuery};
 use scorer_prompt::LibraryError;
 use services_edge::engine::Descriptions;
 use services_edge::telemetry::SPANS;
@@ -24,9 +24,9 @@ use crate::tokenize::PromptsError;
 /// hashing.
 const INLINE_LENGTH: usize = 16 * 1024;
 
-/// The longest text that is tokenised on the caller's thread: about 32,000 tokens. A round trip to
+/// The longest text that is tokenised on the caller's thread: about 50,000 tokens. A round trip to
 /// another thread takes up to 0.1 ms.
-const INLINE_BYTES: usize = 160 * 1024;
+const INLINE_BYTES: usize = 256 * 1024;
 
 /// Queries with at least this timeout wait for a model that is loading. Others fail at once, so
 /// that the caller keeps its time for a fallback.
@@ -181,22 +181,56 @@ impl Scorer {
         if is_short(&input) {
             return self.scoring.score(&query, input);
         }
+        let fallback = query.fallback.map(|estimation| (estimation, input.clone()));
+        let sampled = query.estimation.is_none() && self.scoring.engines().draws(&input);
+        let wants_token_ids = query.include_token_ids;
+        query.include_token_ids |= sampled;
+        let query = Arc::new(query);
+        let result = self.score_text(&query, input, timeout, sampled, wants_token_ids);
+        let result = result.await;
+        let lacks_tokens = |_: &_| match &result {
+            Ok(outcome) => outcome.answer.prompt_extent() == PromptExtent::UntilMedia,
+            Err(error) => !Failure::from(error).retryable(),
+        };
+        let Some((estimation, input)) = fallback.filter(lacks_tokens) else {
+            return result;
+        };
+        let mut query = Arc::unwrap_or_clone(query);
+        query.estimation = Some(estimation);
+        match (result, self.compute(&Arc::new(query), input).await) {
+            (Ok(mut outcome), by_text) => {
+                let by_text = by_text.map(|text| text.into_response(String::new()).into());
+                outcome.answer.by_text = by_text.ok();
+                Ok(outcome)
+            }
+            (Err(error), by_text) => by_text.map(|mut outcome| {
+                outcome.answer.no_tokens = Some((&Failure::from(error)).into());
+                outcome
+            }),
+        }
+    }
+
+    /// Scores a text or a body, with the help of engines where that is allowed. If the query is
+    /// `sampled`, its token ids are compared with an engine's.
+    async fn score_text(
+        &self,
+        query: &Arc<ScoreQuery>,
+        input: Input,
+        timeout: Duration,
+        sampled: bool,
+        wants_token_ids: bool,
+    ) -> Result<Outcome, ScoreError> {
         let began = Instant::now();
         let saved_input = match &input {
             Input::Text(_) if self.scoring.is_loaded(&query.model) => None,
             input => Some(input.clone()),
         };
-        let engines = self.scoring.engines();
-        let sampled = query.estimation.is_none() && engines.draws(&input);
-        let wants_token_ids = query.include_token_ids;
-        query.include_token_ids |= sampled;
-        let query = Arc::new(query);
-        let mut result = self.compute(&query, input).await;
+        let mut result = self.compute(query, input).await;
         let Some(input) = saved_input else {
             return result;
         };
         if timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result).await {
-            result = self.compute(&query, input.clone()).await;
+            result = self.compute(query, input.clone()).await;
         }
         if let Ok(outcome) = &mut result {
             Engines::learn(&self.scoring, &outcome.answer.model);
@@ -205,15 +239,15 @@ impl Scorer {
                     true => outcome.answer.token_ids.clone(),
                     false => std::mem::take(&mut outcome.answer.token_ids),
                 };
-                Engines::compare(&self.scoring, &query, input.clone(), outcome, ids);
+                Engines::compare(&self.scoring, query, input.clone(), outcome, ids);
             }
         }
-        if !engines.may_know(&result) {
+        if !self.scoring.engines().may_know(&result) {
             return result;
         }
         // Pickers send a hedged request to another scorer after half of their timeout.
         let engine_timeout = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        match Engines::answer(&self.scoring, &query, input, engine_timeout).await {
+        match Engines::answer(&self.scoring, query, input, engine_timeout).await {
             Some((mut query, tokens)) => {
                 query.include_token_ids = wants_token_ids;
                 self.compute(&Arc::new(query), tokens).await.or(result)

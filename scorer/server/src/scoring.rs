@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use proto_api::{Input, ScoreQuery};
-use proto_model::Trust;
+use proto_model::{PromptExtras, Trust};
 use scorer_prompt::ModelLibrary;
 
 use crate::EngineSettings;
@@ -122,6 +122,14 @@ impl Scoring {
         self.library().loaded(model).is_some()
     }
 
+    /// Whether tokens of this model would only be compared with speculative routes, because no engine
+    /// of any model has sent an event.
+    pub fn has_only_routes(&self, model: &str) -> bool {
+        let mut contents = self.replicas.iter().map(|replica| replica.content());
+        contents.all(|content| content.directory().models().next().is_none())
+            && self.is_loaded(model)
+    }
+
     pub fn weights(&self) -> &Weights {
         &self.weights
     }
@@ -152,12 +160,25 @@ impl Scoring {
         query: &ScoreQuery,
     ) -> Result<(Target<'_>, Prepared), ScoreError> {
         let selects = !matches!(input, Input::Responses(_));
-        let parsed = self.prompts.parse(input)?;
+        if query.fallback.is_some()
+            && input.is_body()
+            && !query.model.is_empty()
+            && !self.is_loaded(&query.model)
+        {
+            // Fails before the body is parsed, which the fallback does.
+            let view = View::of(&self.replicas);
+            let target = Target::of_body(self, &view.directories(), &query.model, None, false)?;
+            // A completion may bring its token ids.
+            if !matches!(input, Input::Completion(_)) {
+                self.prompts.model(&target.model)?;
+            }
+        }
+        let parsed = self.prompts.parse(input, &query.document)?;
         let model = match query.model.as_str() {
             "" => parsed.model().unwrap_or_default(),
             model => model,
         };
-        let (view, lora) = (View::of(&self.replicas), query.lora.as_deref());
+        let (view, lora) = (View::of(&self.replicas), query.extras.lora_name());
         let target = match (&parsed, lora) {
             (Parsed::Chat(..) | Parsed::Completion(_), None) => Target::of_body(
                 self,
@@ -168,9 +189,17 @@ impl Scoring {
             ),
             _ => Target::resolve(self, &view.directories(), model, lora),
         }?;
-        let salt = query.salt.as_ref().or_else(|| parsed.salt()).cloned();
-        let items = query.items.clone();
-        let mut prepared = self.prompts.prepare(&target.model, parsed, salt, items)?;
+        let PromptExtras {
+            lora: _,
+            items,
+            salt,
+        } = &query.extras;
+        let extras = PromptExtras {
+            lora: target.lora.clone(),
+            items: items.clone(),
+            salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
+        };
+        let mut prepared = self.prompts.prepare(&target.model, parsed, extras)?;
         if let Prepared::Tokens(prompt) = &mut prepared
             && (!query.held_prefix_only || query.include_token_ids)
         {
@@ -233,9 +262,9 @@ impl Scoring {
         let answer = &mut outcome.answer;
         answer.model.clone_from(&target.model);
         answer.lora = target.lora.as_ref().map(|lora| lora.name.clone());
-        answer.prompt_tokens = prepared.prompt_tokens();
+        answer.prompt_tokens = prepared.prompt_tokens().unwrap_or(0);
         answer.prompt_tokens_estimated = !prepared.is_complete();
-        answer.prompt_extent = prepared.extent();
+        answer.set_prompt_extent(prepared.extent());
         answer.route_keys = lists.into_lists();
         if let Prepared::Tokens(prompt) = prepared
             && query.include_token_ids

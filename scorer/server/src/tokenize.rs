@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use proto_api::{Failure, FailureKind, Input, KeyList, PromptExtent, limits};
-use proto_model::{CacheSalt, MediaItem, TokenId};
+use proto_api::{Document, Failure, FailureKind, Input, KeyList, PromptExtent, limits};
+use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
-    BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, LibraryError, Model,
-    ModelLibrary, PlainPrompt, PromptError, PromptText, RequestLimits, TokenizeOptions,
+    Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, LibraryError,
+    Model, ModelLibrary, PlainPrompt, PromptError, PromptText, RequestLimits, TokenizeOptions,
     with_causes,
 };
 
@@ -42,8 +42,7 @@ pub(crate) struct TokenPrompt {
     /// The model that tokenises the rest, and the input's field name for errors. `None` if the
     /// caller sent token ids.
     tokenizer: Option<(Arc<Model>, &'static str)>,
-    pub(crate) salt: Option<CacheSalt>,
-    pub(crate) items: Vec<MediaItem>,
+    pub(crate) extras: PromptExtras,
     extent: PromptExtent,
     /// Whether the engine computes the whole prompt, whatever its cache holds.
     bypasses_cache: bool,
@@ -95,10 +94,8 @@ impl Prepared {
     /// last one, which it always computes.
     pub(crate) fn reusable_tokens(&self) -> Option<u32> {
         match self.extent() {
-            PromptExtent::Whole | PromptExtent::FirstPrompt => {
-                self.prompt_tokens().map(|tokens| tokens.saturating_sub(1))
-            }
             PromptExtent::UntilMedia => self.prompt_tokens(),
+            _ => self.prompt_tokens().map(|tokens| tokens.saturating_sub(1)),
         }
     }
 
@@ -155,23 +152,27 @@ impl Prompts {
         self.limits
     }
 
-    pub(crate) fn parse(&self, input: Input) -> Result<Parsed, PromptsError> {
+    /// Uses up `document`, which is the parsed body of `input` or empty.
+    pub(crate) fn parse(&self, input: Input, document: &Document) -> Result<Parsed, PromptsError> {
         let field = input.kind();
-        let refused = |error| PromptsError::Body { field, error };
-        let (interface, body) = match input {
+        let (interface, bytes) = match input {
             Input::Text(text) => return Ok(Parsed::Text(text)),
             Input::Tokens(ids) => return Ok(Parsed::Tokens(ids)),
             Input::Keys(keys) => return Ok(Parsed::Keys(keys)),
-            Input::Completion(bytes) => {
-                let request = CompletionRequest::parse(&bytes, &self.limits).map_err(refused)?;
-                return Ok(Parsed::Completion(Box::new(request)));
-            }
-            Input::Chat(bytes) => (ChatInterface::Completions, bytes),
-            Input::Responses(bytes) => (ChatInterface::Responses, bytes),
-            Input::Messages(bytes) => (ChatInterface::Messages, bytes),
+            Input::Completion(bytes) => (None, bytes),
+            Input::Chat(bytes) => (Some(ChatInterface::Completions), bytes),
+            Input::Responses(bytes) => (Some(ChatInterface::Responses), bytes),
+            Input::Messages(bytes) => (Some(ChatInterface::Messages), bytes),
         };
-        let body = ChatBody::read(interface, &body, &self.limits).map_err(refused)?;
-        Ok(Parsed::Chat(field, Box::new(body)))
+        let (bytes, document) = (&bytes[..], document.take());
+        let body = Body { bytes, document };
+        let parsed = match interface {
+            Some(interface) => ChatBody::of_body(interface, body, &self.limits)
+                .map(|chat| Parsed::Chat(field, Box::new(chat))),
+            None => CompletionRequest::of_body(body, &self.limits)
+                .map(|request| Parsed::Completion(Box::new(request))),
+        };
+        parsed.map_err(|error| PromptsError::Body { field, error })
     }
 
     /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
@@ -179,10 +180,11 @@ impl Prompts {
     pub(crate) fn plain(
         &self,
         input: Input,
+        document: &Document,
         max_bytes: usize,
     ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
         let kind = input.kind();
-        let plain = match self.parse(input)? {
+        let plain = match self.parse(input, document)? {
             Parsed::Text(text) => PlainPrompt::of_text(text, max_bytes),
             Parsed::Chat(field, body) => body
                 .into_plain(max_bytes)
@@ -197,14 +199,14 @@ impl Prompts {
     }
 
     /// Sets the prompt up for tokenising as the engine would. A text has no token ids until
-    /// [`TokenPrompt::tokenize`] is called. `salt` is the query's, or else the body's.
+    /// [`TokenPrompt::tokenize`] is called.
     pub(crate) fn prepare(
         &self,
         model: &str,
         parsed: Parsed,
-        salt: Option<CacheSalt>,
-        items: Vec<MediaItem>,
+        extras: PromptExtras,
     ) -> Result<Prepared, PromptsError> {
+        let salt = extras.salt.as_ref();
         let failed = |field| move |error| PromptsError::Prompt { field, error };
         let (mut extent, mut bypasses_cache) = (PromptExtent::Whole, false);
         let (text, tokenizer) = match parsed {
@@ -217,7 +219,7 @@ impl Prompts {
                     truncate_right: false,
                 };
                 let model = self.model(model)?;
-                let text = model.begin(text, options, salt.as_ref());
+                let text = model.begin(text, options, salt);
                 (text.map_err(failed("text"))?, Some((model, "text")))
             }
             Parsed::Chat(field, body) => {
@@ -230,7 +232,7 @@ impl Prompts {
                 let chat = chat.map_err(|error| PromptsError::Body { field, error })?;
                 let model = model?;
                 bypasses_cache = chat.prompt_logprobs().bypass_cache_of(model.engine());
-                let text = model.begin_chat(chat, salt.as_ref());
+                let text = model.begin_chat(chat, salt);
                 let text = text.map_err(failed(field))?;
                 if text.until_media() {
                     extent = PromptExtent::UntilMedia;
@@ -251,7 +253,7 @@ impl Prompts {
                         let model = self.model(model)?;
                         let text = model.completion_text(text, suffix.as_deref());
                         let options = model.completion_options(options);
-                        let text = model.begin(text, options, salt.as_ref());
+                        let text = model.begin(text, options, salt);
                         (text.map_err(failed(field))?, Some((model, field)))
                     }
                     // Ready-made tokens need no tokenizer, and so no model files.
@@ -269,14 +271,13 @@ impl Prompts {
         Ok(Prepared::Tokens(TokenPrompt {
             text: Box::new(text),
             tokenizer,
-            salt,
-            items,
+            extras,
             extent,
             bypasses_cache,
         }))
     }
 
-    fn model(&self, model: &str) -> Result<Arc<Model>, PromptsError> {
+    pub(crate) fn model(&self, model: &str) -> Result<Arc<Model>, PromptsError> {
         self.library
             .try_get(model)
             .map_err(|error| PromptsError::NoTokenizer {

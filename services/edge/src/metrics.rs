@@ -3,6 +3,7 @@
 //! Each crate registers its own metrics once, through [`Metrics::register`]. The process metrics
 //! (build, start time, CPU, memory, files) are always present.
 
+mod declare;
 pub(crate) mod plain_text;
 mod process;
 
@@ -12,8 +13,9 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
+pub use prometheus_client::registry::Registry;
 
+pub use declare::{Counter, Declare, Family, Gauge, Histogram, seconds_histogram};
 use process::ProcessCollector;
 
 /// The content type of [`Metrics::encode`].
@@ -22,7 +24,7 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The metrics of one process. Clones share them.
 #[derive(Clone)]
 pub struct Metrics {
-    registries: Arc<RwLock<Vec<Registry>>>,
+    registries: Arc<RwLock<Vec<Arc<Registry>>>>,
 }
 
 impl Default for Metrics {
@@ -35,7 +37,7 @@ impl Default for Metrics {
         crate::tls::register(&mut registry);
         crate::diagnosis::register(&mut registry);
         Self {
-            registries: Arc::new(RwLock::new(vec![registry])),
+            registries: Arc::new(RwLock::new(vec![registry.into()])),
         }
     }
 }
@@ -50,8 +52,8 @@ impl Metrics {
     }
 
     /// Adds a registry that a role has filled by itself.
-    pub fn attach(&self, registry: Registry) {
-        self.registries.write().push(registry);
+    pub fn attach(&self, registry: impl Into<Arc<Registry>>) {
+        self.registries.write().push(registry.into());
     }
 
     /// All metrics as text of type [`CONTENT_TYPE`].

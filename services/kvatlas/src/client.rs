@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
-use proto_api::v1::{EndpointInfo, ListEndpointsRequest, Trust};
+use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
 use services_edge::access::read_keys;
 use services_edge::config::{decode_text, read_bounded};
 use services_edge::diagnosis::with_causes;
@@ -248,16 +248,6 @@ pub(crate) fn status_error(status: &Status, url: &str) -> anyhow::Error {
 }
 
 /// The lower-case word for a trust value from the wire.
-pub(crate) fn trust_name(trust: i32) -> &'static str {
-    match Trust::try_from(trust) {
-        Ok(Trust::Exact) => "exact",
-        Ok(Trust::Partial) => "partial",
-        Ok(Trust::Suspect) => "suspect",
-        Ok(Trust::Estimated) => "estimated",
-        Ok(Trust::Unspecified) | Err(_) => "unknown",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use proto_api::v1::EndpointInfo;
 
 use crate::cli::AskArgs;
-use crate::client::{self, trust_name};
+use crate::client;
 use crate::progress::Progress;
 use crate::table::{Table, ago};
 
@@ -18,8 +18,7 @@ pub(crate) async fn run(args: AskArgs) -> Result<()> {
     let endpoints = client::endpoints(&mut client::index(connection), &server).await?;
     drop(progress);
     if args.json {
-        let list: Vec<_> = endpoints.iter().map(as_json).collect();
-        println!("{}", serde_json::Value::Array(list));
+        println!("{}", serde_json::to_string(&endpoints)?);
     } else if endpoints.is_empty() {
         println!("no endpoint has published anything yet");
     } else {
@@ -56,7 +55,7 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
             format!("{}/{}", endpoint.cluster, endpoint.address),
             endpoint.rank.to_string(),
             endpoint.model.clone(),
-            trust_name(endpoint.trust).to_owned(),
+            endpoint.trust().as_str().to_owned(),
             blocks.gpu.to_string(),
             blocks.cpu.to_string(),
             blocks.disk.to_string(),
@@ -75,34 +74,4 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
         ]);
     }
     table.render()
-}
-
-fn as_json(endpoint: &EndpointInfo) -> serde_json::Value {
-    let blocks = endpoint.blocks.unwrap_or_default();
-    let spaces: Vec<_> = endpoint
-        .spaces
-        .iter()
-        .map(|space| {
-            serde_json::json!({
-                "model": space.model, "lora": space.lora, "block_size": space.block_size,
-                "extras_hidden": space.extras_hidden,
-            })
-        })
-        .collect();
-    serde_json::json!({
-        "cluster": endpoint.cluster,
-        "address": endpoint.address,
-        "rank": endpoint.rank,
-        "model": endpoint.model,
-        "trust": trust_name(endpoint.trust),
-        "incarnation": endpoint.incarnation,
-        "next_sequence": endpoint.next_sequence,
-        "last_event_us": endpoint.last_event_us,
-        "blocks": {
-            "gpu": blocks.gpu, "cpu": blocks.cpu, "disk": blocks.disk, "remote": blocks.remote,
-        },
-        "parked": endpoint.parked,
-        "lost": endpoint.lost,
-        "spaces": spaces,
-    })
 }

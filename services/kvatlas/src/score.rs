@@ -8,13 +8,14 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
 use crate::cli::{ScoreArgs, ScoreInput};
-use crate::client::{self, status_error, trust_name};
+use crate::client::{self, status_error};
 use crate::progress::Progress;
 use crate::table::{Table, escaped};
 
 /// The largest request body that is read from a file.
 const BODY_LIMIT: u64 = 64 << 20;
 
+#[expect(clippy::print_stdout, reason = "the answer is this command's output")]
 pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let request = ScoreRequest {
         model: args.model.unwrap_or_default(),
@@ -31,9 +32,9 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let answer = answer.map_err(|status| status_error(&status, server));
     let answer = answer?.into_inner();
     if args.ask.json {
-        print_json(&answer)
+        println!("{}", serde_json::to_string(&answer)?);
     } else {
-        print_table(&answer)
+        print_table(&answer);
     }
     Ok(())
 }
@@ -121,49 +122,10 @@ fn print_table(answer: &ScoreResponse) {
             medium.disk.to_string(),
             medium.remote.to_string(),
             format!("{:.3}", endpoint.score),
-            trust_name(endpoint.trust).to_owned(),
+            endpoint.trust().as_str().to_owned(),
         ]);
     }
     print!("{}", table.render());
-}
-
-#[expect(clippy::print_stdout, reason = "the answer is this command's output")]
-fn print_json(answer: &ScoreResponse) {
-    let endpoints: Vec<_> = answer
-        .endpoints
-        .iter()
-        .map(|endpoint| {
-            let medium = endpoint.by_medium.unwrap_or_default();
-            serde_json::json!({
-                "cluster": endpoint.cluster,
-                "address": endpoint.address,
-                "rank": endpoint.rank,
-                "matched_tokens": endpoint.matched_tokens,
-                "reusable_tokens": endpoint.reusable_tokens,
-                "by_medium": {
-                    "gpu": medium.gpu, "cpu": medium.cpu, "disk": medium.disk, "remote": medium.remote,
-                },
-                "score": endpoint.score,
-                "trust": trust_name(endpoint.trust),
-                "block_size": endpoint.block_size,
-            })
-        })
-        .collect();
-    let answer = serde_json::json!({
-        "model": answer.model,
-        "prompt_tokens": answer.prompt_tokens,
-        "prompt_extent": match answer.prompt_extent() {
-            PromptExtent::UntilMedia => "until_media",
-            PromptExtent::FirstPrompt => "first_prompt",
-            PromptExtent::Whole | PromptExtent::Unspecified => "whole",
-        },
-        "revision": answer.revision,
-        "age_ms": answer.age_ms,
-        "warnings": answer.warnings,
-        "unknown_candidates": answer.unknown_candidates,
-        "endpoints": endpoints,
-    });
-    println!("{answer}");
 }
 
 #[cfg(test)]

@@ -141,7 +141,10 @@ pub(crate) async fn start_all(
         let settings = picker_settings(config);
         // Without configured scorers, the picker uses the scorer of this process.
         let scorers = match settings.scorers.is_empty() {
-            true => Scorers::in_process(scorer.in_process(), &settings),
+            true => Scorers::in_process(
+                scorer.in_process(source.backend == Backend::Embedded),
+                &settings,
+            ),
             false => Scorers::start(settings),
         };
         match front_end {

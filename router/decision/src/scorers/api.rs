@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::scorer_client::ScorerClient;
-use proto_api::{Failure, FailureKind, v1};
+use proto_api::{Candidate, Document, Failure, FailureKind, v1};
 use services_edge::access::TokenFile;
 use services_edge::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use services_edge::telemetry::inject_current;
@@ -36,12 +36,21 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     certificate: "access.certificate",
 };
 
+/// A score request, with the parts that a scorer in this process need not parse again.
+#[derive(Default)]
+pub struct Question {
+    /// Without candidates.
+    pub request: v1::ScoreRequest,
+    pub candidates: Vec<Candidate>,
+    pub document: Document,
+}
+
 /// One scorer. `timeout` is only a hint to the scorer: callers enforce it by dropping the call.
 #[async_trait]
 pub trait ScorerApi: Send + Sync + 'static {
     async fn score(
         &self,
-        request: v1::ScoreRequest,
+        question: &Question,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure>;
 
@@ -62,6 +71,12 @@ pub trait ScorerApi: Send + Sync + 'static {
         request: v1::ReportDecisionsRequest,
         timeout: Duration,
     ) -> Result<(), Failure>;
+
+    /// Whether the index has nothing about the model but this picker's speculative routes. The
+    /// picker remembers those itself, so an answer would not be worth tokenising the prompt.
+    fn knows_only_own_routes(&self, _model: &str) -> bool {
+        false
+    }
 
     /// Whether it can score. Asked before a scorer that failed gets requests again.
     async fn is_serving(&self) -> bool;
@@ -160,9 +175,17 @@ impl GrpcScorer {
 impl ScorerApi for GrpcScorer {
     async fn score(
         &self,
-        request: v1::ScoreRequest,
+        question: &Question,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
+        let request = v1::ScoreRequest {
+            candidates: question
+                .candidates
+                .iter()
+                .map(Candidate::to_string)
+                .collect(),
+            ..question.request.clone()
+        };
         let mut client =
             ScorerClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.score(self.request(request, timeout)).await;

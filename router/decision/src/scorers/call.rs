@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use proto_api::{Failure, FailureKind, v1};
 
 use super::node::{ScorerFailure, ScorerNode};
-use super::{ScoreError, ScorerClient};
+use super::{Question, ScoreError, ScorerClient};
 
 /// The most scorers that one request is sent to.
 const ATTEMPTS_MAX: usize = 4;
@@ -26,7 +26,7 @@ const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
 
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
-    request: v1::ScoreRequest,
+    question: &'a Question,
     /// The prompt's size, which selects the latency class.
     bytes: usize,
     began: Instant,
@@ -36,7 +36,7 @@ pub(super) struct Call<'a> {
     asked_at: Vec<Instant>,
     /// The position of the hedged attempt in `asked`.
     hedge: Option<usize>,
-    running: FuturesUnordered<BoxFuture<'static, AttemptResult>>,
+    running: FuturesUnordered<BoxFuture<'a, AttemptResult>>,
 }
 
 /// An attempt's position in `asked`, and its result.
@@ -52,13 +52,13 @@ enum Next {
 impl<'a> Call<'a> {
     pub(super) fn new(
         shared: &'a ScorerClient,
-        request: v1::ScoreRequest,
+        question: &'a Question,
         bytes: usize,
         deadline: Instant,
     ) -> Self {
         Self {
             shared,
-            request,
+            question,
             bytes,
             began: Instant::now(),
             deadline,
@@ -145,9 +145,9 @@ impl<'a> Call<'a> {
         self.asked_at.push(now);
         self.shared.stats.requests.inc();
         let timeout = self.deadline.saturating_duration_since(now);
-        let request = self.request.clone();
+        let question = self.question;
         self.running.push(Box::pin(async move {
-            (position, node.score(request, timeout).await)
+            (position, node.score(question, timeout).await)
         }));
         true
     }
@@ -193,7 +193,7 @@ impl<'a> Call<'a> {
         if let Some(hedge) = self.hedge {
             let won = hedge == winner;
             self.shared.hedging.ended(won);
-            self.shared.stats.hedges_won.add(u64::from(won));
+            self.shared.stats.hedges_won.inc_by(u64::from(won));
         }
         let earlier = self.asked.iter().zip(&self.asked_at).take(winner);
         for (node, at) in earlier {
@@ -236,7 +236,7 @@ fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Dur
             !is_old(store.map_or(longest, |store| store.age_ms))
         });
     }
-    None
+    remove_stale(response.by_text.as_mut()?, bound)
 }
 
 /// All scorers follow the same stores, so a request that one rejects is rejected by all.

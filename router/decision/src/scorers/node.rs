@@ -11,14 +11,14 @@ use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
 use services_edge::backoff::Backoff;
 
-use super::api::ScorerApi;
+use super::api::{Question, ScorerApi};
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct ScorerNode {
     /// The address, or that the scorer runs in this process: for logs and errors.
     pub(super) name: String,
-    api: Arc<dyn ScorerApi>,
+    pub(super) api: Arc<dyn ScorerApi>,
     breaker: Mutex<Breaker>,
     in_flight: AtomicUsize,
     /// The scorer's last answer said that it is cut off from its store.
@@ -66,13 +66,13 @@ impl ScorerNode {
     /// The caller enforces `timeout`. It is only a hint to the scorer.
     pub(super) async fn score(
         &self,
-        request: v1::ScoreRequest,
+        question: &Question,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         let _in_flight = InFlightCall(&self.in_flight);
         // A panic of an in-process scorer counts as a failure.
-        let answer = AssertUnwindSafe(self.api.score(request, timeout)).catch_unwind();
+        let answer = AssertUnwindSafe(self.api.score(question, timeout)).catch_unwind();
         let answer = answer
             .await
             .unwrap_or_else(|_| Err(Failure::new(FailureKind::Internal, "the scorer panicked")))?;

@@ -59,7 +59,7 @@ pub(super) async fn run(
                 match record(&shared, waiting).await {
                     true => shared.stats.recorded.inc(),
                     false => shared.stats.records_lost.inc(),
-                }
+                };
             }
         });
     let _ = stop.run_until_cancelled(recording).await;

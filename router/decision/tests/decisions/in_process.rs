@@ -1,19 +1,24 @@
 //! A scorer in the picker's own process behaves like one behind gRPC.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
-use router_decision::{PickerSettings, ScorerApi, Scorers};
+use router_decision::{Mode, PickerSettings, Question, RouteRequest, ScorerApi, Scorers};
+use router_discovery::Strategy;
+use serde_json::Value;
 
+use crate::pool::{Picker, patient, pool, post};
 use crate::scorer_double::Does;
 use crate::{LIMIT, eventually, within};
 
 struct OwnScorer {
     does: Mutex<Does>,
-    asked: Mutex<Vec<v1::ScoreRequest>>,
+    asked: Mutex<Vec<(v1::ScoreRequest, Option<Value>)>>,
+    has_events: AtomicBool,
     recorded: Mutex<Vec<v1::RecordRouteRequest>>,
 }
 
@@ -22,6 +27,7 @@ impl OwnScorer {
         Arc::new(Self {
             does: Mutex::new(does),
             asked: Mutex::default(),
+            has_events: AtomicBool::new(false),
             recorded: Mutex::default(),
         })
     }
@@ -29,12 +35,16 @@ impl OwnScorer {
 
 #[async_trait]
 impl ScorerApi for OwnScorer {
-    async fn score(
-        &self,
-        request: v1::ScoreRequest,
-        _: Duration,
-    ) -> Result<v1::ScoreResponse, Failure> {
-        self.asked.lock().unwrap().push(request);
+    async fn score(&self, question: &Question, _: Duration) -> Result<v1::ScoreResponse, Failure> {
+        let names = question.candidates.iter().map(ToString::to_string);
+        let request = v1::ScoreRequest {
+            candidates: names.collect(),
+            ..question.request.clone()
+        };
+        self.asked
+            .lock()
+            .unwrap()
+            .push((request, question.document.take().map(Value::Object)));
         let does = self.does.lock().unwrap().clone();
         match does {
             Does::Answer(answer) => Ok(*answer),
@@ -65,6 +75,10 @@ impl ScorerApi for OwnScorer {
         Ok(())
     }
 
+    fn knows_only_own_routes(&self, _: &str) -> bool {
+        !self.has_events.load(Relaxed)
+    }
+
     async fn is_serving(&self) -> bool {
         matches!(*self.does.lock().unwrap(), Does::Answer(_))
     }
@@ -72,27 +86,69 @@ impl ScorerApi for OwnScorer {
 
 async fn reason(scorers: &Scorers, patience: Duration) -> &'static str {
     let deadline = Instant::now() + patience;
-    let scored = scorers.score(v1::ScoreRequest::default(), 10, deadline);
+    let question = Question::default();
+    let scored = scorers.score(&question, 10, deadline);
     let scored = within("an answer", scored).await;
     scored.map_or_else(|error| error.reason(), |_| "ok")
 }
 
-#[tokio::test]
-async fn a_prompt_is_not_copied() {
+const ENGINES: [&str; 2] = ["10.0.0.1:8000", "[fd00::2]:8000"];
+
+fn picker() -> (Arc<OwnScorer>, Picker) {
     let own = OwnScorer::new(Does::Answer(Box::default()));
     let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
-    let body = bytes::Bytes::from(vec![b'x'; 10_000]);
-    let request = v1::ScoreRequest {
-        input: Some(Input::Chat(body.clone())),
-        ..Default::default()
-    };
-    let scored = scorers.score(request, body.len(), Instant::now() + LIMIT);
-    within("an answer", scored).await.unwrap();
-    let asked = own.asked.lock().unwrap();
-    let Some(Input::Chat(seen)) = &asked[0].input else {
-        panic!("no chat")
+    let view = pool(Strategy::Tracking(Default::default()), &ENGINES);
+    (own, Picker::asking(view, scorers, patient()))
+}
+
+fn completion(prompt: &str) -> RouteRequest {
+    let body = format!(r#"{{"model":"m","prompt":"{prompt}"}}"#);
+    post("/v1/completions", &body)
+}
+
+#[tokio::test]
+async fn a_body_is_neither_copied_nor_left_to_be_parsed_again() {
+    let (own, picker) = picker();
+    let request = completion("hi");
+    let body = request.body.clone().unwrap();
+    picker.first(request).await;
+    let (request, document) = own.asked.lock().unwrap().remove(0);
+    let Some(Input::Completion(seen)) = &request.input else {
+        panic!("no completion")
     };
     assert_eq!(seen.as_ptr(), body.as_ptr());
+    assert_eq!(document, Some(serde_json::from_slice(&body).unwrap()));
+    assert_eq!(request.candidates, ENGINES);
+}
+
+#[tokio::test]
+async fn without_events_conversations_stay_by_the_pickers_own_memory() {
+    let (own, picker) = picker();
+    let asked = || own.asked.lock().unwrap().len();
+    for engine in ENGINES {
+        picker.lists(engine, r#"{"id": "m"}"#);
+    }
+    picker.engines.publish();
+    for _ in 0..100 {
+        picker.first(completion("hi")).await;
+    }
+    assert_eq!(asked(), 100);
+    for number in 0..10 {
+        let prompt = format!("{number} ").repeat(1000);
+        let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
+        routed.observer.progressed();
+        let engine = routed.endpoints[0].to_string();
+        drop(routed);
+        assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
+    }
+    let stats = picker.decider.stats();
+    assert_eq!(
+        (asked(), stats.modes[Mode::Estimated as usize].get()),
+        (100, 20)
+    );
+    own.has_events.store(true, Relaxed);
+    picker.first(completion("hi")).await;
+    assert_eq!(asked(), 101, "the first event ends that");
 }
 
 #[tokio::test]

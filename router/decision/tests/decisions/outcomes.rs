@@ -50,16 +50,13 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
         (960, 976)
     );
     assert_eq!(stats.error_tokens.get(), 16);
-    let (model, tokens) = stats.by_model.all().remove(0);
+    let tokens = stats.by_model.of("m");
     let tokens = [
         &tokens.prompt_tokens,
         &tokens.cached_tokens,
         &tokens.completion_tokens,
     ];
-    assert_eq!(
-        (&*model, tokens.map(|count| count.get())),
-        ("m", [2000, 976, 2])
-    );
+    assert_eq!(tokens.map(|count| count.get()), [2000, 976, 2]);
 }
 
 #[tokio::test]
@@ -80,10 +77,11 @@ async fn what_cannot_be_compared_is_not() {
     let in_flight = picker.decider.in_flight();
     let last = picker.route(chat()).await.ok().unwrap();
     assert_eq!(in_flight(&picker.engine(A)), 1);
+    assert_eq!(stats.in_flight.get(), 1);
     drop(last);
     assert_eq!(in_flight(&picker.engine(A)), 0);
     assert_eq!(stats.compared.get(), 0);
-    assert_eq!((stats.begun.get(), stats.ended.get()), (4, 4));
+    assert_eq!(stats.in_flight.get(), 0);
 }
 
 #[tokio::test]

@@ -51,6 +51,10 @@ impl Picker {
                 .collect(),
             ..Default::default()
         });
+        Self::asking(view, scorers, options)
+    }
+
+    pub(crate) fn asking(view: PoolView, scorers: Scorers, options: PickerSettings) -> Self {
         let (sender, views) = watch::channel(Arc::new(view));
         let settings = MonitorSettings {
             stale_after: Duration::MAX,

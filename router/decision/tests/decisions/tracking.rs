@@ -200,6 +200,33 @@ async fn a_prompt_without_tokens_goes_where_its_text_went() {
     assert_eq!((record.keys.len(), record.capacity), (100, 31_250));
 }
 
+#[tokio::test]
+async fn a_scorer_that_falls_back_by_itself_is_asked_once() {
+    let no_tokens = v1::ScoreError {
+        code: Code::FailedPrecondition.into(),
+        ..Default::default()
+    };
+    let by_text = v1::ScoreResponse {
+        no_tokens: Some(no_tokens),
+        ..*seen_by_b(1)
+    };
+    let until_media = v1::ScoreResponse {
+        prompt_tokens: 200,
+        prompt_extent: v1::PromptExtent::UntilMedia.into(),
+        by_text: Some(seen_by_b(90)),
+        ..rows(vec![row(A, 0, 12), row(B, 0, 12)])
+    };
+    for (answer, reason) in [(by_text, "not_configured"), (until_media, "media")] {
+        let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
+        let picker = precise(&scorer, &[A, B]);
+        for _ in 0..10 {
+            assert_eq!(picker.first(long_chat()).await, B);
+        }
+        assert_eq!((fallbacks(&picker, reason), scorer.asked().len()), (10, 10));
+        assert_eq!(scorer.asked()[0].fallback.unwrap().block_bytes, 64);
+    }
+}
+
 /// Two hundred tokens are before a picture, of which the endpoints hold as much as their rows
 /// say. B has seen nine tenths of the text.
 async fn picked_with_picture(rows_before: Vec<v1::EndpointScore>) -> (ScorerDouble, Picker) {

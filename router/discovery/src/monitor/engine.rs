@@ -45,7 +45,10 @@ pub struct Engine {
     pub(super) check_now: Notify,
     load: ArcSwapOption<EngineLoad>,
     health: Mutex<(Health, Option<Cause>)>,
+    /// The last verdict, so that requests read it without the lock.
     standing: AtomicU8,
+    is_on_trial: AtomicBool,
+    has_trouble: AtomicBool,
     numbering: Mutex<Numbering>,
 }
 
@@ -88,6 +91,8 @@ impl Engine {
             load: ArcSwapOption::empty(),
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
             standing: AtomicU8::new(Standing::Open as u8),
+            is_on_trial: AtomicBool::new(false),
+            has_trouble: AtomicBool::new(false),
             numbering: Mutex::default(),
         }
     }
@@ -132,12 +137,12 @@ impl Engine {
 
     /// Whether the engine's last request failed, or it is failing or stalled.
     pub fn has_trouble(&self) -> bool {
-        self.health.lock().0.has_trouble()
+        self.has_trouble.load(Relaxed)
     }
 
     /// Whether only a request can show that the engine works again.
     pub fn is_on_trial(&self) -> bool {
-        matches!(self.cause(), Some(Cause::RequestsFail | Cause::NoProgress))
+        self.is_on_trial.load(Relaxed)
     }
 
     /// `None` until the engine has listed its models.
@@ -165,7 +170,7 @@ impl Engine {
 
     /// Whether the engine lists the name as an adapter or a further model. It may be broken while the
     /// engine works.
-    pub fn is_adapter(&self, model: &str) -> bool {
+    pub fn is_secondary_model(&self, model: &str) -> bool {
         let models = self.models.load();
         let listed = models
             .as_ref()
@@ -283,6 +288,9 @@ impl Engine {
         let observed = observe(health, now);
         let (cause, standing) = health.judge(&self.shared.peers(), now);
         self.standing.store(standing as u8, Relaxed);
+        let is_on_trial = matches!(cause, Some(Cause::RequestsFail | Cause::NoProgress));
+        self.is_on_trial.store(is_on_trial, Relaxed);
+        self.has_trouble.store(health.has_trouble(), Relaxed);
         let before = std::mem::replace(last, cause);
         drop(locked);
         if before != cause {

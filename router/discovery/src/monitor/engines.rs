@@ -257,7 +257,7 @@ impl Engines {
     }
 
     /// Brings what follows from all records up to date.
-    pub(super) fn publish(&self) {
+    pub fn publish(&self) {
         let roster = self.current();
         let is_same = |a: &ModelList, b: &ModelList| {
             let named = |model: &ServedModel| (model.id.clone(), model.context);

@@ -267,8 +267,8 @@ impl StreamDriver {
                 match end {
                     End::Complete => stats.completed.inc(),
                     End::Cancelled => stats.cancelled.inc(),
-                }
-                stats.usages.add(u64::from(usage.is_some()));
+                };
+                stats.usages.inc_by(u64::from(usage.is_some()));
                 if let Some(observer) = self.observer.take() {
                     observer.finished(*end, *usage);
                 }
@@ -284,7 +284,7 @@ impl StreamDriver {
     fn start_decision(&mut self, request: BufferedRequest) {
         let stats = &self.context.stats;
         let ignored = u64::try_from(request.subset_ignored).unwrap_or(u64::MAX);
-        stats.subset_entries_ignored.add(ignored);
+        stats.subset_entries_ignored.inc_by(ignored);
         self.decide_by = Instant::now() + self.context.settings.decision_timeout;
         let route = RouteRequest {
             request_id: request.request_id,

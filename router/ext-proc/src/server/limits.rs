@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
-use super::stats::StreamStats;
+use super::stats::{StreamStats, add_within};
 use router_decision::Decide;
 
 pub(super) struct StreamContext {
@@ -73,7 +73,7 @@ impl BufferedBytes {
 
     fn hold_within(&mut self, bytes: usize, limit: usize) -> bool {
         let (more, limit) = (bytes as u64, limit as u64);
-        let taken = self.context.stats.bytes_buffered.add_within(more, limit);
+        let taken = add_within(&self.context.stats.bytes_buffered, more, limit);
         if taken {
             self.bytes += more;
         }
@@ -83,7 +83,7 @@ impl BufferedBytes {
     pub(super) fn release(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > 0 {
-            self.context.stats.bytes_buffered.sub(bytes);
+            self.context.stats.bytes_buffered.dec_by(bytes);
         }
     }
 }
@@ -104,7 +104,7 @@ impl StreamPermit {
     /// `None` at the limit of streams.
     pub(super) fn take(context: &Arc<StreamContext>) -> Option<Self> {
         let limit = context.settings.streams_max;
-        if !context.stats.streams_open.add_within(1, limit as u64) {
+        if !add_within(&context.stats.streams_open, 1, limit as u64) {
             context.stats.streams_over_limit.inc();
             return None;
         }
@@ -119,6 +119,6 @@ impl StreamPermit {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.held.release();
-        self.context.stats.streams_open.sub(1);
+        self.context.stats.streams_open.dec();
     }
 }

@@ -1,72 +1,77 @@
-//! Plain counters for all streams of a server.
+//! The metrics of all streams of a server.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-use router_decision::{Count, RefusedKind};
+use router_decision::RefusedKind;
+use services_edge::metrics::{Counter, Declare, Gauge, Registry};
 
-/// A number that grows and shrinks.
-#[derive(Debug, Default)]
-pub struct Gauge(AtomicU64);
-
-impl Gauge {
-    #[must_use]
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn sub(&self, less: u64) {
-        self.0.fetch_sub(less, Ordering::Relaxed);
-    }
-
-    /// Adds `more` unless the sum would exceed `limit`.
-    pub(super) fn add_within(&self, more: u64, limit: u64) -> bool {
-        let grown = |now: u64| now.checked_add(more).filter(|grown| *grown <= limit);
-        let update = self
-            .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, grown);
-        update.is_ok()
-    }
+/// Adds `more` unless the sum would exceed `limit`.
+pub(super) fn add_within(gauge: &Gauge, more: u64, limit: u64) -> bool {
+    let grown = |now: u64| now.checked_add(more).filter(|grown| *grown <= limit);
+    gauge.inner().fetch_update(Relaxed, Relaxed, grown).is_ok()
 }
 
-/// Counts of one server.
-#[derive(Debug, Default)]
+/// Late and panicked decisions are among the refused too, and streams over the limit are not.
+#[derive(Debug)]
 pub struct StreamStats {
     pub streams_open: Gauge,
-    /// Bytes of requests that wait for their decision, of messages that are not whole
-    /// yet, and of response bodies that the gateway has not taken back.
     pub bytes_buffered: Gauge,
-    /// Accepted streams.
-    pub streams: Count,
-    /// Streams over the limit, answered with 503 at once; not among the refused.
-    pub streams_over_limit: Count,
-    /// Requests that got an endpoint.
-    pub routed: Count,
-    refused: [Count; RefusedKind::ALL.len()],
-    /// Decisions that did not come in time; also among the refused.
-    pub decisions_late: Count,
-    /// Decisions that panicked; also among the refused.
-    pub panics: Count,
-    /// Responses that passed to their last byte.
-    pub completed: Count,
-    /// Routed requests whose client, engine or gateway left before the end.
-    pub cancelled: Count,
-    /// Routed requests whose response the gateway did not show.
-    pub unseen: Count,
-    /// Decisions dropped before they came: the client left, the gateway answered
-    /// itself, or they were late.
-    pub abandoned: Count,
-    /// Responses with `usage`.
-    pub usages: Count,
-    /// Entries of subset hints that could not be read.
-    pub subset_entries_ignored: Count,
-    /// Streams ended with a gRPC error because the gateway is misconfigured.
-    pub violations: Count,
+    refused: [Counter; RefusedKind::ALL.len()],
+    pub streams: Counter,
+    pub streams_over_limit: Counter,
+    pub routed: Counter,
+    pub decisions_late: Counter,
+    pub panics: Counter,
+    pub abandoned: Counter,
+    pub completed: Counter,
+    pub cancelled: Counter,
+    pub unseen: Counter,
+    pub usages: Counter,
+    pub subset_entries_ignored: Counter,
+    pub violations: Counter,
+    pub registry: Arc<Registry>,
+}
+
+impl Default for StreamStats {
+    #[rustfmt::skip]
+    fn default() -> Self {
+        let mut all = Registry::default();
+        Self {
+            streams_open: all.declare("kvatlas_epp_streams_open", "Streams of gateways"),
+            bytes_buffered: all.declare("kvatlas_epp_buffered_bytes",
+                "Bytes held for streams: headers, hints, bodies"),
+            refused: all.declare_each("kvatlas_epp_refused",
+                "Requests refused, by why", ("reason", RefusedKind::ALL.map(RefusedKind::label))),
+            streams: all.declare("kvatlas_epp_streams", "Streams taken"),
+            streams_over_limit: all.declare("kvatlas_epp_streams_over_limit",
+                "Streams answered with 503 at once"),
+            routed: all.declare("kvatlas_epp_routed", "Requests that got an endpoint"),
+            decisions_late: all.declare("kvatlas_epp_decisions_late",
+                "Decisions that did not come in time"),
+            panics: all.declare("kvatlas_epp_decisions_panicked", "Decisions that panicked"),
+            abandoned: all.declare("kvatlas_epp_decisions_abandoned",
+                "Decisions that nobody waited for"),
+            completed: all.declare("kvatlas_epp_completed",
+                "Responses that passed to their last byte"),
+            cancelled: all.declare("kvatlas_epp_cancelled",
+                "Routed requests that were left before the end"),
+            unseen: all.declare("kvatlas_epp_unseen",
+                "Routed requests whose response was not shown"),
+            usages: all.declare("kvatlas_epp_usages", "Responses with usage"),
+            subset_entries_ignored: all.declare("kvatlas_epp_subset_entries_ignored",
+                "Entries of subset hints that could not be read"),
+            violations: all.declare("kvatlas_epp_protocol_violations",
+                "Streams ended with an error: gateways that are not set up as they must be"),
+            registry: all.into(),
+        }
+    }
 }
 
 impl StreamStats {
     /// Requests refused for this reason.
     #[must_use]
-    pub fn refused(&self, kind: RefusedKind) -> &Count {
+    pub fn refused(&self, kind: RefusedKind) -> &Counter {
         &self.refused[kind as usize]
     }
 }
@@ -79,7 +84,7 @@ mod tests {
     fn kinds_are_counted_apart() {
         let stats = StreamStats::default();
         for (position, kind) in RefusedKind::ALL.into_iter().enumerate() {
-            stats.refused(kind).add(position as u64 + 1);
+            stats.refused(kind).inc_by(position as u64 + 1);
         }
         let counts = RefusedKind::ALL.map(|kind| stats.refused(kind).get());
         assert!(counts.into_iter().eq(1..=counts.len() as u64));
@@ -88,11 +93,11 @@ mod tests {
     #[test]
     fn a_gauge_keeps_its_limit() {
         let gauge = Gauge::default();
-        assert!(gauge.add_within(6, 10));
-        assert!(!gauge.add_within(5, 10));
-        assert!(!gauge.add_within(u64::MAX, 10));
-        assert!(gauge.add_within(4, 10));
-        gauge.sub(10);
+        assert!(add_within(&gauge, 6, 10));
+        assert!(!add_within(&gauge, 5, 10));
+        assert!(!add_within(&gauge, u64::MAX, 10));
+        assert!(add_within(&gauge, 4, 10));
+        gauge.dec_by(10);
         assert_eq!(gauge.get(), 0);
     }
 }

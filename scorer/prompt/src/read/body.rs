@@ -6,7 +6,7 @@ use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::fields::{ObjectFields, Path};
-use super::{BodyError, ChatRequest, PlainPrompt, SglangRules, messages, responses, sglang};
+use super::{Body, BodyError, ChatRequest, PlainPrompt, SglangRules, messages, responses, sglang};
 use crate::engine::Engine;
 use crate::limits::RequestLimits;
 
@@ -39,6 +39,14 @@ impl ChatBody {
     pub fn read(
         interface: ChatInterface,
         body: &[u8],
+        limits: &RequestLimits,
+    ) -> Result<Self, BodyError> {
+        Self::of_body(interface, body.into(), limits)
+    }
+
+    pub fn of_body(
+        interface: ChatInterface,
+        body: Body<'_>,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
         let mut fields = ObjectFields::of_body(body, limits)?;

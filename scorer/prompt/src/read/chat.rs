@@ -64,7 +64,7 @@ impl ChatParts {
 
 impl ChatRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
-        let fields = ObjectFields::of_body(body, limits)?;
+        let fields = ObjectFields::of_body(body.into(), limits)?;
         Self::from_fields(fields, &BodyPaths::of_completions(), limits)
     }
 

@@ -1,7 +1,7 @@
 use serde_json::Value;
 
 use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
-use super::{BodyError, Common, PromptLogprobs, TokenizeOptions};
+use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions};
 use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
 
@@ -21,6 +21,10 @@ pub enum CompletionPrompt {
 
 impl CompletionRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
+        Self::of_body(body.into(), limits)
+    }
+
+    pub fn of_body(body: Body<'_>, limits: &RequestLimits) -> Result<Self, BodyError> {
         let mut fields = ObjectFields::of_body(body, limits)?;
         let common = fields.common(true)?;
         if fields.has("prompt_embeds") {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::{BodyError, Common, PromptLogprobs, TokenizeOptions, Truncate};
+use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions, Truncate};
 use crate::json;
 use crate::limits::RequestLimits;
 use proto_model::CacheSalt;
@@ -17,7 +17,10 @@ pub(super) struct ObjectFields<'a> {
 
 impl<'a> ObjectFields<'a> {
     pub(super) fn of_body(
-        body: &[u8],
+        Body {
+            bytes: body,
+            document,
+        }: Body<'_>,
         limits: &RequestLimits,
     ) -> Result<ObjectFields<'static>, BodyError> {
         if body.len() > limits.body_bytes {
@@ -26,7 +29,11 @@ impl<'a> ObjectFields<'a> {
                 limit: limits.body_bytes,
             });
         }
-        match json::parse(body).map_err(BodyError::Json)? {
+        let parsed = match document {
+            Some(document) => json::exact(Value::Object(document), body),
+            None => json::parse(body),
+        };
+        match parsed.map_err(BodyError::Json)? {
             Value::Object(map) => Ok(ObjectFields {
                 map,
                 path: Path::Root,

@@ -221,8 +221,10 @@ async fn compare(
 async fn own_tokens(scoring: &Arc<Scoring>, model: &str, probe: &Probe) -> Option<Vec<TokenId>> {
     let (scoring, model, input) = (Arc::clone(scoring), model.to_owned(), probe.input());
     let tokenize = move || {
-        let parsed = scoring.prompts().parse(input).ok()?;
-        let prepared = scoring.prompts().prepare(&model, parsed, None, Vec::new());
+        let parsed = scoring.prompts().parse(input, &Default::default()).ok()?;
+        let prepared = scoring
+            .prompts()
+            .prepare(&model, parsed, Default::default());
         let Ok(Prepared::Tokens(mut prompt)) = prepared else {
             return None;
         };

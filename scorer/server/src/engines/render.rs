@@ -73,7 +73,7 @@ impl RenderRequest {
             .any(has);
         fields.shift_remove("model");
         let plain = body(fields, adapter)?;
-        let read = prompts.parse(Input::Chat(plain.clone()));
+        let read = prompts.parse(Input::Chat(plain.clone()), &Default::default());
         let has_media = match read {
             Ok(Parsed::Chat(_, chat)) => chat.into_chat().is_ok_and(|chat| chat.has_media()),
             _ => false,

@@ -56,19 +56,11 @@ impl Index for GrpcService {
             page_token: request.page_token,
         };
         let page = listing::endpoints(self.scorer.scoring(), &filter)?;
-        Ok(Response::new(ListEndpointsResponse {
-            endpoints: page.endpoints.iter().map(Into::into).collect(),
-            next_page_token: page.next_page_token,
-            revision: page.freshness.revision.0,
-            age_ms: page.freshness.age_ms,
-            stores: page.freshness.stores.iter().map(Into::into).collect(),
-        }))
+        Ok(Response::new(page))
     }
 
     async fn stats(&self, _: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
-        Ok(Response::new(
-            (&listing::stats(self.scorer.scoring())).into(),
-        ))
+        Ok(Response::new(listing::stats(self.scorer.scoring())))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;

@@ -30,9 +30,7 @@ impl ScorerRpc for GrpcService {
             .score(Rpc::Score, query, timeout)
             .await
             .map_err(Status::from)?;
-        Ok(Response::new(
-            outcome.into_answer().into_response(request_id),
-        ))
+        Ok(Response::new(outcome.into_response(request_id)))
     }
 
     type ScoreStreamStream = Pin<Box<dyn Stream<Item = Result<ScoreResponse, Status>> + Send>>;
@@ -74,7 +72,7 @@ async fn answer(
     // A panic must not end the stream and its other requests.
     let outcome = isolate_panic(scorer.metrics(), work).await.flatten();
     Ok(match outcome {
-        Ok(outcome) => outcome.into_answer().into_response(request_id),
+        Ok(outcome) => outcome.into_response(request_id),
         Err(failure) => failure.on_stream(request_id),
     })
 }

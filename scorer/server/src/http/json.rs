@@ -9,7 +9,7 @@ use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use proto_api::{Failure, FailureKind, StoreStanding, limits};
+use proto_api::{Failure, FailureKind, limits};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -180,26 +180,6 @@ impl Visitor<'_> for HashVisitor {
         parsed
             .map(HashNumber)
             .ok_or_else(|| E::custom("a hash text is no 64-bit number"))
-    }
-}
-
-/// Fields as in `kvatlas.v1.StoreStanding`.
-#[derive(Serialize)]
-pub(super) struct StandingJson<'a> {
-    cluster: &'a str,
-    revision: u64,
-    age_ms: u64,
-    state: &'static str,
-}
-
-impl<'a> From<&'a StoreStanding> for StandingJson<'a> {
-    fn from(standing: &'a StoreStanding) -> Self {
-        Self {
-            cluster: &standing.cluster,
-            revision: standing.revision.0,
-            age_ms: standing.age_ms,
-            state: standing.state.as_str(),
-        }
     }
 }
 

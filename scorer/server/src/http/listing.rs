@@ -6,14 +6,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use proto_api::{EndpointInfo, Failure, FailureKind, ModelInfo, StatsInfo};
-use proto_model::{Extras, KeySpace, Medium};
+use proto_api::{Failure, FailureKind};
 use scorer_index::SharedBlocks;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::Http;
-use super::json::{self, HttpFailure, StandingJson};
+use super::json::{self, HttpFailure};
 use crate::listing::{self, EndpointFilter};
 use crate::replica::Directory;
 use crate::scoring::{Scoring, View};
@@ -30,107 +29,11 @@ pub(super) async fn endpoints(
     filter: Result<Query<EndpointFilter>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let filter = json::parameters(filter)?;
-    let page = listing::endpoints(http.scorer.scoring(), &filter)?;
-    let mut answer = json!({
-        "endpoints": page.endpoints.iter().map(endpoint).collect::<Value>(),
-        "next_page_token": page.next_page_token,
-        "revision": page.freshness.revision.0,
-        "age_ms": page.freshness.age_ms,
-    });
-    let stores = page.freshness.stores.iter().map(StandingJson::from);
-    let stores: Vec<_> = stores.collect();
-    if !stores.is_empty() {
-        answer["stores"] = json!(stores);
-    }
-    json::ok_response(&answer)
-}
-
-fn endpoint(info: &EndpointInfo) -> Value {
-    let status = &info.status;
-    let blocks = Medium::ALL.into_iter().map(|medium| {
-        let count = info.blocks[medium as usize];
-        (medium.as_str().to_owned(), count.into())
-    });
-    json!({
-        "cluster": status.publisher.endpoint.cluster(),
-        "address": status.publisher.endpoint.address(),
-        "rank": status.publisher.rank.0,
-        "model": status.model,
-        "trust": status.cursor.trust.as_str(),
-        "incarnation": status.cursor.incarnation.0,
-        "next_sequence": status.cursor.next,
-        "last_event_us": status.cursor.timestamp.0,
-        "blocks": blocks.collect::<Map<_, _>>(),
-        "parked": status.parked,
-        "lost": status.lost,
-        "spaces": spaces(&info.spaces),
-    })
-}
-
-fn spaces(spaces: &[KeySpace]) -> Value {
-    let spaces = spaces.iter().map(|space| {
-        json!({
-            "profile": space.profile.to_string(),
-            "model": space.model,
-            "lora": space.lora,
-            "block_size": space.block_size,
-            "extras_hidden": space.extras == Extras::Hidden,
-            // As text: JSON numbers of many languages end at 2^53.
-            "scope": format!("{:#018x}", space.scope().0),
-        })
-    });
-    spaces.collect()
+    json::ok_response(&listing::endpoints(http.scorer.scoring(), &filter)?)
 }
 
 pub(super) async fn stats(State(http): State<Http>) -> Result<Response, HttpFailure> {
-    json::ok_response(&stats_json(listing::stats(http.scorer.scoring())))
-}
-
-fn stats_json(info: StatsInfo) -> Value {
-    let mut answer = json!({
-        "revision": info.revision.0,
-        "age_ms": info.age_ms,
-        "state": info.state.as_str(),
-        "publishers": info.publishers,
-        "memberships": info.memberships,
-        "blocks": info.blocks,
-        "bytes": info.bytes,
-        "models": info.models.into_iter().map(model).collect::<Value>(),
-        "resets": info.resets,
-        "version": info.version,
-    });
-    if !info.stores.is_empty() {
-        let stores = info.stores.into_iter().map(|stats| {
-            let mut store = json!(StandingJson::from(&stats.standing));
-            store["publishers"] = stats.publishers.into();
-            store["memberships"] = stats.memberships.into();
-            store["blocks"] = stats.blocks.into();
-            store["bytes"] = stats.bytes.into();
-            store["resets"] = stats.resets.into();
-            store
-        });
-        answer["stores"] = stores.collect();
-    }
-    answer
-}
-
-fn model(info: ModelInfo) -> Value {
-    let mut model = json!({
-        "name": info.name,
-        "publishers": info.publishers,
-        "spaces": spaces(&info.spaces),
-        "tokenizer": info.tokenizer,
-    });
-    for (name, text) in [
-        ("tokenizer_error", info.tokenizer_error),
-        ("commit", info.commit),
-        ("token_difference", info.token_difference),
-    ] {
-        if let Some(text) = text {
-            model[name] = text.into();
-        }
-    }
-    model
+    json::ok_response(&listing::stats(http.scorer.scoring()))
 }
 
 pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFailure> {

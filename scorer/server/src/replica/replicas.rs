@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_all;
-use proto_api::{ReplicaState, StoreStanding, limits};
+use proto_api::v1::StoreStanding;
+use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_index::IndexLimits;
 
@@ -144,12 +145,12 @@ impl Replicas {
         let each = self.iter().zip(revisions);
         let each = each.map(|(replica, revision)| StoreStanding {
             cluster: replica.name().to_owned(),
-            revision,
+            revision: revision.0,
             age_ms: replica.age_ms(),
-            state: replica.state(),
+            state: replica.state().into(),
         });
         let stores: Vec<_> = each.collect();
-        let mut states = stores.iter().map(|store| store.state);
+        let mut states = stores.iter().map(StoreStanding::state);
         StoreFreshness {
             revision: Revision(0),
             age_ms: stores.iter().map(|store| store.age_ms).max().unwrap_or(0),
@@ -207,14 +208,14 @@ mod tests {
         let told: Vec<_> = freshness
             .stores
             .iter()
-            .map(|store| (&store.cluster[..], store.revision.0))
+            .map(|store| (&store.cluster[..], store.revision))
             .collect();
         assert_eq!(told, [("east", 7), ("store-2", 9)]);
         assert!(
             freshness
                 .stores
                 .iter()
-                .all(|store| store.state == ReplicaState::Starting)
+                .all(|store| store.state() == ReplicaState::Starting)
         );
         let one = new(&[Some("east")])
             .expect("valid")

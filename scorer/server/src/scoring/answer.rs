@@ -4,10 +4,9 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use proto_api::{
-    EndpointScore, KeyProfile, MediumWeights, PromptExtent, ScoreAnswer, ScoreQuery, limits,
-};
-use proto_model::{Cursor, Incarnation, KeySpace, Medium, Publisher, Timestamp, Trust};
+use proto_api::v1::{EndpointScore, MediumTokens, Profile, ScoreResponse};
+use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
+use proto_model::{Cursor, KeySpace, Medium, Publisher, Trust};
 use serde::{Deserialize, Serialize};
 
 use super::lookup::HolderMatch;
@@ -21,12 +20,19 @@ pub struct Outcome {
     /// Best first.
     pub rows: Vec<Row>,
     /// The rest of the answer. Its `endpoints` are empty until they are made from `rows`.
-    pub answer: ScoreAnswer,
+    pub answer: ScoreResponse,
 }
 
 impl Outcome {
-    pub fn into_answer(self) -> ScoreAnswer {
-        ScoreAnswer {
+    /// `request_id` is the request's.
+    pub fn into_response(self, request_id: String) -> ScoreResponse {
+        let mut sizes = self.rows.iter().map(Row::block_size);
+        let common = sizes
+            .next()
+            .filter(|first| sizes.all(|size| size == *first));
+        ScoreResponse {
+            request_id,
+            block_size: common.unwrap_or(0),
             endpoints: self.rows.iter().map(Row::to_score).collect(),
             ..self.answer
         }
@@ -49,7 +55,7 @@ pub struct Row {
 /// How prompts are cut into blocks, and what the blocks' keys are made of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockFormat {
-    pub(crate) profile: KeyProfile,
+    pub(crate) profile: Profile,
     /// Tokens per block, or bytes of text.
     pub(crate) block_size: u32,
 }
@@ -84,25 +90,37 @@ impl Row {
         self.held.reusable.saturating_mul(self.block_size())
     }
 
-    pub fn to_score(&self) -> EndpointScore {
+    fn to_score(&self) -> EndpointScore {
         let block_size = self.block_size();
-        let tokens = |blocks: u32| blocks.saturating_mul(block_size);
+        let profile = self
+            .format
+            .map_or(Profile::Content, |format| format.profile);
+        let tokens = |blocks: u32| match profile {
+            Profile::Text => 0,
+            _ => blocks.saturating_mul(block_size),
+        };
+        let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
+        // Without a cursor, no event of the publisher is known.
+        let trust = self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
         EndpointScore {
-            publisher: (*self.publisher).clone(),
+            cluster: self.publisher.endpoint.cluster().to_owned(),
+            address: self.publisher.endpoint.address().to_owned(),
+            rank: self.publisher.rank.0,
             matched_blocks: self.held.matched,
+            matched_tokens: tokens(self.held.matched),
             reusable_tokens: self.reusable_tokens(),
-            by_medium: self.held.reusable_on.map(tokens),
+            by_medium: Some(MediumTokens {
+                gpu,
+                cpu,
+                disk,
+                remote,
+            }),
             score: self.score,
-            // Without a cursor, no event of the publisher is known.
-            trust: self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust),
-            incarnation: self
-                .cursor
-                .map_or(Incarnation(0), |cursor| cursor.incarnation),
+            trust: v1::Trust::from(trust).into(),
+            incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
             block_size,
-            profile: self
-                .format
-                .map_or(KeyProfile::Content, |format| format.profile),
-            last_event: self.cursor.map_or(Timestamp(0), |cursor| cursor.timestamp),
+            profile: profile.into(),
+            last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
             speculative_tokens: tokens(self.held.speculative),
         }
     }
@@ -276,22 +294,15 @@ impl<'a> Listing<'a> {
         let freshness = view.into_freshness();
         Outcome {
             rows: self.rows,
-            answer: ScoreAnswer {
-                model: String::new(),
-                lora: None,
-                prompt_tokens: None,
-                endpoints: Vec::new(),
-                revision: freshness.revision,
+            answer: ScoreResponse {
+                revision: freshness.revision.0,
                 age_ms: freshness.age_ms,
-                state: freshness.state,
+                state: freshness.state.into(),
                 stores: freshness.stores,
                 warnings: self.warnings.into_texts(),
                 unknown_candidates: self.candidates.unseen(&self.seen),
-                token_ids: Vec::new(),
-                route_keys: Vec::new(),
-                prompt_blocks: 0,
-                prompt_tokens_estimated: false,
-                prompt_extent: PromptExtent::Whole,
+                prompt_extent: PromptExtent::Whole.into(),
+                ..ScoreResponse::default()
             },
         }
     }

@@ -8,8 +8,9 @@
 
 use std::borrow::Cow;
 
-use proto_api::{Estimation, Input, KeyProfile, ScoreQuery, limits};
-use proto_model::{BlockKey, Source, TextSpace};
+use proto_api::v1::Profile;
+use proto_api::{Estimation, Input, ScoreQuery, limits};
+use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
 
 use super::answer::{BlockFormat, Listing};
 use super::keys::RouteKeyLists;
@@ -27,22 +28,29 @@ impl Scoring {
     ) -> Result<Outcome, ScoreError> {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let (plain, extent) = self.prompts.plain(input, max_bytes)?;
+        let (plain, extent) = self.prompts.plain(input, &query.document, max_bytes)?;
         let named = match query.model.as_str() {
             "" => plain.model().unwrap_or_default(),
             model => model,
         };
-        let (model, lora) = self.configured_name(named, query.lora.as_deref())?;
+        // Items come with token ids only.
+        let PromptExtras {
+            lora,
+            items: _,
+            salt,
+        } = &query.extras;
+        let lora = lora.as_ref().map(|lora| lora.name.as_str());
+        let (model, lora) = self.configured_name(named, lora)?;
         let space = TextSpace {
             model: &model,
             lora: lora.as_deref(),
-            salt: query.salt.as_ref().or_else(|| plain.cache_salt()),
+            salt: salt.as_ref().or_else(|| plain.cache_salt()),
             block_bytes: estimation.block_bytes,
         };
         let mut keys = Vec::new();
         space.keys(plain.bytes(), estimation.max_blocks as usize, &mut keys);
         let mut outcome = self.estimate_keys(query, estimation.block_bytes, &keys);
-        outcome.answer.prompt_extent = extent;
+        outcome.answer.set_prompt_extent(extent);
         outcome.answer.model = model.into_owned();
         outcome.answer.lora = lora.map(Cow::into_owned);
         Ok(outcome)
@@ -78,7 +86,7 @@ impl Scoring {
         let queries = IndexQuery::of_all(&view, &candidates, |known| [known.estimated]);
         let found = lookup::lookup_keys(&queries, keys);
         let format = BlockFormat {
-            profile: KeyProfile::Text,
+            profile: Profile::Text,
             block_size: block_bytes,
         };
         let prompt_blocks = u32::try_from(keys.len()).unwrap_or(u32::MAX);
@@ -103,7 +111,7 @@ impl Scoring {
         }
         if query.include_route_keys {
             let mut lists = RouteKeyLists::default();
-            lists.add(KeyProfile::Text, block_bytes, keys);
+            lists.add(Profile::Text, block_bytes, keys);
             outcome.answer.route_keys = lists.into_lists();
         }
         outcome.answer.prompt_blocks = prompt_blocks;

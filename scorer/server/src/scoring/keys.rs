@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use proto_api::{KeyForm, KeyList, KeyProfile, RouteKeys, limits};
+use proto_api::v1::{self, RouteKeys};
+use proto_api::{KeyForm, KeyList, limits};
 use proto_model::engine::EngineHasher;
 use proto_model::{
-    BlockKey, ContentChain, Coverage, ItemForm, KeySpace, LocalHash, Profile, PromptContext,
-    content_keys, engine_keys,
+    BlockKey, ContentChain, Coverage, ItemForm, KeySpace, LocalHash, Profile, content_keys,
+    engine_keys,
 };
 
 use super::{KeyCache, ScoreError, Target, Warnings};
@@ -39,11 +40,13 @@ fn token_plans(
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     let hasher = target.configured.and_then(|model| model.hasher.as_ref());
     let form = hasher.map(EngineHasher::item_form);
-    let plain = prompt.items.is_empty() && prompt.salt.is_none();
+    let plain = prompt.extras.context().is_plain();
     let forms = match form {
         Some(form) => vec![form],
         // A wrong form matches nothing, so trying both is safe.
-        None if !prompt.items.is_empty() => vec![ItemForm::IdentifierOffset, ItemForm::Identifier],
+        None if !prompt.extras.items.is_empty() => {
+            vec![ItemForm::IdentifierOffset, ItemForm::Identifier]
+        }
         None => vec![ItemForm::default()],
     };
     let mut seen = BTreeSet::new();
@@ -145,12 +148,7 @@ impl KeySource<'_> {
         let (space, ids) = (&plan.space, prompt.text.ids());
         let configured = self.target.configured;
         let hasher = configured.and_then(|model| model.hasher.as_ref());
-        let context = PromptContext {
-            lora: self.target.lora.as_ref(),
-            items: &prompt.items,
-            salt: prompt.salt.as_ref(),
-            embeds: &[],
-        };
+        let context = prompt.extras.context();
         let plain = context.is_plain() && context.lora.is_none();
         let coverage = match (space.profile, hasher) {
             (Profile::Engine, Some(hasher)) if plain && self.cache.serves(hasher) => {
@@ -190,16 +188,20 @@ pub(crate) struct RouteKeyLists(Vec<RouteKeys>);
 impl RouteKeyLists {
     /// Adds a list unless one of this format exists or `keys` is empty. Truncates it to the most
     /// keys that a route may have.
-    pub(crate) fn add(&mut self, profile: KeyProfile, block_size: u32, keys: &[BlockKey]) {
-        let same = |list: &RouteKeys| list.profile == profile && list.block_size == block_size;
+    pub(crate) fn add(&mut self, profile: v1::Profile, block_size: u32, keys: &[BlockKey]) {
+        let same = |list: &RouteKeys| list.profile() == profile && list.block_size == block_size;
         let full = self.0.len() >= limits::ROUTE_KEY_LISTS;
         if full || keys.is_empty() || self.0.iter().any(same) {
             return;
         }
         self.0.push(RouteKeys {
-            profile,
+            profile: profile.into(),
             block_size,
-            keys: keys[..keys.len().min(limits::ROUTE_KEYS)].to_vec(),
+            keys: keys
+                .iter()
+                .take(limits::ROUTE_KEYS)
+                .map(|key| key.0)
+                .collect(),
         });
     }
 
@@ -216,26 +218,26 @@ mod tests {
     fn every_kind_is_listed_once_and_no_more_than_four() {
         let mut lists = RouteKeyLists::default();
         let key = [BlockKey(1)];
-        lists.add(KeyProfile::Content, 16, &key);
-        lists.add(KeyProfile::Content, 16, &[BlockKey(2)]);
-        lists.add(KeyProfile::Content, 32, &[]);
-        lists.add(KeyProfile::Engine, 16, &key);
+        lists.add(v1::Profile::Content, 16, &key);
+        lists.add(v1::Profile::Content, 16, &[BlockKey(2)]);
+        lists.add(v1::Profile::Content, 32, &[]);
+        lists.add(v1::Profile::Engine, 16, &key);
         let many = vec![BlockKey(3); limits::ROUTE_KEYS + 1];
-        lists.add(KeyProfile::Text, 64, &many);
-        lists.add(KeyProfile::Content, 64, &key);
-        lists.add(KeyProfile::Content, 128, &key);
+        lists.add(v1::Profile::Text, 64, &many);
+        lists.add(v1::Profile::Content, 64, &key);
+        lists.add(v1::Profile::Content, 128, &key);
         let lists = lists.into_lists();
         let kinds: Vec<_> = lists
             .iter()
-            .map(|list| (list.profile, list.block_size, list.keys.len()))
+            .map(|list| (list.profile(), list.block_size, list.keys.len()))
             .collect();
         let expected = [
-            (KeyProfile::Content, 16, 1),
-            (KeyProfile::Engine, 16, 1),
-            (KeyProfile::Text, 64, limits::ROUTE_KEYS),
-            (KeyProfile::Content, 64, 1),
+            (v1::Profile::Content, 16, 1),
+            (v1::Profile::Engine, 16, 1),
+            (v1::Profile::Text, 64, limits::ROUTE_KEYS),
+            (v1::Profile::Content, 64, 1),
         ];
         assert_eq!(kinds, expected);
-        assert_eq!(lists[0].keys, key, "the first of its kind");
+        assert_eq!(lists[0].keys, [1], "the first of its kind");
     }
 }

@@ -42,7 +42,7 @@ impl<'a> Target<'a> {
                 .ok_or_else(|| unknown(catalog, directories, model))?,
         };
         let configured = catalog.find(&model).map(|(found, _)| found);
-        let lora = lora.map(adapter_named).or(named).map(|lora| {
+        let lora = lora.map(Lora::named).or(named).map(|lora| {
             configured
                 .and_then(|found| found.adapter(&lora.name))
                 .cloned()
@@ -158,7 +158,7 @@ fn announced(
     let mut models = directories.models_with_adapter(name).into_iter();
     match (models.next(), models.next()) {
         (Some(_), Some(_)) => Err(ambiguous(directories, name)),
-        (base, _) => Ok(base.map(|base| (base.to_owned(), Some(adapter_named(name))))),
+        (base, _) => Ok(base.map(|base| (base.to_owned(), Some(Lora::named(name))))),
     }
 }
 
@@ -177,15 +177,7 @@ fn listed(
             .find(|name| directories.know_model(name))
             .or_else(|| scoring.library().loaded(first).map(|_| first))?,
     };
-    Some((model.to_owned(), is_adapter.then(|| adapter_named(name))))
-}
-
-fn adapter_named(name: &str) -> Lora {
-    Lora {
-        name: name.to_owned(),
-        id: None,
-        path: None,
-    }
+    Some((model.to_owned(), is_adapter.then(|| Lora::named(name))))
 }
 
 fn ambiguous(directories: &Directories<'_>, lora: &str) -> ScoreError {

@@ -49,7 +49,7 @@ impl View {
     pub(crate) fn warn(&self, warnings: &mut Warnings) {
         let named = |state: ReplicaState| {
             let stores = self.freshness.stores.iter();
-            let names = stores.filter(|store| store.state == state);
+            let names = stores.filter(|store| store.state() == state);
             names.map(|store| &store.cluster[..]).collect::<Vec<_>>()
         };
         let stale = named(ReplicaState::Stale);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter};
 use parking_lot::Mutex;
-use proto_api::{Failure, Input, ScoreAnswer, ScoreQuery};
+use proto_api::{Failure, Input, ScoreQuery, v1::ScoreResponse};
 use proto_model::{
     Batch, Change, Command, ContentChain, Endpoint, EngineHash, EventsCommand, ExtraKey, Extras,
     KeySpace, LocalHash, Medium, Message, Outcome, Profile, Publisher, Rank, Revision, StoredBlock,
@@ -228,12 +228,12 @@ impl World {
         appended.outcomes[0]
     }
 
-    pub(crate) async fn score(&self, query: ScoreQuery) -> Result<ScoreAnswer, Failure> {
+    pub(crate) async fn score(&self, query: ScoreQuery) -> Result<ScoreResponse, Failure> {
         let outcome = self.scorer.score(Rpc::Score, Ok(query), None).await;
-        outcome.map(scorer_server::Outcome::into_answer)
+        outcome.map(|outcome| outcome.into_response(String::new()))
     }
 
-    pub(crate) async fn score_tokens(&self, model: &str, tokens: Vec<u32>) -> ScoreAnswer {
+    pub(crate) async fn score_tokens(&self, model: &str, tokens: Vec<u32>) -> ScoreResponse {
         self.score(ScoreQuery::new(model, Input::Tokens(tokens)))
             .await
             .expect("an answer")
@@ -250,11 +250,19 @@ pub(crate) fn recorded_model() -> ModelSource {
 }
 
 /// `(address#rank, reusable tokens)` of every listed endpoint, in order.
-pub(crate) fn reusable(answer: &ScoreAnswer) -> Vec<(String, u32)> {
-    let name = |p: &Publisher| format!("{}#{}", p.endpoint.address(), p.rank.0);
+pub(crate) fn reusable(answer: &ScoreResponse) -> Vec<(String, u32)> {
     answer
         .endpoints
         .iter()
-        .map(|e| (name(&e.publisher), e.reusable_tokens))
+        .map(|e| (format!("{}#{}", e.address, e.rank), e.reusable_tokens))
         .collect()
+}
+
+pub(crate) fn name_of(row: &proto_api::v1::EndpointScore) -> Publisher {
+    publisher(&format!("{}/{}", row.cluster, row.address), row.rank)
+}
+
+pub(crate) fn by_medium(row: &proto_api::v1::EndpointScore) -> [u32; 4] {
+    let on = row.by_medium.expect("always set");
+    [on.gpu, on.cpu, on.disk, on.remote]
 }

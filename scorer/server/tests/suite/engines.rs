@@ -166,7 +166,7 @@ async fn an_engine_tells_what_no_tokenizer_here_can() {
     for _ in 0..2 {
         let answer = world.score(chat("hi")).await.unwrap();
         assert_eq!(reusable(&answer), [(format!("{}#0", engine.address), 32)]);
-        assert_eq!(answer.prompt_tokens, Some(33));
+        assert_eq!(answer.prompt_tokens, 33);
     }
     let asked = engine.asked.lock().clone();
     let [(path, body, key)] = &asked[..] else {
@@ -210,7 +210,7 @@ async fn every_interface_is_asked_for_where_engines_say_it() {
         engine.holds(&world, &prompt).await;
         for body in bodies.clone() {
             let answer = world.score(ScoreQuery::new("m", body)).await.unwrap();
-            assert_eq!(answer.prompt_tokens, Some(20), "{version}");
+            assert_eq!(answer.prompt_tokens, 20, "{version}");
         }
         assert_eq!(engine.asked(), paths, "{version}");
         let bodies = engine.asked.lock().clone();
@@ -305,7 +305,7 @@ async fn pictures_are_looked_up_by_their_names() {
             reusable(&answer),
             [(format!("{}#0", engine.address), matched)]
         );
-        let whole = answer.prompt_extent == PromptExtent::Whole;
+        let whole = answer.prompt_extent() == PromptExtent::Whole;
         assert_eq!(whole, media);
     }
     assert_eq!(engine.asked(), [RENDER]);

@@ -178,7 +178,7 @@ async fn text_and_bodies_are_tokenised_as_the_engine_does() {
             .score(ScoreQuery::new("m", input))
             .await
             .expect("tokens");
-        assert!(answer.prompt_tokens.is_some_and(|tokens| tokens > 1));
+        assert!(answer.prompt_tokens > 1);
         assert!(answer.warnings[0].contains("no endpoint has stored blocks"));
     }
     let named = ScoreQuery::new("", Input::Chat(chat.into()));

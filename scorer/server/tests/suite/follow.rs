@@ -309,7 +309,7 @@ async fn a_closed_store_leaves_a_stale_replica_that_still_answers() {
     }
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("a#0".into(), 8)]);
-    assert_eq!(answer.state, ReplicaState::Stale);
+    assert_eq!(answer.state(), ReplicaState::Stale);
 }
 
 /// I4 under fire: while snapshots replace the content and changes arrive, no
@@ -360,7 +360,7 @@ async fn read(world: Arc<World>, prompt: Vec<u32>, base: u64, done: Arc<AtomicBo
                 .endpoints
                 .first()
                 .map_or(0, |e| u64::from(e.matched_blocks));
-            let due = answer.revision.0.saturating_sub(base);
+            let due = answer.revision.saturating_sub(base);
             assert!(matched >= due, "{matched} blocks at revision base + {due}");
             answers += 1;
         }

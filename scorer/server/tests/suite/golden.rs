@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::Router;
-use proto_model::{BlockKey, Medium};
-use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerLimits, http_routes};
+use proto_model::Medium;
+use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerSettings, http_routes};
 use serde_json::{Value, json};
 
 use crate::common::http::{get, post};
@@ -48,7 +48,7 @@ async fn of_one_store() -> String {
         ..ModelSettings::default()
     };
     let models = vec![model];
-    let world = World::with(ModelsSettings { models }, ScorerLimits::default()).await;
+    let world = World::with(ModelsSettings { models }, ScorerSettings::default()).await;
     let (base, adapter, prompt) = (space("m", None, 4), space("m", Some("a"), 4), tokens(1, 13));
     let (one, two) = (publisher("east/10.0.0.1:80", 1), publisher("10.0.0.2", 0));
     let tiers = vec![
@@ -63,7 +63,7 @@ async fn of_one_store() -> String {
         "include_route_keys": true});
     let listed = post(&routes, "/v1/score", by_text.clone()).await.1;
     let key = listed["route_keys"][0]["keys"][0].as_str().expect("a key");
-    let key = BlockKey(u64::from_str_radix(&key[2..], 16).expect("hexadecimal"));
+    let key = u64::from_str_radix(&key[2..], 16).expect("hexadecimal");
     let routed = publisher("10.0.0.3", 0);
     world.record(&routed, Route::estimated(vec![key])).await;
     let picture = json!([{"type": "image_url", "image_url": {"url": "http://a/b"}}]);

@@ -1,7 +1,7 @@
 //! One prompt in every form in which it can be asked for, and keyed.
 
 use crate::common::{World, publisher, reusable, space, stored, stored_with, tokens};
-use proto_api::{Input, KeyForm, KeyList, KeyProfile, ScoreQuery};
+use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
     CacheSalt, Change, ContentChain, EngineHash, ExtraKey, KeySpace, LocalHash, MediaItem, Medium,
@@ -115,11 +115,11 @@ async fn salts_and_items_tell_equal_tokens_apart() {
             .await;
     }
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt.clone()));
-    query.salt = Some(CacheSalt::new("s".to_owned()));
+    query.extras.salt = Some(CacheSalt::new("s".to_owned()));
     let answer = world.score(query).await.expect("an answer");
     assert_eq!(reusable(&answer), [("salted#0".into(), 12)]);
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
-    query.items = vec![MediaItem {
+    query.extras.items = vec![MediaItem {
         identifier: "img".to_owned(),
         offset: 5,
         length: 2,
@@ -183,7 +183,10 @@ async fn profile_engine_reproduces_the_engines_hashes() {
         .await;
     let answer = world.score_tokens("m", prompt.clone()).await;
     assert_eq!(reusable(&answer), [("a#0".into(), 12)]);
-    assert_eq!(answer.endpoints[0].profile, KeyProfile::Engine);
+    assert_eq!(
+        answer.endpoints[0].profile(),
+        proto_api::v1::Profile::Engine
+    );
 
     let unconfigured = World::new().await;
     unconfigured

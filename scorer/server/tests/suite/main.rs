@@ -4,6 +4,7 @@ mod common;
 mod dialects;
 mod engines;
 mod errors;
+mod fallback;
 mod follow;
 mod follow_histories;
 mod golden;

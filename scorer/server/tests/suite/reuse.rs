@@ -5,11 +5,12 @@ use crate::common::grpc::serve;
 use crate::common::routes::Route;
 use crate::common::{World, publisher, reusable, space, stored, tokens};
 use proto_api::v1::ListEndpointsRequest;
+use proto_api::v1::Trust;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::{Input, ScoreQuery};
 use proto_model::{
     CacheGroup, Change, Command, EngineHash, EventsCommand, Extras, GroupNeeds, KeySpace, Medium,
-    Message, Publisher, Timestamp, Trust,
+    Message, Publisher, Timestamp,
 };
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use serde_json::json;
@@ -79,7 +80,7 @@ async fn reused(world: &World, prompt: &[u32]) -> Vec<u32> {
         let endpoint = answer.endpoints.first();
         if let Some(endpoint) = endpoint {
             assert_eq!(endpoint.matched_blocks * 4, endpoint.reusable_tokens);
-            assert_eq!(endpoint.trust, Trust::Exact);
+            assert_eq!(endpoint.trust(), Trust::Exact);
         }
         reused.push(endpoint.map_or(0, |endpoint| endpoint.reusable_tokens));
     }
@@ -129,7 +130,7 @@ async fn each_endpoint_is_cut_by_its_own_groups() {
     let expected = [("10.0.0.2#0".into(), 16), ("10.0.0.1#0".into(), 12)];
     assert_eq!(reusable(&answer), expected);
     // Events of the second one's state have never come.
-    let trust: Vec<_> = answer.endpoints.iter().map(|each| each.trust).collect();
+    let trust: Vec<_> = answer.endpoints.iter().map(|each| each.trust()).collect();
     assert_eq!(trust, [Trust::Suspect, Trust::Exact]);
 }
 
@@ -141,7 +142,7 @@ async fn a_group_whose_needs_are_not_known_makes_answers_doubtful() {
     publish(&world, &engine, &prompt, &[(unknown, &[])]).await;
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("10.0.0.1#0".into(), 16)]);
-    assert_eq!(answer.endpoints[0].trust, Trust::Suspect);
+    assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
 }
 
 #[tokio::test]

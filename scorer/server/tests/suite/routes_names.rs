@@ -52,7 +52,7 @@ async fn keys(several: &Several, prompt: &[u32]) -> Vec<u64> {
     };
     let answer = several.ask(query).await.expect("an answer");
     let list = answer.route_keys.first().expect("one kind of blocks");
-    list.keys.iter().map(|key| key.0).collect()
+    list.keys.clone()
 }
 
 async fn reached(several: &Several, store: usize) {
@@ -140,7 +140,7 @@ async fn a_route_from_before_the_first_event_is_the_same_engines() {
         .await;
     let answer = several.score(&prompt, &["east/10.0.0.1"]).await;
     assert_eq!(named(&answer), [("east/10.0.0.1#0".to_owned(), 12)]);
-    assert_eq!(answer.endpoints[0].trust, proto_model::Trust::Exact);
+    assert_eq!(answer.endpoints[0].trust(), proto_api::v1::Trust::Exact);
     assert_eq!(answer.warnings, Vec::<String>::new());
     remove(&routes, "east", "10.0.0.1").await.expect("removed");
     reached(&several, 0).await;

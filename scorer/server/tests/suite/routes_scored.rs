@@ -1,9 +1,10 @@
 //! What recorded routes mean in answers.
 
 use crate::common::routes::{ROUND_1, ROUND_2, Route, chat};
-use crate::common::{World, publisher, reusable, space, stored, tokens};
-use proto_api::{Estimation, FailureKind, Input, KeyProfile, ScoreAnswer, ScoreQuery};
-use proto_model::{BlockKey, Medium, Publisher, TextSpace, Timestamp, Trust};
+use crate::common::{World, name_of, publisher, reusable, space, stored, tokens};
+use proto_api::v1::Trust;
+use proto_api::{Estimation, FailureKind, Input, ScoreQuery, v1::ScoreResponse};
+use proto_model::{Medium, Publisher, TextSpace, Timestamp};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 
 fn with_keys(model: &str, prompt: Vec<u32>) -> ScoreQuery {
@@ -14,7 +15,7 @@ fn with_keys(model: &str, prompt: Vec<u32>) -> ScoreQuery {
 }
 
 /// The prompt's keys, as the answer gives them for the only kind of blocks.
-async fn route_keys(world: &World, query: ScoreQuery) -> Vec<BlockKey> {
+async fn route_keys(world: &World, query: ScoreQuery) -> Vec<u64> {
     let answer = world.score(query).await.expect("an answer");
     let [list] = &answer.route_keys[..] else {
         panic!("one list of keys, not {}", answer.route_keys.len());
@@ -23,11 +24,11 @@ async fn route_keys(world: &World, query: ScoreQuery) -> Vec<BlockKey> {
 }
 
 /// The endpoint's row.
-fn row(answer: &ScoreAnswer, publisher: &Publisher) -> proto_api::EndpointScore {
+fn row(answer: &ScoreResponse, publisher: &Publisher) -> proto_api::v1::EndpointScore {
     let mut rows = answer
         .endpoints
         .iter()
-        .filter(|row| row.publisher == *publisher);
+        .filter(|row| name_of(row) == *publisher);
     let row = rows.next().expect("it is listed").clone();
     assert_eq!(rows.next(), None, "listed once");
     row
@@ -46,8 +47,11 @@ async fn what_is_expected_adds_to_what_is_confirmed() {
     let answer = world.score_tokens("m", prompt.clone()).await;
     let told = row(&answer, &engine);
     assert_eq!((told.matched_blocks, told.reusable_tokens), (4, 16));
-    assert_eq!((told.speculative_tokens, told.by_medium), (8, [8, 8, 0, 0]));
-    assert_eq!((told.trust, told.incarnation.0), (Trust::Exact, 1));
+    assert_eq!(
+        (told.speculative_tokens, crate::common::by_medium(&told)),
+        (8, [8, 8, 0, 0])
+    );
+    assert_eq!((told.trust(), told.incarnation), (Trust::Exact, 1));
     let expected = (8.0 + 8.0 * 0.8) / 17.0;
     assert!((told.score - expected).abs() < 1e-9, "{}", told.score);
 
@@ -96,7 +100,7 @@ async fn an_endpoint_known_only_by_routes_is_a_guess_and_no_unknown_candidate() 
         ]
     );
     let told = row(&answer, &new);
-    assert_eq!((told.trust, told.incarnation.0), (Trust::Estimated, 0));
+    assert_eq!((told.trust(), told.incarnation), (Trust::Estimated, 0));
     assert_eq!((told.speculative_tokens, told.block_size), (12, 4));
     assert_eq!(answer.unknown_candidates, ["10.0.0.3"]);
 }
@@ -221,11 +225,14 @@ async fn keys_come_once_for_each_way_of_cutting_and_only_if_asked_for() {
     let lists: Vec<_> = answer
         .route_keys
         .iter()
-        .map(|list| (list.profile, list.block_size, list.keys.len()))
+        .map(|list| (list.profile(), list.block_size, list.keys.len()))
         .collect();
     assert_eq!(
         lists,
-        [(KeyProfile::Content, 4, 4), (KeyProfile::Content, 8, 2)]
+        [
+            (proto_api::v1::Profile::Content, 4, 4),
+            (proto_api::v1::Profile::Content, 8, 2)
+        ]
     );
     assert_eq!(world.score_tokens("m", tokens(1, 17)).await.route_keys, []);
     // An expectation recorded under one of them is found.
@@ -234,7 +241,10 @@ async fn keys_come_once_for_each_way_of_cutting_and_only_if_asked_for() {
     world.record(&engine, Route::speculative(keys)).await;
     let told = row(&world.score_tokens("m", tokens(1, 17)).await, &engine);
     assert_eq!((told.reusable_tokens, told.speculative_tokens), (16, 8));
-    assert_eq!((told.block_size, told.by_medium), (8, [16, 0, 0, 0]));
+    assert_eq!(
+        (told.block_size, crate::common::by_medium(&told)),
+        (8, [16, 0, 0, 0])
+    );
 }
 
 fn estimating(body: &str) -> ScoreQuery {
@@ -253,20 +263,21 @@ async fn the_second_round_matches_the_endpoint_of_the_first_above_the_threshold(
         .score(estimating(&chat(ROUND_1)))
         .await
         .expect("an answer");
-    assert_eq!((first.endpoints.len(), first.prompt_tokens), (0, None));
+    assert_eq!((first.endpoints.len(), first.prompt_tokens), (0, 0));
     assert_eq!(first.model, "Qwen3-32B");
     let [list] = &first.route_keys[..] else {
         panic!("one list of keys");
     };
-    assert_eq!((list.profile, list.block_size), (KeyProfile::Text, 64));
+    assert_eq!(
+        (list.profile(), list.block_size),
+        (proto_api::v1::Profile::Text, 64)
+    );
     assert_eq!(list.keys.len(), first.prompt_blocks as usize);
     let (one, other) = (publisher("10.0.0.1:8000", 0), publisher("10.0.0.2:8000", 0));
     world
         .record(&one, Route::estimated(list.keys.clone()))
         .await;
-    world
-        .record(&other, Route::estimated(vec![BlockKey(1)]))
-        .await;
+    world.record(&other, Route::estimated(vec![1])).await;
 
     let mut query = estimating(&chat(ROUND_2));
     let names = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
@@ -280,13 +291,13 @@ async fn the_second_round_matches_the_endpoint_of_the_first_above_the_threshold(
     let ratio = f64::from(first.prompt_blocks) / f64::from(second.prompt_blocks);
     assert!((told.score - ratio).abs() < 1e-9);
     assert!(ratio > 0.5, "the documented threshold; {ratio}");
-    assert_eq!((told.reusable_tokens, told.matched_tokens()), (0, 0));
+    assert_eq!((told.reusable_tokens, told.matched_tokens), (0, 0));
     assert_eq!(
-        (told.trust, told.profile),
-        (Trust::Estimated, KeyProfile::Text)
+        (told.trust(), told.profile()),
+        (Trust::Estimated, proto_api::v1::Profile::Text)
     );
     assert_eq!(row(&second, &other).score, 0.0);
-    assert_eq!(second.endpoints[0].publisher, one, "best first");
+    assert_eq!(name_of(&second.endpoints[0]), one, "best first");
     assert_eq!(second.unknown_candidates, ["10.0.0.3:8000"]);
 }
 
@@ -303,8 +314,11 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
     let ask = |model: &str, lora: Option<&str>, salt: Option<&str>| ScoreQuery {
         estimation: Some(Estimation::default()),
         include_route_keys: true,
-        lora: lora.map(str::to_owned),
-        salt: salt.map(|salt| proto_model::CacheSalt::new(salt.to_owned())),
+        extras: proto_model::PromptExtras {
+            lora: lora.map(proto_model::Lora::named),
+            salt: salt.map(|salt| proto_model::CacheSalt::new(salt.to_owned())),
+            items: Vec::new(),
+        },
         ..ScoreQuery::new(model, Input::Text(text.clone()))
     };
     let keys = route_keys(&world, ask("alias", None, None)).await;
@@ -316,7 +330,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
     };
     let mut expected = Vec::new();
     space.keys(text.as_bytes(), 4096, &mut expected);
-    assert_eq!(keys, expected);
+    assert!(expected.iter().map(|key| &key.0).eq(&keys));
     let engine = publisher("10.0.0.1:8000", 0);
     world.record(&engine, Route::estimated(keys)).await;
     for (model, lora, salt, found) in [
@@ -338,9 +352,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
 async fn a_prompt_shorter_than_a_block_matches_nobody_and_is_no_error() {
     let world = World::new().await;
     let engine = publisher("10.0.0.1:8000", 0);
-    world
-        .record(&engine, Route::estimated(vec![BlockKey(1)]))
-        .await;
+    world.record(&engine, Route::estimated(vec![1])).await;
     let mut query =
         estimating(r#"{"model": "m", "messages": [{"role": "user", "content": "Hi"}]}"#);
     query.candidates = vec!["10.0.0.1:8000".parse().expect("a name")];

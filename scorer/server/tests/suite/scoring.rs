@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use crate::common::http::get;
 use crate::common::{World, publisher, reusable, space, stored, tokens};
+use proto_api::v1::Trust;
 use proto_api::{Candidate, Input, MediumWeights, ReplicaState, ScoreQuery};
-use proto_model::{Change, Command, Incarnation, Lora, Medium, Revision, Trust};
+use proto_model::{Change, Command, Incarnation, Lora, Medium, Revision};
 use scorer_index::IndexLimits;
 use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerSettings, http_routes};
 
@@ -40,13 +41,16 @@ async fn tokens_are_counted_on_their_fastest_medium() {
             ("10.0.0.2:8000#0".into(), 16)
         ]
     );
-    assert_eq!(answer.endpoints[0].by_medium, [16, 0, 0, 0]);
-    assert_eq!(answer.endpoints[1].by_medium, [8, 0, 8, 0]);
+    assert_eq!(
+        crate::common::by_medium(&answer.endpoints[0]),
+        [16, 0, 0, 0]
+    );
+    assert_eq!(crate::common::by_medium(&answer.endpoints[1]), [8, 0, 8, 0]);
     assert!(close(answer.endpoints[0].score, 16.0 / 17.0));
     assert!(close(answer.endpoints[1].score, (8.0 + 8.0 * 0.5) / 17.0));
-    assert_eq!(answer.prompt_tokens, Some(17));
-    assert_eq!(answer.state, ReplicaState::Live);
-    assert_eq!(answer.revision, world.store.revision());
+    assert_eq!(answer.prompt_tokens, 17);
+    assert_eq!(answer.state(), ReplicaState::Live);
+    assert_eq!(answer.revision, world.store.revision().0);
 
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
     query.weights = MediumWeights {
@@ -55,7 +59,8 @@ async fn tokens_are_counted_on_their_fastest_medium() {
     };
     let answer = world.score(query).await.expect("an answer");
     assert_eq!(
-        answer.endpoints[0].publisher, b,
+        crate::common::name_of(&answer.endpoints[0]),
+        b,
         "disk now weighs more than GPU"
     );
 }
@@ -82,7 +87,11 @@ async fn the_last_token_is_never_reused() {
             .first()
             .map_or((0, 0), |e| (e.matched_blocks, e.reusable_tokens));
         assert_eq!(seen, (matched, reused), "{length} tokens");
-        let sum: u32 = answer.endpoints.iter().flat_map(|e| e.by_medium).sum();
+        let sum: u32 = answer
+            .endpoints
+            .iter()
+            .flat_map(crate::common::by_medium)
+            .sum();
         assert_eq!(sum, reused, "{length} tokens");
     }
 }
@@ -232,7 +241,7 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
     ];
     for (model, lora, holder) in cases {
         let mut query = ScoreQuery::new(model, Input::Tokens(prompt.clone()));
-        query.lora = lora.map(str::to_owned);
+        query.extras.lora = lora.map(Lora::named);
         let answer = world.score(query).await.expect("an answer");
         assert_eq!(
             reusable(&answer),
@@ -242,7 +251,7 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
         assert_eq!(answer.model, "m");
     }
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
-    query.lora = Some("other".to_owned());
+    query.extras.lora = Some(Lora::named("other"));
     let answer = world.score(query).await.expect("an answer");
     assert!(answer.endpoints.is_empty());
     assert!(
@@ -270,7 +279,7 @@ async fn an_adapter_of_two_models_must_be_told_apart() {
     let failure = world.score(query).await.expect_err("ambiguous");
     assert_eq!(failure.field.as_deref(), Some("lora"));
     let mut query = ScoreQuery::new("m2", Input::Tokens(prompt));
-    query.lora = Some("tuned".to_owned());
+    query.extras.lora = Some(Lora::named("tuned"));
     let answer = world.score(query).await.expect("an answer");
     assert_eq!(reusable(&answer), [("m2#0".into(), 8)]);
 }
@@ -317,7 +326,7 @@ async fn trust_is_told() {
     world.publish_at(&suspect, &space, 0, stored()).await;
     world.append(gap(&suspect, Some(Incarnation(1)), 5)).await;
     let answer = world.score_tokens("m", prompt.clone()).await;
-    let trust: Vec<_> = answer.endpoints.iter().map(|e| e.trust).collect();
+    let trust: Vec<_> = answer.endpoints.iter().map(|e| e.trust()).collect();
     assert_eq!(trust, [Trust::Exact, Trust::Partial, Trust::Suspect]);
 }
 
@@ -335,7 +344,7 @@ async fn a_restarted_engine_is_never_scored_by_its_old_life() {
     assert!(world.score_tokens("m", old).await.endpoints.is_empty());
     let answer = world.score_tokens("m", new).await;
     assert_eq!(reusable(&answer), [("a#0".into(), 8)]);
-    assert_eq!(answer.endpoints[0].incarnation.0, 2);
+    assert_eq!(answer.endpoints[0].incarnation, 2);
 }
 
 #[tokio::test]
@@ -353,7 +362,7 @@ async fn with_a_full_index_nobody_is_exact() {
         ..ScoreQuery::new("m", Input::Tokens(prompt))
     };
     let answer = world.score(query).await.expect("an answer");
-    assert_eq!(answer.endpoints[0].trust, Trust::Suspect);
+    assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
     assert!(answer.warnings[0].contains("memory limit"));
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
     let (_, page) = get(&routes, "/v1/endpoints").await;

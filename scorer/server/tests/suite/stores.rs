@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::common::several::{Several, named};
 use crate::common::{publisher, tokens};
+use proto_api::v1::Trust;
 use proto_api::{FailureKind, Input, ReplicaState, ScoreQuery};
-use proto_model::{Revision, Trust};
+use proto_model::Revision;
 
 fn all(text: &[(&str, u32)]) -> Vec<(String, u32)> {
     let rows = text.iter();
@@ -38,7 +39,7 @@ async fn answers_merge_what_all_stores_hold_under_their_labels() {
             ("west/10.0.0.1:8000#0", 8),
         ])
     );
-    assert!(answer.endpoints.iter().all(|of| of.trust == Trust::Exact));
+    assert!(answer.endpoints.iter().all(|of| of.trust() == Trust::Exact));
     assert_eq!(answer.warnings, [""; 0]);
 }
 
@@ -46,13 +47,13 @@ async fn answers_merge_what_all_stores_hold_under_their_labels() {
 async fn every_store_stands_in_the_answer_by_itself() {
     let (several, prompt) = labelled().await;
     let answer = several.score(&prompt, &[]).await;
-    assert_eq!(answer.revision, Revision(0), "revisions of two stores");
-    assert_eq!(answer.state, ReplicaState::Live);
+    assert_eq!(answer.revision, 0, "revisions of two stores");
+    assert_eq!(answer.state(), ReplicaState::Live);
     let stores = answer.stores.iter();
     let stores: Vec<_> = stores
-        .map(|store| (&store.cluster[..], store.revision, store.state))
+        .map(|store| (&store.cluster[..], store.revision, store.state()))
         .collect();
-    let at = |number: usize| several.worlds[number].store.revision();
+    let at = |number: usize| several.worlds[number].store.revision().0;
     assert_eq!(
         stores,
         [
@@ -124,7 +125,7 @@ async fn of_a_name_that_two_stores_list_the_least_is_told() {
         ("default/10.0.0.1:8000#0", 8),
     ];
     assert_eq!(named(&answer), all(&expected), "never 16, never 24");
-    let trust: Vec<_> = answer.endpoints.iter().map(|of| of.trust).collect();
+    let trust: Vec<_> = answer.endpoints.iter().map(|of| of.trust()).collect();
     assert_eq!(trust, [Trust::Exact, Trust::Suspect]);
     assert!(
         answer.warnings[0].contains("default/10.0.0.1:8000#0"),
@@ -151,7 +152,7 @@ async fn clusters_under_one_label_are_not_mixed_up_either() {
         .await;
     let answer = several.score(&prompt, &[]).await;
     assert_eq!(named(&answer), all(&[("east/10.0.0.1#0", 8)]));
-    assert_eq!(answer.endpoints[0].trust, Trust::Suspect);
+    assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
 }
 
 #[tokio::test]
@@ -173,8 +174,8 @@ async fn one_store_gone_leaves_the_others_answers_right() {
         ("west/10.0.0.1:8000#0", 8),
     ];
     assert_eq!(named(&answer), all(&expected));
-    assert_eq!(answer.state, ReplicaState::Stale);
-    let states: Vec<_> = answer.stores.iter().map(|store| store.state).collect();
+    assert_eq!(answer.state(), ReplicaState::Stale);
+    let states: Vec<_> = answer.stores.iter().map(|store| store.state()).collect();
     assert_eq!(states, [ReplicaState::Stale, ReplicaState::Live]);
     let [warning] = &answer.warnings[..] else {
         panic!("one warning: {:?}", answer.warnings)
@@ -216,9 +217,9 @@ async fn there_are_answers_as_soon_as_one_store_is_loaded() {
     replicas[1].reached(Revision(0)).await;
     let answer = several.score(&prompt, &[]).await;
     assert_eq!(named(&answer), all(&[("west/10.0.0.1#0", 8)]));
-    assert_eq!(answer.state, ReplicaState::Stale);
-    assert_eq!(answer.stores[0].state, ReplicaState::Starting);
-    assert_eq!(answer.stores[0].revision, Revision(0));
+    assert_eq!(answer.state(), ReplicaState::Stale);
+    assert_eq!(answer.stores[0].state(), ReplicaState::Starting);
+    assert_eq!(answer.stores[0].revision, 0);
     assert!(
         answer.warnings[0].contains("east is not loaded"),
         "{:?}",
@@ -230,7 +231,7 @@ async fn there_are_answers_as_soon_as_one_store_is_loaded() {
     several.replicas.complete().await;
     let answer = several.score(&prompt, &[]).await;
     assert_eq!(
-        (answer.state, answer.warnings),
+        (answer.state(), answer.warnings),
         (ReplicaState::Live, Vec::new())
     );
 }

@@ -23,7 +23,6 @@ use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
 use tokio::net::TcpListener;
 
 pub(crate) use self::announced::follow_announced;
-pub(crate) use self::metrics::MetricsEncoder;
 pub(crate) use self::picker::{Picker, picker_settings};
 pub(crate) use self::pool::Pool;
 pub(crate) use self::prompts_file::prompts_file;

@@ -12,11 +12,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
 use router_decision::{PickerSettings, Scorers};
 use router_discovery::Engines;
-use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys, PROTOCOLS};
+use router_gateway::{Gateway, GatewaySettings, Keys, PROTOCOLS};
 use services_edge::access::AllowedClients;
 use services_edge::admin::ReadyGate;
 use services_edge::listener::BoundPort;
@@ -26,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::Process;
-use super::epp::{MetricsEncoder, Picker, Pool, picker_settings};
+use super::epp::{Picker, Pool, picker_settings};
 use super::port::{bind_http, local_url};
 use super::scorer::Tokenizers;
 use crate::config::Config;
@@ -143,8 +141,7 @@ impl GatewayRole {
         self.picker.spawn(process, "gateway", |decider, _| {
             let ready = move || readiness.report().ready;
             let gateway = Gateway::new(Arc::new(decider), engines, keys, ready, settings);
-            let collector = Box::new(GatewayCollector(gateway.stats()));
-            metrics.register(|registry| registry.register_collector(collector));
+            metrics.attach(Arc::clone(&gateway.stats().registry));
             async move {
                 // Meanwhile clients wait in the port's backlog.
                 let _ = timeout(STARTUP_TIMEOUT, until_prepared.cancelled()).await;
@@ -167,29 +164,4 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
     }
     // The signal handler may cancel `draining` only after `ctrl_c` has returned.
     draining.cancelled().await;
-}
-
-/// The gateway's metrics, read at each scrape.
-#[derive(Debug)]
-struct GatewayCollector(Arc<GatewayStats>);
-
-impl Collector for GatewayCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let stats = &self.0;
-        let mut writer = MetricsEncoder {
-            encoder: &mut encoder,
-            prefix: "kvatlas_gateway",
-        };
-        let open = stats.begun.get().saturating_sub(stats.ended.get());
-        writer.gauge("requests_open", "Requests that are not over", open)?;
-        let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"].into_iter();
-        let answers = classes.zip(stats.answers.iter().map(|count| count.get()));
-        writer.counts("answers", "Answers, by status", "status", answers)?;
-        let help = "Requests whose client left before the end";
-        writer.count("clients_left", help, stats.clients_left.get())?;
-        let help = "Answers that an engine broke off, or ended with silence";
-        writer.count("broken_off", help, stats.broken_off.get())?;
-        let help = "Attempts at another engine because one refused, failed or was busy";
-        writer.count("sent_elsewhere", help, stats.sent_elsewhere.get())
-    }
 }

@@ -68,8 +68,8 @@ pub(crate) async fn run(
     start: impl AsyncFnOnce(&Config, &mut Process) -> Result<()>,
 ) -> Result<ExitCode> {
     let config = config::load(source, flags.settings, Some(role))?;
-    let role = format!("{role:?}").to_lowercase();
-    let telemetry = services_edge::telemetry::init(&config.telemetry, &role)?;
+    let name = format!("{role:?}").to_lowercase();
+    let telemetry = services_edge::telemetry::init(&config.telemetry, &name)?;
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");
         tracing::warn!(
@@ -81,6 +81,10 @@ pub(crate) async fn run(
         tracing::warn!("{note}");
     }
     raise_file_limit();
+    #[cfg(target_os = "linux")]
+    if matches!(role, Role::Gateway) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        refuse_huge_pages();
+    }
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
     Box::pin(start(&config, &mut process)).await?;
@@ -96,6 +100,19 @@ fn raise_file_limit() {
     let limit = std::mem::replace(&mut files.current, files.maximum);
     if let Err(error) = setrlimit(Resource::Nofile, files) {
         tracing::info!(limit, %error, "the limit on open files stays; `ulimit -n` raises it");
+    }
+}
+
+/// A burst of connections leaves a few live objects in most huge pages of the heap. The allocator
+/// returns the rest, and Linux would fill those pages up again, up to the peak.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "a system call without pointers")]
+fn refuse_huge_pages() {
+    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: the call sets a flag of the process, and touches no memory.
+    if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) } != 0 {
+        let error = std::io::Error::last_os_error();
+        tracing::info!(%error, "huge pages stay on, so freed memory may become resident again");
     }
 }
 

@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use indexer_store::{IndexWatch, StoreSource};
 use proto_api::{Failure, ScoreQuery, v1};
 use proto_model::Revision;
-use router_decision::ScorerApi;
+use router_decision::{Question, ScorerApi};
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
@@ -159,9 +159,11 @@ impl ScorerRole {
         }
     }
 
-    /// The scorer's interface for a picker in this process.
-    pub(crate) fn in_process(&self) -> Arc<dyn ScorerApi> {
+    /// The scorer's interface for a picker in this process. Other pickers record routes in a store
+    /// that is not the process's own.
+    pub(crate) fn in_process(&self, has_own_store: bool) -> Arc<dyn ScorerApi> {
         Arc::new(InProcess {
+            has_own_store,
             scorer: Arc::clone(&self.scorer),
             routes: Arc::clone(&self.routes),
         })
@@ -220,6 +222,7 @@ impl ScorerRole {
 
 /// The methods of the gRPC services, as direct calls.
 struct InProcess {
+    has_own_store: bool,
     scorer: Arc<Scorer>,
     routes: Arc<Routes>,
 }
@@ -228,13 +231,22 @@ struct InProcess {
 impl ScorerApi for InProcess {
     async fn score(
         &self,
-        mut request: v1::ScoreRequest,
+        question: &Question,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
-        let request_id = std::mem::take(&mut request.request_id);
-        let query = ScoreQuery::try_from(request).map_err(Into::into);
-        let outcome = self.scorer.score(Rpc::Score, query, Some(timeout)).await?;
-        Ok(outcome.into_answer().into_response(request_id))
+        let query = ScoreQuery::try_from(question.request.clone()).map(|query| ScoreQuery {
+            candidates: question.candidates.clone(),
+            document: question.document.clone(),
+            ..query
+        });
+        let outcome = self
+            .scorer
+            .score(Rpc::Score, query.map_err(Into::into), Some(timeout));
+        Ok(outcome.await?.into_response(String::new()))
+    }
+
+    fn knows_only_own_routes(&self, model: &str) -> bool {
+        self.has_own_store && self.scorer.scoring().has_only_routes(model)
     }
 
     async fn record(

@@ -26,6 +26,9 @@ pub(crate) struct Args {
     /// Requests after that.
     #[arg(long, default_value_t = 1_000_000)]
     requests: usize,
+    /// Words of each of their prompts. Prompts of 64 bytes or more are indexed.
+    #[arg(long, default_value_t = 0)]
+    words: usize,
 }
 
 /// The most that an open stream may take, in bytes.
@@ -57,7 +60,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let mut report = Report::new("Memory of `kvatlas gateway`", COLUMNS);
     measure(&mut report, &gateway, "start", None)?;
     streams(args.streams, &engines, &gateway, &mut report).await?;
-    requests(args.requests, &gateway, &mut report).await?;
+    requests(args, &gateway, &mut report).await?;
     Ok(vec![report])
 }
 
@@ -164,12 +167,14 @@ impl Stream {
     }
 }
 
-async fn requests(count: usize, gateway: &GatewayProcess, report: &mut Report) -> Result<()> {
+async fn requests(args: &Args, gateway: &GatewayProcess, report: &mut Report) -> Result<()> {
+    let (count, words) = (args.requests, text(args.words, 0));
     if count == 0 {
         return Ok(());
     }
-    let make: MakeRequest = Arc::new(|number| {
-        let content = format!("{number} {}", rand::random::<u64>());
+    let make: MakeRequest = Arc::new(move |number| {
+        // Another beginning gives every block another key.
+        let content = format!("{number} {}{words}", rand::random::<u64>());
         (post(HOST, CHAT, &said(&content)), None)
     });
     let (mut done, mut failed, mut half) = (0, 0, 0);

@@ -2,7 +2,7 @@
 
 use axum::body::Bytes;
 use proto_api::{Failure, FailureKind, Input, InvalidQuery, KeyForm, KeyList, ScoreQuery, limits};
-use proto_model::CacheSalt;
+use proto_model::{CacheSalt, Lora};
 use serde::Deserialize;
 
 use crate::http::InstanceNames;
@@ -69,7 +69,7 @@ impl DialectJson {
             return Err(InvalidQuery::Salt(salt.len()).into());
         }
         let (selection, mut query) = self.into_parts(Input::Tokens(ids))?;
-        query.salt = salt.map(CacheSalt::new);
+        query.extras.salt = salt.map(CacheSalt::new);
         Ok((selection, query))
     }
 
@@ -112,7 +112,7 @@ impl DialectJson {
             }
         };
         let mut query = ScoreQuery::new(model.unwrap_or_default(), input);
-        query.lora = lora;
+        query.extras.lora = lora.map(Lora::named);
         let group = group.filter(|group| !group.is_empty());
         // Dynamo's reply omits unmatched endpoints, but they show whether a group exists.
         query.include_unmatched = dialect == Dialect::Mooncake || group.is_some();

@@ -8,19 +8,19 @@ use super::World;
 /// What a route says, apart from where it leads.
 pub(crate) struct Route {
     kind: RouteKind,
-    keys: Vec<BlockKey>,
+    keys: Vec<u64>,
 }
 
 impl Route {
     /// When speculative routes of these tests expire, in microseconds.
     pub(crate) const EXPIRES_US: u64 = 5_000_000;
 
-    pub(crate) fn speculative(keys: Vec<BlockKey>) -> Self {
+    pub(crate) fn speculative(keys: Vec<u64>) -> Self {
         let kind = RouteKind::Speculative;
         Self { kind, keys }
     }
 
-    pub(crate) fn estimated(keys: Vec<BlockKey>) -> Self {
+    pub(crate) fn estimated(keys: Vec<u64>) -> Self {
         let kind = RouteKind::Estimated;
         Self { kind, keys }
     }
@@ -39,7 +39,7 @@ impl World {
             recorded_at: Timestamp(1_000_000),
             expires_at,
             capacity: 31_250,
-            keys: route.keys,
+            keys: route.keys.into_iter().map(BlockKey).collect(),
         }));
         assert_eq!(outcome.await.refused, None);
     }

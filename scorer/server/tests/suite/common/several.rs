@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use indexer_store::IndexWatch;
-use proto_api::{Failure, Input, ScoreAnswer, ScoreQuery};
+use proto_api::{Failure, Input, ScoreQuery, v1::ScoreResponse};
 use proto_model::{Medium, Publisher};
 use scorer_index::IndexLimits;
 use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, Unlisted};
@@ -85,12 +85,12 @@ impl Several {
         replica.reached(world.store.revision()).await;
     }
 
-    pub(crate) async fn ask(&self, query: ScoreQuery) -> Result<ScoreAnswer, Failure> {
+    pub(crate) async fn ask(&self, query: ScoreQuery) -> Result<ScoreResponse, Failure> {
         let outcome = self.scorer.score(Rpc::Score, Ok(query), None).await;
-        outcome.map(scorer_server::Outcome::into_answer)
+        outcome.map(|outcome| outcome.into_response(String::new()))
     }
 
-    pub(crate) async fn score(&self, prompt: &[u32], candidates: &[&str]) -> ScoreAnswer {
+    pub(crate) async fn score(&self, prompt: &[u32], candidates: &[&str]) -> ScoreResponse {
         let mut query = ScoreQuery::new("m", Input::Tokens(prompt.to_vec()));
         let candidates = candidates.iter().map(|name| name.parse().expect("a name"));
         query.candidates = candidates.collect();
@@ -99,9 +99,9 @@ impl Several {
 }
 
 /// `(cluster/address#rank, reusable tokens)` of every listed endpoint, in order.
-pub(crate) fn named(answer: &ScoreAnswer) -> Vec<(String, u32)> {
+pub(crate) fn named(answer: &ScoreResponse) -> Vec<(String, u32)> {
     let endpoints = answer.endpoints.iter();
     endpoints
-        .map(|of| (of.publisher.to_string(), of.reusable_tokens))
+        .map(|of| (super::name_of(of).to_string(), of.reusable_tokens))
         .collect()
 }

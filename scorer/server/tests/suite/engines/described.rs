@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{Medium, Trust};
+use proto_model::Medium;
 use scorer_prompt::ModelLocation;
 use scorer_server::{EngineSettings, ModelSettings, Probe, index_listing};
 use serde_json::{Value, json};
@@ -156,7 +157,7 @@ async fn a_probe_that_differs_lowers_trust_while_that_version_runs() {
         include_unmatched: true,
         ..super::chat("hi")
     };
-    let trust = async || world.score(query.clone()).await.unwrap().endpoints[0].trust;
+    let trust = async || world.score(query.clone()).await.unwrap().endpoints[0].trust();
     assert_eq!(trust().await, Trust::Suspect);
     pool.send_replace(Arc::default());
     until(|| difference(&world).is_empty()).await;

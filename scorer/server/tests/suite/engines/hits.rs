@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery, v1};
-use proto_model::{Medium, Trust};
+use proto_model::Medium;
 use scorer_server::EngineSettings;
 
 use super::described::{difference, until};
@@ -24,7 +25,7 @@ async fn world() -> (World, u64) {
         ..ScoreQuery::new("m", Input::Tokens(held))
     };
     let key = world.score(query).await.unwrap().route_keys[0].keys[0];
-    (world, key.0)
+    (world, key)
 }
 
 fn decision(predicted: u32, reported: u64, next_key: u64) -> v1::Decision {
@@ -57,7 +58,7 @@ async fn trust(world: &World, query: ScoreQuery) -> Trust {
         include_unmatched: true,
         ..query
     };
-    world.score(query).await.unwrap().endpoints[0].trust
+    world.score(query).await.unwrap().endpoints[0].trust()
 }
 
 #[tokio::test]

@@ -61,10 +61,13 @@ impl Picker {
             status: pool.discovery.status(),
             engines: Arc::clone(&pool.engines),
             scorers: Arc::clone(&scorers),
-            decisions: decider.stats(),
-            streams,
         };
         let metrics = &process.metrics;
+        metrics.attach(Arc::clone(&decider.stats().registry));
+        metrics.attach(Arc::clone(&scorers.stats().registry));
+        if let Some(streams) = streams {
+            metrics.attach(Arc::clone(&streams.registry));
+        }
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
         Ok(Self {
             pool,

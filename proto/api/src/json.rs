@@ -1,0 +1,54 @@
+//! The fields of answers whose JSON is not their plain value. `build.rs` says which field uses which
+//! function.
+
+use serde::{Serialize, Serializer};
+
+use crate::v1;
+
+/// Gives an enum its names, and a function that writes a field of it by name.
+macro_rules! names {
+    ($write:ident, $kind:ident, $($variant:ident => $name:literal),+) => {
+        impl v1::$kind {
+            /// The name in JSON and in tables.
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name),+
+                }
+            }
+        }
+
+        pub(crate) fn $write<S: Serializer>(number: &i32, to: S) -> Result<S::Ok, S::Error> {
+            to.serialize_str(v1::$kind::try_from(*number).unwrap_or_default().as_str())
+        }
+    };
+}
+
+names!(trust, Trust, Unspecified => "unknown", Estimated => "estimated", Suspect => "suspect",
+    Partial => "partial", Exact => "exact");
+names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine => "engine",
+    Text => "text");
+names!(state, ReplicaState, Unspecified => "unknown", Starting => "starting", Live => "live",
+    Stale => "stale");
+// Scorers that are older than the field look prompts up whole.
+names!(extent, PromptExtent, Unspecified => "whole", Whole => "whole", UntilMedia => "until_media",
+    FirstPrompt => "first_prompt");
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+pub(crate) fn null_if_zero<S: Serializer>(count: &u32, to: S) -> Result<S::Ok, S::Error> {
+    (*count > 0).then_some(count).serialize(to)
+}
+
+/// As text: JSON numbers of many languages end at 2^53.
+pub(crate) fn hexadecimal<S: Serializer>(hash: &u64, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(&format_args!("{hash:#018x}"))
+}
+
+pub(crate) fn keys<S: Serializer>(keys: &[u64], to: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Key(#[serde(serialize_with = "hexadecimal")] u64);
+    to.collect_seq(keys.iter().copied().map(Key))
+}

@@ -1,0 +1,203 @@
+//! What is known of a prompt, by its tokens, by its text, or by its size alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_api::v1;
+use router_discovery::{Engine, EstimatedRouting};
+
+use crate::Mode;
+use crate::holdings::Holdings;
+use crate::ranks::Slot;
+use crate::sent_prompts::{PROMPT_TTL, PrefixHash};
+
+/// Estimate for prompts that no scorer has tokenised.
+const BYTES_PER_TOKEN: usize = 4;
+
+/// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
+/// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].
+const TOKENS_OVERHEAD: usize = 65_536;
+
+/// Tokens that one byte of a body may stand for: a template may repeat it.
+const TOKENS_PER_BYTE: usize = 4;
+
+/// What is known of a prompt.
+pub(crate) struct ScoredPrompt {
+    pub(crate) mode: Mode,
+    /// Why the scores are not exact: one of [`FALLBACK_REASONS`](crate::FALLBACK_REASONS).
+    pub(crate) fallback: Option<&'static str>,
+    /// Estimated from the prompt's bytes if no scorer has counted them.
+    pub(crate) prompt_tokens: u32,
+    /// Matches by tokens.
+    pub(crate) holdings: Holdings,
+    /// `holdings` cover this many leading tokens of the prompt.
+    pub(crate) counted_tokens: u32,
+    /// How long the index behind `holdings` has received events.
+    pub(crate) index_age: Duration,
+    /// Matches by text.
+    pub(crate) text_match: Option<TextMatch>,
+    /// Used to find the endpoints that were sent the same prefix.
+    pub(crate) prefix_hashes: Vec<PrefixHash>,
+    /// Breaks ties, so that a conversation stays on one endpoint even without any match.
+    pub(crate) seed: Option<u64>,
+    /// How long scorers took.
+    pub(crate) scoring: Option<Duration>,
+}
+
+pub(crate) struct TextMatch {
+    pub(crate) rules: EstimatedRouting,
+    pub(crate) holdings: Holdings,
+    /// Whole blocks of the text.
+    blocks: u32,
+    /// The largest share of them that an eligible endpoint has seen.
+    best: f64,
+}
+
+impl TextMatch {
+    pub(crate) fn new(
+        response: v1::ScoreResponse,
+        rules: &EstimatedRouting,
+        eligible: &[&Arc<Engine>],
+    ) -> Self {
+        let mut text_match = Self {
+            rules: rules.clone(),
+            holdings: Holdings::new(response.endpoints, response.route_keys),
+            blocks: response.prompt_blocks,
+            best: 0.0,
+        };
+        let endpoints = eligible.iter();
+        let shares = endpoints.map(|endpoint| text_match.share(Slot::whole(endpoint.id)));
+        text_match.best = shares.fold(0.0, f64::max);
+        text_match
+    }
+
+    /// The share of the text that an address has seen.
+    fn share(&self, slot: Slot) -> f64 {
+        let holding = self.holdings.of(slot);
+        let matched = holding.map_or(0, |holding| holding.matched_blocks);
+        (f64::from(matched) / f64::from(self.blocks.max(1))).min(1.0)
+    }
+}
+
+impl ScoredPrompt {
+    /// Only the prompt's size is known.
+    pub(crate) fn by_load(bytes: usize) -> Self {
+        Self {
+            mode: Mode::Load,
+            fallback: None,
+            prompt_tokens: u32::try_from(bytes / BYTES_PER_TOKEN).unwrap_or(u32::MAX),
+            holdings: Holdings::default(),
+            counted_tokens: 0,
+            index_age: Duration::ZERO,
+            text_match: None,
+            prefix_hashes: Vec::new(),
+            seed: None,
+            scoring: None,
+        }
+    }
+
+    pub(crate) fn fallback(bytes: usize, reason: &'static str) -> Self {
+        Self {
+            mode: Mode::Fallback,
+            fallback: Some(reason),
+            ..Self::by_load(bytes)
+        }
+    }
+
+    pub(crate) fn tracked(response: v1::ScoreResponse, bytes: usize) -> Self {
+        let guessed = Self::by_load(bytes);
+        let counted = response.prompt_tokens.min(tokens_max(bytes));
+        // The scorer does not count tokens after the first image or the first prompt.
+        let prompt_tokens = match response.prompt_extent() {
+            v1::PromptExtent::UntilMedia | v1::PromptExtent::FirstPrompt => {
+                counted.max(guessed.prompt_tokens)
+            }
+            _ => counted,
+        };
+        Self {
+            mode: Mode::Tracking,
+            prompt_tokens,
+            counted_tokens: counted,
+            holdings: Holdings::new(response.endpoints, response.route_keys),
+            ..guessed
+        }
+    }
+
+    pub(crate) fn estimated(text_match: TextMatch, bytes: usize) -> Self {
+        Self {
+            mode: Mode::Estimated,
+            text_match: Some(text_match),
+            ..Self::by_load(bytes)
+        }
+    }
+
+    /// The best text match ratio and the threshold, if the ratio exceeds it.
+    pub(crate) fn ratio_above(&self) -> Option<(f64, f64)> {
+        let text_match = self.text_match.as_ref()?;
+        let (ratio, threshold) = (text_match.best, text_match.rules.threshold);
+        (ratio > threshold).then_some((ratio, threshold))
+    }
+
+    /// The reusable tokens at an address, and the share of the prompt that need not be computed
+    /// there.
+    pub(crate) fn prefix_at(&self, slot: Slot) -> (u32, f64) {
+        let holding = self.holdings.of(slot);
+        let counted = f64::from(self.counted_tokens) / f64::from(self.prompt_tokens.max(1));
+        let held = holding.map_or((0, 0.0), |best| {
+            let tokens = best.reusable_tokens.min(self.prompt_tokens);
+            (tokens, best.score * counted)
+        });
+        let text_match = self.text_match.as_ref();
+        match text_match.filter(|_| self.ratio_above().is_some()) {
+            // Text after an image is reusable only if everything before the image is cached.
+            Some(_) if holding.is_some_and(|best| self.lacks_counted(best)) => held,
+            Some(text_match) => self.or_share(held, text_match.share(slot)),
+            None => held,
+        }
+    }
+
+    /// Whether an endpoint is known to lack more than the last block of the counted tokens.
+    fn lacks_counted(&self, best: &v1::EndpointScore) -> bool {
+        let lacking = self.counted_tokens.saturating_sub(best.reusable_tokens);
+        lacking > best.block_size && self.has_events_of(best)
+    }
+
+    /// Whether the index has every block that an address holds of the prompts sent to it.
+    pub(crate) fn is_indexed(&self, slot: Slot) -> bool {
+        // Only a part of a prompt with an image was compared.
+        let holding = self.holdings.of(slot).filter(|_| self.fallback.is_none());
+        holding.is_some_and(|holding| self.has_events_of(holding))
+    }
+
+    fn has_events_of(&self, best: &v1::EndpointScore) -> bool {
+        match best.trust() {
+            v1::Trust::Exact => true,
+            // The missing blocks predate the index, and so every remembered prompt.
+            v1::Trust::Partial => self.index_age > PROMPT_TTL,
+            _ => false,
+        }
+    }
+
+    /// Raises `held` to the `share` of the prompt that was sent to the address, if that exceeds the
+    /// threshold.
+    pub(crate) fn or_sent(&self, held: (u32, f64), share: f64) -> (u32, f64) {
+        let text_match = self.text_match.as_ref();
+        if share > text_match.map_or(0.0, |text_match| text_match.rules.threshold) {
+            self.or_share(held, share)
+        } else {
+            held
+        }
+    }
+
+    /// Raises `held` to at least `share` of the prompt.
+    fn or_share(&self, held: (u32, f64), share: f64) -> (u32, f64) {
+        // Fits in u32: the prompt's tokens are the upper bound.
+        let tokens = (share * f64::from(self.prompt_tokens)) as u32;
+        (held.0.max(tokens), held.1.max(share))
+    }
+}
+
+fn tokens_max(bytes: usize) -> u32 {
+    let tokens = bytes.saturating_mul(TOKENS_PER_BYTE);
+    u32::try_from(tokens.saturating_add(TOKENS_OVERHEAD)).unwrap_or(u32::MAX)
+}

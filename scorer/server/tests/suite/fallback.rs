@@ -1,0 +1,106 @@
+//! One call answers by text where a prompt has no tokens.
+
+use proto_api::v1::{Profile, ScoreResponse};
+use proto_api::{Document, Estimation, Failure, FailureKind, Input, PromptExtent, ScoreQuery};
+use proto_model::Medium;
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
+use serde_json::{Value, json};
+
+use crate::common::{World, publisher, recorded_model, space, stored, tokens};
+
+async fn world() -> World {
+    let model = |name: &str, source| ModelSettings {
+        name: name.to_owned(),
+        source,
+        ..ModelSettings::default()
+    };
+    let models = vec![model("m", Some(recorded_model())), model("bare", None)];
+    World::with(ModelsSettings { models }, ScorerSettings::default()).await
+}
+
+fn chat(content: &Value) -> Value {
+    let first = json!({"role": "system", "content": "Be brief. ".repeat(20)});
+    json!({"messages": [first, {"role": "user", "content": content}]})
+}
+
+fn query(model: &str, body: &Value) -> ScoreQuery {
+    ScoreQuery {
+        fallback: Some(Estimation::default()),
+        include_route_keys: true,
+        ..ScoreQuery::new(model, Input::Chat(body.to_string().into()))
+    }
+}
+
+async fn answer(world: &World, query: ScoreQuery) -> ScoreResponse {
+    world.score(query).await.expect("an answer")
+}
+
+#[tokio::test]
+async fn the_fallback_has_the_keys_of_an_estimation_and_names_the_cause() {
+    let world = world().await;
+    let picture = json!([{"type": "image_url", "image_url": {"url": "http://a/b"}}]);
+    for (model, content, cause) in [
+        ("nobody", json!("hi"), Some(FailureKind::NotFound)),
+        ("bare", json!("hi"), Some(FailureKind::FailedPrecondition)),
+        (
+            "m",
+            json!([{"type": "new"}]),
+            Some(FailureKind::InvalidArgument),
+        ),
+        ("m", picture, None),
+    ] {
+        let mut query = query(model, &chat(&content));
+        let mut both = answer(&world, query.clone()).await;
+        query.estimation = query.fallback.take();
+        let expected = answer(&world, query).await.route_keys;
+        assert_eq!(expected[0].profile(), Profile::Text);
+        let seen = both.no_tokens.take().map(Failure::from);
+        assert_eq!(seen.map(|failure| failure.kind), cause, "{content}");
+        if cause.is_none() {
+            assert_eq!(both.prompt_extent(), PromptExtent::UntilMedia);
+            both = *both.by_text.expect("the rest by its text");
+        }
+        assert_eq!(both.route_keys, expected, "{content}");
+    }
+    let whole = answer(&world, query("m", &chat(&json!("hi")))).await;
+    assert!(whole.prompt_tokens > 0 && whole.no_tokens.is_none() && whole.by_text.is_none());
+    let refused = world.score(query("m", &json!({}))).await;
+    assert_eq!(
+        refused.expect_err("no messages").kind,
+        FailureKind::InvalidArgument
+    );
+}
+
+#[tokio::test]
+async fn a_document_stands_for_its_body_with_and_without_a_tokenizer() {
+    let (world, body) = (world().await, chat(&json!("hi")));
+    for model in ["m", "bare", "nobody"] {
+        let expected = answer(&world, query(model, &body)).await;
+        // Parsing these bytes would fail.
+        let parsed = ScoreQuery {
+            document: Document::new(body.as_object().cloned()),
+            input: Input::Chat("{".into()),
+            ..query(model, &body)
+        };
+        let seen = answer(&world, parsed).await;
+        assert_eq!(
+            (seen.prompt_tokens, seen.route_keys),
+            (expected.prompt_tokens, expected.route_keys)
+        );
+    }
+}
+
+#[tokio::test]
+async fn tokens_are_needless_only_until_any_engine_sends_an_event() {
+    let world = world().await;
+    answer(&world, query("m", &chat(&json!("hi")))).await;
+    let scoring = world.scorer.scoring();
+    assert!(scoring.has_only_routes("m"));
+    assert!(!scoring.has_only_routes("bare"), "estimated routes last");
+    let space = space("another", None, 4);
+    let blocks = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
+    world
+        .publish(&publisher("10.0.0.1", 0), &space, blocks)
+        .await;
+    assert!(!scoring.has_only_routes("m"));
+}
