@@ -32,6 +32,9 @@ const COMMITTED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections kept. No cluster has more addresses than this.
 const CONNECTIONS_MAX: usize = 64;
 
+/// The directories whose write counts are kept. A sender need not be a known member.
+const DIRECTORIES_MAX: usize = 4096;
+
 /// Flow-control window of a connection, in bytes.
 const WINDOW: u32 = 8 << 20;
 
@@ -104,6 +107,9 @@ impl Peers {
     /// message.
     pub(crate) fn record_writes(&self, directory: DirectoryId, writes: u64) -> bool {
         let mut heard = self.writes.lock();
+        if heard.len() >= DIRECTORIES_MAX && !heard.contains_key(&directory) {
+            return false;
+        }
         let most = heard.entry(directory).or_default();
         *most = writes.max(*most);
         writes > 0 && writes < *most

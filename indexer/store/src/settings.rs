@@ -138,8 +138,12 @@ pub struct InvalidSettings {
 #[must_use]
 pub fn host_and_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
-    let port = port.parse().ok().filter(|port| *port != 0)?;
-    (!host.is_empty() && !host.contains(['/', ' ', '@'])).then_some((host, port))
+    let port = port
+        .parse()
+        .ok()
+        .filter(|number| *number != 0 && port.len() <= 5)?;
+    let fits = (1..=proto_api::limits::HOST_BYTES).contains(&host.len());
+    (fits && !host.contains(['/', ' ', '@'])).then_some((host, port))
 }
 
 #[cfg(test)]

@@ -208,10 +208,11 @@ impl PoolControl {
     /// Stops sending new requests to an endpoint. In-flight requests continue.
     pub fn drain(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         self.shared.change(|state| {
-            if state.matching(wanted).is_empty() {
-                return Err(state.unknown(wanted));
-            }
-            state.drained.insert(wanted.to_owned());
+            match state.matching(wanted).len() {
+                0 => return Err(state.unknown(wanted)),
+                _ if state.drained.len() >= ENDPOINTS_MAX => return Err(PoolControlError::Full),
+                _ => state.drained.insert(wanted.to_owned()),
+            };
             Ok(state.matching(wanted))
         })
     }
@@ -269,8 +270,7 @@ impl SharedControl {
     async fn look_up_names(&self) {
         let named: Vec<NamedEndpoint> = {
             let state = self.state();
-            let named = state.named.values();
-            named.map(|named| named.endpoint.clone()).collect()
+            state.named.values().map(|it| it.endpoint.clone()).collect()
         };
         let look_up = |endpoint: NamedEndpoint| async move {
             let found = endpoint.look_up(&*self.resolver).await;

@@ -79,6 +79,9 @@ pub struct NamedEndpoint {
     address: Option<SocketAddr>,
 }
 
+/// The longest endpoint, with its name.
+const ENDPOINT_BYTES_MAX: usize = 2048;
+
 /// An endpoint that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -107,7 +110,7 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         Some((location, name)) => (location, Some(name)),
         None => (given, None),
     };
-    if name == Some("") {
+    if name == Some("") || given.len() > ENDPOINT_BYTES_MAX {
         return None;
     }
     let typed = location.trim();

@@ -11,7 +11,7 @@ mod probes;
 mod render;
 mod served;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::RandomState;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ pub(crate) struct Engines {
     answers: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
     /// When each model's engine version is checked next.
-    version_checks: Mutex<HashMap<String, Instant>>,
+    version_checks: Mutex<BTreeMap<String, Instant>>,
 }
 
 #[derive(Debug, Clone)]
@@ -246,8 +246,7 @@ impl Engines {
         if version_checks.get(model).is_some_and(|next| now < *next) {
             return false;
         }
-        // Bounded by the number of models.
-        version_checks.insert(model.to_owned(), now + VERSION_CHECK_INTERVAL);
+        *agreement::entry(&mut version_checks, model, || now) = now + VERSION_CHECK_INTERVAL;
         true
     }
 

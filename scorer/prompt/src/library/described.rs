@@ -7,6 +7,9 @@ use crate::engine::Engine;
 use crate::hub::HubModel;
 use crate::model::ServingSettings;
 
+/// Beyond this many names, those whose files were never asked for are forgotten.
+const DESCRIBED_MAX: usize = 16_384;
+
 /// What engines have said of a model.
 #[derive(Debug, Default)]
 pub(super) struct Described {
@@ -21,6 +24,10 @@ impl ModelLibrary {
     /// root is used if it is a directory here, or a name in the hub's cache.
     pub fn describe(&self, name: &str, root: Option<&str>, engine: Option<Engine>) {
         let mut all = self.described.lock();
+        if all.len() >= DESCRIBED_MAX && !all.contains_key(name) {
+            let slots = self.slots.lock();
+            all.retain(|name, _| slots.by_name.contains_key(name));
+        }
         let described = all.entry(name.to_owned()).or_default();
         described.engine = engine.or(described.engine);
         let Some(root) = root.filter(|root| described.root.as_deref() != Some(root)) else {

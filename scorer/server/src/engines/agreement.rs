@@ -12,6 +12,20 @@ pub(super) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion
 const WINDOW: usize = 16;
 const DIFFERENT_MIN: usize = 5;
 
+const MODELS_MAX: usize = 4096;
+
+/// A model's entry in a map that events and engines can fill. In a full map it replaces another's.
+pub(super) fn entry<'a, T>(
+    models: &'a mut BTreeMap<String, T>,
+    model: &str,
+    new: impl FnOnce() -> T,
+) -> &'a mut T {
+    if models.len() >= MODELS_MAX && !models.contains_key(model) {
+        models.pop_first();
+    }
+    models.entry(model.to_owned()).or_insert_with(new)
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Agreement(RwLock<BTreeMap<String, ModelAgreement>>);
 
@@ -77,7 +91,7 @@ impl Agreement {
     /// Replaces the result of a version's probes.
     pub(super) fn probed(&self, model: &str, version: &str, differences: Vec<ProbeDifference>) {
         let mut models = self.0.write();
-        let known = models.entry(model.to_owned()).or_default();
+        let known = entry(&mut models, model, Default::default);
         let before = known.probes.remove(version);
         let Some(first) = differences.first() else {
             if before.is_some() {
@@ -97,8 +111,7 @@ impl Agreement {
     /// Counts a request that had a hit, or should have had one. `api` is an index of [`APIS`].
     pub(super) fn count(&self, model: &str, api: usize, difference: Option<&HitDifference>) {
         let mut models = self.0.write();
-        // Bounded by the number of models.
-        let hits = &mut models.entry(model.to_owned()).or_default().hits[api];
+        let hits = &mut entry(&mut models, model, Default::default).hits[api];
         if hits.latest.len() == WINDOW {
             hits.latest.pop_front();
         }
@@ -122,5 +135,19 @@ impl Agreement {
         } else if hits.agree() && hits.finding.take().is_some() {
             tracing::info!(model, api, "engines report the predicted hits again");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_models_that_are_remembered_are_bounded() {
+        let agreement = Agreement::default();
+        for model in 0..2 * MODELS_MAX {
+            agreement.count(&model.to_string(), 0, None);
+        }
+        assert_eq!(agreement.0.read().len(), MODELS_MAX);
     }
 }

@@ -69,7 +69,7 @@ pub(crate) async fn follow(scoring: &Arc<Scoring>, descriptions: Descriptions) {
 async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
     let library = scoring.library();
     // Each is tried or logged once.
-    let (mut failed, mut missing) = (HashSet::new(), HashSet::new());
+    let (mut failed, mut missing) = (HashSet::<(String, String)>::new(), HashSet::new());
     scoring.describe(&descriptions.borrow_and_update());
     loop {
         let served = scoring.engines().served();
@@ -96,6 +96,7 @@ async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
             }
         }
         missing.retain(|model| served.find(model).is_some());
+        failed.retain(|(name, _)| library.loaded(name).is_some());
         let is_loading = library.is_loading_any();
         let tick = if is_loading { LOADING_TICK } else { TICK };
         match timeout(tick, descriptions.changed()).await {

@@ -82,7 +82,7 @@ pub(super) struct Comparisons {
     requests: AtomicU64,
     /// One comparison at a time.
     comparing: Semaphore,
-    /// The last difference of each model. Bounded by the number of models.
+    /// The last difference of each model.
     differences: Mutex<BTreeMap<String, Difference>>,
     compared: Counters<1>,
 }
@@ -131,7 +131,8 @@ impl Comparisons {
         if !differences.get(model).is_some_and(is_logged) {
             tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
         }
-        differences.insert(model.to_owned(), difference);
+        differences.remove(model);
+        super::agreement::entry(&mut differences, model, || difference);
     }
 
     pub(super) fn difference(&self, model: &str) -> Option<String> {

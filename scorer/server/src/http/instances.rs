@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use proto_api::{Candidate, Failure, FailureKind};
+use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::Endpoint;
 
 use crate::scoring::SharedAddresses;
@@ -34,12 +34,17 @@ impl InstanceNames {
     /// or if there is no room for another host.
     pub(super) fn register(&self, id: &str, url: &str) -> Result<(), Failure> {
         let host = Candidate::host_of(url.split_once("://").map_or(url, |(_, rest)| rest));
+        if host.len() > limits::HOST_BYTES {
+            let (bytes, most) = (host.len(), limits::HOST_BYTES);
+            let text = format!("the endpoint's host has {bytes} bytes; at most {most} are allowed");
+            return Err(Failure::new(FailureKind::InvalidArgument, text));
+        }
         let mut registered = self.registered.lock();
         match registered.get(host) {
             Some(known) if known == id => Ok(()),
             Some(other) => {
                 let text = format!(
-                    "the host of {url} is instance {other} already; several on one host are named \
+                    "the host {host} is instance {other} already; several on one host are named \
                      by scorer.instances"
                 );
                 Err(Failure::new(FailureKind::FailedPrecondition, text))
@@ -112,6 +117,11 @@ mod tests {
             let registered = names.register(&id.to_string(), &url);
             registered.map_err(|failure| failure.kind)
         };
+        let long = names.register("1", &"x".repeat(limits::HOST_BYTES + 1));
+        assert_eq!(
+            long.map_err(|it| it.kind),
+            Err(FailureKind::InvalidArgument)
+        );
         for id in 0..REGISTERED_MAX {
             assert_eq!(register(id), Ok(()));
         }

@@ -8,6 +8,11 @@ use tokio::sync::watch;
 
 use super::{EngineKind, EngineLocation, EventSource};
 
+/// A model with a longer name is left out. Requests cannot name it.
+const NAME_BYTES_MAX: usize = 512;
+/// The longest path on Linux.
+const ROOT_BYTES_MAX: usize = 4096;
+
 /// The engines of a pool that have been asked once. Marked as changed only if one of them differs.
 pub type Descriptions = watch::Receiver<Arc<[Arc<EngineDescription>]>>;
 
@@ -64,12 +69,15 @@ impl ModelList {
         let mut body: Value = serde_json::from_slice(body).ok()?;
         let entries = body.get_mut("data")?.as_array_mut()?.drain(..);
         let model = |listed: Value| {
-            let text = |field: &str| listed[field].as_str().map(str::to_owned);
+            let text = |field: &str, bytes_max| {
+                let text = listed[field].as_str()?;
+                (text.len() <= bytes_max).then(|| text.to_owned())
+            };
             let context = listed["max_model_len"].as_u64();
             Some(ServedModel {
-                id: text("id")?,
-                root: text("root"),
-                parent: text("parent"),
+                id: text("id", NAME_BYTES_MAX)?,
+                root: text("root", ROOT_BYTES_MAX),
+                parent: text("parent", ROOT_BYTES_MAX),
                 context: context.and_then(|tokens| tokens.try_into().ok()),
                 listed,
             })
@@ -140,5 +148,14 @@ mod tests {
         assert_eq!(list.context("q:sql"), Some(4096));
         assert_eq!(list.kind(), Some(EngineKind::Sglang));
         assert_eq!(ModelList::read(b"[]"), None);
+    }
+
+    #[test]
+    fn overlong_names_are_not_kept() {
+        let long = "x".repeat(5000);
+        let list = format!(r#"{{"data": [{{"id": "{long}"}}, {{"id": "q", "root": "{long}"}}]}}"#);
+        let list = ModelList::read(list.as_bytes()).unwrap();
+        let kept: Vec<_> = list.iter().map(|it| (&*it.id, it.root.is_some())).collect();
+        assert_eq!(kept, [("q", false)]);
     }
 }

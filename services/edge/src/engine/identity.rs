@@ -11,6 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranks that are taken from one engine.
 const RANKS_MAX: usize = 1024;
 const VERSION_CHARS_MAX: usize = 64;
+/// Messages with a longer topic are not read.
+const TOPIC_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identity {
@@ -105,12 +107,17 @@ impl EngineClient {
                 rank: rank.parse().ok()?,
                 port,
                 replay_port: split(&settings["replay_endpoint"]).map(|(_, port)| port),
-                topic: settings["topic"].as_str().unwrap_or_default().to_owned(),
+                topic: topic(settings)?,
             })
         };
         let sources = by_rank.as_object()?.iter().filter_map(source);
         Some(sources.take(RANKS_MAX).collect())
     }
+}
+
+fn topic(settings: &Value) -> Option<String> {
+    let topic = settings["topic"].as_str().unwrap_or_default();
+    (topic.len() <= TOPIC_BYTES_MAX).then(|| topic.to_owned())
 }
 
 /// SGLang names the ports of rank 0; each further rank has the next ones.
@@ -124,7 +131,7 @@ fn sglang_sources(events: &Value) -> Vec<EventSource> {
             rank,
             port: port("endpoint_port_base")?,
             replay_port: port("replay_endpoint_port_base"),
-            topic: events["topic"].as_str().unwrap_or_default().to_owned(),
+            topic: topic(events)?,
         })
     };
     let ranks = events["dp_size"].as_u64().unwrap_or(1);
