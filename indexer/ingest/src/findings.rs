@@ -52,6 +52,8 @@ pub enum FindingKind {
     RanksUnheard,
     /// Offloaded blocks expire before their lifetime, for lack of memory to track them.
     ExpiredEarly,
+    /// A message is longer than the ingestor accepts.
+    TooLarge,
 }
 
 impl FindingKind {
@@ -74,6 +76,7 @@ impl FindingKind {
             Self::SharedName => "shared_name",
             Self::RanksUnheard => "ranks_unheard",
             Self::ExpiredEarly => "expired_early",
+            Self::TooLarge => "too_large",
         }
     }
 }

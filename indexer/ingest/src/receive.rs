@@ -143,23 +143,23 @@ impl ReceiveContext {
         let ended = stop.run_until_cancelled(receiving).await;
         if let Some(error) = &ended {
             self.metrics.connection_errors.add(error.label(), 1);
+            if matches!(error, ZmtpError::TooLarge { limit, .. } if *limit == self.limits.message_bytes)
+            {
+                // Not the bare address, whose findings end with the connection.
+                let subject = format!("engine at {}", peer.ip());
+                self.findings
+                    .add(FindingKind::TooLarge, &subject, || Description {
+                        seen: format!("{error}; the connection was closed"),
+                        expected: "messages within ingest.message_bytes".to_owned(),
+                        advice: "raise ingest.message_bytes".to_owned(),
+                    });
+            }
             let error = error as &dyn Error;
             tracing::info!(%peer, error, "connection ended");
         }
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
         self.findings.forget(&peer.ip().to_string());
-        if let Some(error @ ZmtpError::TooLarge { .. }) = ended {
-            let subject = peer.ip().to_string();
-            self.findings
-                .add(FindingKind::Unreadable, &subject, || Description {
-                    seen: error.to_string(),
-                    expected: "messages within ingest.message_bytes".to_owned(),
-                    advice: "raise ingest.message_bytes".to_owned(),
-                });
-        }
-        let closed = Inbound::Closed { connection: id };
-        self.queue.send(closed).await;
     }
 }
 

@@ -93,7 +93,10 @@ pub struct IngestSettings {
 impl Default for IngestSettings {
     fn default() -> Self {
         Self {
-            bind: vec![BindSettings::new("tcp://*:5557")],
+            bind: vec![BindSettings {
+                is_default: true,
+                ..BindSettings::new("tcp://*:5557")
+            }],
             connect: Vec::new(),
             replay_port: None,
             require_source_address: false,

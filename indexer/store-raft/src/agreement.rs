@@ -67,7 +67,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
         }
         if cluster
             .health
-            .unready(cluster.settings.contact_max)
+            .unready(cluster.settings.tuning.contact_max)
             .is_none()
         {
             let blocks = history.configuration().map(|it| it.blocks);

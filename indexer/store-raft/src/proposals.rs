@@ -89,7 +89,7 @@ impl Proposals {
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let begun = Instant::now();
         if !self.negotiating.is_cancelled() && self.cluster.leads() {
-            let limit = self.cluster.settings.append_deadline / 2;
+            let limit = self.cluster.settings.tuning.append_timeout / 2;
             let _ = tokio::time::timeout(limit, self.negotiating.cancelled()).await;
         }
         let appended = self.check_and_propose(batch).await;

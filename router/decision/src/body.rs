@@ -220,7 +220,7 @@ fn media_in(json: &[u8]) -> Result<Vec<Range<usize>>, BodyError> {
 }
 
 /// The position of a string's closing quote.
-fn string_end(json: &[u8], mut at: usize) -> usize {
+pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
     while let Some(next) = memchr2(b'"', b'\\', json.get(at..).unwrap_or_default()) {
         at += next;
         if json[at] == b'"' {

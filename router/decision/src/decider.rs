@@ -31,6 +31,7 @@ use crate::record::{Record, records_of};
 use crate::report;
 use crate::request::{ApiPath, ReadRequest};
 use crate::scored::ScoredPrompt;
+use crate::steering::{Steering, steering_in};
 use crate::{Decide, DecisionStats, Mode, PickerSettings, Refused, RouteRequest, Routed, Scorers};
 
 /// Tells an engine with several data-parallel ranks which one to use.
@@ -39,7 +40,7 @@ pub const RANK_HEADER: &str = "x-data-parallel-rank";
 /// Names the prefill endpoint to the decode endpoint.
 const PREFILL_HEADER: &str = "x-prefiller-host-port";
 
-/// Headers by which a client could make endpoints connect anywhere.
+/// Where endpoints have roles, not even a trusted client names their helpers.
 const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 
 /// Limits the distinct pairs of block sizes that get a warning.
@@ -229,7 +230,9 @@ impl Decider {
         // A rewritten body is sent uncompressed.
         let encoding = decoded.filter(|is| *is).map(|_| "content-encoding");
         let mut remove_headers = Vec::from_iter(encoding);
-        if !latest.prefill.is_empty() || choice.engine.endpoint.role().is_some() {
+        if !self.settings.trust_clients {
+            remove_headers.extend(steering_in(&route.headers));
+        } else if !latest.prefill.is_empty() || choice.engine.endpoint.role().is_some() {
             remove_headers.extend(HELPER_HEADERS);
         }
         Ok(Routed {
@@ -271,13 +274,17 @@ impl Decider {
     /// Reads a request and queues it while its endpoints are saturated. Extends its deadline by the
     /// time in the queue.
     async fn admit(&self, route: &mut RouteRequest) -> Result<Admitted<'_>, Refused> {
+        if let (true, Some(body)) = (self.settings.refuse_connecting_fields, &route.body) {
+            let read = Steering::read(&self.decoder, &route.headers, body, route.deadline);
+            Box::pin(read).await?.refuse_connecting()?;
+        }
         let mut roster = self.engines.current();
         let mut request = self.read(route, &roster.view).await?;
         let (mut admission, mut queued) = (None, Duration::ZERO);
         if let (Some(flow_control), Some(body)) = (&self.flow_control, &route.body) {
             let arrival = Arrival {
                 priority: request.model.priority,
-                tenant: tenant_of(&route.headers),
+                tenant: tenant_of(route),
                 bytes: body.len(),
                 destination: Destination {
                     model: request.target_model().to_owned(),

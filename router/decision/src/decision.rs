@@ -29,9 +29,20 @@ pub struct RouteRequest {
     /// The whole body; `None` where the request has none.
     pub body: Option<Bytes>,
     pub subset: Subset,
+    /// `None`: the headers name tenant and priority.
+    pub client: Option<KnownClient>,
     /// When the request's headers came.
     pub arrived: Instant,
     pub deadline: Instant,
+}
+
+/// What the front end knows of a client from its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KnownClient {
+    /// Equal for the clients that share a tenant's turn and limit in flow control.
+    pub tenant: u64,
+    /// `None`: that of the model.
+    pub priority: Option<i32>,
 }
 
 /// Headers in the order they came, names in lower case. Values are bytes: HTTP does not

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
 use proto_api::json_in_utf8;
 use tokio::sync::Semaphore;
+use tokio::task::JoinError;
 use tokio::time::timeout_at;
 use zstd::stream::write::Decoder;
 
@@ -16,12 +17,15 @@ use crate::Headers;
 /// The longest text that a compressed body may hold.
 const TEXT_BYTES_MAX: usize = 32 << 20;
 
+/// The longest body that is parsed on the runtime's own threads.
+const INLINE_BYTES_MAX: usize = 1 << 20;
+
 /// Decoded copies of bodies that may be in memory at a time.
 const DECODED_BODIES_MAX: usize = 16;
 
 /// Limits the number of decoded bodies in memory.
 #[derive(Debug)]
-pub(crate) struct BodyDecoder(Semaphore);
+pub struct BodyDecoder(Semaphore);
 
 pub(crate) struct BodyText<'a> {
     pub(crate) bytes: Bytes,
@@ -33,6 +37,24 @@ pub(crate) struct BodyText<'a> {
 impl Default for BodyDecoder {
     fn default() -> Self {
         Self(Semaphore::new(DECODED_BODIES_MAX))
+    }
+}
+
+/// Runs `parse` on a body. A long body goes to another thread, so that streams need not wait for it.
+pub async fn parse_body<T: Send + 'static>(
+    body: &Bytes,
+    parse: impl FnOnce(&[u8]) -> T + Send + 'static,
+) -> T {
+    if body.len() <= INLINE_BYTES_MAX {
+        return parse(body);
+    }
+    let body = body.clone();
+    let parsed = tokio::task::spawn_blocking(move || parse(&body)).await;
+    match parsed.map_err(JoinError::try_into_panic) {
+        Ok(parsed) => parsed,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
     }
 }
 
@@ -213,6 +235,15 @@ mod tests {
             assert_ne!(inflated(&damaged, 64, text.len()).ok(), Some(text.clone()));
         }
         assert_eq!((Coding::of(b"{}"), Coding::of(b"")), (None, None));
+    }
+
+    #[tokio::test]
+    async fn only_long_bodies_are_parsed_on_another_thread() {
+        let thread = || std::thread::current().id();
+        for (bytes, is_inline) in [(INLINE_BYTES_MAX, true), (INLINE_BYTES_MAX + 1, false)] {
+            let parsed_on = parse_body(&vec![b' '; bytes].into(), move |_| thread()).await;
+            assert_eq!(parsed_on == thread(), is_inline);
+        }
     }
 
     #[test]

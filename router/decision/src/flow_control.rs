@@ -25,7 +25,7 @@ use crate::model::hash_of;
 use crate::ranks::Slot;
 use crate::request_queue::{Queued, RequestQueue};
 use crate::{
-    DecisionStats, FlowControlSettings, Headers, QueueOutcome, Refused, RefusedKind, Subset,
+    DecisionStats, FlowControlSettings, QueueOutcome, Refused, RefusedKind, RouteRequest, Subset,
 };
 
 /// How often the queue is checked. Saturated engines have a backlog, so none idles meanwhile.
@@ -133,7 +133,17 @@ impl FlowControl {
             .tenant_requests
             .map_or(u32::MAX, NonZeroU32::get);
         let tenant = state.tenant(arrival.tenant, limit as usize);
-        if state.queue.requests() == 0
+        let is_full = |queue: &RequestQueue<_>| {
+            queue.requests() >= self.settings.requests
+                || queue.bytes() + arrival.bytes > self.settings.bytes
+        };
+        // Requests for other endpoints may have filled the queue. Those that wait for this one's
+        // endpoints go first.
+        let may_pass = is_full(&state.queue) && room_of(&arrival.destination).requests > 0;
+        if may_pass {
+            state.admit_waiting(room_of);
+        }
+        if (may_pass || state.queue.requests() == 0)
             && let Ok(permit) = Arc::clone(&tenant).try_acquire_owned()
             && state.admit(number, room_of(&arrival.destination))
         {
@@ -145,9 +155,7 @@ impl FlowControl {
             });
         }
         let queue = &mut state.queue;
-        while queue.requests() >= self.settings.requests
-            || queue.bytes() + arrival.bytes > self.settings.bytes
-        {
+        while is_full(queue) {
             // A displaced request is refused, so none makes room for one that can never fit.
             let can_fit = arrival.bytes <= self.settings.bytes;
             if !can_fit || queue.displace(arrival.priority, arrival.tenant).is_none() {
@@ -357,8 +365,9 @@ impl Drop for Admission<'_> {
 }
 
 /// Requests without an id share one tenant.
-pub(crate) fn tenant_of(headers: &Headers) -> u64 {
-    hash_of(&headers.first_of(&FAIRNESS_ID).unwrap_or_default())
+pub(crate) fn tenant_of(request: &RouteRequest) -> u64 {
+    let named = || hash_of(&request.headers.first_of(&FAIRNESS_ID).unwrap_or_default());
+    request.client.map_or_else(named, |client| client.tenant)
 }
 
 fn full() -> Refused {

@@ -36,13 +36,16 @@ mod sent_prompts;
 mod settings;
 mod sse;
 mod stats;
+mod steering;
 mod usage;
 
 pub use decider::{Decider, RANK_HEADER};
 pub use decision::{
-    Decide, End, Headers, ResponseObserver, RouteRequest, Routed, Subset, SubsetEntry, Usage,
+    Decide, End, Headers, KnownClient, ResponseObserver, RouteRequest, Routed, Subset, SubsetEntry,
+    Usage,
 };
 pub use eligible::{allowed, model_away, unknown_model};
+pub use encoding::{BodyDecoder, parse_body};
 pub use model_name::ModelNameRestorer;
 pub use refusal::{Immediate, Refused, RefusedKind};
 pub use report::cut;
@@ -57,4 +60,5 @@ pub use stats::{
     DecisionStats, FALLBACK_REASONS, Mode, ModelStats, QueueOutcome, QueueStats, ScorerStats,
     StatsByModel,
 };
+pub use steering::{CONTROL_HEADERS, Steering, is_steering};
 pub use usage::UsageTap;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use router_discovery::PoolView;
 
 use crate::body::BodyFields;
-use crate::encoding::{BodyDecoder, BodyText, is_encoded};
+use crate::encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
 use crate::model::{ResolvedModel, model_rules_matter, resolve};
 use crate::multimodal::{MEDIA_BYTES, text_bytes};
 use crate::{ModelNameRestorer, Refused, RefusedKind, RouteRequest};
@@ -29,6 +29,11 @@ impl<'a> ReadRequest<'a> {
         until: Instant,
         keeps_document: bool,
     ) -> Result<Self, Refused> {
+        // Some servers ignore a line end after a path, which would bypass the model's rules.
+        if plain_path(&request.path).contains(char::is_control) {
+            let message = "the path has a control character";
+            return Err(Refused::new(RefusedKind::BadRequest, message));
+        }
         let body = request.body.as_ref().filter(|body| !body.is_empty());
         let (path, read) = match (body, ApiPath::of(&request.path)) {
             // Nothing to read: any endpoint will do.
@@ -36,7 +41,7 @@ impl<'a> ReadRequest<'a> {
             (Some(body), path) => {
                 let text = decoder.read(&request.headers, body, until).await;
                 let keeps_document = keeps_document && path != ApiPath::Named;
-                (path, fields(request, text, view, keeps_document)?)
+                (path, fields(request, text, view, keeps_document).await?)
             }
         };
         // No model rule applies to a body that is not read.
@@ -49,8 +54,12 @@ impl<'a> ReadRequest<'a> {
             // The size of an upload or an unreadable body says nothing about its cost.
             (None, body) => body.map_or(0, Bytes::len).min(MEDIA_BYTES),
         };
+        let mut model = resolve(view, &request.headers, name, &request.request_id);
+        if let Some(priority) = request.client.and_then(|client| client.priority) {
+            model.priority = priority;
+        }
         Ok(Self {
-            model: resolve(view, &request.headers, name, &request.request_id),
+            model,
             path,
             body: read,
             bytes,
@@ -108,7 +117,7 @@ impl<'a> ReadRequest<'a> {
 /// Parses a body. An engine may or may not honour a `content-encoding` that cannot be decoded here.
 /// Such a body is refused if it could bypass an InferenceModel. Otherwise it is routed, unread if
 /// it is not JSON.
-fn fields<'a>(
+async fn fields<'a>(
     request: &RouteRequest,
     text: BodyText<'a>,
     view: &PoolView,
@@ -122,7 +131,8 @@ fn fields<'a>(
              that depend on its model: send it uncompressed, or with gzip or zstd",
         ));
     }
-    match BodyFields::read(&text.bytes, keeps_document) {
+    let read = move |bytes: &[u8]| BodyFields::read(bytes, keeps_document);
+    match parse_body(&text.bytes, read).await {
         Ok(fields) => Ok(Some((text, fields))),
         Err(_) if is_undecoded => Ok(None),
         Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),

@@ -82,6 +82,12 @@ pub struct PickerSettings {
     /// Prompts with at least this many tokens to compute go through [prefill
     /// endpoints](picker.md#prefill-and-decode-apart), where the pool has any. `0`: never.
     pub prefill_threshold: u32,
+    /// Pass clients' [headers that steer engines](gateway.md#what-clients-can-tell-engines), such as
+    /// `x-prefiller-host-port`. For clients that are routers themselves.
+    pub trust_clients: bool,
+    /// Refuse requests with a field that makes an engine connect to another host, such as
+    /// `kv_transfer_params`.
+    pub refuse_connecting_fields: bool,
     pub flow_control: FlowControlSettings,
     pub policy: Policy,
     /// The [kind](engines.md#what-works-with-which) of all engines, for those that hide it. None:
@@ -145,6 +151,8 @@ impl Default for PickerSettings {
             speculation: Duration::from_secs(5),
             departure_grace: Duration::from_secs(30),
             prefill_threshold: 512,
+            trust_clients: false,
+            refuse_connecting_fields: false,
             flow_control: FlowControlSettings::default(),
             policy: Policy::default(),
             engine_kind: None,

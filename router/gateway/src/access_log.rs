@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_decision::{RefusedKind, cut};
+use router_decision::{RefusedKind, Usage, cut};
 use services_edge::metrics::{Counter, Declare, Gauge, Registry};
 use tracing::Span;
+
+use crate::api_keys::KeyOwner;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -61,10 +63,23 @@ impl Default for GatewayStats {
     }
 }
 
+/// The counts of the keys that have one name.
+#[derive(Debug, Default)]
+pub struct KeyStats {
+    pub requests: Counter,
+    /// Requests with a status from 400 on.
+    pub errors: Counter,
+    /// Tokens are counted only for responses with `usage`.
+    pub prompt_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub completion_tokens: Counter,
+}
+
 /// One request's access log line, written on drop.
 pub(crate) struct AccessLine {
     request_id: HeaderValue,
     client: SocketAddr,
+    pub(crate) owner: Option<Arc<KeyOwner>>,
     method: Method,
     path: String,
     began: Instant,
@@ -94,6 +109,7 @@ impl AccessLine {
         Self {
             request_id: copied.unwrap_or_else(|_| request_id.clone()),
             client,
+            owner: None,
             method: method.clone(),
             path: cut(path).to_owned(),
             began: Instant::now(),
@@ -114,6 +130,18 @@ impl AccessLine {
         self.status = Some(status);
         self.head = Some(self.began.elapsed());
     }
+
+    pub(crate) fn used(&self, usage: Option<Usage>) {
+        if let Some((stats, usage)) = self.key_stats().zip(usage) {
+            stats.prompt_tokens.inc_by(usage.prompt_tokens);
+            stats.cached_tokens.inc_by(usage.cached_tokens.unwrap_or(0));
+            stats.completion_tokens.inc_by(usage.completion_tokens);
+        }
+    }
+
+    fn key_stats(&self) -> Option<&KeyStats> {
+        self.owner.as_ref()?.stats.as_deref()
+    }
 }
 
 impl Drop for AccessLine {
@@ -124,6 +152,10 @@ impl Drop for AccessLine {
         if let Some(answers) = class.and_then(|class| stats.answers.get(class.checked_sub(1)?)) {
             answers.inc();
         }
+        if let Some(stats) = self.key_stats() {
+            stats.requests.inc();
+            stats.errors.inc_by(u64::from(class >= Some(4)));
+        }
         match self.end {
             Ending::ClientLeft => _ = stats.clients_left.inc(),
             Ending::BrokenOff => _ = stats.broken_off.inc(),
@@ -132,6 +164,7 @@ impl Drop for AccessLine {
         tracing::info!(
             "x-request-id" = self.request_id.to_str().ok().map(cut),
             client = %self.client,
+            key = self.owner.as_ref().and_then(|owner| owner.said.name.as_deref()),
             method = self.method.as_str(),
             path = self.path,
             status = self.status.map(|status| status.as_u16()),

@@ -20,7 +20,7 @@ use crate::access_log::{AccessLine, Ending};
 use crate::connection::{EngineConnection, EngineError};
 use crate::request::remove_hop_by_hop_headers;
 use crate::settings::GatewaySettings;
-use crate::stored_responses::ResponseIdTap;
+use crate::stored::IdTap;
 use crate::upstream::{EngineAnswer, Upstream};
 
 /// Ignored by every reader of event streams.
@@ -42,8 +42,8 @@ pub(crate) struct PassingBody {
     usage: UsageTap,
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
-    /// `None` where no id of a stored response is expected.
-    response_id: Option<ResponseIdTap>,
+    /// `None` where no id of a stored object is expected.
+    id_tap: Option<IdTap>,
     /// `None` where no comment may be inserted.
     events: Option<EventStream>,
     /// Returned on the next poll, after the earlier data has been flushed.
@@ -66,7 +66,7 @@ impl PassingBody {
     pub(crate) fn response(
         answer: EngineAnswer,
         routed: Routed,
-        response_id: Option<ResponseIdTap>,
+        id_tap: Option<IdTap>,
         mut line: AccessLine,
         permit: OwnedSemaphorePermit,
         settings: &GatewaySettings,
@@ -95,7 +95,7 @@ impl PassingBody {
             usage,
             model_name,
             events: EventStream::of(&head.headers, settings.comment_interval),
-            response_id,
+            id_tap,
             incoming,
             connection: Some(answer.connection),
             opening: answer.opening,
@@ -118,11 +118,11 @@ impl PassingBody {
         self.line.bytes += data.len() as u64;
         let engine = self.upstream.engine.id;
         if self
-            .response_id
+            .id_tap
             .as_mut()
             .is_some_and(|id| !id.feed(data, engine))
         {
-            self.response_id = None;
+            self.id_tap = None;
         }
         if let Some(events) = &mut self.events {
             events.passed(data);
@@ -138,7 +138,9 @@ impl PassingBody {
         }
         self.line.end = ending;
         if let Some(observer) = self.observer.take() {
-            observer.finished(end, self.usage.finish());
+            let usage = self.usage.finish();
+            self.line.used(usage);
+            observer.finished(end, usage);
         }
     }
 

@@ -1,7 +1,7 @@
 //! API keys: those that clients must present, and the one for engines. Both files are reloaded
 //! periodically, so a new key takes effect within seconds.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,13 +12,29 @@ use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
 use router_decision::{Refused, RefusedKind};
 use services_edge::access::{bearer_token, digest, read_keys};
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use services_edge::engine::EngineKey;
 use tokio_util::sync::CancellationToken;
+
+use crate::access_log::KeyStats;
+use crate::key_line::{self, Owner};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Where Anthropic's clients send their key.
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+
+/// The headers that name tenant, priority and model, for the picker or for engines.
+const CLAIMS: [&str; 8] = [
+    "x-gateway-inference-fairness-id",
+    "x-gateway-inference-objective",
+    "x-gateway-model-name-rewrite",
+    "x-llm-d-inference-fairness-id",
+    "x-llm-d-inference-objective",
+    "x-llm-d-model-name-rewrite",
+    "x-override-priority",
+    "x-vllm-priority",
+];
 
 /// A file with keys cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,27 +45,98 @@ pub struct KeysError {
     source: io::Error,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Keys {
     clients_file: Option<PathBuf>,
-    /// Digests, so that comparison time reveals nothing about a key. `None`: clients need no key.
-    clients: ArcSwapOption<HashSet<[u8; 32]>>,
-    engines: EngineKey,
+    /// `None`: clients need no key.
+    clients: ArcSwapOption<KeyTable>,
+    pub(crate) engines: EngineKey,
+    findings: Diagnoses,
+}
+
+#[derive(Debug, Default)]
+struct KeyTable {
+    /// By digest, so that comparison time reveals nothing about a key. `None` for a plain key.
+    owners: HashMap<[u8; 32], Option<Arc<KeyOwner>>>,
+    by_name: BTreeMap<String, Arc<KeyStats>>,
+    /// The first line that was left out.
+    wrong: Option<String>,
+    /// The first plain key that looks like a key with a misspelt attribute.
+    doubtful: Option<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct KeyOwner {
+    pub(crate) said: Owner,
+    /// Shared by the keys of one name. `None` without a name.
+    pub(crate) stats: Option<Arc<KeyStats>>,
+}
+
+impl KeyTable {
+    /// Names keep their counts from `before`.
+    fn of(lines: &[String], before: &Self) -> Self {
+        let mut table = Self::default();
+        for (number, line) in (1..).zip(lines) {
+            let added = key_line::parse(line).and_then(|(key, owner)| {
+                if key
+                    .split_once(char::is_whitespace)
+                    .is_some_and(|(_, rest)| rest.contains(['=', ':']))
+                {
+                    table
+                        .doubtful
+                        .get_or_insert_with(|| format!("key {number} has spaces"));
+                }
+                table.add(key, owner, before)
+            });
+            if let Err(why) = added {
+                table
+                    .wrong
+                    .get_or_insert_with(|| format!("key {number}: {why}"));
+            }
+        }
+        table
+    }
+
+    fn add(&mut self, key: &str, said: Option<Owner>, before: &Self) -> Result<(), String> {
+        let key = digest(key.as_bytes());
+        let known = self
+            .owners
+            .get(&key)
+            .map(|it| it.as_ref().map(|it| &it.said));
+        if known.is_some_and(|known| known != said.as_ref()) {
+            self.owners.remove(&key);
+            return Err("it stands twice, with different attributes".to_owned());
+        }
+        let owner = said.map(|said| {
+            let stats = said.name.clone().map(|name| {
+                let kept = before.by_name.get(&name).cloned().unwrap_or_default();
+                Arc::clone(self.by_name.entry(name).or_insert(kept))
+            });
+            Arc::new(KeyOwner { said, stats })
+        });
+        self.owners.insert(key, owner);
+        Ok(())
+    }
 }
 
 impl Keys {
-    /// `clients` has one key per line; a word that begins with `#` opens a comment. `engines`
-    /// has one key.
+    /// `clients` has one key per line, each with or without attributes. `engines` has one key.
     ///
     /// # Errors
-    /// If a file cannot be read, or has no key.
+    /// If a file cannot be read, has no key, or has a wrong line.
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
             engines: EngineKey::from_file("gateway.engine_key", engines.clone()),
             ..Self::default()
         };
-        keys.refresh()?;
+        if let Some(path) = &keys.clients_file {
+            let table = keys.load(path).map_err(|source| unusable(path, source))?;
+            if let Some(wrong) = table.wrong.clone() {
+                return Err(unusable(path, io::Error::other(wrong)));
+            }
+            keys.refresh(path, Ok(table));
+        }
         if let (EngineKey::File(file), Some(path)) = (&keys.engines, engines) {
             file.read().map_err(|source| unusable(&path, source))?;
         }
@@ -58,43 +145,66 @@ impl Keys {
 
     /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let mut was_readable = true;
-        while stop
-            .run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL))
-            .await
-            .is_some()
-        {
-            let refreshed = self.refresh();
-            if let (Err(error), true) = (&refreshed, was_readable) {
-                let error = error as &dyn std::error::Error;
-                tracing::error!(error, "the last keys stay in use");
+        let pause = || stop.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL));
+        while pause().await.is_some() {
+            if let Some(path) = &self.clients_file {
+                self.refresh(path, self.load(path));
             }
-            was_readable = refreshed.is_ok();
         }
     }
 
-    fn refresh(&self) -> Result<(), KeysError> {
-        if let Some(path) = &self.clients_file {
-            let digests = read_keys(path)
-                .map_err(|source| unusable(path, source))?
-                .iter()
-                .map(|key| digest(key.as_bytes()))
-                .collect();
-            self.clients.store(Some(Arc::new(digests)));
-        }
-        Ok(())
+    fn load(&self, path: &Path) -> io::Result<KeyTable> {
+        let before = self.clients.load_full().unwrap_or_default();
+        Ok(KeyTable::of(&read_keys(path)?, &before))
     }
 
-    /// Checks the client's key. Removes it from the headers if the gateway checks keys or has its
-    /// own key for engines.
-    pub(crate) fn check(&self, headers: &mut HeaderMap) -> Result<(), Refused> {
+    /// A wrong line costs only its own key, so that it cannot keep a revoked key valid.
+    fn refresh(&self, path: &Path, loaded: io::Result<KeyTable>) {
+        let found = match loaded {
+            Err(error) => Some((Level::Error, error.to_string(), "its last keys stay valid")),
+            Ok(mut table) => {
+                let (wrong, doubtful) = (table.wrong.take(), table.doubtful.take());
+                self.clients.store(Some(Arc::new(table)));
+                let wrong = wrong.map(|seen| (Level::Error, seen, "that key is not valid"));
+                wrong.or_else(|| Some((Level::Warning, doubtful?, "the whole line is the key")))
+            }
+        };
+        let found = found.map(|(level, seen, meanwhile)| Diagnosis {
+            level,
+            subject: format!("gateway.keys {}", path.display()),
+            seen,
+            expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B]"
+                .to_owned(),
+            advice: format!("repair the file; it is read again by itself. Until then {meanwhile}"),
+        });
+        self.findings.set(Vec::from_iter(found));
+    }
+
+    /// The counts of the names that have had a request, in the order of the names.
+    #[must_use]
+    pub fn stats(&self) -> Vec<(String, Arc<KeyStats>)> {
+        let table = self.clients.load_full().unwrap_or_default();
+        let used = table.by_name.iter().filter(|(_, it)| it.requests.get() > 0);
+        used.map(|(name, stats)| (name.clone(), Arc::clone(stats)))
+            .collect()
+    }
+
+    /// Checks the client's key, and returns its owner unless it is a plain key. Removes the key from
+    /// the headers if the gateway checks keys or has its own key for engines.
+    pub(crate) fn check(&self, headers: &mut HeaderMap) -> Result<Option<Arc<KeyOwner>>, Refused> {
         let clients = self.clients.load();
-        if let Some(clients) = &*clients
-            && !sent_keys(headers).any(|key| clients.contains(&digest(key)))
-        {
-            let message =
-                "no valid API key: send one as `Authorization: Bearer KEY` or `x-api-key: KEY`";
-            return Err(Refused::new(RefusedKind::Unauthorized, message));
+        let mut owner = None;
+        if let Some(clients) = &*clients {
+            let Some(known) = sent_keys(headers).find_map(|key| clients.owners.get(&digest(key)))
+            else {
+                let message =
+                    "no valid API key: send one as `Authorization: Bearer KEY` or `x-api-key: KEY`";
+                return Err(Refused::new(RefusedKind::Unauthorized, message));
+            };
+            owner.clone_from(known);
+        }
+        for name in CLAIMS.into_iter().filter(|_| owner.is_some()) {
+            headers.remove(name);
         }
         let for_engines = self.engines.header();
         if clients.is_some() || for_engines.is_some() {
@@ -102,7 +212,7 @@ impl Keys {
             headers.remove(API_KEY);
         }
         headers.extend(for_engines.map(|key| (AUTHORIZATION, key)));
-        Ok(())
+        Ok(owner)
     }
 }
 
@@ -115,5 +225,69 @@ fn unusable(path: &Path, source: io::Error) -> KeysError {
     KeysError {
         path: path.to_owned(),
         source,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_file_revokes_keys_and_keeps_counts_and_its_faults_are_findings() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("keys");
+        std::fs::write(&path, "a name=ann\nb priority=x\n").unwrap();
+        let wrong = Keys::read(Some(path.clone()), None).unwrap_err();
+        assert_eq!(
+            wrong.source.to_string(),
+            "key 2: `priority` is not a whole number"
+        );
+        std::fs::write(&path, "a name=ann\nb\n").unwrap();
+        let keys = Keys::read(Some(path.clone()), None).unwrap();
+        let check = |key| {
+            keys.check(&mut HeaderMap::from_iter([(
+                API_KEY,
+                HeaderValue::from_static(key),
+            )]))
+        };
+        check("a")
+            .unwrap()
+            .unwrap()
+            .stats
+            .as_ref()
+            .unwrap()
+            .requests
+            .inc();
+        for (text, valid, level) in [
+            ("# none\n", [true, true, false], Some(Level::Error)),
+            (
+                "b models=\nc name=ann\n",
+                [false, false, true],
+                Some(Level::Error),
+            ),
+            (
+                "a\na models=q\nc name=ann\n",
+                [false, false, true],
+                Some(Level::Error),
+            ),
+            (
+                "b nmae=bob\nc name=ann\n",
+                [false, false, true],
+                Some(Level::Warning),
+            ),
+            ("b\nb\nc name=ann\n", [false, true, true], None),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            keys.refresh(&path, keys.load(&path));
+            assert_eq!(
+                ["a", "b", "c"].map(|key| check(key).is_ok()),
+                valid,
+                "{text}"
+            );
+            let mut found = services_edge::diagnosis::current().into_iter();
+            let found = found.find(|it| it.subject.ends_with(path.to_str().unwrap()));
+            assert_eq!(found.map(|it| it.level), level, "{text}");
+            assert_eq!(keys.stats()[0].1.requests.get(), 1);
+        }
     }
 }

@@ -1,7 +1,25 @@
-//! Classifies a path: answered by the gateway, by an engine, or administration.
+//! Brings a path into the one form that is both checked and sent, and classifies it: answered by the
+//! gateway, by an engine, or administration.
 
+use http::Method;
 use http::uri::PathAndQuery;
-use router_decision::plain_path;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use router_decision::{Refused, RefusedKind, plain_path};
+use services_edge::engine::EngineKind;
+
+const PATH_BYTES_MAX: usize = 2048;
+
+/// What stands unescaped in a path beside letters and digits (RFC 3986).
+const UNESCAPED: &[u8] = b"/-._~!$&'()*+,;=:@";
+
+const ESCAPED: AsciiSet = {
+    let (mut set, mut at) = (NON_ALPHANUMERIC.union(AsciiSet::EMPTY), 0);
+    while at < UNESCAPED.len() {
+        set = set.remove(UNESCAPED[at]);
+        at += 1;
+    }
+    set
+};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
@@ -11,19 +29,15 @@ pub(crate) enum Route {
     Models,
     /// One model, by name.
     Model(String),
-    /// The engine that made the response with this id.
-    StoredResponse(String),
     /// Any engine that fits.
     Engine,
-    /// Any engine for a `GET`. Other methods are administration.
-    ReadOnly,
     /// An engine, if administration is open.
     Administration,
 }
 
 /// The first segments of the engines' API. Any other path is administration unless [`PLAIN_API`]
 /// lists it, so that new routes of engines stay closed.
-const API: [&str; 6] = ["v1", "v2", "api", "inference", "cohere", "anthropic"];
+const API: [&str; 5] = ["v1", "v2", "inference", "cohere", "anthropic"];
 
 const PLAIN_API: [&str; 25] = [
     "",
@@ -53,125 +67,200 @@ const PLAIN_API: [&str; 25] = [
     "vertex_generate",
 ];
 
-/// Administration that vLLM and SGLang have below `/v1`.
-const API_ADMINISTRATION: [&str; 6] = [
-    "fault_tolerance",
-    "load_lora_adapter",
-    "merge_lora_weights",
-    "set_lora",
-    "unload_lora_adapter",
-    "unmerge_lora_weights",
+/// OpenAI's and Anthropic's routes, which some servers have below `/api`, `/api/v0` or `/api/v1`.
+const BELOW_API: [&str; 7] = [
+    "chat/completions",
+    "completions",
+    "messages",
+    "messages/count_tokens",
+    "models",
+    "rerank",
+    "responses",
 ];
 
 impl Route {
-    pub(crate) fn of(path: &str) -> Self {
-        let path = plain_path(path);
-        let mut segments = path.trim_matches('/').split('/');
-        let first = segments.next().unwrap_or_default();
-        let rest: Vec<_> = segments.collect();
-        match (first, rest.as_slice()) {
-            ("health" | "healthz" | "readyz" | "ready" | "health_generate", []) => Self::Health,
-            ("models" | "props", []) => Self::ReadOnly,
-            ("chat", ["completions"]) => Self::Engine,
-            ("v1", ["models"]) => Self::Models,
-            ("v1", ["models", name @ ..]) => Self::Model(name.join("/")),
-            ("v1", ["responses", id, ..]) if id.starts_with("resp_") => {
-                Self::StoredResponse((*id).to_owned())
+    /// `path` is from [`for_engine`].
+    pub(crate) fn of(method: &Method, path: &str) -> Self {
+        let trimmed = path.trim_matches('/');
+        let (first, rest) = trimmed.split_once('/').unwrap_or((trimmed, ""));
+        let is_get = method == Method::GET;
+        let is_open = match (first, rest) {
+            ("health" | "healthz" | "readyz" | "ready" | "health_generate", "") => {
+                return Self::Health;
             }
-            (_, [second, ..]) if API_ADMINISTRATION.contains(second) => Self::Administration,
-            (first, [_, ..]) if API.contains(&first) => Self::Engine,
-            (first, []) if PLAIN_API.contains(&first) || first == "version" => Self::Engine,
-            _ => Self::Administration,
+            ("v1", "models") if is_get => return Self::Models,
+            ("v1", _) if is_get && rest.starts_with("models/") => {
+                return Self::Model(plain_path(path)["/v1/models/".len()..].to_owned());
+            }
+            ("v1", _) if method == Method::DELETE && rest.starts_with("models") => false,
+            ("models" | "props", "") => is_get || method == Method::OPTIONS,
+            ("chat", "completions") | ("version", "") => true,
+            ("api", _) => method != Method::DELETE && is_inference_below_api(rest),
+            (_, "") => PLAIN_API.contains(&first),
+            _ => API.contains(&first) && !rest.split('/').any(is_administration),
+        };
+        match is_open {
+            true => Self::Engine,
+            false => Self::Administration,
         }
     }
 }
 
-/// The path for an engine: without the gateway's prefix, and with single slashes.
-pub(crate) fn for_engine(requested: &PathAndQuery, prefix: &str) -> PathAndQuery {
-    let path = requested.path();
-    let rest = path
-        .strip_prefix(prefix)
-        .filter(|rest| rest.starts_with('/'));
-    let rest = rest.unwrap_or(path);
-    if rest.len() == path.len() && !path.contains("//") {
-        return requested.clone();
+/// The lists of all kinds count for every engine, because its kind may not be known yet.
+fn is_administration(segment: &str) -> bool {
+    // Some servers ignore case, or what follows a `;`, a `.` or a space.
+    let is_end = |char: char| !char.is_ascii_alphanumeric() && char != '_';
+    let name = segment.split(is_end).next().unwrap_or_default();
+    let mut listed = EngineKind::KNOWN
+        .iter()
+        .flat_map(|kind| kind.traits().administration);
+    segment.starts_with("..") || listed.any(|listed| listed.eq_ignore_ascii_case(name))
+}
+
+fn is_inference_below_api(rest: &str) -> bool {
+    let versioned = rest
+        .strip_prefix("v1/")
+        .or_else(|| rest.strip_prefix("v0/"));
+    let listed = EngineKind::KNOWN
+        .iter()
+        .flat_map(|kind| kind.traits().below_api);
+    let route = versioned.unwrap_or(rest);
+    listed.chain(&BELOW_API).any(|listed| *listed == route)
+}
+
+/// The path for an engine: without the gateway's prefix, dots and double slashes, and with only the
+/// escapes that it needs. No server or proxy can then read another path into it.
+pub(crate) fn for_engine(requested: &PathAndQuery, prefix: &str) -> Result<PathAndQuery, Refused> {
+    let refused = |why: &str| Refused::new(RefusedKind::BadRequest, format!("the path {why}"));
+    let whole = requested.path();
+    if whole.len() > PATH_BYTES_MAX {
+        return Err(refused(&format!("is longer than {PATH_BYTES_MAX} bytes")));
     }
-    let mut joined = String::with_capacity(requested.as_str().len());
-    for char in rest.chars() {
-        if char != '/' || !joined.ends_with('/') {
-            joined.push(char);
-        }
+    let rest = whole.strip_prefix(prefix);
+    let path = rest.filter(|rest| rest.starts_with('/')).unwrap_or(whole);
+    let plain = plain_path(path);
+    let is_unescaped = |byte: u8| byte.is_ascii_alphanumeric() || UNESCAPED.contains(&byte);
+    if plain == whole && whole.bytes().all(is_unescaped) {
+        return Ok(requested.clone());
+    }
+    let is_unsafe = |char: char| char.is_control() || matches!(char, '\\' | '\u{fffd}');
+    if plain.contains(is_unsafe) {
+        return Err(refused(
+            "has a control character, a backslash or bytes that are not UTF-8",
+        ));
+    }
+    let is_escape = |it: &[u8]| it[0] == b'%' && it[1..].iter().all(u8::is_ascii_hexdigit);
+    if plain.as_bytes().windows(3).any(is_escape) {
+        return Err(refused("is escaped twice"));
+    }
+    let mut sent = utf8_percent_encode(&plain, &ESCAPED).to_string();
+    // Without it, an engine that wants the slash would redirect for ever.
+    if path.ends_with('/') && plain != "/" {
+        sent.push('/');
     }
     if let Some(query) = requested.query() {
-        joined.push('?');
-        joined.push_str(query);
+        sent.extend(["?", query]);
     }
-    // Cannot fail: a part of a valid path is valid.
-    joined.try_into().unwrap_or_else(|_| requested.clone())
+    sent.try_into()
+        .map_err(|_| refused("is too long with its query"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn sent(path: &str, prefix: &str) -> Option<String> {
+        let sent = for_engine(&path.parse().unwrap(), prefix);
+        sent.ok().map(|sent| sent.to_string())
+    }
+
+    fn route(line: &str) -> Route {
+        let (method, path) = line.split_once(' ').unwrap_or(("POST", line));
+        Route::of(&method.parse().unwrap(), &sent(path, "").unwrap())
+    }
+
     #[test]
     fn administration_is_closed_in_every_spelling() {
-        for path in [
+        for line in [
             "/sleep",
             "/%73leep",
             "//sleep/",
             "/v1/../sleep",
+            "/v1/..;/sleep",
             "/v1/load_lora_adapter",
             "/v1//load%5Flora_adapter",
+            "/v1/Load_LoRA_Adapter;x",
+            "/v1/load_lora_adapter%3Fx",
             "/v1/fault_tolerance/apply",
+            "/inference/v1/abort_requests",
             "/collective_rpc",
             "/update_weights_from_disk",
             "/hicache/storage-backend/clear",
             "/metrics",
             "/server_info",
+            "/props",
+            "/models/load",
+            "/api/pull",
+            "/api/v1/pull",
+            "/api/blobs/completions",
+            "DELETE /api/delete",
+            "DELETE /v1/models/q",
+            "/api/a_route_of_next_year",
             "/a_route_of_next_year",
         ] {
-            assert_eq!(Route::of(path), Route::Administration, "{path}");
+            assert_eq!(route(line), Route::Administration, "{line}");
         }
     }
 
     #[test]
     fn what_users_ask_for_is_open() {
-        for path in [
+        for line in [
+            "GET /",
+            "GET /props",
             "/v1/chat/completions",
             "/v1/audio/transcriptions",
             "/v1/messages/count_tokens",
             "/v1/realtime",
+            "/v1/models/q:predict",
+            "/v1/a_route_of_next_year",
             "/v2/rerank",
             "/chat/completions",
             "/infill",
             "/tokenize",
             "/inference/v1/generate",
             "/v1/responses",
+            "DELETE /v1/videos/1",
+            "/api/chat",
+            "/api/embed",
+            "GET /api/tags",
+            "/api/v1/chat/completions",
         ] {
-            assert_eq!(Route::of(path), Route::Engine, "{path}");
+            assert_eq!(route(line), Route::Engine, "{line}");
         }
-        assert_eq!(Route::of("/v1/models/"), Route::Models);
-        let model = Route::Model("Qwen/Qwen3-32B".to_owned());
-        assert_eq!(Route::of("/v1/models/Qwen%2FQwen3-32B"), model);
-        let stored = Route::StoredResponse("resp_1".to_owned());
-        assert_eq!(Route::of("/v1/responses/resp_1/cancel"), stored);
+        assert_eq!(route("GET /v1/models/"), Route::Models);
+        let model = Route::Model("Qwen/Qwen3 32B".to_owned());
+        assert_eq!(route("GET /v1/models/Qwen%2FQwen3%2032B"), model);
     }
 
     #[test]
-    fn a_prefix_and_double_slashes_go() {
-        let sent = |path: &'static str, prefix| {
-            for_engine(&PathAndQuery::from_static(path), prefix).to_string()
-        };
-        assert_eq!(
-            sent("/v1/models?a=b%2Fc//d&e", ""),
-            "/v1/models?a=b%2Fc//d&e"
-        );
-        assert_eq!(
-            sent("/v1//chat///completions?a", ""),
-            "/v1/chat/completions?a"
-        );
-        assert_eq!(sent("/llm/v1/models", "/llm"), "/v1/models");
-        assert_eq!(sent("/llms/v1/models", "/llm"), "/llms/v1/models");
+    fn the_path_that_is_checked_is_sent() {
+        for (path, expected) in [
+            ("/v1/models?a=b%2Fc//d&e", "/v1/models?a=b%2Fc//d&e"),
+            ("/v1//chat///completions?a", "/v1/chat/completions?a"),
+            ("/sleep/%2e%2e/v1/%63ompletions/", "/v1/completions/"),
+            ("/v1/a%3Fb%20%c3%a9{%", "/v1/a%3Fb%20%C3%A9%7B%25"),
+            ("/llm/v1/models", "/v1/models"),
+            ("/llm/../v1/models", "/v1/models"),
+            ("/llm/", "/"),
+            ("/llms/v1/models", "/llms/v1/models"),
+        ] {
+            assert_eq!(sent(path, "/llm").as_deref(), Some(expected));
+        }
+        let long = "x".repeat(PATH_BYTES_MAX);
+        for end in [
+            "%0A", "%00", "%7f", "%C2%85", "%ff", "\\", "%5c", "%2541", &long,
+        ] {
+            assert_eq!(sent(&format!("/v1/completions{end}"), ""), None, "{end}");
+        }
     }
 }

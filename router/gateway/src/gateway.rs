@@ -12,9 +12,11 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use router_decision::{
-    Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, unknown_model,
+    BodyDecoder, Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, is_steering,
+    unknown_model,
 };
 use router_discovery::{Cause, Engines};
+use services_edge::access::is_from_other_site;
 use services_edge::telemetry::{inject_current, request_span};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
@@ -24,10 +26,12 @@ use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
 use crate::answer::{self, PassingBody, ResponseBody};
 use crate::api_keys::Keys;
 use crate::body::BodyMemory;
+use crate::browsers::{Origins, relocate};
 use crate::dispatch::{self, Route};
+use crate::key_line::{AllowedModels, Owner};
 use crate::request::EngineRequest;
 use crate::settings::GatewaySettings;
-use crate::stored_responses::StoredResponses;
+use crate::stored::StoredObjects;
 use crate::upgrade::{Upgrade, set_upgrade_headers};
 use crate::upstream::{EngineAnswer, Upstreams};
 
@@ -36,12 +40,15 @@ pub struct Gateway {
     decide: Arc<dyn Decide>,
     pub(crate) engines: Arc<Engines>,
     pub(crate) upstreams: Upstreams,
-    keys: Arc<Keys>,
+    pub(crate) keys: Arc<Keys>,
     bodies: BodyMemory,
+    /// For the requests of keys that may use only some models.
+    pub(crate) decoder: BodyDecoder,
+    pub(crate) origins: Origins,
     requests: Arc<Semaphore>,
     ready: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) stats: Arc<GatewayStats>,
-    pub(crate) stored_responses: Arc<StoredResponses>,
+    pub(crate) stored: Arc<StoredObjects>,
     /// Connections that no longer speak HTTP.
     pub(crate) upgraded: TaskTracker,
     pub(crate) settings: GatewaySettings,
@@ -71,7 +78,9 @@ impl Gateway {
             requests: Arc::new(Semaphore::new(settings.requests_max)),
             ready: Box::new(ready),
             stats: Arc::default(),
-            stored_responses: Arc::default(),
+            stored: Arc::default(),
+            decoder: BodyDecoder::default(),
+            origins: Origins::default(),
             upgraded: TaskTracker::new(),
             settings,
         }
@@ -92,64 +101,94 @@ impl Gateway {
         let (mut head, body) = request.into_parts();
         let requested = head.uri.path_and_query().cloned();
         let requested = requested.unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let path = dispatch::for_engine(&requested, &self.settings.path_prefix);
-        let route = Route::of(path.path());
+        let checked = dispatch::for_engine(&requested, &self.settings.path_prefix);
+        let path = checked.as_ref().unwrap_or(&requested);
+        let route = checked
+            .as_ref()
+            .map(|it| Route::of(&head.method, it.path()));
         let id = request_id(&mut head.headers);
         let mut line = AccessLine::new(client, &head.method, path.path(), id, &self.stats);
-        if route != Route::Health {
+        if route != Ok(Route::Health) {
             line.span = request_span(path.path(), &head.headers);
             // For the decision and for the engine.
             line.span.in_scope(|| inject_current(&mut head.headers));
         }
+        let origin = Origins::of(&head.headers);
+        let tap = self.stored.tap(&head.method, path.path());
         let protocol = upgrade.as_ref().map(|upgrade| upgrade.protocol.clone());
-        let answer = self.respond(head, body, &path, &route, protocol);
-        let answer = answer.instrument(line.span.clone()).await;
-        match answer {
-            Ok(Responder::Engine(answer, routed, permit)) => {
+        let span = line.span.clone();
+        let answer = async {
+            let route = route.map_err(Refused::clone)?;
+            if route == Route::Health {
+                return Ok(Responder::Own(answer::health(self.unready_reason())));
+            }
+            // Browsers send CORS preflight requests without a key.
+            if head.method != Method::OPTIONS || !body.is_end_stream() {
+                line.owner = self.keys.check(&mut head.headers)?;
+            }
+            self.check_open(&route, path.path(), &head, client)?;
+            let owner = line.owner.as_ref().map(|owner| &owner.said);
+            self.respond(head, body, path, &route, owner, protocol)
+                .await
+        };
+        let (mut response, end) = match answer.instrument(span).await {
+            Ok(Responder::Engine(mut answer, routed, permit)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
                     return self.tunnel(upgrade, answer, routed.observer, line, permit);
                 }
-                let tap = self.stored_responses.tap(path.path());
-                PassingBody::response(answer, *routed, tap, line, permit, &self.settings)
+                let (headers, engine) = (answer.response.headers_mut(), &answer.upstream.engine);
+                relocate(headers, &engine.endpoint.url, &self.settings.path_prefix);
+                if let Some(origin) = &origin {
+                    self.origins.passed(origin, headers);
+                }
+                return PassingBody::response(answer, *routed, tap, line, permit, &self.settings);
             }
-            Ok(Responder::Own(response)) => {
-                line.end = Ending::Complete;
-                answer::own(response, line)
-            }
-            Err(refused) => {
-                line.end = Ending::Refused(refused.kind);
-                answer::own(answer::refusal(&refused, path.path()), line)
-            }
+            Ok(Responder::Own(response)) => (response, Ending::Complete),
+            Err(refused) => (
+                answer::refusal(&refused, path.path()),
+                Ending::Refused(refused.kind),
+            ),
+        };
+        if let Some(origin) = &origin {
+            Box::pin(self.allow_origin(origin, response.headers_mut())).await;
         }
+        line.end = end;
+        answer::own(response, line)
+    }
+
+    fn check_open(
+        &self,
+        route: &Route,
+        path: &str,
+        head: &Parts,
+        client: SocketAddr,
+    ) -> Result<(), Refused> {
+        let is_administration = *route == Route::Administration;
+        // An engine must not become a tunnel to other hosts.
+        if (is_administration && !self.settings.administration) || head.method == Method::CONNECT {
+            return Err(not_open(path));
+        }
+        if is_administration && is_from_other_site(Some(client), &head.headers) {
+            let message = "a web page of another site may not administer engines";
+            return Err(Refused::new(RefusedKind::Forbidden, message));
+        }
+        Ok(())
     }
 
     async fn respond(
         &self,
-        mut head: Parts,
+        head: Parts,
         body: Incoming,
         path: &PathAndQuery,
         route: &Route,
+        owner: Option<&Owner>,
         upgrade_to: Option<HeaderValue>,
     ) -> Result<Responder, Refused> {
-        if *route == Route::Health {
-            return Ok(Responder::Own(answer::health(self.unready_reason())));
-        }
-        // Browsers send CORS preflight requests without a key.
-        if head.method != Method::OPTIONS || !body.is_end_stream() {
-            self.keys.check(&mut head.headers)?;
-        }
-        if head.method == Method::GET
-            && let Some(answer) = self.models(route, &head.headers).await?
-        {
+        let allowed = owner.and_then(|owner| owner.models.as_ref());
+        if let Some(answer) = self.models(route, &head.headers, allowed).await? {
             return Ok(Responder::Own(answer));
-        }
-        let changes = *route == Route::ReadOnly && head.method != Method::GET;
-        let closed = (*route == Route::Administration || changes) && !self.settings.administration;
-        // An engine must not become a tunnel to other hosts.
-        if closed || head.method == Method::CONNECT {
-            return Err(not_open(path.path()));
         }
         let permit = self.admit()?;
         if let Some(key) = head.headers.get(AUTHORIZATION)
@@ -159,10 +198,11 @@ impl Gateway {
         }
         let body = self.bodies.read(body).await?;
         let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        request.client = owner.map(|owner| owner.client);
         if let Some(protocol) = upgrade_to {
             set_upgrade_headers(&mut request.headers, protocol);
         }
-        let subset = self.subset(route, &request).await?;
+        let subset = self.subset(&request, allowed).await?;
         let (answer, routed) = self.send(&request, &subset).await?;
         Ok(Responder::Engine(answer, Box::new(routed), permit))
     }
@@ -194,6 +234,7 @@ impl Gateway {
         &self,
         route: &Route,
         headers: &HeaderMap,
+        allowed: Option<&AllowedModels>,
     ) -> Result<Option<Response<Bytes>>, Refused> {
         if !matches!(route, Route::Models | Route::Model(_)) {
             return Ok(None);
@@ -211,13 +252,15 @@ impl Gateway {
         let lists: Vec<_> = answering.filter_map(|engine| engine.models()).collect();
         let mut names = HashSet::new();
         let models = lists.iter().flat_map(|list| list.iter());
-        let mut models = models.filter(|model| names.insert(model.id.as_str()));
+        let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));
+        let mut models = models.filter(|it| is_allowed(&it.id) && names.insert(it.id.as_str()));
         let Route::Model(name) = route else {
             let models: Vec<_> = models.map(|model| model.listed.clone()).collect();
             return Ok(Some(answer::model_list(&models)));
         };
         let model = models.find(|model| model.id == *name);
         let model = model.or_else(|| lists.iter().find_map(|list| list.find(name)));
+        let model = model.filter(|_| is_allowed(name));
         Ok(Some(answer::json(
             &model.ok_or_else(|| unknown_model(name))?.listed,
         )))
@@ -250,16 +293,18 @@ fn route_request(request: &EngineRequest, subset: Subset, timeout: Duration) -> 
         headers: deciding_headers(&request.headers),
         body: (!request.body.is_empty()).then(|| request.body.clone()),
         subset,
+        client: request.client,
         arrived,
         deadline: arrived + timeout,
     }
 }
 
 /// The headers that decisions depend on, and the client's trace context.
-fn deciding_headers(headers: &HeaderMap) -> Headers {
+pub(crate) fn deciding_headers(headers: &HeaderMap) -> Headers {
     let decides = |name: &str| {
         name.starts_with("x-llm-d-")
             || name.starts_with("x-gateway-")
+            || is_steering(name)
             || matches!(name, "content-encoding" | "traceparent" | "tracestate")
     };
     let read = headers.iter().filter(|(name, _)| decides(name.as_str()));

@@ -9,13 +9,14 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
-use router_decision::RANK_HEADER;
+use router_decision::{KnownClient, RANK_HEADER};
 
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,
     pub(crate) path: PathAndQuery,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    pub(crate) client: Option<KnownClient>,
 }
 
 /// What a decision changes in a request.
@@ -34,6 +35,7 @@ impl EngineRequest {
             path: path.clone(),
             headers,
             body,
+            client: None,
         }
     }
 

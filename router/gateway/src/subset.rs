@@ -1,62 +1,54 @@
-//! Limits a request's engines by what the decision does not read: the stored response that it
-//! continues, or a model named in a form, a query or an unread body.
+//! Limits a request's engines by what the decision does not read: the stored object that it names,
+//! the models that its key allows, or a model named in a form, a query or an unread body.
 
-use std::borrow::Cow;
+use std::time::Instant;
 
-use futures::future::join_all;
-use http::StatusCode;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use memchr::memmem::find;
-use router_decision::{Refused, Subset, SubsetEntry, model_away, names_model};
+use http::HeaderValue;
+use http::header::CONTENT_TYPE;
+use memchr::memmem::{find, find_iter};
+use router_decision::{
+    Refused, RefusedKind, Steering, Subset, SubsetEntry, cut, model_away, names_model, parse_body,
+    unknown_model,
+};
 use router_discovery::{Engine, EngineId};
 use serde::Deserialize;
-use services_edge::engine::EngineKey;
-use tokio::time::Duration;
 
-use crate::dispatch::Route;
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, deciding_headers};
+use crate::key_line::AllowedModels;
 use crate::request::EngineRequest;
-use crate::stored_responses::ID_BYTES_MAX;
 
-/// How long engines may take to say whether they have a response.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much of a form's field `model` is read, with its headers.
+const FIELD_BYTES_MAX: usize = 2048;
 
-/// The longest name of a model in a form, in bytes.
-const NAME_BYTES_MAX: usize = 1024;
-
-#[derive(Deserialize)]
-struct Continued<'a> {
-    #[serde(borrow)]
-    previous_response_id: Option<Cow<'a, str>>,
-}
+/// Stands for the model of a form that has several, or one that cannot be read.
+const UNREAD: &str = "?";
 
 #[derive(Deserialize)]
-struct Named<'a> {
-    #[serde(borrow)]
-    model: Option<Cow<'a, str>>,
+struct Named {
+    model: Option<String>,
 }
 
 impl Gateway {
     /// The engines that may serve the request; empty: all.
     pub(crate) async fn subset(
         &self,
-        route: &Route,
         request: &EngineRequest,
+        allowed: Option<&AllowedModels>,
     ) -> Result<Vec<EngineId>, Refused> {
-        let path = request.path.path();
-        let stored = match route {
-            Route::StoredResponse(id) => Some(Cow::Borrowed(id.as_str())),
-            _ if path.ends_with("/responses") => continued(&request.body),
-            _ => None,
+        let holder = self.holder(request).await;
+        if let Some(allowed) = allowed {
+            return Box::pin(self.allowed_engines(request, allowed, holder)).await;
+        }
+        let is_read = names_model(request.path.path());
+        if holder.is_some() || is_read || self.engines.same_models().is_some() {
+            return Ok(Vec::from_iter(holder));
+        }
+        let in_json = |body: &[u8]| serde_json::from_slice::<Named>(body).ok()?.model;
+        let model = match models_beside_json(request).await.into_iter().next() {
+            None => parse_body(&request.body, in_json).await,
+            model => model,
         };
-        if let Some(id) = stored {
-            let engine = self.engine_with_response(&id, request).await;
-            return Ok(Vec::from_iter(engine));
-        }
-        if names_model(path) || self.engines.same_models().is_some() {
-            return Ok(Vec::new());
-        }
-        let Some(model) = model_of(request) else {
+        let Some(model) = model else {
             return Ok(Vec::new());
         };
         let roster = self.engines.current();
@@ -71,36 +63,58 @@ impl Gateway {
         }
     }
 
-    /// The engine that has a stored response. Engines are asked if it was made before
-    /// this process, or through another gateway.
-    async fn engine_with_response(&self, id: &str, request: &EngineRequest) -> Option<EngineId> {
+    /// Never empty. Checking the name is not enough: some engines answer under any name.
+    async fn allowed_engines(
+        &self,
+        request: &EngineRequest,
+        allowed: &AllowedModels,
+        holder: Option<EngineId>,
+    ) -> Result<Vec<EngineId>, Refused> {
+        let forbidden = |message: String| Refused::new(RefusedKind::Forbidden, message);
+        let (headers, until) = (
+            deciding_headers(&request.headers),
+            Instant::now() + self.settings.decision_timeout,
+        );
+        let mut names = Steering::read(&self.decoder, &headers, &request.body, until)
+            .await?
+            .models;
+        names.extend(models_beside_json(request).await);
+        if let Some(name) = names.iter().find(|name| !allowed.has(name)) {
+            return Err(forbidden(format!(
+                "this key may not use the model `{}`: GET /v1/models lists those that it may",
+                cut(name)
+            )));
+        }
         let roster = self.engines.current();
-        let known = self
-            .stored_responses
-            .engine_of(id)
-            .and_then(|id| roster.get(id));
-        // The engine may have left the pool since.
-        if let Some(known) = known.filter(|known| known.takes_requests()) {
-            return Some(known.id);
+        let rules = names.iter().filter_map(|name| roster.view.models.get(name));
+        let targets = rules.flat_map(|rule| &rule.targets).map(|it| &it.name);
+        let served: Vec<_> = names.iter().chain(targets).collect();
+        let fits = |engine: &Engine| {
+            engine.models().is_some_and(|list| {
+                let mut are_allowed = list.iter().map(|model| allowed.has(&model.id));
+                match names.is_empty() {
+                    false => served.iter().any(|name| list.find(name).is_some()),
+                    true if holder == Some(engine.id) => are_allowed.any(|is| is),
+                    true => are_allowed.all(|is| is),
+                }
+            })
+        };
+        let engines = roster.engines.iter().filter(|engine| fits(engine));
+        let engines: Vec<_> = engines.map(|engine| engine.id).collect();
+        let is_unlisted = roster.engines.iter().any(|it| it.models().is_none());
+        match (holder.filter(|it| engines.contains(it)), names.first()) {
+            (Some(holder), _) => Ok(vec![holder]),
+            _ if !engines.is_empty() => Ok(engines),
+            _ if is_unlisted || roster.engines.is_empty() => Err(Refused::new(
+                RefusedKind::NoEndpoint,
+                "no engine has listed a model for this request and key yet: try again",
+            )),
+            (_, Some(name)) if self.engines.away(name).is_some() => Err(model_away(name)),
+            (_, Some(name)) => Err(unknown_model(name)),
+            (_, None) => Err(forbidden(
+                "this key may use only some models: name one".to_owned(),
+            )),
         }
-        // The client's text becomes a path, and a key of the cache.
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
-        if id.len() > ID_BYTES_MAX || !id.bytes().all(is_plain) {
-            return None;
-        }
-        let path = &format!("/v1/responses/{id}");
-        let key = request.headers.get(AUTHORIZATION).cloned();
-        let key = key.map_or(EngineKey::None, EngineKey::Header);
-        let searches = roster.engines.iter().map(|engine| {
-            let client = engine.client().with_key(key.clone()).with_long_answers();
-            async move {
-                let answer = client.get(path, SEARCH_TIMEOUT).await.ok()?;
-                (answer.status == StatusCode::OK).then_some(engine.id)
-            }
-        });
-        let engine = join_all(searches).await.into_iter().flatten().next()?;
-        self.stored_responses.remember(id.to_owned(), engine);
-        Some(engine)
     }
 }
 
@@ -119,39 +133,49 @@ pub(crate) fn subset_of(engines: &[EngineId]) -> Subset {
     Subset::Only(engines.iter().map(entry).collect())
 }
 
-/// The body's `previous_response_id`.
-fn continued(body: &[u8]) -> Option<Cow<'_, str>> {
-    find(body, b"\"previous_response_id\"")?;
-    let body: Continued<'_> = serde_json::from_slice(body).ok()?;
-    body.previous_response_id
+/// The models that the query and a form name.
+async fn models_beside_json(request: &EngineRequest) -> Vec<String> {
+    let query = request.path.query().unwrap_or_default();
+    let mut models = Vec::from_iter(in_query(query.as_bytes()));
+    let kind = request.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let kind = kind.unwrap_or_default().to_ascii_lowercase();
+    let in_body = move |body: &[u8]| match kind {
+        _ if kind.starts_with(b"multipart/") => only(in_form(body)),
+        _ if kind.starts_with(b"application/x-www-form") => only(in_query(body)),
+        _ => None,
+    };
+    models.extend(parse_body(&request.body, in_body).await);
+    models
 }
 
-/// A model that is not named where decisions look for it.
-fn model_of(request: &EngineRequest) -> Option<String> {
-    if let Some(model) = request.path.query().and_then(in_query) {
-        return Some(model);
-    }
-    let kind = request.headers.get(CONTENT_TYPE)?.to_str().ok()?;
-    if kind.starts_with("multipart/form-data") {
-        return in_form(&request.body);
-    }
-    let named: Named<'_> = serde_json::from_slice(&request.body).ok()?;
-    named.model.map(Cow::into_owned)
+fn only(mut names: impl Iterator<Item = String>) -> Option<String> {
+    let first = names.next()?;
+    Some(names.next().map_or(first, |_| UNREAD.to_owned()))
 }
 
-fn in_query(query: &str) -> Option<String> {
-    let mut pairs = form_urlencoded::parse(query.as_bytes());
-    pairs.find_map(|(name, value)| (name == "model").then(|| value.into_owned()))
+fn in_query(query: &[u8]) -> impl Iterator<Item = String> {
+    let pairs = form_urlencoded::parse(query).filter(|(name, _)| name == "model");
+    pairs.map(|(_, value)| value.into_owned())
 }
 
-/// The value of a form's field `model`, which may come after a file.
-fn in_form(body: &[u8]) -> Option<String> {
-    let field = b"name=\"model\"";
-    let after_name = &body[find(body, field)? + field.len()..];
-    let value = &after_name[find(after_name, b"\r\n\r\n")? + 4..];
-    let value = &value[..value.len().min(NAME_BYTES_MAX)];
-    let end = find(value, b"\r\n")?;
-    String::from_utf8(value[..end].to_vec()).ok()
+/// The values of a form's fields `model`, which may come after a file.
+fn in_form(body: &[u8]) -> impl Iterator<Item = String> {
+    find_iter(body, b"model").filter_map(|at| {
+        let (before, after) = (&body[..at], &body[at + "model".len()..]);
+        let before = before.strip_suffix(b"\"").unwrap_or(before);
+        let [separator, name @ ..] = before.last_chunk::<6>()?;
+        let is_name = !separator.is_ascii_alphabetic() && name.eq_ignore_ascii_case(b"name=");
+        let after = after
+            .get(..after.len().min(FIELD_BYTES_MAX))
+            .filter(|_| is_name)?;
+        after.first().filter(|end| b"\"; \t\r".contains(end))?;
+        let value = find(after, b"\r\n\r\n").map(|at| &after[at + 4..]);
+        let value = value.and_then(|value| Some(&value[..find(value, b"\r\n")?]));
+        Some(value.map_or_else(
+            || UNREAD.to_owned(),
+            |it| String::from_utf8_lossy(it).into_owned(),
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -160,23 +184,19 @@ mod tests {
 
     #[test]
     fn a_querys_model_is_decoded() {
-        let model = in_query("intent=x&model=meta%2Fllama%3A8b");
-        assert_eq!(model.as_deref(), Some("meta/llama:8b"));
+        let models: Vec<_> = in_query(b"intent=x&model=meta%2Fllama%3A8b").collect();
+        assert_eq!(models, ["meta/llama:8b"]);
     }
 
     #[test]
     fn a_forms_model_may_stand_behind_the_file() {
-        let part = "--x\r\nContent-Disposition: form-data; name=";
-        let body =
-            format!("{part}\"file\"\r\n\r\n\0\r\n{part}\"model\"\r\n\r\nwhisper\r\n--x--\r\n");
-        assert_eq!(in_form(body.as_bytes()).as_deref(), Some("whisper"));
-        assert_eq!(in_form(&body.as_bytes()[..body.len() - 9]), None);
-    }
-
-    #[test]
-    fn only_a_continued_response_has_one_before() {
-        let body = br#"{"input":"\"previous_response_id\"","previous_response_id":"resp_1"}"#;
-        assert_eq!(continued(body).as_deref(), Some("resp_1"));
-        assert_eq!(continued(br#"{"previous_response_id":null}"#), None);
+        let part = "--x\r\nContent-Disposition: form-data; ";
+        let body = format!(
+            "{part}name=\"file\"; filename=\"model\"\r\n\r\n\0\r\n\
+             {part}name=\"model\"\r\n\r\nwhisper\r\n{part}NAME=model\r\n\r\nother\r\n--x--\r\n"
+        );
+        let models = |bytes| in_form(&body.as_bytes()[..bytes]).collect::<Vec<_>>();
+        assert_eq!(models(body.len()), ["whisper", "other"]);
+        assert_eq!(models(body.len() - 9), ["whisper", UNREAD]);
     }
 }

@@ -25,8 +25,11 @@ pub(crate) struct Upgrade {
 impl Upgrade {
     pub(crate) fn asked_for(request: &mut Request<Incoming>) -> Option<Self> {
         let protocol = request.headers().get(UPGRADE)?.clone();
-        // Some clients offer HTTP/2 this way, and send an ordinary request.
-        let is_http = protocol.as_bytes().starts_with(b"h2");
+        // Some clients offer HTTP/2 this way, and send an ordinary request. A tunnel that speaks
+        // HTTP would lead past every check of paths.
+        let offered = protocol.as_bytes().to_ascii_lowercase();
+        let mut offered = offered.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+        let is_http = offered.any(|it| it.starts_with(b"h2") || it.starts_with(b"http"));
         (request.method() == Method::GET && !is_http).then(|| Self {
             protocol,
             client: hyper::upgrade::on(request),

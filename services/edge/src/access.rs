@@ -8,6 +8,7 @@
 //! ask         service-account  monitoring/grafana
 //! ```
 
+mod boundary;
 mod clients;
 mod layer;
 mod reviews;
@@ -23,6 +24,8 @@ use axum::http::{Method, Request};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
+pub(crate) use self::boundary::is_local;
+pub use self::boundary::{Boundary, is_from_other_site, is_loopback};
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
@@ -101,12 +104,21 @@ pub enum Denied {
         has: Right,
         needed: Right,
     },
+    #[error(
+        "this process is private (--private): ask from its own machine, at localhost or 127.0.0.1"
+    )]
+    NotLocal,
+    #[error("a web page of another site may change nothing here: the request has its `Origin`")]
+    OtherSite,
 }
 
 /// The clients that may use this process's ports. The default allows every request. Clones share
 /// one list.
 #[derive(Clone, Default)]
-pub struct AllowedClients(Option<Arc<AccessState>>);
+pub struct AllowedClients {
+    list: Option<Arc<AccessState>>,
+    boundary: Option<Boundary>,
+}
 
 struct AccessState {
     file: PathBuf,
@@ -130,13 +142,23 @@ impl AllowedClients {
             reviews: Reviews::new(account_of_token),
         });
         tokio::spawn(reload_clients(Arc::downgrade(&state)));
-        Ok(Self(Some(state)))
+        Ok(Self {
+            list: Some(state),
+            boundary: None,
+        })
+    }
+
+    /// The same clients, within a boundary that comes before their rights.
+    #[must_use]
+    pub fn within(mut self, boundary: Boundary) -> Self {
+        self.boundary = Some(boundary);
+        self
     }
 
     /// Finds the service account of the request's token, if [`authorize`](Self::authorize) may need
     /// it to identify the client.
     fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Option<String>>> {
-        let state = self.0.as_ref()?;
+        let state = self.list.as_ref()?;
         (state.needed)(request.method(), request.uri().path())?;
         let token = bearer_token(request.headers())?;
         let clients = state.clients();
@@ -151,7 +173,7 @@ impl AllowedClients {
     /// Adds the [`Client`] to the request's extensions. `account` is the result of
     /// [`review`](Self::review).
     fn authorize<B>(&self, request: &mut Request<B>, account: Option<&str>) -> Result<(), Denied> {
-        let Some(state) = &self.0 else {
+        let Some(state) = &self.list else {
             return Ok(());
         };
         let Some(needed) = (state.needed)(request.method(), request.uri().path()) else {

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
 
-use crate::access::{Client, Right};
+use crate::access::{Client, Right, is_local};
 use crate::listener::ClientInfo;
 
 /// The target of the audit log's lines, for `telemetry.log_level`.
@@ -19,6 +19,7 @@ pub struct Caller {
     connection: ClientInfo,
     /// `None` unless the request was authorized against a list of clients.
     client: Option<Client>,
+    is_local: bool,
 }
 
 impl Caller {
@@ -28,6 +29,7 @@ impl Caller {
         Self {
             connection: extensions.get().cloned().unwrap_or_default(),
             client: extensions.get().cloned(),
+            is_local: false,
         }
     }
 
@@ -35,6 +37,12 @@ impl Caller {
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.connection.address()
+    }
+
+    /// Whether an HTTP request comes over loopback, and its `Host` names this machine.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.is_local
     }
 
     /// Whether the list of clients gives the caller the right to administer.
@@ -63,6 +71,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(&parts.extensions))
+        let mut caller = Self::of(&parts.extensions);
+        caller.is_local = is_local(caller.address(), &parts.headers);
+        Ok(caller)
     }
 }

@@ -41,7 +41,13 @@ pub(crate) fn load(
         overrides.push((key.to_owned(), value.to_owned()));
     }
     let sources = Sources::new(args.config.as_deref(), overrides).with_process_environment();
-    Ok(sources.load(|config: &Config, mistakes| config.check(role, mistakes))?)
+    let mut config = sources.load(|config: &Config, mistakes| config.check(role, mistakes))?;
+    for bind in &mut config.ingest.bind {
+        if bind.is_default && config.access.is_private() {
+            bind.address = bind.address.replace('*', "127.0.0.1");
+        }
+    }
+    Ok(config)
 }
 
 /// A way to run the binary. Each needs other settings.

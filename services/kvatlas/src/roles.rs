@@ -13,6 +13,7 @@ pub(crate) mod backend;
 pub(crate) mod epp;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
+mod open_ports;
 mod port;
 mod process;
 pub(crate) mod scorer;
@@ -22,14 +23,3 @@ mod store_nodes;
 pub(crate) use port::bind_http;
 pub(crate) use process::{LONG_VERSION, Process, load, run};
 pub(crate) use store_nodes::examine_store;
-
-use std::net::SocketAddr;
-
-/// The address to connect to from this machine: loopback instead of "all interfaces".
-pub(crate) fn local_address(address: SocketAddr) -> String {
-    if address.ip().is_unspecified() {
-        format!("127.0.0.1:{}", address.port())
-    } else {
-        address.to_string()
-    }
-}

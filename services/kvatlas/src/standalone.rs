@@ -28,7 +28,7 @@ use crate::{dashboard, roles, wiring};
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The addresses of the process, as seen from this machine.
+/// The addresses that the process has bound.
 pub(crate) struct Addresses {
     /// Where engines connect, as `tcp://ip:port`; empty if nothing is bound.
     pub(crate) events: String,

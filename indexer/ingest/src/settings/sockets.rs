@@ -25,6 +25,9 @@ pub struct BindSettings {
     /// The model for messages with an empty topic.
     #[serde(default)]
     pub model: Option<String>,
+    /// Whether nobody has named this socket.
+    #[serde(skip)]
+    pub is_default: bool,
 }
 
 /// An engine to connect to.
@@ -60,6 +63,7 @@ impl BindSettings {
             ranks: 1,
             endpoint: None,
             model: None,
+            is_default: false,
         }
     }
 }

@@ -74,6 +74,9 @@ async fn strangers_end_only_their_own_connections() {
         let counted = || async { rig.metric(&name) > before };
         eventually(counted, || format!("{label} is counted")).await;
     }
+    let findings = rig.ingestor.findings().list();
+    let advice: Vec<_> = findings.iter().map(|it| it.advice.as_str()).collect();
+    assert!(advice.contains(&"raise ingest.message_bytes"), "{advice:?}");
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
     assert!(rig.ingestor.ready());

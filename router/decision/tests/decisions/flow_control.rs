@@ -1,6 +1,8 @@
 //! Requests wait while every engine is saturated. Time is virtual. The engines here run a fixed
 //! number of requests at a time, in order of arrival.
 
+mod clients;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -116,6 +116,7 @@ pub(crate) fn post(path: &str, body: &str) -> RouteRequest {
         headers: Headers::default(),
         body: Some(body.to_owned().into()),
         subset: Subset::Whole,
+        client: None,
         arrived: Instant::now(),
         deadline: Instant::now() + crate::LIMIT + Duration::from_secs(10),
     }

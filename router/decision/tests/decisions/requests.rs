@@ -262,3 +262,40 @@ async fn lists_of_models_say_where_to_try_first() {
     let away = picker.route(ask("y", 9)).await.err().expect("refused");
     assert_eq!(away.kind, RefusedKind::NoEndpoint);
 }
+
+#[tokio::test]
+async fn clients_steer_engines_only_as_far_as_the_settings_allow() {
+    let picker = |trust_clients, refuse_connecting_fields| {
+        let settings = PickerSettings {
+            trust_clients,
+            refuse_connecting_fields,
+            ..Default::default()
+        };
+        Picker::with(pool(Strategy::LoadOnly, &["10.0.0.1:8000"]), &[], settings)
+    };
+    let header = "x-kv-cache-source-host-port";
+    let steering = || router_decision::RouteRequest {
+        headers: Headers::new([(header.to_owned(), "192.0.2.1:1")]),
+        ..post("/generate", r#"{"bootstrap_host":"192.0.2.1"}"#)
+    };
+    let removed = async |picker: Picker| {
+        picker
+            .route(steering())
+            .await
+            .expect("routed")
+            .remove_headers
+    };
+    assert_eq!(removed(picker(false, false)).await, [header]);
+    assert!(removed(picker(true, false)).await.is_empty());
+    let strict = picker(false, true);
+    for asked in [steering(), packed("zstd", steering())] {
+        let refused = strict.route(asked).await.err().expect("refused");
+        assert!(refused.message.contains("`bootstrap_host`"), "{refused}");
+    }
+    assert!(strict.route(chat()).await.is_ok());
+    let refused = strict.route(post("/v1/chat/completions%0A", "{}")).await;
+    assert_eq!(
+        refused.err().map(|it| it.kind),
+        Some(RefusedKind::BadRequest)
+    );
+}

@@ -292,6 +292,7 @@ impl StreamDriver {
             headers: request.headers,
             body: request.body,
             subset: request.subset,
+            client: None,
             arrived: self.arrived,
             deadline: self.decide_by,
         };

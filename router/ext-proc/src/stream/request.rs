@@ -9,29 +9,13 @@ use super::{
     Violation,
 };
 use super::{body_answers, subset};
-use router_decision::{Headers, Refused, RefusedKind};
+use router_decision::{CONTROL_HEADERS, Headers, Refused, RefusedKind};
 
 const REQUEST_ID: &str = "x-request-id";
 const CONTENT_LENGTH: &str = "content-length";
 
 /// Limits the pick in conformance tests: `ip[,ip]`.
 const TEST_SELECTION: &str = "test-epp-endpoint-selection";
-
-/// Headers for the picker, not for the engine.
-const CONTROL_HEADERS: [&str; 12] = [
-    "x-gateway-destination-endpoint-subset",
-    "x-gateway-inference-fairness-id",
-    "x-gateway-inference-objective",
-    "x-gateway-model-name-rewrite",
-    "x-llm-d-inference-fairness-id",
-    "x-llm-d-inference-objective",
-    "x-llm-d-model-name-rewrite",
-    "x-llm-d-slo-tpot-ms",
-    "x-llm-d-slo-ttft-ms",
-    "x-prediction-based-scheduling",
-    "x-slo-tpot-ms",
-    "x-slo-ttft-ms",
-];
 
 /// How far the request has come.
 pub(super) enum Request {
@@ -178,8 +162,9 @@ impl Stream {
         let length = changed.as_ref().map(|body| body.len().to_string());
         set.extend(length.map(|length| (CONTENT_LENGTH, length)));
         set.retain(|(_, value)| !value.bytes().any(|byte| byte < b' ' || byte == 0x7f));
-        let mut remove = pending.remove;
-        remove.extend(route.remove_headers);
+        let (mut remove, mut more) = (pending.remove, route.remove_headers);
+        more.retain(|name| !remove.contains(name));
+        remove.extend(more);
         remove.retain(|name| !set.iter().any(|(known, _)| known == name));
         out.push(Action::Send(PickerMessage::RequestHeaders(Mutation {
             destination,

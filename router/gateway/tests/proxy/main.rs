@@ -1,6 +1,7 @@
 //! The proxy between a client and small engines, over sockets.
 
 mod engine_faults;
+mod guard;
 mod world;
 
 use std::time::Duration;

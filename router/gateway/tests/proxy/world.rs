@@ -214,6 +214,10 @@ impl TestGateway {
 
     /// Picks engines as a gateway does whose scorer is away.
     pub(crate) async fn without_scorer(engines: &[SocketAddr]) -> Self {
+        Self::deciding(engines, Keys::default()).await
+    }
+
+    pub(crate) async fn deciding(engines: &[SocketAddr], keys: Keys) -> Self {
         let pool = pool_of(engines);
         let scorers = Scorers::start(PickerSettings {
             scorers: vec![nobody().await.to_string()],
@@ -224,7 +228,7 @@ impl TestGateway {
             Arc::new(scorers),
             PickerSettings::default(),
         );
-        let (keys, settings) = Default::default();
+        let settings = GatewaySettings::default();
         Self::start(pool, Arc::new(decider), Arc::default(), keys, settings).await
     }
 

@@ -27,7 +27,7 @@ impl AllowedClients {
             refusal: |denied| {
                 let status = match denied {
                     Denied::Unknown => StatusCode::UNAUTHORIZED,
-                    Denied::Right { .. } => StatusCode::FORBIDDEN,
+                    _ => StatusCode::FORBIDDEN,
                 };
                 let headers = [(WWW_AUTHENTICATE, "Bearer")];
                 (status, headers, format!("{denied}\n")).into_response()
@@ -44,7 +44,7 @@ impl AllowedClients {
                 let message = denied.to_string();
                 let status = match denied {
                     Denied::Unknown => Status::unauthenticated(message),
-                    Denied::Right { .. } => Status::permission_denied(message),
+                    _ => Status::permission_denied(message),
                 };
                 status.into_http()
             },
@@ -86,6 +86,9 @@ where
         let next = self.clone();
         let GuardedService { mut inner, layer } = std::mem::replace(self, next);
         Box::pin(async move {
+            if let Some(Err(denied)) = layer.clients.boundary.map(|it| it.check(&request)) {
+                return Ok((layer.refusal)(denied));
+            }
             let review = layer.clients.review(&request);
             let account = match review {
                 Some(review) => review.await,

@@ -31,6 +31,11 @@ pub struct KindTraits {
     /// Routes that tell the version, newest first, and the field that has it.
     pub version: (&'static [&'static str], &'static str),
     pub metrics: Option<MetricNames>,
+    /// The segments that make a path of its API administration, such as `set_lora` in
+    /// `/v1/set_lora`. Routes outside the API need no entry, because the gateway closes them all.
+    pub administration: &'static [&'static str],
+    /// Its routes below `/api` that are no administration.
+    pub below_api: &'static [&'static str],
 }
 
 /// The metrics that are read. Names lack the prefix; an empty name is a metric that does not exist.
@@ -56,12 +61,20 @@ const UNKNOWN: KindTraits = KindTraits {
     paused: None,
     version: (&[], ""),
     metrics: None,
+    administration: &[],
+    below_api: &[],
 };
 
 const VLLM: KindTraits = KindTraits {
     name: "vllm",
     owner: Some("vllm"),
     paused: Some("/is_paused"),
+    administration: &[
+        "abort_requests",
+        "fault_tolerance",
+        "load_lora_adapter",
+        "unload_lora_adapter",
+    ],
     version: (&["/version"], "version"),
     metrics: Some(MetricNames {
         path: "/metrics",
@@ -86,6 +99,8 @@ const SGLANG: KindTraits = KindTraits {
     health: Some("/ready"),
     unhealthy_is_paused: true,
     paused: None,
+    administration: &["merge_lora_weights", "set_lora", "unmerge_lora_weights"],
+    below_api: &["chat", "generate", "show", "tags"],
     version: (&["/server_info", "/get_server_info"], "version"),
     metrics: Some(MetricNames {
         path: "/metrics",
@@ -105,6 +120,7 @@ const SGLANG: KindTraits = KindTraits {
 const TENSORRT_LLM: KindTraits = KindTraits {
     name: "tensorrt-llm",
     owner: Some("tensorrt_llm"),
+    administration: &["data_transceiver_state"],
     version: (&["/version"], "version"),
     metrics: Some(MetricNames {
         path: "/prometheus/metrics",
@@ -139,6 +155,16 @@ const OLLAMA: KindTraits = KindTraits {
     owner: Some("library"),
     health: None,
     version: (&["/api/version"], "version"),
+    below_api: &[
+        "chat",
+        "embed",
+        "embeddings",
+        "generate",
+        "ps",
+        "show",
+        "tags",
+        "version",
+    ],
     ..UNKNOWN
 };
 

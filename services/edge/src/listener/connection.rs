@@ -254,7 +254,7 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    fn new(address: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(address: Option<SocketAddr>) -> Self {
         Self {
             address,
             certificate_names: Arc::default(),

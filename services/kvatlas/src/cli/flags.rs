@@ -33,6 +33,9 @@ type Parse = fn(&str) -> Result<Value, String>;
 
 #[rustfmt::skip]
 const FLAGS: &[Flag] = &[
+    flag("standalone gateway epp ingestor scorer store", "private", "BOOL", "access.private", Switch,
+        "Every port but the clients' serves only this machine, apart from probes and metrics; \
+         engines elsewhere that connect to us need --bind too"),
     flag("standalone gateway ingestor", "bind", "tcp://ADDR:PORT", "ingest.bind", List(bind),
         "Bind a subscriber that engines connect to"),
     flag("standalone gateway ingestor", "connect", "TARGET", "ingest.connect", List(connect),

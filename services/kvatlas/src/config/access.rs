@@ -11,6 +11,10 @@ use services_edge::tls::{CertificateFiles, ClientTls, TlsSource};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AccessSection {
+    /// `true` (`--private`): every port but the clients' [serves only this machine](operations.md#private),
+    /// apart from probes and metrics. `false`: the ports are open on purpose. None: they are open,
+    /// and a process that looks closed warns.
+    pub(crate) private: Option<bool>,
     /// This process's certificate (PEM file, with intermediate certificates). If set, the gRPC and
     /// HTTP ports accept only TLS, and the process presents the certificate to scorers. Read again
     /// when it changes ([operations.md](operations.md#access)).
@@ -28,6 +32,10 @@ pub(crate) struct AccessSection {
 }
 
 impl AccessSection {
+    pub(crate) fn is_private(&self) -> bool {
+        self.private == Some(true)
+    }
+
     pub(super) fn check(&self, mistakes: &mut Mistakes) {
         if self.certificate.is_some() != self.key.is_some() {
             mistakes.push(

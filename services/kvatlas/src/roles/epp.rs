@@ -26,8 +26,8 @@ pub(crate) use self::announced::follow_announced;
 pub(crate) use self::picker::{Picker, picker_settings};
 pub(crate) use self::pool::Pool;
 pub(crate) use self::prompts_file::prompts_file;
-use super::port::{bind_http, local_url};
-use super::{Process, local_address};
+use super::Process;
+use super::port::{bind_http, bound_url};
 use crate::config::Config;
 use crate::dashboard;
 
@@ -40,7 +40,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let epp = EppRole::build(config, pool, scorers, process).await?;
     let http = bind_http(config, &config.epp.http).await?;
     let (ext_proc, health) = epp.addresses()?;
-    let http_url = local_url(&http)?;
+    let http_url = bound_url(&http)?;
     process.serve_http(http, epp.routes().merge(dashboard::routes(config)));
     epp.spawn(process);
     tracing::info!(ext_proc, health, http = http_url, "epp is up");
@@ -80,11 +80,11 @@ impl EppRole {
         self.picker.routes()
     }
 
-    /// The local addresses of ext_proc and of gRPC health.
+    /// The bound addresses of ext_proc and of gRPC health.
     pub(crate) fn addresses(&self) -> Result<(String, String)> {
         Ok((
-            local_address(self.grpc.local_addr()?),
-            local_address(self.health.local_addr()?),
+            self.grpc.local_addr()?.to_string(),
+            self.health.local_addr()?.to_string(),
         ))
     }
 

@@ -12,9 +12,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
 use router_decision::{PickerSettings, Scorers};
 use router_discovery::Engines;
-use router_gateway::{Gateway, GatewaySettings, Keys, PROTOCOLS};
+use router_gateway::{Gateway, GatewaySettings, KeyStats, Keys, PROTOCOLS};
 use services_edge::access::AllowedClients;
 use services_edge::admin::ReadyGate;
 use services_edge::listener::BoundPort;
@@ -25,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Process;
 use super::epp::{Picker, Pool, picker_settings};
-use super::port::{bind_http, local_url};
+use super::port::{bind_http, bound_url};
 use super::scorer::Tokenizers;
 use crate::config::Config;
 use crate::{dashboard, standalone};
@@ -46,7 +50,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorers = Scorers::start(picker_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;
     let http = bind_http(config, &config.scorer.http).await?;
-    let (listen, http_url) = (gateway.url()?, local_url(&http)?);
+    let (listen, http_url) = (gateway.url()?, bound_url(&http)?);
     process.serve_http(http, gateway.routes().merge(dashboard::routes(config)));
     gateway.spawn(process);
     tracing::info!(listen, http = http_url, "gateway is up");
@@ -107,9 +111,9 @@ impl GatewayRole {
         self.picker.routes()
     }
 
-    /// What clients on this machine use as their base URL.
+    /// The clients' base URL, with the address that is bound.
     pub(crate) fn url(&self) -> Result<String> {
-        let url = local_url(&self.port)?;
+        let url = bound_url(&self.port)?;
         Ok(format!("{url}{}/v1", self.settings.path_prefix))
     }
 
@@ -140,6 +144,8 @@ impl GatewayRole {
         let port = self.port;
         self.picker.spawn(process, "gateway", |decider, _| {
             let ready = move || readiness.report().ready;
+            let collector = Box::new(KeyCollector(Arc::clone(&keys)));
+            metrics.register(|registry| registry.register_collector(collector));
             let gateway = Gateway::new(Arc::new(decider), engines, keys, ready, settings);
             metrics.attach(Arc::clone(&gateway.stats().registry));
             async move {
@@ -164,4 +170,32 @@ async fn end_of_accepting(draining: CancellationToken, delay: Duration) {
     }
     // The signal handler may cancel `draining` only after `ctrl_c` has returned.
     draining.cancelled().await;
+}
+
+/// The counts by the names of keys, which come and go with their file.
+#[derive(Debug)]
+struct KeyCollector(Arc<Keys>);
+
+type KeyCount = fn(&KeyStats) -> &Counter;
+
+#[rustfmt::skip]
+const KEY_COUNTS: [(&str, &str, KeyCount); 5] = [
+    ("kvatlas_gateway_key_requests", "Requests, by the name of their key.", |it| &it.requests),
+    ("kvatlas_gateway_key_errors", "Answers with a status from 400 on, by key.", |it| &it.errors),
+    ("kvatlas_gateway_key_prompt_tokens", "Prompt tokens in answers' usage, by key.", |it| &it.prompt_tokens),
+    ("kvatlas_gateway_key_cached_tokens", "Those of them that came from a cache.", |it| &it.cached_tokens),
+    ("kvatlas_gateway_key_completion_tokens", "Completion tokens in answers' usage, by key.", |it| &it.completion_tokens),
+];
+
+impl Collector for KeyCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let keys = self.0.stats();
+        for (name, help, count) in KEY_COUNTS.into_iter().filter(|_| !keys.is_empty()) {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            for (key, stats) in &keys {
+                count(stats).encode(family.encode_family(&[("key", key.as_str())])?)?;
+            }
+        }
+        Ok(())
+    }
 }

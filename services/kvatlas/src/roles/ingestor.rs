@@ -21,7 +21,7 @@ pub(crate) use self::pool::{follow_engines, wait_for_replays};
 pub(crate) use self::routes::ingest_report;
 use super::Process;
 use super::backend::OpenStore;
-use super::port::{bind_http, local_url};
+use super::port::{bind_http, bound_url};
 use crate::config::Config;
 use crate::wiring;
 
@@ -48,7 +48,7 @@ enum IngestorError {
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let ingest = wiring::ingest(config)?;
     let http = bind_http(config, &config.ingest.http).await?;
-    let http_url = local_url(&http)?;
+    let http_url = bound_url(&http)?;
     let gate = process.readiness.gate("ingestor");
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
     let role = IngestorRole::start(ingest, store, None, &process.metrics, gate).await?;

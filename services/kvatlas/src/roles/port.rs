@@ -10,13 +10,12 @@ use axum::Router;
 use axum::http::Method;
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
-use services_edge::access::{AccountOfToken, AllowedClients, Right};
+use services_edge::access::{AccountOfToken, AllowedClients, Boundary, Right};
 use services_edge::config::ListenAddress;
 use services_edge::listener::BoundPort;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use super::local_address;
 use crate::config::Config;
 use crate::dashboard;
 
@@ -35,12 +34,16 @@ async fn bind(config: &Config, address: &ListenAddress, protocol: &str) -> Resul
 
 /// The clients that section `access` lists.
 pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
-    match &config.access.clients {
-        None => Ok(AllowedClients::default()),
+    let clients = match &config.access.clients {
+        None => AllowedClients::default(),
         Some(file) => AllowedClients::load(file, needed_right, account_of_token())
             .await
-            .context("access.clients"),
-    }
+            .context("access.clients")?,
+    };
+    Ok(clients.within(Boundary {
+        needed: needed_right,
+        is_private: config.access.is_private(),
+    }))
 }
 
 /// Reviews tokens with Kubernetes. Connects at the first review.
@@ -62,10 +65,10 @@ fn account_of_token() -> AccountOfToken {
     })
 }
 
-/// The port's URL on this machine.
-pub(crate) fn local_url(port: &BoundPort) -> Result<String> {
+/// The port's URL, with the address that is bound.
+pub(crate) fn bound_url(port: &BoundPort) -> Result<String> {
     let scheme = if port.is_encrypted() { "https" } else { "http" };
-    Ok(format!("{scheme}://{}", local_address(port.address()?)))
+    Ok(format!("{scheme}://{}", port.address()?))
 }
 
 pub(crate) fn answer_http(

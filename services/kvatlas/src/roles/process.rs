@@ -70,6 +70,7 @@ pub(crate) async fn run(
     let config = config::load(source, flags.settings, Some(role))?;
     let name = format!("{role:?}").to_lowercase();
     let telemetry = services_edge::telemetry::init(&config.telemetry, &name)?;
+    let _finding = super::open_ports::report(&config, role);
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");
         tracing::warn!(

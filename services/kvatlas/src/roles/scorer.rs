@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Process;
 use super::backend::OpenStore;
-use super::port::{answer_http, bind_grpc, bind_http, local_url};
+use super::port::{answer_http, bind_grpc, bind_http, bound_url};
 use super::store_nodes::examine_store;
 use crate::config::Config;
 use crate::{dashboard, doctor, wiring};
@@ -141,9 +141,9 @@ impl ScorerRole {
         })
     }
 
-    /// The URLs of gRPC and HTTP on this machine.
+    /// The URLs of gRPC and HTTP.
     pub(crate) fn urls(&self) -> Result<(String, String)> {
-        Ok((local_url(&self.grpc)?, local_url(&self.http)?))
+        Ok((bound_url(&self.grpc)?, bound_url(&self.http)?))
     }
 
     pub(crate) fn replicas(&self) -> &Replicas {

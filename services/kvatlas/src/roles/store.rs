@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
 use super::backend::backup_route;
-use super::port::{allowed_clients, bind_http, local_url};
+use super::port::{allowed_clients, bind_http, bound_url};
 use super::store_nodes::examine_peers;
 use super::{Process, load};
 use crate::config::Config;
@@ -57,7 +57,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let access = allowed_clients(config).await?;
     let grpc = BoundPort::bind(&config.store.listen, &["h2"], &tls, access.clone()).await?;
     let http = bind_http(config, &config.store.http).await?;
-    let urls = (grpc.address()?.to_string(), local_url(&http)?);
+    let urls = (grpc.address()?.to_string(), bound_url(&http)?);
     let progress = options.disk.progress.clone();
     let (http, node) = load(http, process.routes(), &gate, &progress, open(&options)).await?;
     let service = StoreService::new(

@@ -8,6 +8,7 @@ telemetry:
     endpoint: null
     sample_ratio: 1.0
 access:
+  private: null
   certificate: null
   key: null
   ca: null
@@ -155,6 +156,8 @@ epp:
   speculation: 5s
   departure_grace: 30s
   prefill_threshold: 512
+  trust_clients: false
+  refuse_connecting_fields: false
   flow_control:
     enabled: false
     tenant_requests: null

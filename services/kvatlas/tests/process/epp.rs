@@ -82,7 +82,8 @@ fn a_picker_starts_with_the_flags_of_other_pickers_and_drains() {
         "--metrics-endpoint-auth=false",
     ];
     let mut picker = Role::start(&[&own[..], &FREE].concat());
-    assert!(picker.at("ext_proc").starts_with("127.0.0.1:"));
+    let bound: Result<SocketAddr, _> = picker.at("ext_proc").parse();
+    assert!(bound.expect("an address").ip().is_unspecified());
     let url = picker.at("http");
     ready(&url);
     let (status, metrics) = http("GET", &format!("{url}/metrics"));

@@ -11,6 +11,7 @@ mod demo;
 mod engine_double;
 mod epp;
 mod gateway;
+mod guard;
 mod hybrid;
 mod metrics;
 mod pool;

@@ -64,7 +64,7 @@ async fn change(
     caller: Caller,
     Json(PoolEdit { endpoint }): Json<PoolEdit>,
 ) -> Result<Json<Pool>, HttpError> {
-    if !caller.is_administrator() {
+    if !caller.is_administrator() && !caller.is_local() {
         check_operator(caller.address(), &routes.operators)?;
     }
     let changed = match change.as_str() {
@@ -88,13 +88,13 @@ async fn change(
 fn check_operator(client: Option<SocketAddr>, operators: &[IpNet]) -> Result<(), HttpError> {
     let ip = client.map(|client| client.ip().to_canonical());
     let is_operator = |ip: IpAddr| operators.iter().any(|network| network.contains(&ip));
-    if ip.is_some_and(|ip| ip.is_loopback() || is_operator(ip)) {
+    if ip.is_some_and(is_operator) {
         return Ok(());
     }
     let from = ip.map_or_else(|| "here".to_owned(), |ip| ip.to_string());
     let reason = format!(
-        "the pool is not changed from {from}: use its own machine, or list the network in \
-         epp.operator_networks\n"
+        "the pool is not changed from {from}: ask at localhost on its own machine, or list the \
+         network in epp.operator_networks\n"
     );
     Err((StatusCode::FORBIDDEN, reason))
 }
@@ -160,8 +160,8 @@ mod tests {
     fn only_operators_change_the_pool() {
         let operators = ["10.0.0.0/8".parse().unwrap()];
         let may = |client: &str| check_operator(Some(client.parse().unwrap()), &operators).is_ok();
-        assert!(may("127.0.0.1:1") && may("[::1]:1") && may("[::ffff:10.1.2.3]:1"));
-        assert!(!may("192.168.0.1:1"));
+        assert!(may("10.0.0.1:1") && may("[::ffff:10.1.2.3]:1"));
+        assert!(!may("192.168.0.1:1") && !may("127.0.0.1:1"));
         let (status, reason) = check_operator(None, &operators).unwrap_err();
         assert!(status == StatusCode::FORBIDDEN && reason.contains("epp.operator_networks"));
     }

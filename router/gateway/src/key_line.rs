@@ -1,0 +1,142 @@
+//! A line of the file of keys: the key, and what it says about its owner.
+//!
+//! ```text
+//! sk-3b1f…
+//! sk-90aa…  name=ann  tenant=research  priority=5  models=Qwen/Qwen3-32B,whisper-*
+//! ```
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use router_decision::KnownClient;
+
+const ATTRIBUTES: [&str; 4] = ["name", "tenant", "priority", "models"];
+const NAME_BYTES_MAX: usize = 128;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Owner {
+    /// For logs and metrics.
+    pub(crate) name: Option<String>,
+    pub(crate) client: KnownClient,
+    /// `None`: all.
+    pub(crate) models: Option<AllowedModels>,
+}
+
+/// Names, and beginnings of names that end in `*`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AllowedModels(Vec<String>);
+
+impl AllowedModels {
+    pub(crate) fn has(&self, model: &str) -> bool {
+        // To Ollama, a name without a tag means `:latest`.
+        let untagged = |name| str::trim_end_matches(name, ":latest");
+        self.0
+            .iter()
+            .any(|allowed| match allowed.strip_suffix('*') {
+                Some(beginning) => model.starts_with(beginning),
+                None => untagged(allowed.as_str()) == untagged(model),
+            })
+    }
+}
+
+/// A line without any attribute is all key, also with spaces in it. Errors never quote the line.
+pub(crate) fn parse(line: &str) -> Result<(&str, Option<Owner>), String> {
+    let is_attribute = |word: &str| {
+        let name = word.split_once('=').map(|(name, _)| name);
+        name.is_some_and(|name| ATTRIBUTES.contains(&name))
+    };
+    if !line.split_whitespace().any(is_attribute) {
+        return Ok((line, None));
+    }
+    let split = line.split_once(char::is_whitespace);
+    let (key, rest) = split
+        .filter(|(key, _)| !is_attribute(key))
+        .ok_or("it does not begin with a key")?;
+    let mut values = [None; ATTRIBUTES.len()];
+    let rest = rest.replace(", ", ",");
+    for (number, word) in (2..).zip(rest.split_whitespace()) {
+        let (name, value) = word.split_once('=').unwrap_or_default();
+        let at = ATTRIBUTES.iter().position(|known| *known == name);
+        let at =
+            at.ok_or_else(|| format!("word {number} is not name=, tenant=, priority= or models="))?;
+        let value = value.trim_matches(['"', '\'', ',']);
+        if value.is_empty() || values[at].replace(value).is_some() {
+            return Err(format!("`{name}` is empty or stands twice"));
+        }
+    }
+    let [name, tenant, priority, models] = values;
+    let is_plain = |char: char| char.is_alphanumeric() || "._-@:/+".contains(char);
+    if [name, tenant]
+        .iter()
+        .flatten()
+        .any(|it| it.len() > NAME_BYTES_MAX || !it.chars().all(is_plain))
+    {
+        return Err(format!(
+            "a name or tenant has at most {NAME_BYTES_MAX} bytes, of letters, digits and ._-@:/+"
+        ));
+    }
+    let priority = priority.map(str::parse).transpose();
+    let priority = priority.map_err(|_| "`priority` is not a whole number")?;
+    // Hashed otherwise than a header's tenant, so that no header can name a key's.
+    let mut hasher = DefaultHasher::new();
+    tenant.or(name).ok_or(key).hash(&mut hasher);
+    let list = |list: &str| list.split(',').map(str::to_owned).collect();
+    let owner = Owner {
+        name: name.or(tenant).map(str::to_owned),
+        client: KnownClient {
+            tenant: hasher.finish(),
+            priority,
+        },
+        models: models.map(list).map(AllowedModels),
+    };
+    Ok((key, Some(owner)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owner(line: &str) -> Owner {
+        parse(line).unwrap().1.unwrap()
+    }
+
+    #[test]
+    fn a_line_without_attributes_is_all_key() {
+        for line in ["sk-1", "bmFtZQ==", "a pass phrase", "a=b c=d"] {
+            assert_eq!(parse(line), Ok((line, None)));
+        }
+    }
+
+    #[test]
+    fn a_key_says_who_it_is() {
+        let ann = owner("k==\tname=ann  priority=-2 models=\"q, Qwen/*,smol:latest\" tenant=lab");
+        assert_eq!(
+            (ann.name.as_deref(), ann.client.priority),
+            (Some("ann"), Some(-2))
+        );
+        let models = ann.models.unwrap();
+        let asked = ["q", "q:latest", "Qwen/3", "smol", "q:sql", "Q", "Qwen"];
+        assert_eq!(
+            asked.map(|it| models.has(it)),
+            [true, true, true, true, false, false, false]
+        );
+        let tenant = |line| owner(line).client.tenant;
+        assert_eq!(ann.client.tenant, tenant("other name=lab"));
+        assert_ne!(tenant("a priority=1"), tenant("b priority=1"));
+    }
+
+    #[test]
+    fn a_wrong_line_is_refused_without_its_key() {
+        for line in [
+            "name=secret",
+            "name=ann secret",
+            "secret name=ann modles=q",
+            "secret secret name=ann",
+            "secret name=a name=b",
+            "secret models=",
+            "secret priority=high",
+            "secret name=a\"b",
+        ] {
+            assert!(!parse(line).unwrap_err().contains("secret"), "{line}");
+        }
+    }
+}

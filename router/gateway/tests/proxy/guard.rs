@@ -1,0 +1,218 @@
+//! What clients may reach and say, and what browsers and jobs need.
+
+use router_gateway::{GatewaySettings, Keys};
+
+use crate::good;
+use crate::world::{Asked, TestEngine, TestGateway};
+
+fn keys(lines: &str) -> Keys {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), lines).unwrap();
+    Keys::read(Some(file.path().to_owned()), None).unwrap()
+}
+
+fn status(answer: &str) -> &str {
+    &answer[9..12]
+}
+
+fn last_head(engine: &TestEngine) -> String {
+    engine.asked.lock().unwrap().pop().unwrap().0
+}
+
+#[tokio::test]
+async fn engines_get_no_header_that_steers_them() {
+    let engine = TestEngine::start("q", good).await;
+    let gateway = TestGateway::deciding(&[engine.address], keys("plain\nnamed name=ann")).await;
+    let steering = "x-prefiller-host-port: 192.0.2.1:1\r\nx-override-bootstrap-host: 192.0.2.1\r\n\
+                    x-llm-d-inference-objective: 192.0.2.1\r\nx-vllm-priority: -5\r\n\
+                    x-llm-d-model-name-rewrite: other\r\n";
+    for (key, is_believed) in [("plain", true), ("named", false)] {
+        let headers = format!("x-api-key: {key}\r\n{steering}");
+        gateway
+            .ask("POST /v1/completions", &headers, r#"{"model":"q"}"#)
+            .await;
+        let (head, body) = engine.asked.lock().unwrap().pop().unwrap();
+        assert!(!head.contains("192.0.2.1"), "{head}");
+        assert_eq!(head.contains("x-vllm-priority"), is_believed);
+        assert_eq!(body.contains("other"), is_believed);
+    }
+    for protocol in ["h2c", "websocket, H2C", "HTTP/2.0"] {
+        let headers = format!("x-api-key: plain\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n");
+        gateway.ask("GET /v1/realtime", &headers, "").await;
+        assert!(!last_head(&engine).contains("upgrade"), "{protocol}");
+    }
+}
+
+#[tokio::test]
+async fn a_key_reaches_only_its_models() {
+    // The first choice serves the other model, under any name.
+    let (secret, open) = (
+        TestEngine::start("s", good).await,
+        TestEngine::start("q", good).await,
+    );
+    let keys = keys("ann models=q,gone\nbob models=none");
+    let gateway =
+        TestGateway::with(&[secret.address, open.address], keys, Default::default()).await;
+    let field =
+        |model| format!("--x\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\n{model}\r\n");
+    let form = "content-type: Multipart/Form-Data; boundary=x\r\n";
+    for (line, headers, body, expected) in [
+        ("POST /v1/completions", "", r#"{"model":"q"}"#, "200"),
+        ("POST /generate", "", r#"{"text":"no model"}"#, "200"),
+        ("POST /v1/audio/transcriptions", form, &field("q"), "200"),
+        ("POST /v1/completions", "", r#"{"model":"gone"}"#, "404"),
+        ("POST /v1/completions", "", r#"{"model":"s"}"#, "403"),
+        (
+            "POST /v1/completions",
+            "",
+            r#"{"model":"q","lora_path":"s"}"#,
+            "403",
+        ),
+        ("POST /api/chat", "", r#"{"model":"q","Model":"s"}"#, "403"),
+        ("POST /api/chat?model=q", "", r#"{"model":"s"}"#, "403"),
+        ("GET /v1/realtime?model=q&model=s", "", "", "403"),
+        (
+            "POST /v1/audio/transcriptions",
+            form,
+            &(field("q") + &field("s")),
+            "403",
+        ),
+        (
+            "POST /v1/completions",
+            "content-encoding: br\r\n",
+            "?",
+            "400",
+        ),
+        ("GET /v1/models/s", "", "", "404"),
+    ] {
+        let answer = gateway
+            .ask(line, &format!("x-api-key: ann\r\n{headers}"), body)
+            .await;
+        assert_eq!(status(&answer), expected, "{line} {body}: {answer}");
+    }
+    let models = gateway
+        .ask("GET /v1/models", "x-api-key: ann\r\n", "")
+        .await;
+    assert!(models.contains(r#""id":"q""#) && !models.contains(r#""id":"s""#));
+    let unnamed = gateway
+        .ask("POST /generate", "x-api-key: bob\r\n", "{}")
+        .await;
+    assert_eq!(status(&unnamed), "403");
+    assert_eq!((secret.count(), open.count()), (0, 3));
+}
+
+#[tokio::test]
+async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
+    async fn has_none(mut asked: Asked) {
+        asked.answer(404, "", "{}").await;
+    }
+    async fn has_all(mut asked: Asked) {
+        let lacks = asked.head.starts_with("GET /v1/images/i-1 ");
+        asked
+            .answer(if lacks { 404 } else { 200 }, "", r#"{"id": "job-1"}"#)
+            .await;
+    }
+    let (a, b) = (
+        TestEngine::start("q", has_none).await,
+        TestEngine::start("v", has_all).await,
+    );
+    let gateway = TestGateway::before(&[a.address, b.address]).await;
+    gateway.ask("POST /v1/videos", "", r#"{"model":"v"}"#).await;
+    for line in [
+        "GET /v1/videos/job-1/content",
+        "POST /v1/videos/job-1",
+        "DELETE /v1/videos/job-1",
+    ] {
+        assert_eq!(status(&gateway.ask(line, "", "").await), "200", "{line}");
+    }
+    assert_eq!(a.count(), 0, "the id was in the answer");
+    for (line, body) in [
+        ("GET /v1/meshes/m-1", ""),
+        ("GET /v1/images/i-1/content", ""),
+        ("POST /v1/batches/b-1/cancel", ""),
+        ("POST /v1/batches", r#"{"input_file_id":"file-1"}"#),
+    ] {
+        assert_eq!(status(&gateway.ask(line, "", body).await), "200", "{line}");
+    }
+    let before = a.count() + b.count();
+    gateway.ask("OPTIONS /v1/responses/resp_9", "", "").await;
+    gateway
+        .ask("POST /v1/responses/input_tokens", "", "{}")
+        .await;
+    assert_eq!(a.count() + b.count(), before + 2);
+}
+
+#[tokio::test]
+async fn own_answers_allow_the_origins_that_engines_allow() {
+    /// Wants a key that the gateway lacks, as vLLM does with `--api-key`.
+    async fn allows_one(mut asked: Asked) {
+        let allows = asked.head.contains("origin: https://chat.example");
+        let (status, header) = match asked.head.starts_with("OPTIONS") {
+            true if allows => (200, "access-control-allow-origin: https://chat.example\r\n"),
+            true => (400, ""),
+            false => (401, ""),
+        };
+        asked
+            .answer(status, &format!("connection: close\r\n{header}"), "")
+            .await;
+    }
+    let engine = TestEngine::start("", allows_one).await;
+    let gateway = TestGateway::with(&[engine.address], keys("key"), Default::default()).await;
+    for (line, key) in [
+        ("GET /v1/models", "key"),
+        ("POST /sleep", "key"),
+        ("POST /v1/completions", "wrong"),
+    ] {
+        for (origin, is_allowed) in [
+            ("https://chat.example", true),
+            ("https://other.example", false),
+        ] {
+            let headers = format!("origin: {origin}\r\nx-api-key: {key}\r\n");
+            // A slow engine does not hold an answer back, so a busy machine may need another try.
+            let mut answer = String::new();
+            for _ in 0..10 {
+                answer = gateway.ask(line, &headers, "").await;
+                if !is_allowed || answer.contains("allow-origin") {
+                    break;
+                }
+            }
+            assert_eq!(
+                answer.contains("access-control-allow-origin"),
+                is_allowed,
+                "{answer}"
+            );
+            assert!(answer.contains("vary: origin"), "{answer}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
+    async fn redirects(mut asked: Asked) {
+        let own = asked.stream.local_addr().unwrap();
+        asked
+            .answer(
+                307,
+                &format!("location: http://{own}/v1/completions?a\r\n"),
+                "",
+            )
+            .await;
+    }
+    let engine = TestEngine::start("q", redirects).await;
+    let settings = GatewaySettings {
+        path_prefix: "/llm".to_owned(),
+        administration: true,
+        ..Default::default()
+    };
+    let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+    let answer = gateway.ask("POST /llm/v1/completions/?a", "", "{}").await;
+    assert!(
+        answer.contains("location: /llm/v1/completions?a\r\n"),
+        "{answer}"
+    );
+    assert_eq!(status(&gateway.ask("POST /sleep", "", "").await), "307");
+    let foreign = gateway
+        .ask("POST /sleep", "origin: https://a.example\r\n", "")
+        .await;
+    assert_eq!(status(&foreign), "403");
+}

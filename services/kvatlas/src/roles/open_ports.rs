@@ -1,0 +1,112 @@
+//! Says which ports strangers can use, so that nobody takes an open port for a closed one.
+
+use services_edge::access::is_loopback;
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
+
+use crate::config::{Config, Role};
+
+/// The finding lasts as long as the result.
+pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
+    if config.access.is_private() {
+        tracing::info!(
+            "private: other machines get only the clients' port, probes, metrics, and sockets \
+             for events that --bind names"
+        );
+    }
+    let findings = Diagnoses::default();
+    findings.set(Vec::from_iter(finding(config, role)));
+    findings
+}
+
+/// A process with keys, or whose `--listen` is on loopback, looks closed.
+fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
+    let has_index = role == Role::Gateway && config.epp.scorers.is_empty();
+    let (listen, http, has_keys) = match role {
+        Role::Gateway => (
+            &config.gateway.http,
+            &config.scorer.http,
+            config.gateway.keys.is_some(),
+        ),
+        Role::Store => (&config.store.listen, &config.store.http, false),
+        _ => return None,
+    };
+    let closed = match config.access.private {
+        None if has_keys => "clients need keys",
+        None if is_loopback(listen.host()) => "--listen is on loopback",
+        _ => return None,
+    };
+    let is_unguarded = config.access.clients.is_none();
+    let grpc = has_index.then_some(("gRPC", &config.scorer.grpc));
+    let ports = [("HTTP", http)].into_iter().chain(grpc);
+    let ports = ports.filter(|(_, at)| is_unguarded && !is_loopback(at.host()));
+    let mut open: Vec<_> = ports.map(|(name, at)| format!("{name} ({at})")).collect();
+    for bind in config.ingest.bind.iter().filter(|_| has_index) {
+        let (host, _) = bind.address.rsplit_once(':').unwrap_or_default();
+        let host = host.trim_start_matches("tcp://").trim_matches(['[', ']']);
+        // Whoever has listed clients and named this socket knows of it.
+        if !is_loopback(host) && (is_unguarded || bind.is_default) {
+            open.push(format!("events ({})", bind.address));
+        }
+    }
+    (!open.is_empty()).then(|| Diagnosis {
+        level: Level::Warning,
+        subject: "open ports".to_owned(),
+        seen: format!(
+            "{closed}, but other machines can use {} without any key",
+            open.join(", ")
+        ),
+        expected: "strangers can neither read nor change the index".to_owned(),
+        advice: "add --private; or --private=false if these ports are open on purpose".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::ConfigArgs;
+
+    /// Of `key=value` pairs between spaces.
+    fn config(settings: &str) -> Config {
+        let overrides = settings.split_whitespace().map(str::to_owned).collect();
+        let args = ConfigArgs {
+            config: None,
+            overrides,
+        };
+        crate::config::load(&args, Vec::new(), None).unwrap()
+    }
+
+    #[test]
+    fn only_a_process_that_looks_closed_names_its_open_ports() {
+        for (role, settings, expected) in [
+            (Role::Gateway, "", ""),
+            (Role::Gateway, "gateway.keys=k", "HTTP gRPC events"),
+            (
+                Role::Gateway,
+                "gateway.http=localhost:1 scorer.http=127.0.0.1:2",
+                "gRPC events",
+            ),
+            (Role::Gateway, "gateway.keys=k epp.scorers=s:1", "HTTP"),
+            (Role::Gateway, "gateway.keys=k access.clients=c", "events"),
+            (Role::Gateway, "gateway.keys=k access.private=true", ""),
+            (Role::Gateway, "gateway.keys=k access.private=false", ""),
+            (Role::Store, "store.listen=127.0.0.1:1", "HTTP"),
+            (Role::Scorer, "gateway.keys=k", ""),
+        ] {
+            let seen = finding(&config(settings), role)
+                .map(|it| it.seen)
+                .unwrap_or_default();
+            let mut named = vec!["HTTP", "gRPC", "events"];
+            named.retain(|name| seen.contains(name));
+            assert_eq!(named.join(" "), expected, "{settings}");
+        }
+    }
+
+    #[test]
+    fn a_private_process_takes_events_from_others_only_where_it_is_told_to() {
+        let bound = |settings| config(settings).ingest.bind.remove(0).address;
+        assert_eq!(bound(""), "tcp://*:5557");
+        assert_eq!(bound("access.private=true"), "tcp://127.0.0.1:5557");
+        let told = r#"access.private=true ingest.bind=[{"address":"tcp://*:5557"}]"#;
+        assert_eq!(bound(told), "tcp://*:5557");
+    }
+}
