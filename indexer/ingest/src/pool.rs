@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{Plan, Subscription, names, ranks_unheard};
+use self::plan::{Plan, Subscription, endpoint, names, ranks_unheard};
 use crate::dial::stay_connected;
 use crate::findings::{Description, FindingKind};
 use crate::queue::Inbound;
@@ -37,6 +37,8 @@ pub struct PoolEngine {
     pub ranks: Vec<u32>,
     /// Grows when its process restarts.
     pub run: u64,
+    /// Another ingestor hears it, so this one neither connects to it nor lets it expire.
+    pub is_left_to_peer: bool,
 }
 
 /// Where one rank of an engine listens.
@@ -104,6 +106,7 @@ impl PoolFollower {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {
                     self.check_ranks().await;
+                    self.forget_handed_over().await;
                     continue;
                 }
                 Ok(()) = pool.changed() => {}
@@ -181,6 +184,21 @@ impl PoolFollower {
             stay_connected(&context, &source, &[socket], backoff, &until, || true).await;
         });
         (stop, task)
+    }
+
+    /// A publisher that stayed known without a connection would count as gone.
+    async fn forget_handed_over(&self) {
+        let left = self.engines.iter().filter(|engine| engine.is_left_to_peer);
+        let left = left.filter_map(|it| endpoint(&self.settings.cluster, &it.address.to_string()));
+        let left: BTreeSet<_> = left.collect();
+        if left.is_empty() {
+            return;
+        }
+        for view in self.monitor.publishers().await {
+            if view.connections == 0 && left.contains(&view.publisher.endpoint) {
+                self.monitor.forget(view.publisher).await;
+            }
+        }
     }
 
     async fn check_ranks(&mut self) {

@@ -9,7 +9,7 @@ use indexer_store::Backoff;
 use proto_model::Medium;
 use proto_model::engine::HashRules;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
+use services_edge::config::{ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration};
 use services_edge::memory;
 
 pub use model::{EngineKind, ModelSettings};
@@ -64,6 +64,12 @@ pub struct IngestSettings {
     /// Where `kvatlas ingestor` serves metrics, health and operators' requests. A standalone serves
     /// them on `scorer.http`.
     pub http: ListenAddress,
+    /// The HTTP ports of all ingestors of a store, as `host:port` or `https://host:port`. A name
+    /// stands for all its addresses. They [divide a pool's engines](events.md#several-ingestors).
+    /// None: each hears every engine.
+    pub peers: Vec<String>,
+    /// The name in the certificates of `ingest.peers`. Default: their hosts.
+    pub peer_name: Option<String>,
     /// The cluster of all endpoints.
     #[serde(skip)]
     pub cluster: String,
@@ -113,6 +119,8 @@ impl Default for IngestSettings {
             batch_delay: Duration::from_millis(2),
             replay_timeout: Duration::from_secs(5),
             http: ListenAddress::any(7501),
+            peers: Vec::new(),
+            peer_name: None,
             cluster: "default".to_owned(),
             models: Vec::new(),
             is_alone: false,
@@ -129,6 +137,9 @@ impl IngestSettings {
     /// check only the form of each value.
     pub fn validate(&self, runs: bool, mistakes: &mut Mistakes) {
         sockets::validate(self, runs, mistakes);
+        for (index, peer) in self.peers.iter().enumerate() {
+            host_port::check_url(format!("peers.{index}"), peer, mistakes);
+        }
         mistakes.at_least_one(&[
             ("queue_messages", self.queue_messages),
             ("connections", self.connections),

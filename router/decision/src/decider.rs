@@ -28,6 +28,7 @@ use crate::in_flight::InFlightTracker;
 use crate::outcome::RequestOutcome;
 use crate::ranks::Slot;
 use crate::record::{Record, records_of};
+use crate::refusal::{RESERVE, RefusedKind};
 use crate::report;
 use crate::request::{ApiPath, ReadRequest};
 use crate::scored::ScoredPrompt;
@@ -199,6 +200,14 @@ impl Decider {
             Some(_) => 0,
             None => request.model.priority,
         };
+        if route.headers.prefers(RESERVE) {
+            // The coordinator asks for the endpoint that will compute the prompt.
+            let prefill = eligible_for_prefill(&latest, need);
+            let among = if prefill.is_empty() { &eligible } else { &prefill };
+            let choice = self.pick(&route.request_id, priority, &scored, among, |_, _| None)?;
+            let address = choice.engine.id.address.to_string();
+            return Err(Refused::new(RefusedKind::Reserved, address));
+        }
         let work = |tokens| {
             let is_streamed = request.is_streamed();
             let prompt = request.is_scored().then_some(PromptSize {
@@ -210,6 +219,10 @@ impl Decider {
         let attempt = |engine: &Arc<Engine>, tokens| Some(engine.attempt(work(tokens)?));
         let mut choice = self.pick(&route.request_id, priority, &scored, &eligible, attempt)?;
         if request.is_scored() {
+            if route.headers.prefers("if-available") && self.wants_prefill(&choice) {
+                let message = format!("the endpoint lacks {} tokens", choice.missing_tokens);
+                return Err(Refused::new(RefusedKind::NotCached, message));
+            }
             let endpoints = eligible_for_prefill(&latest, need);
             self.pick_prefill(&route.request_id, &scored, &mut choice, &endpoints);
         }

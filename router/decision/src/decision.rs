@@ -80,6 +80,14 @@ impl Headers {
         names.iter().find_map(|name| self.get(name))
     }
 
+    /// Whether a `Prefer` header (RFC 7240) has this preference.
+    pub(crate) fn prefers(&self, wanted: &str) -> bool {
+        let values = self.get_all("prefer").flat_map(std::str::from_utf8);
+        let preferences = values.flat_map(|value| value.split(','));
+        let mut names = preferences.filter_map(|it| it.split([';', '=']).next());
+        names.any(|name| name.trim().eq_ignore_ascii_case(wanted))
+    }
+
     pub fn get_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let values = self.0.iter().filter(move |(known, _)| known == name);
         values.map(|(_, value)| &value[..])

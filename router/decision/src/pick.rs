@@ -153,7 +153,12 @@ impl Decider {
         })
     }
 
-    /// Picks a prefill endpoint if the chosen endpoint lacks much of the prompt.
+    /// Whether the chosen endpoint lacks so much of the prompt that another should compute it.
+    pub(crate) fn wants_prefill(&self, choice: &Choice<'_>) -> bool {
+        (1..=choice.missing_tokens).contains(&self.settings.prefill_threshold)
+    }
+
+    /// Picks a prefill endpoint if the request wants one.
     pub(crate) fn pick_prefill(
         &self,
         request_id: &str,
@@ -161,8 +166,7 @@ impl Decider {
         choice: &mut Choice<'_>,
         endpoints: &[&Arc<Engine>],
     ) {
-        let threshold = self.settings.prefill_threshold;
-        if threshold == 0 || choice.missing_tokens < threshold {
+        if !self.wants_prefill(choice) {
             return;
         }
         let mut others = endpoints.to_vec();

@@ -5,6 +5,9 @@ use serde_json::json;
 /// The response header that says why a request was dropped.
 const DROP_REASON: &str = "x-llm-d-request-dropped-reason";
 
+/// The preference by which llm-d's coordinator asks where a request would go.
+pub(crate) const RESERVE: &str = "reserve-endpoint";
+
 /// In seconds.
 const RETRY_AFTER: &str = "1";
 
@@ -53,6 +56,10 @@ pub enum RefusedKind {
     EngineFailed,
     /// The engine has sent nothing for too long.
     EngineSilent,
+    /// `Prefer: if-available`, and the endpoint lacks much of the prompt.
+    NotCached,
+    /// `Prefer: reserve-endpoint`. The message is the endpoint's address.
+    Reserved,
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
@@ -60,7 +67,7 @@ type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of the declaration: counters are indexed by it.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::BadRequest,
         Self::TooLarge,
         Self::Saturated,
@@ -75,6 +82,8 @@ impl RefusedKind {
         Self::UnknownModel,
         Self::EngineFailed,
         Self::EngineSilent,
+        Self::NotCached,
+        Self::Reserved,
     ];
 
     const fn codes(self) -> RefusalCodes {
@@ -97,6 +106,8 @@ impl RefusedKind {
             Self::UnknownModel => (404, "model_not_found", "not_found_error", None),
             Self::EngineFailed => (502, "engine_failed", SERVICE, None),
             Self::EngineSilent => (504, "engine_silent", SERVICE, None),
+            Self::NotCached => (412, "not_cached", CLIENT, None),
+            Self::Reserved => (204, "reserved", CLIENT, None),
         }
     }
 
@@ -141,6 +152,16 @@ impl Immediate {
     /// In the form of the API that the path belongs to.
     pub fn new(refused: &Refused, path: &str) -> Self {
         let (status, label, error_type, drop_reason) = refused.kind.codes();
+        let details = format!("kvatlas_{label}");
+        if refused.kind == RefusedKind::Reserved {
+            let endpoint = ("x-llm-d-reserved-host-port", refused.message.clone());
+            return Self {
+                status,
+                headers: vec![endpoint, ("preference-applied", RESERVE.to_owned())],
+                body: Vec::new(),
+                details,
+            };
+        }
         let mut headers = vec![("content-type", "application/json".to_owned())];
         if refused.kind.is_transient() {
             headers.push(("retry-after", RETRY_AFTER.to_owned()));
@@ -157,7 +178,7 @@ impl Immediate {
             status,
             headers,
             body: error.to_string().into_bytes(),
-            details: format!("kvatlas_{label}"),
+            details,
         }
     }
 }
@@ -188,7 +209,7 @@ mod tests {
     fn every_kind_has_the_status_of_the_table() {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
-            400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504,
+            400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204,
         ];
         assert_eq!(statuses, expected);
     }

@@ -4,6 +4,7 @@
 mod flow_control;
 mod serve;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -119,13 +120,19 @@ pub enum StrategyKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolSettings {
-    /// The InferencePool; none: the only one that the manifests have. Required in Kubernetes.
+    /// The InferencePool; none: the only one that the manifests have. Required in Kubernetes,
+    /// unless there is a `selector`.
     pub name: Option<String>,
     /// Its namespace; none: any in manifests, the process's own in Kubernetes.
     pub namespace: Option<String>,
     /// Its API group in Kubernetes: `inference.networking.k8s.io` or
     /// `inference.networking.x-k8s.io`. Default: either.
     pub group: Option<PoolGroup>,
+    /// The labels of the engines' pods in Kubernetes, such as `{app: vllm}`. Then only pods are read,
+    /// and the cluster needs no InferencePool.
+    pub selector: BTreeMap<String, String>,
+    /// The ports at which the pods of `selector` take requests. Default: `[8000]`.
+    pub ports: Vec<u16>,
 }
 
 impl Default for PickerSettings {
@@ -182,7 +189,7 @@ impl PickerSettings {
 
     /// Whether the pool comes from Kubernetes.
     pub fn is_in_kubernetes(&self) -> bool {
-        self.kubernetes || (self.pool.name.is_some() && !self.is_listed())
+        self.kubernetes || !self.pool.selector.is_empty() || (self.pool.name.is_some() && !self.is_listed())
     }
 
     /// Whether engines become endpoints by publishing their events.
@@ -213,7 +220,7 @@ impl PickerSettings {
                 "manifests",
                 "nothing to route to",
                 "manifests (--manifests FILE), epp.endpoints (--endpoint IP:PORT), or a pool in \
-                 Kubernetes (--pool-name NAME)",
+                 Kubernetes (--pool-name NAME, or epp.pool.selector)",
             );
         }
         self.check_pool(mistakes);
@@ -238,7 +245,15 @@ impl PickerSettings {
     }
 
     fn check_pool(&self, mistakes: &mut Mistakes) {
-        if self.kubernetes && self.pool.name.is_none() {
+        let (has_selector, ports) = (!self.pool.selector.is_empty(), &self.pool.ports);
+        if ports.contains(&0) || !(has_selector || ports.is_empty()) {
+            let want = "ports above 0, beside epp.pool.selector";
+            mistakes.push("pool.ports", format!("{ports:?}"), want);
+        }
+        if has_selector && !self.manifests.is_empty() {
+            mistakes.push("pool.selector", "labels, beside manifests", "one of the two");
+        }
+        if self.kubernetes && self.pool.name.is_none() && !has_selector {
             let want = "the InferencePool's name (--pool-name)";
             mistakes.push("pool.name", "none, with epp.kubernetes", want);
         }

@@ -6,6 +6,8 @@
 //!  engines that publish events ─────▶┘
 //! ```
 
+mod named;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
@@ -16,6 +18,7 @@ use futures::StreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::named::OperatorEntry;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
 use crate::source::{Discovery, SourceStatus, replace};
 use crate::view::PoolView;
@@ -88,7 +91,9 @@ struct SharedControl {
     resolver: Arc<dyn Resolver>,
     state: Mutex<EndpointSources>,
     views: watch::Sender<Arc<PoolView>>,
-    status: watch::Receiver<Arc<SourceStatus>>,
+    source_status: watch::Receiver<Arc<SourceStatus>>,
+    /// That of the source, and stale while a resolver fails.
+    status: watch::Sender<Arc<SourceStatus>>,
 }
 
 #[derive(Default)]
@@ -102,13 +107,6 @@ struct EndpointSources {
     drained: BTreeSet<String>,
 }
 
-struct OperatorEntry {
-    endpoint: NamedEndpoint,
-    /// The result of the last successful lookup.
-    found: Vec<Arc<PoolEndpoint>>,
-    failure: Option<String>,
-}
-
 impl PoolControl {
     /// Adds the `named` endpoints to a pool and makes the pool changeable. Resolves host names
     /// first, which takes a few seconds at most. Failed lookups are retried in the background.
@@ -120,16 +118,13 @@ impl PoolControl {
         let mut views = pool.views();
         let view = Arc::clone(&views.borrow_and_update());
         let named = named.into_iter().map(|endpoint| {
-            let named = OperatorEntry {
-                endpoint,
-                found: Vec::new(),
-                failure: None,
-            };
+            let named = OperatorEntry::new(endpoint, Vec::new());
             (named.endpoint.url().to_string(), named)
         });
         let shared = Arc::new(SharedControl {
             resolver,
-            status: pool.status(),
+            source_status: pool.status(),
+            status: watch::Sender::default(),
             views: watch::Sender::new(Arc::clone(&view)),
             state: Mutex::new(EndpointSources {
                 pool: view,
@@ -140,7 +135,7 @@ impl PoolControl {
         shared.look_up_names().await;
         let mut discovery = Discovery {
             views: shared.views.subscribe(),
-            status: shared.status.clone(),
+            status: shared.status.subscribe(),
             tasks: JoinSet::new(),
         };
         let follower = Arc::clone(&shared);
@@ -158,6 +153,12 @@ impl PoolControl {
                 follower.look_up_names().await;
             }
         });
+        let (follower, mut status) = (Arc::clone(&shared), shared.source_status.clone());
+        discovery.tasks.spawn(async move {
+            while status.changed().await.is_ok() {
+                follower.publish_status(&follower.state());
+            }
+        });
         (discovery, Self { shared })
     }
 
@@ -170,9 +171,9 @@ impl PoolControl {
     /// The problems of the source and of host name lookups, one line each.
     #[must_use]
     pub fn troubles(&self) -> Vec<String> {
-        let mut troubles = self.shared.status.borrow().problems();
+        let mut troubles = self.shared.source_status.borrow().problems();
         for (url, named) in &self.shared.state().named {
-            let failure = named.failure.iter();
+            let failure = named.failure.iter().map(|failure| &failure.reason);
             troubles.extend(failure.map(|error| format!("{url} cannot be looked up: {error}")));
         }
         troubles
@@ -195,11 +196,7 @@ impl PoolControl {
             if state.named.len() >= ENDPOINTS_MAX {
                 return Err(PoolControlError::Full);
             }
-            let named = OperatorEntry {
-                endpoint,
-                found,
-                failure: None,
-            };
+            let named = OperatorEntry::new(endpoint, found);
             state.named.insert(url.clone(), named);
             Ok(state.undrain(&url))
         })
@@ -264,7 +261,15 @@ impl SharedControl {
         if replace(&self.views, view) {
             log_change(&before, &self.views.borrow());
         }
+        self.publish_status(&state);
         answer
+    }
+
+    fn publish_status(&self, state: &EndpointSources) {
+        let mut status = SourceStatus::clone(&self.source_status.borrow());
+        let failing = state.named.values().find(|named| named.is_stale);
+        status.stale = status.stale.or_else(|| failing?.failure.clone());
+        replace(&self.status, status);
     }
 
     async fn look_up_names(&self) {
@@ -285,25 +290,6 @@ impl SharedControl {
                 }
             }
         });
-    }
-}
-
-impl OperatorEntry {
-    fn record_lookup(&mut self, found: io::Result<Vec<Arc<PoolEndpoint>>>) {
-        match found {
-            Ok(found) => {
-                self.found = found;
-                self.failure = None;
-            }
-            Err(error) => {
-                let (error, url) = (error.to_string(), self.endpoint.url());
-                if self.failure.as_ref() != Some(&error) {
-                    let kept = self.found.len();
-                    tracing::warn!(%url, error, kept, "the host cannot be looked up; what it led to last stays in use");
-                }
-                self.failure = Some(error);
-            }
-        }
     }
 }
 

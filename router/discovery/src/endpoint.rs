@@ -156,7 +156,8 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
 }
 
 impl NamedEndpoint {
-    /// Resolves the host to at least one endpoint, within `LOOKUP_TIMEOUT`.
+    /// Resolves the host to at least one endpoint, within `LOOKUP_TIMEOUT`. The error is `NotFound`
+    /// if the resolver works and the name has no address.
     pub(crate) async fn look_up(
         &self,
         resolver: &dyn Resolver,
@@ -197,7 +198,7 @@ impl NamedEndpoint {
     }
 }
 
-/// Finds the addresses of host names.
+/// Finds the addresses of host names. A name that does not exist has none, which is no error.
 pub trait Resolver: Send + Sync + 'static {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 }
@@ -208,7 +209,23 @@ pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) })
+        // The standard library keeps only the text of `EAI_NONAME` and `EAI_NODATA`. These are the
+        // texts of glibc, musl and macOS.
+        const NO_SUCH_NAME: [&str; 4] = [
+            "not known",
+            "No address associated",
+            "Name does not resolve",
+            "Name has no usable address",
+        ];
+        Box::pin(async move {
+            match tokio::net::lookup_host((host, port)).await {
+                Ok(found) => Ok(found.collect()),
+                Err(error) if NO_SUCH_NAME.iter().any(|it| error.to_string().contains(it)) => {
+                    Ok(Vec::new())
+                }
+                Err(error) => Err(error),
+            }
+        })
     }
 }
 

@@ -13,8 +13,10 @@ mod follow;
 mod pod_checks;
 mod token_review;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use http::header::{HeaderValue, USER_AGENT};
 use kube::config::InferConfigError;
 use kube::{Client, Config};
 use tokio::sync::mpsc;
@@ -27,6 +29,7 @@ use crate::source::Discovery;
 use crate::view::Strategy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRAM: &str = concat!("kvatlas/", env!("CARGO_PKG_VERSION"));
 
 /// Which pool is followed, and how.
 #[derive(Debug, Clone)]
@@ -34,8 +37,10 @@ pub struct KubernetesSettings {
     /// How to reach the API server. `None` uses the kubeconfig (`KUBECONFIG`, `~/.kube/config`), or
     /// else the pod's service account.
     pub access: Option<Config>,
-    /// The InferencePool's name.
+    /// The InferencePool's name. With `pods`, only a name for logs and metrics.
     pub pool_name: String,
+    /// The labels and ports of the engines' pods. Then only pods are read, and no InferencePool.
+    pub pods: Option<(BTreeMap<String, String>, Vec<u16>)>,
     /// The pool's namespace. `None` uses that of the service account or the kubeconfig.
     pub pool_namespace: Option<String>,
     /// The pool's API group. `None` follows both and prefers the stable one.
@@ -62,6 +67,7 @@ impl KubernetesSettings {
         Self {
             access: None,
             pool_name: pool_name.to_owned(),
+            pods: None,
             pool_namespace: None,
             pool_group: None,
             strategy: Strategy::default(),
@@ -110,6 +116,8 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Followers have their own backoff, and report each failure.
     config.default_retry = false;
+    let program = HeaderValue::from_static(PROGRAM);
+    config.headers.push((USER_AGENT, program));
     let namespace = config.default_namespace.clone();
     let client = Client::try_from(config);
     let client = client.map_err(|error| AccessError::Credentials(Box::new(error)))?;

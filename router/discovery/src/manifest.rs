@@ -18,6 +18,7 @@ mod mistake;
 mod node;
 mod picker_config;
 mod pool;
+mod references;
 mod resolve;
 mod resource;
 mod routing;

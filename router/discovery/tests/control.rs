@@ -11,7 +11,7 @@ use router_discovery::{
     Discovery, ListedBy, PoolControl, PoolControlError, PoolEndpoint, PoolView, Resolver,
 };
 
-/// A hosts file that the test writes.
+/// A hosts file that the test writes. An empty one stands for a resolver that fails.
 #[derive(Clone, Default)]
 struct Hosts(Arc<Mutex<Vec<(&'static str, &'static str)>>>);
 
@@ -27,10 +27,9 @@ impl Resolver for Hosts {
         Box::pin(async move {
             let ips = lines.iter().filter(|(name, _)| *name == host);
             let found = ips.map(|(_, ip)| SocketAddr::new(ip.parse().expect("an IP"), port));
-            let found: Vec<_> = found.collect();
-            match found.is_empty() {
-                true => Err(io::Error::other("no such host")),
-                false => Ok(found),
+            match lines.is_empty() {
+                true => Err(io::Error::other("the resolver fails")),
+                false => Ok(found.collect()),
             }
         })
     }
@@ -68,7 +67,7 @@ async fn a_host_name_is_followed_to_its_new_addresses() {
     assert_eq!(engine.url.to_string(), "https://engine:81/a");
     let troubles = control.troubles();
     assert_eq!(troubles.len(), 1, "{troubles:?}");
-    assert!(troubles[0].contains("later:80") && troubles[0].contains("no such host"));
+    assert!(troubles[0].contains("later:80") && troubles[0].contains("no address"));
 
     let mut views = discovery.views();
     views.mark_unchanged();
@@ -78,11 +77,19 @@ async fn a_host_name_is_followed_to_its_new_addresses() {
     assert_eq!(addresses(&discovery), moved);
     assert!(control.troubles().is_empty());
 
-    // A name that leads nowhere keeps its last addresses, and says so.
+    let is_stale = || discovery.status().borrow().stale.is_some();
+    assert!(!is_stale());
     hosts.write(&[]);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(addresses(&discovery), moved);
     assert_eq!(control.troubles().len(), 2);
+    assert!(is_stale());
+
+    // The resolver works, and one name does not exist.
+    hosts.write(&[("later", "10.0.0.4")]);
+    views.changed().await.expect("names are looked up again");
+    assert_eq!(addresses(&discovery), ["10.0.0.1:80", "10.0.0.4:80"]);
+    assert!(!is_stale());
 }
 
 #[tokio::test]

@@ -259,7 +259,7 @@ impl ModelLibrary {
         let directory = match location {
             ModelLocation::Directory(directory) => directory,
             ModelLocation::Hub(model) => {
-                let listed = self.config.models.contains_key(name);
+                let listed = self.is_listed(name);
                 let may_download = listed || self.config.unlisted == Unlisted::Download;
                 let found = if may_download {
                     self.config.hub.fetch(&model)

@@ -31,7 +31,7 @@ use self::clients::Clients;
 pub use self::clients::check_clients;
 pub use self::layer::{AccessLayer, GuardedService};
 pub use self::reviews::AccountOfToken;
-use self::reviews::Reviews;
+use self::reviews::{Reviewed, Reviews};
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::listener::ClientInfo;
@@ -95,6 +95,8 @@ pub enum Denied {
          connect with a certificate that it names"
     )]
     Unknown,
+    #[error("Kubernetes cannot review the token at the moment: try again")]
+    Unreviewed,
     #[error(
         "{name} has the right to {}, this needs the right to {}: see access.clients",
         .has.as_str(), .needed.as_str()
@@ -157,7 +159,7 @@ impl AllowedClients {
 
     /// Finds the service account of the request's token, if [`authorize`](Self::authorize) may need
     /// it to identify the client.
-    fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Option<String>>> {
+    fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Reviewed>> {
         let state = self.list.as_ref()?;
         (state.needed)(request.method(), request.uri().path())?;
         let token = bearer_token(request.headers())?;
@@ -256,7 +258,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("clients");
         std::fs::write(&file, "ask token reader r3ader\n").unwrap();
-        let account_of_token: AccountOfToken = Arc::new(|_| async { None }.boxed());
+        let account_of_token: AccountOfToken = Arc::new(|_| async { Ok(None) }.boxed());
         let clients = AllowedClients::load(&file, |_, _| Some(Right::Ask), account_of_token);
         let clients = clients.await.unwrap();
         let found = || {

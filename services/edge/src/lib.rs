@@ -16,5 +16,6 @@ pub mod http;
 pub mod listener;
 pub mod memory;
 pub mod metrics;
+pub mod peer;
 pub mod telemetry;
 pub mod tls;

@@ -15,6 +15,7 @@ pub(crate) mod gateway;
 pub(crate) mod ingestor;
 mod open_ports;
 mod port;
+mod predecessor;
 mod process;
 pub(crate) mod scorer;
 pub(crate) mod store;

@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
+use futures::FutureExt;
 use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_decision::Scorers;
+use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::roles::Process;
@@ -86,6 +88,7 @@ pub(crate) async fn start_all(
         true => Some(Pool::open(config).await?),
         false => None,
     };
+    let configured = config.models.clone();
     let config = &with_policy(config, pool.as_ref()).await?;
     let ingest = wiring::ingest(config)?;
     let ingestor_gate = process.readiness.gate("ingestor");
@@ -118,10 +121,15 @@ pub(crate) async fn start_all(
         pool.ingestor = Some(ingestor.monitor());
         let follow = follow_engines(
             pool.descriptions(),
+            watch::Sender::default().subscribe(),
             ingestor.monitor(),
             process.roles.stop(),
         );
         process.roles.spawn("engines' event sources", follow);
+        let (views, library) = (pool.discovery.views(), scorer.library());
+        let policy = wiring::policy_model::follow(configured, config.models.clone(), views, library);
+        let policy = process.roles.stop().run_until_cancelled_owned(policy);
+        process.roles.spawn("the policy's model", policy.map(drop));
     }
     let pooled = pool.as_ref().map_or(0, |pool| pool.control.list().len());
     let events = ingestor.events();

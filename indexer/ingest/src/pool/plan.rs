@@ -46,6 +46,7 @@ impl Plan {
             // The limits of a model's name are those of a topic.
             let is_name = |model: &&String| Topic::parse(&format!("kv@a@{model}")).is_ok();
             let identity = endpoint.as_ref().zip(engine.model.as_ref().filter(is_name));
+            let identity = identity.filter(|_| !engine.is_left_to_peer);
             let at = |port| SocketAddr::new(engine.address.ip().to_canonical(), port);
             for rank in engine
                 .sockets
@@ -103,7 +104,7 @@ pub(super) fn findings(contested: Claims) -> BTreeMap<String, Description> {
     contested.into_iter().map(finding).collect()
 }
 
-fn endpoint(cluster: &str, address: &str) -> Option<Endpoint> {
+pub(super) fn endpoint(cluster: &str, address: &str) -> Option<Endpoint> {
     Some(Endpoint::new(cluster, address).ok()?.canonical())
 }
 

@@ -26,6 +26,7 @@ fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
         sockets,
         ranks: vec![0],
         run: 0,
+        is_left_to_peer: false,
     }
 }
 
@@ -112,6 +113,27 @@ async fn an_engine_that_was_not_heard_for_a_while_is_exact_again() {
     rig.expect(&engine, Trust::Exact).await;
     follow(&rig, &[]);
     rig.expect(&engine, Trust::Suspect).await;
+    engine.evict(&mut peers, true).await;
+    follow(&rig, &[&listed]);
+    rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
+async fn an_engine_that_is_left_to_a_peer_stays_exact_and_is_taken_back_without_a_gap() {
+    let (rig, mut peers) = (Rig::start(bound()).await, Peers::start().await);
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let listed = listen(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+    follow(&rig, &[&listed]);
+    rig.expect(&engine, Trust::Exact).await;
+    let left = PoolEngine {
+        is_left_to_peer: true,
+        ..listed.clone()
+    };
+    follow(&rig, &[&left]);
+    let is_forgotten = || async { rig.ingestor.publishers().await.is_empty() };
+    eventually(is_forgotten, || "it cannot expire here".to_owned()).await;
+    rig.expect(&engine, Trust::Exact).await;
     engine.evict(&mut peers, true).await;
     follow(&rig, &[&listed]);
     rig.expect(&engine, Trust::Exact).await;

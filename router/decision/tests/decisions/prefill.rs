@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_decision::{End, Headers, PickerSettings, Routed};
+use router_decision::{End, Headers, Immediate, PickerSettings, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 
 use crate::eventually;
@@ -95,4 +95,33 @@ async fn prefill_endpoints_never_answer_whatever_they_hold() {
     picker.view.send_replace(Arc::new(alone));
     let refused = picker.route(chat()).await.err().expect("refused");
     assert!(refused.message.starts_with("only prefill"), "{refused}");
+}
+
+async fn preferring(picker: &Picker, preference: &'static str) -> Option<Immediate> {
+    let mut asked = chat();
+    asked.headers = Headers::new([("Prefer".to_owned(), preference)]);
+    Some(Immediate::from(&picker.route(asked).await.err()?))
+}
+
+#[tokio::test]
+async fn a_request_for_a_cached_prompt_only_is_refused_however_often_it_comes() {
+    let (lacking, _scorer) = picker(&[(DECODE[0], 10)], 500).await;
+    for preference in ["if-available", "wait=1, If-Available ;a=b", "if-available"] {
+        let answer = preferring(&lacking, preference).await;
+        assert_eq!(answer.map(|it| it.status), Some(412), "{preference}");
+    }
+    assert!(preferring(&lacking, "not-if-available").await.is_none());
+    let (holding, _scorer) = picker(&[(DECODE[0], 50)], 500).await;
+    assert!(preferring(&holding, "if-available").await.is_none());
+}
+
+#[tokio::test]
+async fn a_reservation_names_the_prefill_endpoint_and_sends_nothing() {
+    let (picker, _scorer) = picker(&[(DECODE[0], 60), (PREFILL[1], 30)], 500).await;
+    let answer = preferring(&picker, "reserve-endpoint").await;
+    let answer = answer.expect("the picker answers");
+    assert_eq!((answer.status, answer.body.len()), (204, 0));
+    let reserved = ("x-llm-d-reserved-host-port", PREFILL[1].to_owned());
+    assert!(answer.headers.contains(&reserved));
+    assert_eq!(picker.decider.in_flight()(&picker.engine(PREFILL[1])), 0);
 }

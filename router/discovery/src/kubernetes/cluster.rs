@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::KubernetesSettings;
 use super::follow::Object;
 use crate::manifest::{
     InferencePool, Kind, Mistake, Mistakes, PoolGroup, PoolRules, Resolved, Resource, ResourceName,
@@ -12,6 +13,8 @@ use crate::manifest::{
 /// The objects of the cluster that concern one pool.
 pub(super) struct Cluster {
     pool: ResourceName,
+    /// The pool, if settings describe it.
+    configured: Option<InferencePool>,
     /// Has an entry for each followed kind.
     objects: BTreeMap<Kind, Objects>,
     /// The last valid rules.
@@ -50,8 +53,17 @@ impl Objects {
 }
 
 impl Cluster {
-    pub(super) fn new(pool: ResourceName) -> Self {
+    pub(super) fn new(pool: ResourceName, settings: &KubernetesSettings) -> Self {
+        let configured = |(selector, ports)| InferencePool {
+            name: pool.clone(),
+            group: PoolGroup::Stable,
+            labels: BTreeMap::new(),
+            selector,
+            ports,
+            strategy: None,
+        };
         Self {
+            configured: settings.pods.clone().map(configured),
             pool,
             objects: BTreeMap::new(),
             rules: PoolRules::default(),
@@ -113,6 +125,9 @@ impl Cluster {
 
     /// The pool, preferring the stable group.
     pub(super) fn pool(&self) -> Option<&InferencePool> {
+        if self.configured.is_some() {
+            return self.configured.as_ref();
+        }
         PoolGroup::ALL.into_iter().find_map(|group| {
             let objects = self.objects.get(&Kind::Pool(group))?;
             match &objects.valid.get(&self.pool.name)?.spec {
@@ -125,7 +140,7 @@ impl Cluster {
     /// Whether the API server knows InferencePools in none of the followed groups.
     pub(super) fn pool_kind_absent(&self) -> bool {
         let mut pools = self.objects.iter();
-        pools.all(|(kind, objects)| {
+        self.configured.is_none() && pools.all(|(kind, objects)| {
             !matches!(kind, Kind::Pool(_)) || (objects.settled && !objects.known)
         })
     }
@@ -137,7 +152,7 @@ impl Cluster {
         let is_there = |pools: &Objects| {
             !pools.settled || !pools.valid.is_empty() || !pools.invalid.is_empty()
         };
-        if self.pool_kind_absent() || pools().any(is_there) {
+        if self.configured.is_some() || self.pool_kind_absent() || pools().any(is_there) {
             return None;
         }
         let others: BTreeSet<&str> = pools()

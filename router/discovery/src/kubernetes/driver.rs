@@ -40,7 +40,7 @@ pub(super) fn start(
     let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
     let (changes, inbox) = mpsc::channel(INBOX_CAPACITY);
     let mut driver = ClusterDriver {
-        cluster: Cluster::new(pool.clone()),
+        cluster: Cluster::new(pool.clone(), &settings),
         resolved: Resolved::default(),
         tracker: DepartureTracker::new(settings.departure_grace),
         settings,
@@ -65,10 +65,11 @@ pub(super) fn start(
             Kind::Pod | Kind::Endpoints => false,
             Kind::Policy | Kind::Model | Kind::Rewrite(_) | Kind::Objective(_) => true,
         };
-        if is_wanted {
+        if is_wanted && driver.settings.pods.is_none() {
             driver.follow(kind, None);
         }
     }
+    driver.follow_pods();
     discovery.tasks.spawn(driver.run(inbox));
     (discovery, departures)
 }
@@ -188,7 +189,7 @@ impl ClusterDriver {
             KindChange::OtherPools(names) => return self.cluster.other_pools(kind, names),
             KindChange::Lost(reason) => return self.troubles.unreadable(kind, reason),
             KindChange::Forbidden(reason) => {
-                if !decides_endpoints(kind) {
+                if !kind.decides_endpoints() {
                     self.cluster.unreadable(kind);
                 }
                 return self.troubles.forbidden(kind, &reason);
@@ -248,10 +249,14 @@ impl ClusterDriver {
     fn check_departures(&mut self) {
         let now = Instant::now();
         if self.observe(now) {
-            let pods = self.api(Kind::Pod);
-            for gone in self.tracker.due(now, CONCURRENT_CHECKS_MAX * 2) {
-                self.checks.start(&pods, gone);
-            }
+            self.start_checks(now);
+        }
+    }
+
+    fn start_checks(&mut self, now: Instant) {
+        let pods = self.api(Kind::Pod);
+        for gone in self.tracker.due(now, CONCURRENT_CHECKS_MAX * 2) {
+            self.checks.start(&pods, gone);
         }
     }
 
@@ -264,17 +269,15 @@ impl ClusterDriver {
         match verdict {
             PodVerdict::Gone => {
                 tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
-                self.tracker.send(&self.queue, gone);
+                if !self.tracker.send(&self.queue, gone) {
+                    return;
+                }
             }
             PodVerdict::Elsewhere => self.tracker.postpone(now, gone.address),
             PodVerdict::Unknown => self.tracker.restart_grace(now),
         }
+        self.start_checks(now);
     }
-}
-
-/// Whether the list of endpoints depends on this kind.
-fn decides_endpoints(kind: Kind) -> bool {
-    matches!(kind, Kind::Pool(_) | Kind::Pod)
 }
 
 /// Sets or clears a problem with the pool, and logs a new reason.
@@ -328,7 +331,7 @@ impl Troubles {
         let lost = self
             .by_kind
             .iter()
-            .filter(|(kind, _)| decides_endpoints(**kind));
+            .filter(|(kind, _)| kind.decides_endpoints());
         let lost = lost.map(|(_, trouble)| trouble).chain(&self.no_pools);
         lost.min_by_key(|trouble| trouble.since).cloned()
     }
@@ -338,7 +341,7 @@ impl Troubles {
         let others = self
             .by_kind
             .iter()
-            .filter(|(kind, _)| !decides_endpoints(**kind));
+            .filter(|(kind, _)| !kind.decides_endpoints());
         let others = others.map(|(_, trouble)| trouble);
         others.chain(&self.missing_pool).cloned().collect()
     }

@@ -133,6 +133,10 @@ impl KindFollower {
                 }
                 Fault::Absent
             }
+            // Rights are checked first, so a kind that is not installed is forbidden too.
+            Fault::Forbidden(_) if !self.progress.known && self.is_not_installed().await => {
+                Fault::Absent
+            }
             fault => fault,
         };
         match fault {
@@ -152,7 +156,12 @@ impl KindFollower {
                 let reason = "the API server does not know this kind any more";
                 self.send(KindChange::Lost(reason.to_owned())).await;
             }
-            Fault::Forbidden(reason) => self.send(KindChange::Forbidden(reason)).await,
+            Fault::Forbidden(reason) => {
+                self.send(KindChange::Forbidden(reason)).await;
+                if !self.kind.decides_endpoints() && !self.progress.known {
+                    return sleep(self.settings.absent_retry).await;
+                }
+            }
             Fault::Other(reason) => self.send(KindChange::Lost(reason)).await,
         }
         self.back_off().await;
@@ -162,6 +171,19 @@ impl KindFollower {
     fn is_dispensable(&self) -> bool {
         let wanted = self.settings.pool_group == Some(PoolGroup::Experimental);
         self.kind.is_superseded() && !wanted && !self.progress.known
+    }
+
+    /// Asks for the kinds of the API group, which every service account may list.
+    async fn is_not_installed(&self) -> bool {
+        if self.kind == Kind::Pod {
+            return false;
+        }
+        let client = self.api.clone().into_client();
+        let kinds = client.list_api_group_resources(self.kind.api_version());
+        match with_timeout(self.settings.answer_timeout, kinds).await {
+            Ok(all) => all.resources.iter().all(|it| it.name != self.kind.plural()),
+            Err(fault) => matches!(fault, Fault::Absent),
+        }
     }
 
     async fn back_off(&mut self) {

@@ -1,7 +1,6 @@
-//! `InferencePool`, of both groups, and references to one.
+//! `InferencePool`, of both groups.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -45,6 +44,8 @@ impl PoolGroup {
 pub(crate) struct InferencePool {
     pub(crate) name: ResourceName,
     pub(crate) group: PoolGroup,
+    /// The pool's own, by which objectives select it.
+    pub(crate) labels: BTreeMap<String, String>,
     /// A pod must have all these labels. Never empty.
     pub(crate) selector: BTreeMap<String, String>,
     /// Never empty.
@@ -67,46 +68,10 @@ pub(crate) struct PoolChoice {
     pub(crate) namespace: Option<String>,
 }
 
-/// A `poolRef`: a pool of the same namespace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PoolReference {
-    name: String,
-    /// `None`: a pool of any group.
-    group: Option<PoolGroup>,
-}
-
-impl PoolReference {
-    pub(super) fn read(node: &ManifestNode<'_>) -> Self {
-        let groups = PoolGroup::ALL.map(|group| (group.name(), group));
-        node.fields(|fields| {
-            fields.optional("kind").choice(&[("InferencePool", ())]);
-            let group = fields.optional("group").present();
-            Self {
-                name: fields.required("name").text().to_owned(),
-                group: group.map(|group| group.choice(&groups)),
-            }
-        })
-    }
-
-    pub(super) fn refers_to(&self, pool: &InferencePool) -> bool {
-        self.name == pool.name.name && self.group.is_none_or(|group| group == pool.group)
-    }
-}
-
-impl fmt::Display for PoolReference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.name)?;
-        match self.group {
-            Some(group) => write!(f, " of group {}", group.name()),
-            None => Ok(()),
-        }
-    }
-}
-
 pub(super) fn inference_pool(
     group: PoolGroup,
     name: ResourceName,
-    annotations: &ManifestNode<'_>,
+    metadata: &mut ManifestFields<'_>,
     spec: &mut ManifestFields<'_>,
 ) -> InferencePool {
     let (selector, ports) = match group {
@@ -135,9 +100,10 @@ pub(super) fn inference_pool(
     InferencePool {
         name,
         group,
+        labels: metadata.optional("labels").labels(),
         selector,
         ports,
-        strategy: annotated_strategy(annotations),
+        strategy: annotated_strategy(&metadata.optional("annotations")),
     }
 }
 

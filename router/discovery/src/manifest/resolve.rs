@@ -108,7 +108,7 @@ pub(crate) fn rules_of<'r>(
                 rewrites.push((resource.kind, created, rules.as_slice()));
             }
             Spec::Objective(priority) => {
-                let has_precedence = resource.kind == Kind::Objective(RouterGroup::LlmD);
+                let has_precedence = resource.kind != Kind::Objective(RouterGroup::Experimental);
                 if has_precedence || !rules.objectives.contains_key(&name.name) {
                     rules.objectives.insert(name.name.clone(), *priority);
                 }
@@ -248,6 +248,7 @@ fn check_names(resources: &[Resource], mistakes: &mut Vec<Mistake>) {
 fn check_references(resources: &[Resource], pools: &[&InferencePool], mistakes: &mut Vec<Mistake>) {
     for resource in resources {
         let reason = match &resource.pool {
+            Some(pool) if pool.selects() => continue,
             Some(pool) if !pools.iter().any(|candidate| resource.refers_to(candidate)) => format!(
                 "there is no InferencePool {pool} in namespace {}; there are: {}",
                 resource.name.namespace,

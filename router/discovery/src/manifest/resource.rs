@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::endpoints::{EngineAddress, endpoint_list, pod};
 use super::mistake::{Mistake, Origin, quoted};
 use super::node::{DocumentMistakes, ManifestFields, ManifestNode};
-use super::pool::{InferencePool, PoolGroup, PoolReference, inference_pool};
+use super::pool::{InferencePool, PoolGroup, inference_pool};
+use super::references::PoolReferences;
 use super::routing::{RewriteRule, model_rule, rewrite_rules, traffic_policy};
 use crate::view::{ModelRule, Strategy};
 
@@ -35,8 +36,8 @@ pub(crate) struct Resource {
     pub(crate) kind: Kind,
     pub(crate) name: ResourceName,
     pub(crate) origin: Origin,
-    /// The resource's `poolRef`.
-    pub(crate) pool: Option<PoolReference>,
+    /// The pools that the resource names.
+    pub(crate) pool: Option<PoolReferences>,
     pub(crate) spec: Spec,
 }
 
@@ -93,6 +94,8 @@ pub(crate) enum Kind {
 pub(crate) enum RouterGroup {
     /// `llm-d.ai`, since llm-d-router 0.9. Takes precedence over the other group.
     LlmD,
+    /// The same objectives in version `v1`.
+    LlmDV1,
     /// `inference.networking.x-k8s.io`, up to release 1.5 of the Gateway API Inference
     /// Extension.
     Experimental,
@@ -116,7 +119,7 @@ pub(crate) fn is_about_routing(version: &str) -> bool {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Pool(PoolGroup::Stable),
         Self::Pool(PoolGroup::Experimental),
         Self::Policy,
@@ -124,6 +127,7 @@ impl Kind {
         Self::Rewrite(RouterGroup::LlmD),
         Self::Rewrite(RouterGroup::Experimental),
         Self::Objective(RouterGroup::LlmD),
+        Self::Objective(RouterGroup::LlmDV1),
         Self::Objective(RouterGroup::Experimental),
         Self::Endpoints,
         Self::Pod,
@@ -134,6 +138,7 @@ impl Kind {
         let experimental = "inference.networking.x-k8s.io/v1alpha2";
         let of_router = |group| match group {
             RouterGroup::LlmD => "llm-d.ai/v1alpha2",
+            RouterGroup::LlmDV1 => "llm-d.ai/v1",
             RouterGroup::Experimental => experimental,
         };
         match self {
@@ -187,6 +192,11 @@ impl Kind {
     /// Newer releases have the kind in another group, or not at all.
     pub(crate) fn is_superseded(self) -> bool {
         self.group() == EXPERIMENTAL_GROUP
+    }
+
+    /// Whether the list of endpoints depends on this kind.
+    pub(crate) fn decides_endpoints(self) -> bool {
+        matches!(self, Self::Pool(_) | Self::Pod)
     }
 
     /// `None` for a kind that the picker does not use.
@@ -343,20 +353,16 @@ fn read_spec(
     name: &ResourceName,
     metadata: &mut ManifestFields<'_>,
     spec: &mut ManifestFields<'_>,
-) -> (Option<PoolReference>, Spec) {
+) -> (Option<PoolReferences>, Spec) {
+    let one = |node| PoolReferences::one(&node);
     let pool = match kind {
         Kind::Pool(_) | Kind::Pod => None,
-        Kind::Endpoints => spec.optional("poolRef").present(),
-        Kind::Policy | Kind::Model | Kind::Rewrite(_) | Kind::Objective(_) => {
-            Some(spec.required("poolRef"))
-        }
+        Kind::Endpoints => spec.optional("poolRef").present().map(one),
+        Kind::Policy | Kind::Model | Kind::Rewrite(_) => Some(one(spec.required("poolRef"))),
+        Kind::Objective(_) => Some(PoolReferences::of_objective(spec)),
     };
-    let pool = pool.map(|pool| PoolReference::read(&pool));
     let spec = match kind {
-        Kind::Pool(group) => {
-            let annotations = metadata.optional("annotations");
-            Spec::Pool(inference_pool(group, name.clone(), &annotations, spec))
-        }
+        Kind::Pool(group) => Spec::Pool(inference_pool(group, name.clone(), metadata, spec)),
         Kind::Policy => Spec::Policy(traffic_policy(spec)),
         Kind::Model => {
             let model = spec.required("modelName").text().to_owned();

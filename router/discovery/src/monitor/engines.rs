@@ -249,11 +249,20 @@ impl Engines {
         self.descriptions.subscribe()
     }
 
-    /// Completes when the pool has engines, and the first check of each has ended.
+    /// Completes when the pool has been read, and the first check of each of its engines has ended.
     pub async fn asked(&self) {
-        let is_whole = |all: &Arc<[_]>| !all.is_empty() && all.len() >= self.current().by_id.len();
-        // The sender lives as long as `self`.
-        let _ = self.descriptions().wait_for(is_whole).await.map(drop);
+        let (mut pool, mut described) = (self.pool.clone(), self.descriptions());
+        loop {
+            let roster = self.current();
+            if roster.view.synced && described.borrow_and_update().len() >= roster.by_id.len() {
+                return;
+            }
+            tokio::select! {
+                Ok(()) = pool.changed() => {}
+                // The sender lives as long as `self`.
+                _ = described.changed() => {}
+            }
+        }
     }
 
     /// Brings what follows from all records up to date.

@@ -37,7 +37,7 @@ pub(crate) struct Store {
     pub(crate) log: Vec<Entry>,
     /// Watches from before this version get 410 Gone.
     pub(crate) oldest: u64,
-    installed: BTreeSet<String>,
+    pub(crate) installed: BTreeSet<String>,
     forbidden: BTreeSet<String>,
     /// Objects per page, whatever is asked for.
     pub(crate) page: usize,
@@ -128,6 +128,7 @@ impl ApiServer {
                 "/apis/{group}/{version}/namespaces/{namespace}/{plural}",
                 get(group_list),
             )
+            .route("/apis/{group}/{version}", get(watching::kinds))
             .with_state(self.shared.clone());
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("a socket");

@@ -190,3 +190,34 @@ async fn a_pool_that_is_deleted_has_no_endpoints_until_it_is_back() {
     world.server.apply(pool("qwen", &[8000]));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
 }
+
+#[tokio::test]
+async fn objectives_name_several_pools_or_select_them_by_label() {
+    let server = ApiServer::start();
+    let mut labelled = pool("qwen", &[8000]);
+    labelled["metadata"]["labels"] = json!({"tier": "gold"});
+    server.apply(labelled);
+    let selector = |operator: &str, key: &str, values: &[&str]| {
+        json!({"poolSelector": {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}})
+    };
+    for (name, spec) in [
+        ("named", json!({"poolRefs": [{"name": "llama"}, {"name": "qwen"}]})),
+        ("named-other", json!({"poolRefs": [{"name": "llama"}]})),
+        ("label", json!({"poolSelector": {"matchLabels": {"tier": "gold"}}})),
+        ("label-other", json!({"poolSelector": {"matchLabels": {"tier": "tin"}}})),
+        ("in", selector("In", "tier", &["tin", "gold"])),
+        ("not-in", selector("NotIn", "tier", &["gold"])),
+        ("not-in-absent", selector("NotIn", "zone", &["a"])),
+        ("exists", selector("Exists", "tier", &[])),
+        ("lacks", selector("DoesNotExist", "tier", &[])),
+        ("pruned", json!({})),
+    ] {
+        server.apply(json!({"apiVersion": "llm-d.ai/v1", "kind": "InferenceObjective",
+            "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}));
+    }
+    let mut world = World::follow(server, None).await;
+    let view = world.view(|view| view.synced).await;
+    let names: Vec<_> = view.objectives.keys().collect();
+    assert_eq!(names, ["exists", "in", "label", "named", "not-in-absent"]);
+    assert_eq!(world.status(|status| status.synced).await.last_error, None);
+}

@@ -207,6 +207,16 @@ async fn kinds_of_older_releases_need_no_grant() {
 }
 
 #[tokio::test]
+async fn a_kind_that_is_not_installed_needs_no_grant() {
+    let server = ApiServer::start();
+    server.install(POLICIES, false);
+    server.forbid(POLICIES, true);
+    server.apply(pool("qwen", &[8000]));
+    let mut world = World::follow(server, None).await;
+    assert_eq!(world.status(|status| status.synced).await.troubles, []);
+}
+
+#[tokio::test]
 async fn what_is_not_allowed_is_told_with_the_grant_it_needs() {
     let server = ApiServer::start();
     server.forbid("pods", true);

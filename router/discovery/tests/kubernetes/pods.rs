@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::api_server::ApiServer;
-use crate::world::{NAMESPACE, World, pod, pool};
+use crate::world::{NAMESPACE, STABLE_POOLS, World, pod, pool};
 
 #[tokio::test]
 async fn pods_become_ready_unready_and_are_deleted() {
@@ -105,4 +105,19 @@ async fn long_lists_come_in_pages() {
     let mut world = World::follow(server, None).await;
     let view = world.view(|view| view.synced).await;
     assert_eq!(view.endpoints.len(), 100);
+}
+
+#[tokio::test]
+async fn pods_are_followed_by_their_labels_without_any_pool() {
+    let server = ApiServer::start();
+    let pods = ([("app".to_owned(), "qwen".to_owned())].into(), vec![8000]);
+    let mut world = World::follow_with(server, |settings| settings.pods = Some(pods)).await;
+    let status = world.status(|status| status.synced).await;
+    assert!(status.stale.is_none() && status.troubles.is_empty());
+    world.server.apply(pod("other", "10.0.0.2", true, "llama"));
+    world.server.apply(pod("a", "10.0.0.1", true, "qwen"));
+    world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+    world.server.delete("pods", NAMESPACE, "a");
+    assert_eq!(world.departure().await.name, "llm/a");
+    assert_eq!(world.server.lists_of(STABLE_POOLS), 0);
 }

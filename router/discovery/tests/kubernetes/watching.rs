@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::extract::{Path, State};
 use futures::Stream;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -149,4 +150,16 @@ pub(crate) fn selected(object: &Value, params: &Params) -> bool {
         text(object, &format!("/{}", key.replace('.', "/"))) == *value
     };
     terms("labelSelector").iter().all(has) && terms("fieldSelector").iter().all(is)
+}
+
+/// The kinds of a group, which need no grant.
+pub(crate) async fn kinds(
+    State(shared): State<Shared>,
+    Path((group, version)): Path<(String, String)>,
+) -> axum::Json<Value> {
+    let (store, suffix) = (shared.store(), format!(".{group}"));
+    let plurals = store.installed.iter().filter_map(|it| it.strip_suffix(&suffix));
+    let kind = |name| json!({"name": name, "singularName": "", "kind": "", "namespaced": true, "verbs": []});
+    let kinds: Vec<_> = plurals.map(kind).collect();
+    axum::Json(json!({"groupVersion": format!("{group}/{version}"), "resources": kinds}))
 }

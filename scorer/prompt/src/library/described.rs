@@ -1,6 +1,7 @@
 //! Where a model's files are and how it is rendered: as configured, or else as its engines say.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
 use crate::engine::Engine;
@@ -10,13 +11,15 @@ use crate::model::ServingSettings;
 /// Beyond this many names, those whose files were never asked for are forgotten.
 const DESCRIBED_MAX: usize = 16_384;
 
-/// What engines have said of a model.
+/// What engines and policies have said of a model.
 #[derive(Debug, Default)]
 pub(super) struct Described {
     root: Option<String>,
     /// `None` if the root is not on this machine.
     location: Option<ModelLocation>,
     engine: Option<Engine>,
+    /// What a traffic policy says. It goes before `location`, and may be downloaded.
+    assigned: Option<ModelLocation>,
 }
 
 impl ModelLibrary {
@@ -42,10 +45,29 @@ impl ModelLibrary {
             .entry(name.to_owned())
             .or_default()
             .location = location;
-        if is_found && !self.config.models.contains_key(name) {
+        if is_found && !self.is_listed(name) {
             // What is known of the name is from other files.
             self.slots.lock().by_name.remove(name);
         }
+    }
+
+    /// Loads a model from a source that became known after the start. A configured source stays.
+    pub fn assign(self: &Arc<Self>, name: &str, location: ModelLocation) {
+        let mut all = self.described.lock();
+        let assigned = &mut all.entry(name.to_owned()).or_default().assigned;
+        let is_new = assigned.replace(location.clone()) != Some(location);
+        drop(all);
+        if is_new && !self.config.models.contains_key(name) {
+            self.slots.lock().by_name.remove(name);
+            // The library logs the reason of a failure.
+            let _ = self.try_get(name);
+        }
+    }
+
+    /// Whether an operator has named the model's source.
+    pub(super) fn is_listed(&self, name: &str) -> bool {
+        let is_assigned = |it: &Described| it.assigned.is_some();
+        self.config.models.contains_key(name) || self.described.lock().get(name).is_some_and(is_assigned)
     }
 
     fn find_root(&self, root: &str) -> Option<ModelLocation> {
@@ -87,7 +109,7 @@ impl ModelLibrary {
             .described
             .lock()
             .get(name)
-            .and_then(|it| it.location.clone());
+            .and_then(|it| it.assigned.clone().or_else(|| it.location.clone()));
         let by_name = || match self.config.unlisted {
             Unlisted::Refuse => None,
             Unlisted::FromCache | Unlisted::Download => HubModel::named(name).ok(),

@@ -27,6 +27,7 @@ impl AllowedClients {
             refusal: |denied| {
                 let status = match denied {
                     Denied::Unknown => StatusCode::UNAUTHORIZED,
+                    Denied::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
                     _ => StatusCode::FORBIDDEN,
                 };
                 let headers = [(WWW_AUTHENTICATE, "Bearer")];
@@ -44,6 +45,7 @@ impl AllowedClients {
                 let message = denied.to_string();
                 let status = match denied {
                     Denied::Unknown => Status::unauthenticated(message),
+                    Denied::Unreviewed => Status::unavailable(message),
                     _ => Status::permission_denied(message),
                 };
                 status.into_http()
@@ -92,10 +94,12 @@ where
             let review = layer.clients.review(&request);
             let account = match review {
                 Some(review) => review.await,
-                None => None,
+                None => Ok(None),
             };
-            match layer.clients.authorize(&mut request, account.as_deref()) {
+            let known = account.as_ref().ok().and_then(Option::as_deref);
+            match layer.clients.authorize(&mut request, known) {
                 Ok(()) => inner.call(request).await,
+                Err(Denied::Unknown) if account.is_err() => Ok((layer.refusal)(Denied::Unreviewed)),
                 Err(denied) => Ok((layer.refusal)(denied)),
             }
         })

@@ -84,7 +84,7 @@ impl TlsClient {
 }
 
 impl ClientTls {
-    async fn config(&self) -> Result<ClientConfig, TlsError> {
+    pub(crate) async fn config(&self) -> Result<ClientConfig, TlsError> {
         let mut authorities = RootCertStore::empty();
         match &self.authority {
             Some(path) => {

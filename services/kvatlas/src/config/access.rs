@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use services_edge::config::Mistakes;
+use services_edge::peer::PeerClient;
 use services_edge::tls::{CertificateFiles, ClientTls, TlsSource};
 
 /// Without a certificate the ports are plaintext. Without a list of clients they are open to all.
@@ -65,6 +66,11 @@ impl AccessSection {
             authority: self.ca.clone(),
             identity: self.identity(),
         }
+    }
+
+    /// A client for the HTTP port of another process.
+    pub(crate) fn peer(&self, url: &str, name: Option<&str>) -> PeerClient {
+        PeerClient::new(url, name, self.client_tls(), self.token_file.clone())
     }
 
     fn identity(&self) -> Option<(PathBuf, PathBuf)> {

@@ -32,6 +32,9 @@ pub(crate) struct StoreSection {
     /// The folder of the index. None: `./kvatlas-data` for `kvatlas store`; a standalone keeps its
     /// index in memory, and reads it from the engines' replays after a restart.
     pub(crate) data: Option<PathBuf>,
+    /// The HTTP port of the standalone or gateway that this one replaces, as `host:port` or
+    /// `https://host:port`. An empty `store.data` is filled with its index, if it answers.
+    pub(crate) copy_from: Option<String>,
     /// Recent changes kept for readers that reconnect.
     pub(crate) history: ByteSize,
     /// Blocks that all endpoints together may hold in the index, 48 bytes each. The highest value
@@ -69,6 +72,7 @@ impl Default for StoreSection {
             redis: RedisSource::default(),
             tls: StoreTls::default(),
             data: None,
+            copy_from: None,
             history: ByteSize(HistorySettings::default().ring_bytes as u64),
             blocks: None,
             keep_format: false,
@@ -102,6 +106,12 @@ impl StoreSection {
     pub(super) fn check(&self, role: Option<Role>, has_own_stores: bool, mistakes: &mut Mistakes) {
         if self.history.bytes() < 1 << 20 {
             mistakes.push("history", self.history, "at least 1MiB");
+        }
+        if let Some(url) = &self.copy_from {
+            host_port::check_url("copy_from", url, mistakes);
+            if self.data.is_none() {
+                mistakes.push("data", "none, with store.copy_from", "a folder (--data DIR)");
+            }
         }
         match role {
             Some(Role::Store) => {

@@ -174,7 +174,7 @@ fn publisher(
             "trust partial: its first messages were not seen".to_owned(),
             "trust exact, the whole incarnation seen",
             "start KVAtlas before the engine, or the engine with replay_endpoint tcp://*:5558 and \
-             KVAtlas with --replay-port 5558",
+             KVAtlas with --replay-port 5558 (the chart's modelServers.replayPort)",
         ),
         Ok(Trust::Suspect) if endpoint.lost > 0 || !known.is_index_full => warn(
             match endpoint.lost {
@@ -184,8 +184,8 @@ fn publisher(
                 lost => format!("trust suspect: {lost} messages lost"),
             },
             "no gap that the replay socket cannot fill",
-            "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with --replay-port 5558; \
-             until the engine restarts, what is listed may be gone",
+            "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with --replay-port 5558 \
+             (the chart's modelServers.replayPort); until the engine restarts, what is listed may be gone",
         ),
         _ => {}
     }

@@ -32,6 +32,9 @@ pub(crate) struct ReportedEngine {
     pub(crate) address: SocketAddr,
     /// Whether engines of its kind can publish events.
     pub(crate) can_publish: bool,
+    /// Another ingestor hears it.
+    #[serde(default)]
+    pub(crate) is_left_to_peer: bool,
 }
 
 /// One publisher as its ingestor sees it.
@@ -189,11 +192,14 @@ pub(super) fn known(reports: &[IngestReport], is_index_full: bool) -> PublisherC
     let seen = publishers.map(|known| known.publisher.as_str());
     let engines = reports.iter().flat_map(|report| &report.engines);
     let silent = reports.iter().flat_map(|report| &report.silent_peers);
+    // An engine that another ingestor hears is connected too, and may be idle.
+    let of_peers = engines.clone().filter(|engine| engine.is_left_to_peer);
+    let of_peers = of_peers.map(|engine| engine.address.ip());
     PublisherContext {
         engines: engines
             .map(|engine| (engine.address, engine.can_publish))
             .collect(),
-        silent_peers: silent.copied().collect(),
+        silent_peers: silent.copied().chain(of_peers).collect(),
         explained: explained.map(|finding| finding.subject.as_str()).collect(),
         disconnected: seen.filter(|name| !connected.contains(name)).collect(),
         connected,

@@ -23,6 +23,7 @@ use services_edge::metrics::Metrics;
 use services_edge::tls::watch_certificate;
 use tokio::sync::mpsc;
 
+use super::predecessor::copy_index;
 use crate::config::Config;
 use crate::wiring::{self, stores};
 
@@ -51,6 +52,23 @@ impl OpenStore {
 
     /// Opens the embedded store, in memory or on disk. `progress` counts the bytes loaded.
     pub(crate) async fn embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
+        if let (Some(url), Some(directory)) = (&config.store.copy_from, &config.store.data)
+            && let Some(copy) = copy_index(&config.access.peer(url, None), directory).await
+        {
+            match Self::open_embedded(config, progress.clone()).await {
+                // It may be of a newer release.
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::warn!(error, "the copied index cannot be used; starting with none");
+                    std::fs::remove_file(copy).context("store.data")?;
+                }
+                opened => return opened,
+            }
+        }
+        Self::open_embedded(config, progress).await
+    }
+
+    async fn open_embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
         let options = wiring::store(config);
         let store = match config.store.data.clone() {
             None => {

@@ -11,6 +11,7 @@ mod departed;
 mod metrics;
 mod picker;
 mod pool;
+mod pool_metrics;
 mod pool_routes;
 mod prompts_file;
 

@@ -1,13 +1,16 @@
 //! The ingestor as a role: start, readiness, upkeep, drain.
 
+mod claims;
 mod pool;
 mod routes;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::Router;
+use futures::FutureExt;
 use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
@@ -15,8 +18,10 @@ use scorer_server::Replica;
 use services_edge::admin::ReadyGate;
 use services_edge::drain::Roles;
 use services_edge::metrics::Metrics;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::claims::Draw;
 pub(crate) use self::pool::{follow_engines, wait_for_replays};
 pub(crate) use self::routes::ingest_report;
 use super::Process;
@@ -53,9 +58,17 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
     let role = IngestorRole::start(ingest, store, None, &process.metrics, gate).await?;
     let events = role.events();
-    process.serve_http(http, role.routes());
+    let draw = Draw::default();
+    let claims = draw.routes(role.monitor(), process.readiness.clone());
+    process.serve_http(http, role.routes().merge(claims));
     if config.epp.is_used() {
-        let follow = pool::follow_pool(config.clone(), role.monitor(), process.roles.stop());
+        let name = config.ingest.peer_name.as_deref();
+        let peers = config.ingest.peers.iter();
+        let peers = peers.map(|url| config.access.peer(url, name)).collect();
+        let (leave, left) = watch::channel(BTreeSet::new());
+        let asking = process.roles.stop().run_until_cancelled_owned(draw.ask_peers(peers, leave));
+        process.roles.spawn("other ingestors", asking.map(drop));
+        let follow = pool::follow_pool(config.clone(), left, role.monitor(), process.roles.stop());
         process.roles.spawn("engines' event sources", follow);
     }
     role.spawn(config, &mut process.roles);

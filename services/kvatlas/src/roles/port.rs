@@ -1,7 +1,6 @@
 //! The ports of roles, protected as section `access` says.
 
 use std::convert::Infallible;
-use std::error::Error;
 use std::future::Future;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use futures::FutureExt;
 use router_discovery::TokenReviewer;
 use services_edge::access::{AccountOfToken, AllowedClients, Boundary, Right};
 use services_edge::config::ListenAddress;
+use services_edge::diagnosis::with_causes;
 use services_edge::listener::BoundPort;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -52,14 +52,9 @@ fn account_of_token() -> AccountOfToken {
     Arc::new(move |token| {
         let reviewer = Arc::clone(&reviewer);
         let account = async move {
-            match reviewer.get_or_try_init(TokenReviewer::new).await {
-                Ok(reviewer) => reviewer.service_account(token).await,
-                Err(error) => {
-                    let error = &error as &dyn Error;
-                    tracing::warn!(error, "service accounts of access.clients are not known");
-                    None
-                }
-            }
+            let reviewer = reviewer.get_or_try_init(TokenReviewer::new).await;
+            let reviewer = reviewer.map_err(|error| with_causes(&error))?;
+            reviewer.service_account(token).await
         };
         account.boxed()
     })

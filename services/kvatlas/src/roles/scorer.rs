@@ -150,6 +150,10 @@ impl ScorerRole {
         self.scorer.scoring().replicas()
     }
 
+    pub(crate) fn library(&self) -> Arc<ModelLibrary> {
+        Arc::clone(self.scorer.scoring().library())
+    }
+
     /// Takes names, rules and tokenizers from what a pool's engines say about themselves.
     pub(crate) fn follow(&mut self, descriptions: Descriptions) -> Tokenizers {
         self.descriptions = Some(descriptions.clone());

@@ -222,7 +222,7 @@ fn spawn_bootstrap(
     // A store of one may have grown. Its members call within an election timeout, which ends a
     // node that has lost its disk.
     let listen = match peers.len() {
-        1 => options.elections.timeout_max + options.elections.heartbeat,
+        1 => options.tuning.election_timeout_max + options.tuning.heartbeat_interval,
         _ => Duration::ZERO,
     };
     roles.spawn("bootstrap", async move {

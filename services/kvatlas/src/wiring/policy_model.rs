@@ -2,11 +2,14 @@
 //! manifests.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
 use router_discovery::{PoolView, Strategy, TrackingRouting};
-use scorer_prompt::Engine;
+use scorer_prompt::{Engine, ModelLibrary};
+use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
+use tokio::sync::watch;
 
 use crate::config::{EngineSection, ModelSection};
 
@@ -70,6 +73,55 @@ pub(crate) fn add_to<'a>(
     model.aliases.extend(free);
     complete(model, source, routing)?;
     Ok(Some(model))
+}
+
+/// Gives the library the tokenizer of a policy that arrives or changes after the start, under each
+/// name of the model. Its blocks are then keyed by the tokens in events, which needs no seed.
+/// `running` are the models that the process has started with. Never completes.
+pub(crate) async fn follow(
+    configured: Vec<ModelSection>,
+    running: Vec<ModelSection>,
+    mut views: watch::Receiver<Arc<PoolView>>,
+    library: Arc<ModelLibrary>,
+) {
+    let unused = Diagnoses::default();
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let mistake = take_late(configured.clone(), &running, &view, &library).err();
+        unused.set(Vec::from_iter(mistake.map(|error| Diagnosis {
+            level: Level::Error,
+            subject: "the traffic policy's model".to_owned(),
+            seen: format!("{error:#}"),
+            expected: "a policy that fits the models of this process".to_owned(),
+            advice: "correct the policy or the configuration, and restart the process".to_owned(),
+        })));
+        if views.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+fn take_late(
+    mut models: Vec<ModelSection>,
+    running: &[ModelSection],
+    view: &PoolView,
+    library: &Arc<ModelLibrary>,
+) -> anyhow::Result<()> {
+    let Some(model) = add_to(&mut models, view)? else {
+        return Ok(());
+    };
+    let old = running.iter().find(|old| old.name == model.name);
+    if let Some(old) = old.filter(|old| old.source.is_some()) {
+        let hashes = |it: &ModelSection| (it.block_size, it.engine.clone());
+        let is_same = old.engine.is_none() && old.block_size.is_none() || hashes(old) == hashes(model);
+        anyhow::ensure!(is_same && old.source == model.source, "it has changed since the start");
+        return Ok(());
+    }
+    let source = super::source(model.source.as_deref().unwrap_or_default(), model)?;
+    for name in model.aliases.iter().chain([&model.name]) {
+        library.assign(name, source.location.clone());
+    }
+    Ok(())
 }
 
 /// All names of the model. An InferenceModel counts only if requests keep its name. One with other

@@ -54,6 +54,7 @@ fn view(addresses: &[SocketAddr]) -> PoolView {
         .iter()
         .map(|at| Arc::new(PoolEndpoint::new(format!("default/{at}"), *at)));
     PoolView {
+        synced: true,
         endpoints: endpoints.collect(),
         ..PoolView::default()
     }

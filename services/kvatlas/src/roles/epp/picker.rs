@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
@@ -12,11 +13,13 @@ use router_ext_proc::StreamStats;
 use services_edge::admin::ReadyGate;
 use services_edge::drain::RoleEnd;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::departed::Remover;
 use super::metrics::EppCollector;
 use super::pool::Pool;
+use super::pool_metrics::PoolCollector;
 use super::pool_routes;
 use crate::config::Config;
 use crate::roles::Process;
@@ -24,11 +27,16 @@ use crate::roles::Process;
 /// Logged whenever the pool becomes empty.
 const NO_ENDPOINTS: &str = "the pool has no ready endpoint, so every request is refused with 503: \
     list endpoints (--endpoint HOST:PORT, or a KVAtlasEndpoints or Pod object in the manifests), \
-    or, in Kubernetes, see that pods which the InferencePool selects are Ready";
+    or, in Kubernetes, see that pods which the InferencePool or epp.pool.selector selects are Ready";
 
 /// Logged once, because an operator who runs scorers expects them to be used.
 const BY_LOAD: &str = "requests are routed by load alone, and scorers are not asked: epp.strategy is \
     load, or the pool's annotation routing-strategy is DEFAULT";
+
+/// How long a new picker is not ready while its scorers' names have no address. Longer than DNS
+/// servers remember that.
+const SCORERS_TIMEOUT: Duration = Duration::from_secs(60);
+const SCORERS_TICK: Duration = Duration::from_millis(50);
 
 pub(crate) struct Picker {
     pool: Pool,
@@ -69,6 +77,13 @@ impl Picker {
             metrics.attach(Arc::clone(&streams.registry));
         }
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
+        let of_pool = Box::new(PoolCollector(Arc::clone(&pool.engines)));
+        metrics.register(|registry| registry.register_collector(of_pool));
+        if !section.scorers.is_empty() && scorers.known_and_asked().0 == 0 {
+            let (gate, scorers) = (process.readiness.gate("scorers"), Arc::clone(&scorers));
+            let waiting = await_scorers(gate, scorers);
+            tokio::spawn(process.roles.stop().run_until_cancelled_owned(waiting));
+        }
         Ok(Self {
             pool,
             scorers,
@@ -140,6 +155,19 @@ impl Picker {
             served
         });
     }
+}
+
+/// Keeps a picker that would route by load from replacing one that knows its scorers.
+async fn await_scorers(gate: ReadyGate, scorers: Arc<Scorers>) {
+    gate.not_ready("no name in epp.scorers has an address yet");
+    let known = async {
+        while scorers.known_and_asked().0 == 0 {
+            sleep(SCORERS_TICK).await;
+        }
+    };
+    timeout(SCORERS_TIMEOUT, known).await.ok();
+    gate.ready();
+    std::future::pending::<()>().await;
 }
 
 /// Reports readiness to probes and gateways: ready once the pool has synced.

@@ -8,6 +8,7 @@ use services_edge::engine::{Descriptions, EngineDescription, EngineKind};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::claims::LeftToPeers;
 use crate::config::Config;
 use crate::roles::epp::Pool;
 
@@ -20,15 +21,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Runs until `stop`.
 pub(crate) async fn follow_engines(
     mut descriptions: Descriptions,
+    mut left: LeftToPeers,
     monitor: Monitor,
     stop: CancellationToken,
 ) {
     let follow = async {
         loop {
             let engines = descriptions.borrow_and_update().clone();
-            monitor.follow(engines.iter().map(|engine| pool_engine(engine)).collect());
-            if descriptions.changed().await.is_err() {
-                return std::future::pending::<()>().await;
+            let of_peers = left.borrow_and_update().clone();
+            let engines = engines.iter().map(|engine| {
+                pool_engine(engine, of_peers.contains(&engine.location.address))
+            });
+            monitor.follow(engines.collect());
+            tokio::select! {
+                Ok(()) = descriptions.changed() => {}
+                Ok(()) = left.changed() => {}
+                else => return std::future::pending::<()>().await,
             }
         }
     };
@@ -37,7 +45,7 @@ pub(crate) async fn follow_engines(
 
 /// For an ingestor without a picker. A file of settings may serve all roles, so a pool that cannot
 /// be read here is no reason to stop.
-pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, stop: CancellationToken) {
+pub(super) async fn follow_pool(mut config: Config, left: LeftToPeers, monitor: Monitor, stop: CancellationToken) {
     // An ingestor needs no load, only restarts and ranks.
     config.epp.scrape = MonitorSettings {
         interval: Duration::from_secs(2),
@@ -53,7 +61,7 @@ pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, stop: Canc
                     && departures.recv().await.is_some()
                 {}
             };
-            let follow = follow_engines(pool.descriptions(), monitor, stop.clone());
+            let follow = follow_engines(pool.descriptions(), left, monitor, stop.clone());
             tokio::join!(follow, stop.run_until_cancelled(discard));
         }
         Some(Err(error)) => {
@@ -65,7 +73,7 @@ pub(super) async fn follow_pool(mut config: Config, monitor: Monitor, stop: Canc
     }
 }
 
-fn pool_engine(engine: &EngineDescription) -> PoolEngine {
+fn pool_engine(engine: &EngineDescription, is_left_to_peer: bool) -> PoolEngine {
     let sources = engine.event_sources.iter().flatten();
     let sockets = sources.map(|source| RankSockets {
         rank: source.rank,
@@ -85,6 +93,7 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
         sockets: sockets.collect(),
         ranks: engine.ranks.clone(),
         run: engine.run,
+        is_left_to_peer,
     }
 }
 

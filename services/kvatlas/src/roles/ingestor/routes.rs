@@ -54,6 +54,7 @@ pub(crate) async fn ingest_report(monitor: &Monitor) -> IngestReport {
     let engines = pool.engines.iter().map(|engine| ReportedEngine {
         address: engine.address,
         can_publish: engine.can_publish,
+        is_left_to_peer: engine.is_left_to_peer,
     });
     IngestReport {
         engines: engines.collect(),

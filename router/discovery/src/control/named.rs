@@ -1,0 +1,45 @@
+//! An endpoint that an operator has named, and the addresses that its host leads to.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::endpoint::{NamedEndpoint, PoolEndpoint};
+use crate::source::Trouble;
+
+pub(super) struct OperatorEntry {
+    pub(super) endpoint: NamedEndpoint,
+    /// The resolver's last answer.
+    pub(super) found: Vec<Arc<PoolEndpoint>>,
+    pub(super) failure: Option<Trouble>,
+    /// The resolver fails, so `found` may be out of date.
+    pub(super) is_stale: bool,
+}
+
+impl OperatorEntry {
+    pub(super) fn new(endpoint: NamedEndpoint, found: Vec<Arc<PoolEndpoint>>) -> Self {
+        Self {
+            endpoint,
+            found,
+            failure: None,
+            is_stale: false,
+        }
+    }
+
+    /// A name without addresses loses its endpoints, because others may get those addresses.
+    pub(super) fn record_lookup(&mut self, found: io::Result<Vec<Arc<PoolEndpoint>>>) {
+        let error = match found {
+            Ok(found) => return *self = Self::new(self.endpoint.clone(), found),
+            Err(error) => error,
+        };
+        self.is_stale = error.kind() != io::ErrorKind::NotFound;
+        if !self.is_stale {
+            self.found.clear();
+        }
+        let (error, url) = (error.to_string(), self.endpoint.url());
+        if self.failure.as_ref().is_none_or(|it| it.reason != error) {
+            let kept = self.found.len();
+            tracing::warn!(%url, error, kept, "the host cannot be looked up");
+            self.failure = Some(Trouble::new(url.to_string(), error));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The pools that a resource applies to: `poolRef`, `poolRefs` and `poolSelector`.
+
+use std::fmt;
+
+use super::mistake::Origin;
+use super::node::{ManifestFields, ManifestNode};
+use super::pool::{InferencePool, PoolGroup};
+
+/// The limit on references, on the requirements of a selector, and on the values of each.
+const ITEMS_MAX: usize = 256;
+
+/// Pools of the resource's own namespace. A pool is meant if it is named or selected.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PoolReferences {
+    /// Each with its group; `None` stands for any group.
+    named: Vec<(String, Option<PoolGroup>)>,
+    /// A selected pool meets all. None selects no pool.
+    selector: Vec<Requirement>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Requirement {
+    label: String,
+    /// `None`: any value.
+    values: Option<Vec<String>>,
+    is_negated: bool,
+}
+
+impl PoolReferences {
+    pub(super) fn one(node: &ManifestNode<'_>) -> Self {
+        Self {
+            named: vec![reference(node)],
+            selector: Vec::new(),
+        }
+    }
+
+    /// llm-d converts nothing between its versions, so each version may show any of the fields, and
+    /// `v1` shows none for an objective that was written with `poolRef`.
+    pub(super) fn of_objective(spec: &mut ManifestFields<'_>) -> Self {
+        let one = spec.optional("poolRef");
+        let is_file = !matches!(one.report().origin, Origin::Object { .. });
+        let more = spec.optional("poolRefs").items(ITEMS_MAX);
+        let named = one.clone().present().into_iter().chain(more);
+        let pools = Self {
+            named: named.map(|node| reference(&node)).collect(),
+            selector: spec.optional("poolSelector").fields(selector),
+        };
+        if is_file && pools == Self::default() {
+            one.wrong("missing; accepted: poolRef, poolRefs, or a poolSelector with labels");
+        }
+        pools
+    }
+
+    pub(super) fn refers_to(&self, pool: &InferencePool) -> bool {
+        let is_named = self.named.iter().any(|(name, group)| {
+            *name == pool.name.name && group.is_none_or(|group| group == pool.group)
+        });
+        let is_met = |required: &Requirement| {
+            let (value, values) = (pool.labels.get(&required.label), &required.values);
+            let has = value.is_some_and(|it| values.as_ref().is_none_or(|all| all.contains(it)));
+            has != required.is_negated
+        };
+        is_named || (self.selects() && self.selector.iter().all(is_met))
+    }
+
+    pub(super) fn selects(&self) -> bool {
+        !self.selector.is_empty()
+    }
+}
+
+fn reference(node: &ManifestNode<'_>) -> (String, Option<PoolGroup>) {
+    let groups = PoolGroup::ALL.map(|group| (group.name(), group));
+    node.fields(|fields| {
+        fields.optional("kind").choice(&[("InferencePool", ())]);
+        let group = fields.optional("group").present();
+        let name = fields.required("name").text().to_owned();
+        (name, group.map(|group| group.choice(&groups)))
+    })
+}
+
+fn selector(fields: &mut ManifestFields<'_>) -> Vec<Requirement> {
+    let labels = fields.optional("matchLabels").labels().into_iter();
+    let labels = labels.map(|(label, value)| Requirement {
+        label,
+        values: Some(vec![value]),
+        is_negated: false,
+    });
+    let expressions = fields.optional("matchExpressions").items(ITEMS_MAX);
+    let expressions = expressions.iter().map(|node| node.fields(expression));
+    labels.chain(expressions).collect()
+}
+
+fn expression(fields: &mut ManifestFields<'_>) -> Requirement {
+    let (has_values, is_negated) = fields.required("operator").choice(&[
+        ("In", (true, false)),
+        ("NotIn", (true, true)),
+        ("Exists", (false, false)),
+        ("DoesNotExist", (false, true)),
+    ]);
+    let values = fields.optional("values").items(ITEMS_MAX);
+    Requirement {
+        label: fields.required("key").text().to_owned(),
+        values: has_values.then(|| values.iter().map(|it| it.text().to_owned()).collect()),
+        is_negated,
+    }
+}
+
+impl fmt::Display for PoolReferences {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = self.named.iter().map(|(name, group)| match group {
+            Some(group) => format!("{name:?} of group {}", group.name()),
+            None => format!("{name:?}"),
+        });
+        f.write_str(&shown.collect::<Vec<_>>().join(" or "))
+    }
+}

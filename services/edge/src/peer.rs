@@ -1,0 +1,86 @@
+//! `GET` requests to the HTTP ports of other KVAtlas processes.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::body::Body;
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::TlsConnector;
+
+use crate::access::TokenFile;
+use crate::tls::ClientTls;
+
+/// Asks the processes behind one URL. Callers set their own timeouts.
+#[derive(Debug)]
+pub struct PeerClient {
+    /// `host:port`.
+    authority: String,
+    /// With the name that certificates must have. `None` for plaintext.
+    tls: Option<(ClientTls, String)>,
+    token: Option<TokenFile>,
+}
+
+impl PeerClient {
+    /// `url` is `host:port`, with an optional scheme. `name` replaces the host in the check of
+    /// certificates.
+    #[must_use]
+    pub fn new(url: &str, name: Option<&str>, tls: ClientTls, token: Option<PathBuf>) -> Self {
+        let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
+        let authority = authority.trim_end_matches('/');
+        let host = authority.rsplit_once(':').map_or(authority, |it| it.0);
+        let name = name.unwrap_or_else(|| host.trim_matches(['[', ']']));
+        Self {
+            authority: authority.to_owned(),
+            tls: (scheme == "https").then(|| (tls, name.to_owned())),
+            token: token.map(|path| TokenFile::new("access.token_file", path)),
+        }
+    }
+
+    pub async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        Ok(lookup_host(&self.authority).await?.collect())
+    }
+
+    /// Asks the first of `addresses` that takes a connection. Any status but 200 is an error, and
+    /// a refusal of this client has the kind `PermissionDenied`.
+    pub async fn get(&self, addresses: &[SocketAddr], path: &str) -> io::Result<Response<Body>> {
+        let tcp = TcpStream::connect(addresses).await?;
+        let Some((tls, name)) = &self.tls else {
+            return self.ask(tcp, path).await;
+        };
+        let mut config = tls.config().await.map_err(io::Error::other)?;
+        config.alpn_protocols.clear();
+        let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
+        let connecting = TlsConnector::from(Arc::new(config)).connect(name, tcp);
+        self.ask(connecting.await?, path).await
+    }
+
+    async fn ask<S>(&self, stream: S, path: &str) -> io::Result<Response<Body>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+        let (mut requests, connection) = opened.map_err(io::Error::other)?;
+        // The task ends when the request or its response is dropped.
+        tokio::spawn(connection);
+        let mut request = Request::get(path).header(HOST, &self.authority);
+        if let Some(token) = self.token.as_ref().and_then(TokenFile::header) {
+            request = request.header(AUTHORIZATION, token);
+        }
+        let request = request.body(Body::empty()).map_err(io::Error::other)?;
+        let response = requests.send_request(request).await;
+        let response = response.map_err(io::Error::other)?;
+        let kind = match response.status() {
+            StatusCode::OK => return Ok(response.map(Body::new)),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => io::ErrorKind::PermissionDenied,
+            _ => io::ErrorKind::Other,
+        };
+        Err(io::Error::new(kind, response.status().to_string()))
+    }
+}
