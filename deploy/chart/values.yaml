@@ -3,6 +3,7 @@
 image:
   repository: ""              # required: build and push deploy/image
   tag: ""                     # the chart's appVersion
+  digest: ""                  # sha256:..., which then decides
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -22,18 +23,25 @@ provider: none
 modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
-  # The port of the engines' replay_endpoint, which all of them must then serve.
+  # These two are for engines that cannot be asked where they publish: vLLM before 0.31.
+  # The port of their replay_endpoint, which all of them must then serve.
   replayPort: null
-  # The port of engines that listen for subscribers (tcp://*:5557), as llm-d's do. Others publish
-  # to a Service of this chart.
+  # The port at which they listen for subscribers (tcp://*:5557), as llm-d's do. Others publish
+  # to the Service RELEASE-events.
   eventPort: null
 
 # Where engines are found.
-# kubernetes: the pods of the InferencePool, as the API server has them, and the pool's models
-# and objectives (docs/picker.md#manifests).
-# dns: the ready pods with the labels above, by a headless Service. Needs no rights.
-# Empty: kubernetes for a picker, dns for a gateway.
+# pods: the ready pods with the labels above, as the API server has them. Needs no CRD.
+# kubernetes: the pods of the InferencePool, and the pool's models and objectives
+# (docs/picker.md#manifests).
+# dns: the same pods by a headless Service. Needs no rights, but learns of changes up to 35 s late.
+# Empty: kubernetes for a picker, pods for a gateway.
 discovery: ""
+
+# NodePort or LoadBalancer add the Service RELEASE-clients, which has only the clients' ports.
+service:
+  type: ClusterIP
+  annotations: {}
 
 # Tokenizers, as `models` in docs/configuration.md:
 # [{name: Qwen/Qwen3-32B, source: Qwen/Qwen3-32B}]
@@ -54,10 +62,12 @@ httpRoute:
   gatewayNamespace: ""
   requestTimeout: 3600s       # gateways cut long answers at theirs, Envoy Gateway after 15s
 
-# Other names that engines have in their flags for the address that they publish to:
-# [{name: epp-default-qwen, namespace: envoy-gateway-system}]
 events:
+  # Other names that engines have in their flags for the address that they publish to:
+  # [{name: epp-default-qwen, namespace: envoy-gateway-system}]
   aliases: []
+  # Whether RELEASE-epp:5557 takes events in the replicated size too. null: if it did before.
+  atEpp: null
 
 # Any key of docs/configuration.md, for all processes.
 config: {}
@@ -67,7 +77,8 @@ small:
   resources:
     requests: {cpu: "1", memory: 4Gi}
     limits: {memory: 4Gi}
-  # Keeps the index when the pod is replaced.
+  # Without a volume a new pod copies the index from the old one, and an upgrade has no gap.
+  # A volume also outlasts a lost pod, but each restart leaves a gap of some seconds.
   persistence: {enabled: false, size: 20Gi, storageClass: null}
 router:                       # pickers or gateways
   replicas: 2
@@ -104,13 +115,19 @@ access:
   # cannot look at the cluster, as in Argo CD, name a Secret of the same form
   # (docs/install.md#who-may-connect).
   secret: ""
+  # Service accounts as clients, with their rights: {monitoring/grafana: ask}. With `secret`, list
+  # them there too.
+  serviceAccounts: {}
 
 networkPolicy:
   enabled: true
   # Who may reach the picker, or the gateway: pods of the cluster. Empty: everybody. With the
   # provider gke the picker is open to everybody, because the load balancer is no pod.
+  # With another `service.type` this default admits everybody too.
   clients:
   - namespaceSelector: {}
+  # Who may publish events, beside the engines' pods. Engines with hostNetwork need an ipBlock.
+  engines: []
   # Who may reach metrics, questions and commands.
   operators:
   - podSelector: {}
@@ -121,9 +138,15 @@ monitoring:
   labels: {}
   interval: 15s
 
+# For every pod, as in Kubernetes.
 podSecurityContext: {fsGroup: 65532}      # null on OpenShift
+podLabels: {}
+podAnnotations: {}
 nodeSelector: {}
 tolerations: []
-# Added to every pod, such as a folder with models.
-volumes: []
+affinity: {}
+priorityClassName: ""
+env: []                       # such as [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
+envFrom: []
+volumes: []                   # such as a folder with models
 volumeMounts: []

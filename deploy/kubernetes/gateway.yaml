@@ -8,20 +8,26 @@ metadata:
   name: vllm-qwen3-32b-kvatlas
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   policyTypes: [Ingress]
   ingress:
   - from:                     # each other
     - podSelector:
-        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   - ports: [{port: api}]
     from: [{"namespaceSelector":{}}]
   - ports: [{port: events}]
     from:
     - podSelector:
         matchLabels: {"app":"vllm-qwen3-32b"}
-  - ports: [{port: http}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
     from: [{"podSelector":{}}]
+---
+# Source: kvatlas/templates/rbac.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: vllm-qwen3-32b-epp
 ---
 # Source: kvatlas/templates/config.yaml
 apiVersion: v1
@@ -32,8 +38,6 @@ data:
   # docs/configuration.md. One file for all roles.
   config.yaml: |
     epp:
-      endpoints:
-      - vllm-qwen3-32b-engines:8000
       serve:
         buffered_bytes: 245MiB
         health_checking: true
@@ -52,6 +56,31 @@ data:
     telemetry:
       log_format: json
 ---
+# Source: kvatlas/templates/rbac.yaml
+# What is read in the namespace of the pool, and nothing else. Where a cluster lacks a kind,
+# the rule for it does no harm.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: vllm-qwen3-32b-epp
+rules:
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get, list, watch]
+---
+# Source: kvatlas/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: vllm-qwen3-32b-epp
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: vllm-qwen3-32b-epp
+subjects:
+- kind: ServiceAccount
+  name: vllm-qwen3-32b-epp
+---
 # Source: kvatlas/templates/engines.yaml
 # Its name leads to every engine that is ready.
 apiVersion: v1
@@ -64,6 +93,33 @@ spec:
   ports:
   - {name: port-8000, port: 8000}
 ---
+# Source: kvatlas/templates/ingestor.yaml
+# Where engines publish that do not listen, in every size.
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-events
+spec:
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: router
+  ports:
+  - {name: events, port: 5557, targetPort: events}
+---
+# Source: kvatlas/templates/ingestor.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-ingestor
+spec:
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: router
+  ports:
+  - {name: events, port: 5557, targetPort: events}
+---
 # Source: kvatlas/templates/router.yaml
 apiVersion: v1
 kind: Service
@@ -71,12 +127,12 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
   ports:
   - {name: api, port: 80, targetPort: api}
@@ -91,25 +147,26 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   replicas: 1
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: router
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: router
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 05ec2bf3cffa1911c7fdfb49a8d71ccc4ac603aa9d1ff45d05d286e1ded92e8f
+        checksum/config: e84217e5a22cc0f656fd0ff4c3a0131b7126e832320362eabcd6d7712d1e03c0
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: vllm-qwen3-32b-epp
       terminationGracePeriodSeconds: 650
       securityContext: {"fsGroup":65532}
       topologySpreadConstraints:
@@ -119,7 +176,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
@@ -127,6 +184,11 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - gateway
+        - --set=epp.pool.name="vllm-qwen3-32b"
+        - --set=epp.pool.namespace="$(NAMESPACE)"
+        - --set=epp.pool.selector={"app":"vllm-qwen3-32b"}
+        - --set=epp.pool.ports=[8000]
+        - --set=store.copy_from=http://vllm-qwen3-32b-epp:8090
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -146,9 +208,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"4Gi"},"requests":{"cpu":"1","memory":"4Gi"}}
         securityContext:
           allowPrivilegeEscalation: false

@@ -9,14 +9,14 @@ here="$(dirname "$(realpath "${BASH_SOURCE[0]}")")"
 cd "${1:-$here}"
 mkdir -p ack
 
-# FILE, then settings of the chart.
+# FILE, then settings of the chart. Versions of Helm differ in their empty lines.
 render() {
   local file="$1"
   shift
   {
     echo "# Written by deploy/kubernetes/render.sh. Set the image before you apply it."
     "${HELM:-helm}" template vllm-qwen3-32b "$here/../chart" --set image.repository=kvatlas \
-      --set access.enabled=false "$@"
+      --set access.enabled=false "$@" | grep .
   } >"$file"
 }
 

@@ -8,19 +8,19 @@ metadata:
   name: vllm-qwen3-32b-kvatlas
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   policyTypes: [Ingress]
   ingress:
   - from:                     # each other
     - podSelector:
-        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   - ports: [{port: grpc-ext-proc}, {port: grpc-health}]
     from: [{"namespaceSelector":{}}]
   - ports: [{port: events}]
     from:
     - podSelector:
         matchLabels: {"app":"vllm-qwen3-32b"}
-  - ports: [{port: http}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
     from: [{"podSelector":{}}]
 ---
 # Source: kvatlas/templates/ingestor.yaml
@@ -33,7 +33,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: ingestor
 ---
 # Source: kvatlas/templates/router.yaml
@@ -46,7 +46,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: router
 ---
 # Source: kvatlas/templates/scorer.yaml
@@ -59,7 +59,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: scorer
 ---
 # Source: kvatlas/templates/store.yaml
@@ -72,12 +72,10 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: store
 ---
 # Source: kvatlas/templates/rbac.yaml
-# What is read in the namespace of the pool, and nothing else. Where a cluster lacks a kind,
-# the rule for it does no harm.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -123,6 +121,8 @@ data:
       log_format: json
 ---
 # Source: kvatlas/templates/rbac.yaml
+# What is read in the namespace of the pool, and nothing else. Where a cluster lacks a kind,
+# the rule for it does no harm.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -158,21 +158,51 @@ subjects:
   name: vllm-qwen3-32b-epp
 ---
 # Source: kvatlas/templates/ingestor.yaml
+# Where engines publish that do not listen, in every size.
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-events
+spec:
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: ingestor
+  ports:
+  - {name: events, port: 5557, targetPort: events}
+---
+# Source: kvatlas/templates/ingestor.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: vllm-qwen3-32b-ingestor
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: ingestor
 spec:
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: ingestor
   ports:
   - {name: events, port: 5557, targetPort: events}
+  - {name: http, port: 7501, targetPort: http}
+---
+# Source: kvatlas/templates/ingestor.yaml
+# Ingestors find each other by this name, and divide the engines among themselves.
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-ingestors
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: ingestor
+  ports:
   - {name: http, port: 7501, targetPort: http}
 ---
 # Source: kvatlas/templates/router.yaml
@@ -182,12 +212,12 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
   ports:
   - {name: grpc-ext-proc, port: 9002, targetPort: grpc-ext-proc, appProtocol: http2}
@@ -202,13 +232,13 @@ metadata:
   name: vllm-qwen3-32b-scorer
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: scorer
 spec:
   clusterIP: None
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: scorer
   ports:
   - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
@@ -222,14 +252,14 @@ metadata:
   name: vllm-qwen3-32b-store
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: store
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: store
   ports:
   - {name: grpc-store, port: 7400, targetPort: grpc-store}
@@ -242,25 +272,26 @@ metadata:
   name: vllm-qwen3-32b-ingestor
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: ingestor
 spec:
   replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: ingestor
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: ingestor
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 5c61eff0d44867d664044dc97d70597a54c790a35118c78260f97f94d4474d42
+        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: vllm-qwen3-32b-epp
       terminationGracePeriodSeconds: 40
       securityContext: {"fsGroup":65532}
       topologySpreadConstraints:
@@ -270,7 +301,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: ingestor
       containers:
       - name: kvatlas
@@ -278,6 +309,11 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - ingestor
+        - --set=epp.pool.name="vllm-qwen3-32b"
+        - --set=epp.pool.namespace="$(NAMESPACE)"
+        - --set=epp.kubernetes=true
+        - --set=ingest.peers=["http://vllm-qwen3-32b-ingestors:7501"]
+        - --set=ingest.peer_name=vllm-qwen3-32b-ingestor
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -296,9 +332,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"1","memory":"2Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -323,23 +361,24 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: router
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: router
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 5c61eff0d44867d664044dc97d70597a54c790a35118c78260f97f94d4474d42
+        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       terminationGracePeriodSeconds: 130
@@ -351,7 +390,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
@@ -359,9 +398,9 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - epp
-        - --kubernetes
-        - --pool-name=vllm-qwen3-32b
-        - --pool-namespace=$(NAMESPACE)
+        - --set=epp.pool.name="vllm-qwen3-32b"
+        - --set=epp.pool.namespace="$(NAMESPACE)"
+        - --set=epp.kubernetes=true
         - --set=drain_timeout=120s
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
@@ -382,9 +421,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"1","memory":"2Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -409,23 +450,24 @@ metadata:
   name: vllm-qwen3-32b-scorer
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: scorer
 spec:
   replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: scorer
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: scorer
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 5c61eff0d44867d664044dc97d70597a54c790a35118c78260f97f94d4474d42
+        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 45
@@ -437,7 +479,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: scorer
       containers:
       - name: kvatlas
@@ -463,9 +505,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"8Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -490,7 +534,7 @@ metadata:
   name: vllm-qwen3-32b-store
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: store
 spec:
   replicas: 3
@@ -501,16 +545,16 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: store
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: store
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 5c61eff0d44867d664044dc97d70597a54c790a35118c78260f97f94d4474d42
+        checksum/config: 210e29b64d8eecbef7ba34b239d757507744163843ad3cfd08a9a24f1a6dcac4
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 40
@@ -522,7 +566,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: store
       containers:
       - name: kvatlas
@@ -550,9 +594,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"8Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -572,14 +618,13 @@ spec:
   - metadata: {name: data}
     spec:
       accessModes: [ReadWriteOnce]
-      storageClassName: null
       resources: {requests: {storage: 20Gi}}
 ---
 # Source: kvatlas/templates/pool.yaml
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
-  name: vllm-qwen3-32b
+  name: "vllm-qwen3-32b"
 spec:
   selector:
     matchLabels: {"app":"vllm-qwen3-32b"}

@@ -8,24 +8,22 @@ metadata:
   name: vllm-qwen3-32b-kvatlas
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   policyTypes: [Ingress]
   ingress:
   - from:                     # each other
     - podSelector:
-        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: vllm-qwen3-32b}
+        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "vllm-qwen3-32b"}
   - ports: [{port: grpc-ext-proc}, {port: grpc-health}]
     from: [{"namespaceSelector":{}}]
   - ports: [{port: events}]
     from:
     - podSelector:
         matchLabels: {"app":"vllm-qwen3-32b"}
-  - ports: [{port: http}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
     from: [{"podSelector":{}}]
 ---
 # Source: kvatlas/templates/rbac.yaml
-# What is read in the namespace of the pool, and nothing else. Where a cluster lacks a kind,
-# the rule for it does no harm.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -59,6 +57,8 @@ data:
       log_format: json
 ---
 # Source: kvatlas/templates/rbac.yaml
+# What is read in the namespace of the pool, and nothing else. Where a cluster lacks a kind,
+# the rule for it does no harm.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -93,6 +93,33 @@ subjects:
 - kind: ServiceAccount
   name: vllm-qwen3-32b-epp
 ---
+# Source: kvatlas/templates/ingestor.yaml
+# Where engines publish that do not listen, in every size.
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-events
+spec:
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: router
+  ports:
+  - {name: events, port: 5557, targetPort: events}
+---
+# Source: kvatlas/templates/ingestor.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm-qwen3-32b-ingestor
+spec:
+  selector:
+    app.kubernetes.io/name: kvatlas
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
+    app.kubernetes.io/component: router
+  ports:
+  - {name: events, port: 5557, targetPort: events}
+---
 # Source: kvatlas/templates/router.yaml
 apiVersion: v1
 kind: Service
@@ -100,12 +127,12 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   selector:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
   ports:
   - {name: grpc-ext-proc, port: 9002, targetPort: grpc-ext-proc, appProtocol: http2}
@@ -121,23 +148,24 @@ metadata:
   name: vllm-qwen3-32b-epp
   labels:
     app.kubernetes.io/name: kvatlas
-    app.kubernetes.io/instance: vllm-qwen3-32b
+    app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
 spec:
   replicas: 1
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
-      app.kubernetes.io/instance: vllm-qwen3-32b
+      app.kubernetes.io/instance: "vllm-qwen3-32b"
       app.kubernetes.io/component: router
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kvatlas
-        app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/component: router
+        app.kubernetes.io/instance: vllm-qwen3-32b
+        app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 739d3a5c01eb889de7f9f0c8d6a204d7ccf4c056864eb8d4bd3a09e2c8ff21a8
+        checksum/config: e84217e5a22cc0f656fd0ff4c3a0131b7126e832320362eabcd6d7712d1e03c0
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       terminationGracePeriodSeconds: 130
@@ -149,7 +177,7 @@ spec:
         labelSelector:
           matchLabels:
             app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/instance: "vllm-qwen3-32b"
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
@@ -157,10 +185,11 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - standalone
-        - --kubernetes
-        - --pool-name=vllm-qwen3-32b
-        - --pool-namespace=$(NAMESPACE)
+        - --set=epp.pool.name="vllm-qwen3-32b"
+        - --set=epp.pool.namespace="$(NAMESPACE)"
+        - --set=epp.kubernetes=true
         - --set=drain_timeout=120s
+        - --set=store.copy_from=http://vllm-qwen3-32b-epp:8090
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -181,9 +210,11 @@ spec:
           failureThreshold: 300
         livenessProbe:
           httpGet: {path: /healthz, port: http, scheme: HTTP}
+          timeoutSeconds: 5
         readinessProbe:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
+          timeoutSeconds: 2
         resources: {"limits":{"memory":"4Gi"},"requests":{"cpu":"1","memory":"4Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -205,7 +236,7 @@ spec:
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
-  name: vllm-qwen3-32b
+  name: "vllm-qwen3-32b"
 spec:
   selector:
     matchLabels: {"app":"vllm-qwen3-32b"}

@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # VALUES, then texts that Helm prints for them: in objects, notes or its refusal.
 gives() {
   local printed text
-  printed="$("${HELM:-helm}" install q ../chart --dry-run=client --set access.enabled=false \
+  printed="$("${HELM:-helm}" install "${NAME:-q}" ../chart --dry-run=client --set access.enabled=false \
     --set image.repository=kvatlas,modelServers.matchLabels.app=engine --set "$1" 2>&1)" || true
   for text in "${@:2}"; do
     [[ "$printed" == *"$text"* ]] || { printf '%s\n--set %s: expected %s\n' "$printed" "$1" "$text" >&2; exit 1; }
@@ -25,3 +25,18 @@ gives image.repository=registry:5000/kvatlas 'image: registry:5000/kvatlas:'
 gives image.repository=registry/kvatlas:1 'set image.tag'
 gives frontEnd=gateway,httpRoute.create=true 'needs frontEnd=picker'
 gives monitoring.enabled=true 'service=~\"q-(' 'release: "q"'
+gives monitoring.enabled=true,size=replicated 'absent(up{namespace=\"' 'service=\"q-store\"} == 1)'
+gives frontEnd=gateway 'epp.pool.selector={"app":"engine"}' 'resources: [pods]' tcp://q-events.
+gives frontEnd=gateway,discovery=dns q-engines:8000 'automountServiceAccountToken: false'
+gives 'frontEnd=gateway,config.epp.endpoints={a:1}' 'automountServiceAccountToken: false'
+gives size=replicated,router.replicas=0 'replicas: 0'
+gives size=replicated,events.atEpp=true 'targetPort: http-router'
+gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
+gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \
+  'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: "high"'
+gives "image.digest=sha256:$(printf '%064d' 0)" 'image: kvatlas:0.1.0@sha256:0'
+gives 'networkPolicy.engines[0].ipBlock.cidr=10.0.0.0/8' 'cidr: 10.0.0.0/8'
+NAME=no gives size=small 'instance: "no"' 'name: "no"'
+NAME=7b gives size=small 'accepted: a letter'
+NAME=qwen2.5 gives size=small 'accepted: a letter'
+NAME="$(printf 'a%046d' 0)" gives size=replicated 'accepted: 46'

@@ -1,4 +1,8 @@
 # OURS becomes the labels of this release's Services.
+- alert: KVAtlasPodDown
+  expr: up{OURS} == 0
+  for: 5m
+  summary: A pod does not answer Prometheus. See its log and events, and networkPolicy.operators.
 - alert: KVAtlasNoEndpoints
   expr: max(kvatlas_epp_endpoints{OURS}) == 0
   for: 2m

@@ -2,17 +2,26 @@
 {{- define "kvatlas.selector" -}}
 {{- $root := index . 0 -}}
 app.kubernetes.io/name: kvatlas
-app.kubernetes.io/instance: {{ $root.Release.Name }}
+app.kubernetes.io/instance: {{ quote $root.Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
-{{/* The labels of the engines' pods. Kubernetes takes only texts, and --set makes a boolean of true. */}}
-{{- define "kvatlas.engineLabels" -}}
-{{- $labels := dict }}
-{{- range $name, $value := .Values.modelServers.matchLabels }}
-{{- $_ := set $labels $name (toJson $value | trimAll "\"") }}
+{{/* The labels that all pods of the release have. */}}
+{{- define "kvatlas.release" -}}
+{app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
-{{- toJson $labels }}
+
+{{/* Labels or annotations as JSON. Kubernetes takes only texts, and --set makes a boolean of true. */}}
+{{- define "kvatlas.texts" -}}
+{{- $texts := dict }}
+{{- range $name, $value := . }}
+{{- $_ := set $texts $name (kindIs "string" $value | ternary $value (toJson $value)) }}
+{{- end }}
+{{- toJson $texts }}
+{{- end }}
+
+{{- define "kvatlas.engineLabels" -}}
+{{ include "kvatlas.texts" .Values.modelServers.matchLabels }}
 {{- end }}
 
 {{/* The InferencePool. */}}
@@ -20,8 +29,50 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{ .Values.pool.name | default .Release.Name }}
 {{- end }}
 
+{{/* A gateway whose endpoints are listed under `config` needs no rights. */}}
 {{- define "kvatlas.discovery" -}}
-{{ .Values.discovery | default (eq .Values.frontEnd "picker" | ternary "kubernetes" "dns") }}
+{{- $epp := dig "epp" dict (.Values.config | default dict) | default dict }}
+{{- $ofGateway := or $epp.endpoints $epp.manifests | empty | ternary "pods" "dns" }}
+{{- .Values.discovery | default (eq .Values.frontEnd "picker" | ternary "kubernetes" $ofGateway) }}
+{{- end }}
+
+{{/*
+The arguments by which a process finds the engines, as a JSON list. Settings of one role are
+arguments, because pods of the previous release read the ConfigMap too until they are replaced.
+*/}}
+{{- define "kvatlas.poolArgs" -}}
+{{- $discovery := include "kvatlas.discovery" . }}
+{{- $args := list }}
+{{- if ne $discovery "dns" }}
+{{- $args = list (include "kvatlas.pool" . | quote | printf "--set=epp.pool.name=%s") `--set=epp.pool.namespace="$(NAMESPACE)"` }}
+{{- end }}
+{{- if eq $discovery "pods" }}
+{{- $args = append $args (include "kvatlas.engineLabels" . | printf "--set=epp.pool.selector=%s") }}
+{{- $args = append $args (toJson .Values.modelServers.targetPorts | printf "--set=epp.pool.ports=%s") }}
+{{- else if eq $discovery "kubernetes" }}
+{{- $args = append $args "--set=epp.kubernetes=true" }}
+{{- end }}
+{{- toJson $args }}
+{{- end }}
+
+{{- define "kvatlas.scheme" -}}
+{{ include "kvatlas.access" . | empty | ternary "http" "https" }}
+{{- end }}
+
+{{- define "kvatlas.image" -}}
+{{- with .Values.image }}
+{{- required "set image.repository to the image that you built from deploy/image" .repository }}:{{ .tag | default $.Chart.AppVersion }}
+{{- with .digest }}@{{ . }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* The spec of a claim, from values with `size` and `storageClass`. No class means the cluster's default. */}}
+{{- define "kvatlas.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- if kindIs "string" .storageClass }}
+storageClassName: {{ quote .storageClass }}
+{{- end }}
+resources: {requests: {storage: {{ .size }}}}
 {{- end }}
 
 {{/* The Secret with certificate and clients; empty where ports are open. */}}
@@ -31,14 +82,14 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 {{- end }}
 
-{{/* What all processes are probed by: (list $ "/readyz"). */}}
+{{/* What all processes are probed by: (list $ "/readyz" "http"). */}}
 {{- define "kvatlas.probe" -}}
-httpGet: {path: {{ index . 1 }}, port: http, scheme: {{ include "kvatlas.access" (index . 0) | empty | ternary "HTTP" "HTTPS" }}}
+httpGet: {path: {{ index . 1 }}, port: {{ index . 2 }}, scheme: {{ include "kvatlas.scheme" (index . 0) | upper }}}
 {{- end }}
 
 {{/* The host that engines publish their events to. */}}
 {{- define "kvatlas.events" -}}
-{{ .Release.Name }}-{{ eq .Values.size "small" | ternary "epp" "ingestor" }}.{{ .Release.Namespace }}.svc
+{{ .Release.Name }}-events.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{/* A share of a memory limit: (list .Values.scorer 0.25). */}}

@@ -5,6 +5,7 @@ The pod of a role. Takes a dict:
   settings   its values: replicas, resources
   args       of kvatlas
   ports      by name; `http` has metrics and health
+  httpName   another name for that port, or nothing
   grace      seconds from SIGTERM to SIGKILL
   account    whether it asks the API server
   claim      a PersistentVolumeClaim for the index, or nothing
@@ -12,13 +13,18 @@ The pod of a role. Takes a dict:
 {{- define "kvatlas.pod" -}}
 {{- $values := .root.Values -}}
 {{- $access := include "kvatlas.access" .root -}}
+{{- /* Running processes learn of further store nodes from the store. */}}
+{{- $config := include "kvatlas.config" .root | fromYaml }}
+{{- $_ := set $config "store" (omit $config.store "addresses" "peers") }}
+{{- $checksum := dict "checksum/config" (list $config $values.config | toJson | sha256sum) -}}
 metadata:
   labels:
-    {{- include "kvatlas.selector" (list .root .role) | nindent 4 }}
+    {{- $own := include "kvatlas.selector" (list .root .role) | fromYaml }}
+    {{- include "kvatlas.texts" $values.podLabels | fromJson | merge $own | toYaml | nindent 4 }}
   annotations:
-    checksum/config: {{ include "kvatlas.config" .root | cat (toJson $values.config) | sha256sum }}
+    {{- include "kvatlas.texts" $values.podAnnotations | fromJson | merge $checksum | toYaml | nindent 4 }}
 spec:
-  {{- if .account }}
+  {{- if or .account $values.access.serviceAccounts }}
   serviceAccountName: {{ .root.Release.Name }}-epp
   {{- else }}
   automountServiceAccountToken: false
@@ -36,6 +42,12 @@ spec:
   {{- with $values.tolerations }}
   tolerations: {{ toJson . }}
   {{- end }}
+  {{- with $values.affinity }}
+  affinity: {{ toJson . }}
+  {{- end }}
+  {{- with $values.priorityClassName }}
+  priorityClassName: {{ quote . }}
+  {{- end }}
   topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
@@ -45,11 +57,11 @@ spec:
         {{- include "kvatlas.selector" (list .root .role) | nindent 8 }}
   containers:
   - name: kvatlas
-    image: {{ required "set image.repository to the image that you built from deploy/image" $values.image.repository }}:{{ $values.image.tag | default .root.Chart.AppVersion }}
+    image: {{ include "kvatlas.image" .root }}
     imagePullPolicy: {{ $values.image.pullPolicy }}
     args:
     {{- range .args }}
-    - {{ . }}
+    {{- list . | toYaml | nindent 4 }}
     {{- end }}
     env:
     - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
@@ -65,7 +77,7 @@ spec:
     - {name: KVATLAS_CA, value: /etc/kvatlas-access/ca.crt}
     - {name: KVATLAS_TOKEN_FILE, value: /etc/kvatlas-access/token}
     {{- end }}
-    {{- $scheme := empty $access | ternary "http" "https" }}
+    {{- $scheme := include "kvatlas.scheme" .root }}
     {{- $scorer := hasKey .ports "grpc-scorer" | ternary "127.0.0.1" (printf "%s-scorer" $name) }}
     - {name: KVATLAS_SERVER, value: "{{ $scheme }}://{{ $scorer }}:50051"}
     - {name: KVATLAS_HTTP, value: "{{ $scheme }}://127.0.0.1:{{ .ports.http }}"}
@@ -78,20 +90,29 @@ spec:
     - name: HF_TOKEN
       valueFrom: {secretKeyRef: {name: {{ $token.name }}, key: {{ $token.key }}}}
     {{- end }}
+    {{- with $values.env }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+    {{- with $values.envFrom }}
+    envFrom: {{ toJson . }}
+    {{- end }}
+    {{- $http := .httpName | default "http" }}
     ports:
     {{- range $name, $port := .ports }}
-    - {name: {{ $name }}, containerPort: {{ $port }}}
+    - {name: {{ eq $name "http" | ternary $http $name }}, containerPort: {{ $port }}}
     {{- end }}
     # An index on disk is read before anything listens.
     startupProbe:
-      {{ include "kvatlas.probe" (list .root "/healthz") }}
+      {{ include "kvatlas.probe" (list .root "/healthz" $http) }}
       periodSeconds: 2
       failureThreshold: 300
     livenessProbe:
-      {{ include "kvatlas.probe" (list .root "/healthz") }}
+      {{ include "kvatlas.probe" (list .root "/healthz" $http) }}
+      timeoutSeconds: 5
     readinessProbe:
-      {{ include "kvatlas.probe" (list .root "/readyz") }}
+      {{ include "kvatlas.probe" (list .root "/readyz" $http) }}
       periodSeconds: 2
+      timeoutSeconds: 2
     resources: {{ toJson .settings.resources }}
     securityContext:
       allowPrivilegeEscalation: false
@@ -137,9 +158,12 @@ metadata:
   labels:
     {{- include "kvatlas.selector" (list .root .role) | nindent 4 }}
 spec:
-  replicas: {{ .settings.replicas | default 1 }}
+  replicas: {{ kindIs "invalid" .settings.replicas | ternary 1 .settings.replicas }}
   {{- if .claim }}
   strategy: {type: Recreate}
+  {{- else }}
+  {{- /* Written out, because Helm can remove only the fields that it has set. */}}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   {{- end }}
   selector:
     matchLabels:

@@ -2,6 +2,10 @@
 {{- $name := .Release.Name }}
 {{- $secret := printf "%s-access" $name }}
 {{- $kept := lookup "v1" "Secret" .Release.Namespace $secret }}
+{{- $accounts := "" }}
+{{- range $account, $right := .Values.access.serviceAccounts }}
+{{- $accounts = printf "%s# From access.serviceAccounts:\n%s service-account %s\n" $accounts $right $account }}
+{{- end }}
 # The certificate that all processes show to each other, and who may ask them
 # (docs/operations.md#access). Made once, and kept by upgrades with all changes.
 apiVersion: v1
@@ -9,7 +13,8 @@ kind: Secret
 metadata:
   name: {{ $secret }}
 {{- if $kept }}
-data: {{ toJson $kept.data }}
+{{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.data.clients) "" | trimSuffix "\n" }}
+data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept.data "clients" | toJson }}
 {{- else }}
 {{- $authority := genCA (printf "%s-kvatlas" $name) 3650 }}
 {{- $hosts := list (printf "%s.kvatlas" $name) "localhost" }}
@@ -27,11 +32,12 @@ stringData:
   ca.crt: {{ toJson $authority.Cert }}
   tls.crt: {{ toJson $own.Cert }}
   tls.key: {{ toJson $own.Key }}
-  token: {{ $token }}
-  metrics-token: {{ $metrics }}
+  token: {{ quote $token }}
+  metrics-token: {{ quote $metrics }}
   clients: |
     administer certificate {{ $name }}.kvatlas
     administer token operators {{ $token }}
     ask token metrics {{ $metrics }}
+    {{- with $accounts }}{{ trim . | nindent 4 }}{{ end }}
 {{- end }}
 {{- end }}

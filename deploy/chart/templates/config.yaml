@@ -1,6 +1,4 @@
 {{- $name := .Release.Name }}
-{{- $base := include "kvatlas.config" . | fromYaml }}
-{{- with $base.Error }}{{ fail . }}{{ end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,7 +6,13 @@ metadata:
 data:
   # docs/configuration.md. One file for all roles.
   config.yaml: |
-    {{- mergeOverwrite $base .Values.config | toYaml | nindent 4 }}
+    {{- include "kvatlas.configFile" . | nindent 4 }}
+
+{{- define "kvatlas.configFile" }}
+{{- $base := include "kvatlas.config" . | fromYaml }}
+{{- with $base.Error }}{{ fail . }}{{ end }}
+{{- mergeOverwrite $base .Values.config | toYaml }}
+{{- end }}
 
 {{- define "kvatlas.config" }}
 {{- $name := .Release.Name }}
@@ -35,7 +39,13 @@ ingest:
 scorer:
   index_memory: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.scorer) ($small | ternary 0.25 0.35)) }}
 {{- $buffered := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.06 0.25)) }}
-gateway: {buffered_bytes: {{ $buffered }}}
+gateway:
+  buffered_bytes: {{ $buffered }}
+  {{- if and $small .Values.small.persistence.enabled }}
+  {{- /* The next pod waits for the volume, and nobody is served meanwhile. */}}
+  drain_delay: 1s
+  drain_timeout: 10s
+  {{- end }}
 epp:
   {{- if not $small }}
   scorers: ["{{ if $access }}https://{{ end }}{{ $name }}-scorer:50051"]

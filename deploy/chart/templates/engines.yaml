@@ -1,5 +1,5 @@
 {{- $ports := .Values.modelServers.eventPort | list | compact }}
-{{- if eq (include "kvatlas.discovery" .) "dns" }}
+{{- if ne (include "kvatlas.discovery" .) "kubernetes" }}
 {{- $ports = concat .Values.modelServers.targetPorts $ports }}
 {{- end }}
 {{- if $ports }}
@@ -23,7 +23,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .name }}
-  namespace: {{ .namespace | default $.Release.Namespace }}
+  namespace: {{ .namespace | default $.Release.Namespace | quote }}
 spec:
   type: ExternalName
   externalName: {{ include "kvatlas.events" $ }}.cluster.local

@@ -1,20 +1,54 @@
-{{- if eq .Values.size "replicated" }}
-{{- $role := dict "root" $ "name" "ingestor" "role" "ingestor" "settings" .Values.ingestor "grace" 40
-  "args" (list "ingestor") "ports" (dict "events" 5557 "http" 7501) }}
-{{ include "kvatlas.deployment" $role }}
----
-{{ include "kvatlas.budget" $role }}
+{{- $name := .Release.Name }}
+{{- $small := eq .Values.size "small" }}
+{{- $selector := include "kvatlas.selector" (list $ ($small | ternary "router" "ingestor")) }}
+# Where engines publish that do not listen, in every size.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-events
+spec:
+  selector:
+    {{- $selector | nindent 4 }}
+  ports:
+  - {name: events, port: 5557, targetPort: events}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-ingestor
+  name: {{ $name }}-ingestor
+  {{- if not $small }}
   labels:
-    {{- include "kvatlas.selector" (list $ "ingestor") | nindent 4 }}
+    {{- $selector | nindent 4 }}
+  {{- end }}
 spec:
   selector:
-    {{- include "kvatlas.selector" (list $ "ingestor") | nindent 4 }}
+    {{- $selector | nindent 4 }}
   ports:
   - {name: events, port: 5557, targetPort: events}
+{{- if not $small }}
   - {name: http, port: 7501, targetPort: http}
+---
+# Ingestors find each other by this name, and divide the engines among themselves.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-ingestors
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- $selector | nindent 4 }}
+  ports:
+  - {name: http, port: 7501, targetPort: http}
+---
+{{- $args := prepend (include "kvatlas.poolArgs" . | fromJsonArray) "ingestor" }}
+{{- if not (hasKey (.Values.config.ingest | default dict) "peers") }}
+{{- $args = append $args (printf `--set=ingest.peers=["%s://%s-ingestors:7501"]` (include "kvatlas.scheme" .) $name) }}
+{{- $args = append $args (printf "--set=ingest.peer_name=%s-ingestor" $name) }}
+{{- end }}
+{{- $role := dict "root" $ "name" "ingestor" "role" "ingestor" "settings" .Values.ingestor "grace" 40
+  "args" $args "ports" (dict "events" 5557 "http" 7501) "account" (ne (include "kvatlas.discovery" .) "dns") }}
+{{ include "kvatlas.deployment" $role }}
+---
+{{ include "kvatlas.budget" $role }}
 {{- end }}

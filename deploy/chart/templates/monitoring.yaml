@@ -8,7 +8,7 @@ metadata:
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   selector:
-    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: {{ .Release.Name }}}
+    matchLabels: {{ include "kvatlas.release" . }}
   endpoints:
   - port: http
     interval: {{ .Values.monitoring.interval }}
@@ -30,6 +30,18 @@ spec:
   groups:
   - name: {{ $name }}
     rules:
+    {{- $roles := list "epp" }}
+    {{- if eq .Values.size "replicated" }}
+    {{- $roles = concat $roles (list "ingestor" "scorer") (empty .Values.store.redis | ternary (list "store") list) }}
+    {{- end }}
+    {{- range $roles }}
+    {{- $service := printf "%s-%s" $.Release.Name . }}
+    - alert: KVAtlasDown
+      expr: {{ printf "absent(up{namespace=%q,service=%q} == 1)" $.Release.Namespace $service | toJson }}
+      for: 1m
+      labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
+      annotations: {summary: No pod of {{ $service }} answers Prometheus.}
+    {{- end }}
     {{- range .Files.Get "files/alerts.yaml" | fromYamlArray }}
     - alert: {{ .alert }}
       expr: {{ .expr | replace "OURS" $ours | toJson }}

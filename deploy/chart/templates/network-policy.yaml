@@ -6,15 +6,18 @@ metadata:
   name: {{ .Release.Name }}-kvatlas
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: {{ .Release.Name }}}
+    matchLabels: {{ include "kvatlas.release" . }}
   policyTypes: [Ingress]
   ingress:
   - from:                     # each other
     - podSelector:
-        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: {{ .Release.Name }}}
+        matchLabels: {{ include "kvatlas.release" . }}
   {{- $gateway := eq .Values.frontEnd "gateway" }}
   - ports: {{ $gateway | ternary "[{port: api}]" "[{port: grpc-ext-proc}, {port: grpc-health}]" }}
-    {{- if or $gateway (ne .Values.provider "gke") }}
+    {{- /* Load balancers are no pods. */}}
+    {{- $isExposed := ne ((.Values.service | default dict).type | default "ClusterIP") "ClusterIP" }}
+    {{- $isDefault := toJson .Values.networkPolicy.clients | eq `[{"namespaceSelector":{}}]` }}
+    {{- if and (or $gateway (ne .Values.provider "gke")) (not (and $isExposed $isDefault)) }}
     {{- with .Values.networkPolicy.clients }}
     from: {{ toJson . }}
     {{- end }}
@@ -23,8 +26,11 @@ spec:
     from:
     - podSelector:
         matchLabels: {{ include "kvatlas.engineLabels" . }}
+    {{- with .Values.networkPolicy.engines }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   {{- with .Values.networkPolicy.operators }}
-  - ports: [{port: http}, {port: grpc-scorer}]
+  - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}]
     from: {{ toJson . }}
   {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- $pool := include "kvatlas.pool" . }}
+{{- $pool := include "kvatlas.pool" . | quote }}
 {{- if and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq (include "kvatlas.discovery" .) "kubernetes")) }}
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool

@@ -1,5 +1,5 @@
 {{- /* What gateways need beside InferencePool and HTTPRoute. agentgateway needs nothing. */}}
-{{- $pool := include "kvatlas.pool" . }}
+{{- $pool := include "kvatlas.pool" . | quote }}
 {{- if ne .Values.frontEnd "picker" }}
 {{- else if eq .Values.provider "istio" }}
 # Istio would speak plain text to the picker, which serves TLS with a certificate of its own.
@@ -22,7 +22,7 @@ spec:
   default:
     config:
       type: HTTP
-      httpHealthCheck: {requestPath: /health, port: {{ first .Values.modelServers.targetPorts }}}
+      httpHealthCheck: {requestPath: /health, portSpecification: USE_FIXED_PORT, port: {{ first .Values.modelServers.targetPorts }}}
 ---
 # It would end answers after 30 s.
 apiVersion: networking.gke.io/v1

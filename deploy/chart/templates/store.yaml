@@ -26,9 +26,7 @@ spec:
   volumeClaimTemplates:
   - metadata: {name: data}
     spec:
-      accessModes: [ReadWriteOnce]
-      storageClassName: {{ .Values.store.persistence.storageClass | toJson }}
-      resources: {requests: {storage: {{ .Values.store.persistence.size }}}}
+      {{- include "kvatlas.claim" .Values.store.persistence | nindent 6 }}
 ---
 {{ include "kvatlas.budget" $role }}
 ---

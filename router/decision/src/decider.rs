@@ -203,7 +203,11 @@ impl Decider {
         if route.headers.prefers(RESERVE) {
             // The coordinator asks for the endpoint that will compute the prompt.
             let prefill = eligible_for_prefill(&latest, need);
-            let among = if prefill.is_empty() { &eligible } else { &prefill };
+            let among = if prefill.is_empty() {
+                &eligible
+            } else {
+                &prefill
+            };
             let choice = self.pick(&route.request_id, priority, &scored, among, |_, _| None)?;
             let address = choice.engine.id.address.to_string();
             return Err(Refused::new(RefusedKind::Reserved, address));

@@ -100,7 +100,9 @@ fn probes_ask_for_liveness_and_readiness() {
 #[test]
 fn the_pool_leads_to_the_service_and_the_service_to_the_pods() {
     let documents = documents();
-    let service = only(&documents, "Service");
+    let mut services = documents["Service"].iter();
+    let service = services.find(|service| service["spec"]["ports"][0]["port"] == 9002);
+    let service = service.expect("the picker's Service");
     let deployment = only(&documents, "Deployment");
     let template = &deployment["spec"]["template"];
     assert_eq!(service["spec"]["selector"], template["metadata"]["labels"]);
@@ -125,8 +127,9 @@ fn the_pool_leads_to_the_service_and_the_service_to_the_pods() {
     assert_eq!(reference["port"]["number"], port["port"]);
     assert_eq!(exposed(&port["targetPort"]), Some(port["port"].clone()));
     let name = pool["metadata"]["name"].as_str().expect("a name");
-    let args = container["args"].to_string();
-    assert!(args.contains(&format!("--pool-name={name}\"")), "{args}");
+    let args = container["args"].as_array().expect("arguments");
+    let named = Value::from(format!("--set=epp.pool.name={name:?}"));
+    assert!(args.contains(&named), "{args:?}");
     let route = only(&documents, "HTTPRoute");
     assert_eq!(
         route["spec"]["rules"][0]["backendRefs"][0]["name"],

@@ -127,7 +127,8 @@ pub(crate) async fn start_all(
         );
         process.roles.spawn("engines' event sources", follow);
         let (views, library) = (pool.discovery.views(), scorer.library());
-        let policy = wiring::policy_model::follow(configured, config.models.clone(), views, library);
+        let policy =
+            wiring::policy_model::follow(configured, config.models.clone(), views, library);
         let policy = process.roles.stop().run_until_cancelled_owned(policy);
         process.roles.spawn("the policy's model", policy.map(drop));
     }

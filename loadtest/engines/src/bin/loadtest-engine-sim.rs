@@ -49,6 +49,9 @@ struct Args {
     /// several times: one engine each. Port 0 takes any.
     #[arg(long, default_value = "127.0.0.1:8000")]
     listen: Vec<SocketAddr>,
+    /// Answers name their engine in `x-engine`: this, and the engine's number.
+    #[arg(long, default_value = "engine")]
+    name: String,
     /// Data-parallel ranks of each engine. Each takes the next ports for events and replays.
     #[arg(long, default_value_t = 1)]
     ranks: u16,
@@ -128,7 +131,7 @@ impl Args {
         let engine = |(number, listen): (usize, SocketAddr)| {
             let step = u16::try_from(number * usize::from(self.ranks))?;
             Ok(SimConfig {
-                name: format!("engine-{number}"),
+                name: format!("{}-{number}", self.name),
                 listen,
                 models: self.model.clone(),
                 loras: loras.clone(),

@@ -140,9 +140,10 @@ impl Cluster {
     /// Whether the API server knows InferencePools in none of the followed groups.
     pub(super) fn pool_kind_absent(&self) -> bool {
         let mut pools = self.objects.iter();
-        self.configured.is_none() && pools.all(|(kind, objects)| {
-            !matches!(kind, Kind::Pool(_)) || (objects.settled && !objects.known)
-        })
+        self.configured.is_none()
+            && pools.all(|(kind, objects)| {
+                !matches!(kind, Kind::Pool(_)) || (objects.settled && !objects.known)
+            })
     }
 
     /// The message for a missing pool, once every followed group has been read.

@@ -45,7 +45,9 @@ impl TokenReviewer {
             let is_meant = audience.is_none_or(|audience| valid_for.contains(&audience));
             if is_meant && status.authenticated == Some(true) {
                 let name = status.user.and_then(|user| user.username);
-                let account = name.as_ref().and_then(|it| it.strip_prefix(SERVICE_ACCOUNT));
+                let account = name
+                    .as_ref()
+                    .and_then(|it| it.strip_prefix(SERVICE_ACCOUNT));
                 return Ok(account.map(|account| account.replacen(':', "/", 1)));
             }
         }

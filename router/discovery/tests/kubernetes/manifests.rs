@@ -197,14 +197,21 @@ async fn objectives_name_several_pools_or_select_them_by_label() {
     let mut labelled = pool("qwen", &[8000]);
     labelled["metadata"]["labels"] = json!({"tier": "gold"});
     server.apply(labelled);
-    let selector = |operator: &str, key: &str, values: &[&str]| {
-        json!({"poolSelector": {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}})
-    };
+    let selector = |operator: &str, key: &str, values: &[&str]| json!({"poolSelector": {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}});
     for (name, spec) in [
-        ("named", json!({"poolRefs": [{"name": "llama"}, {"name": "qwen"}]})),
+        (
+            "named",
+            json!({"poolRefs": [{"name": "llama"}, {"name": "qwen"}]}),
+        ),
         ("named-other", json!({"poolRefs": [{"name": "llama"}]})),
-        ("label", json!({"poolSelector": {"matchLabels": {"tier": "gold"}}})),
-        ("label-other", json!({"poolSelector": {"matchLabels": {"tier": "tin"}}})),
+        (
+            "label",
+            json!({"poolSelector": {"matchLabels": {"tier": "gold"}}}),
+        ),
+        (
+            "label-other",
+            json!({"poolSelector": {"matchLabels": {"tier": "tin"}}}),
+        ),
         ("in", selector("In", "tier", &["tin", "gold"])),
         ("not-in", selector("NotIn", "tier", &["gold"])),
         ("not-in-absent", selector("NotIn", "zone", &["a"])),
@@ -212,8 +219,10 @@ async fn objectives_name_several_pools_or_select_them_by_label() {
         ("lacks", selector("DoesNotExist", "tier", &[])),
         ("pruned", json!({})),
     ] {
-        server.apply(json!({"apiVersion": "llm-d.ai/v1", "kind": "InferenceObjective",
-            "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}));
+        server.apply(
+            json!({"apiVersion": "llm-d.ai/v1", "kind": "InferenceObjective",
+            "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}),
+        );
     }
     let mut world = World::follow(server, None).await;
     let view = world.view(|view| view.synced).await;

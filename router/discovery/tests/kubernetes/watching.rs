@@ -158,7 +158,10 @@ pub(crate) async fn kinds(
     Path((group, version)): Path<(String, String)>,
 ) -> axum::Json<Value> {
     let (store, suffix) = (shared.store(), format!(".{group}"));
-    let plurals = store.installed.iter().filter_map(|it| it.strip_suffix(&suffix));
+    let plurals = store
+        .installed
+        .iter()
+        .filter_map(|it| it.strip_suffix(&suffix));
     let kind = |name| json!({"name": name, "singularName": "", "kind": "", "namespaced": true, "verbs": []});
     let kinds: Vec<_> = plurals.map(kind).collect();
     axum::Json(json!({"groupVersion": format!("{group}/{version}"), "resources": kinds}))

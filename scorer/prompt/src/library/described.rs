@@ -67,7 +67,8 @@ impl ModelLibrary {
     /// Whether an operator has named the model's source.
     pub(super) fn is_listed(&self, name: &str) -> bool {
         let is_assigned = |it: &Described| it.assigned.is_some();
-        self.config.models.contains_key(name) || self.described.lock().get(name).is_some_and(is_assigned)
+        self.config.models.contains_key(name)
+            || self.described.lock().get(name).is_some_and(is_assigned)
     }
 
     fn find_root(&self, root: &str) -> Option<ModelLocation> {

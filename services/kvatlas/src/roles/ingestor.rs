@@ -66,7 +66,10 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         let peers = config.ingest.peers.iter();
         let peers = peers.map(|url| config.access.peer(url, name)).collect();
         let (leave, left) = watch::channel(BTreeSet::new());
-        let asking = process.roles.stop().run_until_cancelled_owned(draw.ask_peers(peers, leave));
+        let asking = process
+            .roles
+            .stop()
+            .run_until_cancelled_owned(draw.ask_peers(peers, leave));
         process.roles.spawn("other ingestors", asking.map(drop));
         let follow = pool::follow_pool(config.clone(), left, role.monitor(), process.roles.stop());
         process.roles.spawn("engines' event sources", follow);

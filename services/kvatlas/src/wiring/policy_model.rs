@@ -113,8 +113,12 @@ fn take_late(
     let old = running.iter().find(|old| old.name == model.name);
     if let Some(old) = old.filter(|old| old.source.is_some()) {
         let hashes = |it: &ModelSection| (it.block_size, it.engine.clone());
-        let is_same = old.engine.is_none() && old.block_size.is_none() || hashes(old) == hashes(model);
-        anyhow::ensure!(is_same && old.source == model.source, "it has changed since the start");
+        let is_same =
+            old.engine.is_none() && old.block_size.is_none() || hashes(old) == hashes(model);
+        anyhow::ensure!(
+            is_same && old.source == model.source,
+            "it has changed since the start"
+        );
         return Ok(());
     }
     let source = super::source(model.source.as_deref().unwrap_or_default(), model)?;

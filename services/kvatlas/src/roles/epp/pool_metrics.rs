@@ -62,7 +62,8 @@ impl Collector for PoolCollector {
     }
 }
 
-const HELP: &str = "As in the Gateway API Inference Extension, for the engines that answer requests";
+const HELP: &str =
+    "As in the Gateway API Inference Extension, for the engines that answer requests";
 
 /// Names may come from files, and the encoder escapes nothing.
 fn label(name: &str) -> String {

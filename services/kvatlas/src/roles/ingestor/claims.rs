@@ -55,11 +55,13 @@ impl Draw {
         let mut ranks = HashMap::<String, usize>::new();
         for view in monitor.publishers().await {
             let address = view.publisher.endpoint.address().to_owned();
-            *ranks.entry(address).or_default() += usize::from(view.connections > 0 && view.replayable);
+            *ranks.entry(address).or_default() +=
+                usize::from(view.connections > 0 && view.replayable);
         }
         let is_heard = |engine: &&PoolEngine| {
             let heard = ranks.get(&engine.address.to_string());
-            !engine.is_left_to_peer && heard.is_some_and(|n| (1..=*n).contains(&engine.sockets.len()))
+            !engine.is_left_to_peer
+                && heard.is_some_and(|n| (1..=*n).contains(&engine.sockets.len()))
         };
         let pool = monitor.pool();
         let heard = pool.engines.iter().filter(is_heard).map(|it| it.address);
@@ -111,9 +113,10 @@ fn misconfiguration(error: &io::Error) -> Option<Diagnosis> {
         subject: "ingest.peers".to_owned(),
         seen: format!("{error}; this ingestor hears that peer's engines too"),
         expected: "the engines that the peer hears".to_owned(),
-        advice: "check the address, ingest.peer_name and access.ca; ingestors need the right to ask \
+        advice:
+            "check the address, ingest.peer_name and access.ca; ingestors need the right to ask \
                  each other"
-            .to_owned(),
+                .to_owned(),
     })
 }
 

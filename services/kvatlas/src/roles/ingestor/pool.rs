@@ -29,9 +29,9 @@ pub(crate) async fn follow_engines(
         loop {
             let engines = descriptions.borrow_and_update().clone();
             let of_peers = left.borrow_and_update().clone();
-            let engines = engines.iter().map(|engine| {
-                pool_engine(engine, of_peers.contains(&engine.location.address))
-            });
+            let engines = engines
+                .iter()
+                .map(|engine| pool_engine(engine, of_peers.contains(&engine.location.address)));
             monitor.follow(engines.collect());
             tokio::select! {
                 Ok(()) = descriptions.changed() => {}
@@ -45,7 +45,12 @@ pub(crate) async fn follow_engines(
 
 /// For an ingestor without a picker. A file of settings may serve all roles, so a pool that cannot
 /// be read here is no reason to stop.
-pub(super) async fn follow_pool(mut config: Config, left: LeftToPeers, monitor: Monitor, stop: CancellationToken) {
+pub(super) async fn follow_pool(
+    mut config: Config,
+    left: LeftToPeers,
+    monitor: Monitor,
+    stop: CancellationToken,
+) {
     // An ingestor needs no load, only restarts and ranks.
     config.epp.scrape = MonitorSettings {
         interval: Duration::from_secs(2),

@@ -1,0 +1,42 @@
+{{- /* What Kubernetes would refuse late, or take and never start. */}}
+{{- $name := .Release.Name }}
+{{- $discovery := include "kvatlas.discovery" . }}
+{{- $gateway := eq .Values.frontEnd "gateway" }}
+{{- $nodes := and (eq .Values.size "replicated") (not .Values.store.redis) }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) }}
+{{- fail (printf "the release's name %q cannot begin the name of a Service; accepted: a letter, then letters, digits and dashes" $name) }}
+{{- end }}
+{{- if and $nodes (gt (len $name) 46) }}
+{{- fail (printf "the release's name has %d characters, too many for the labels of store pods; accepted: 46" (len $name)) }}
+{{- end }}
+{{- $selects := or (ne $discovery "kubernetes") .Values.pool.create .Values.modelServers.eventPort }}
+{{- if and $selects (not .Values.modelServers.matchLabels) }}
+{{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
+{{- end }}
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
+{{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
+{{- end }}
+{{- if and $gateway .Values.httpRoute.create }}
+{{- fail (printf "httpRoute.create needs frontEnd=picker; with frontEnd=gateway leave it out, and route to port 80 of the Service %s-epp" $name) }}
+{{- end }}
+{{- if and .Values.access.serviceAccounts (not .Values.access.enabled) }}
+{{- fail "access.serviceAccounts needs access.enabled; without it everybody has all rights" }}
+{{- end }}
+
+{{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}
+{{- $pool := and .Values.pool.create (or (not $gateway) (eq $discovery "kubernetes")) }}
+{{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (lookup "v1" "Secret" .Release.Namespace "") }}
+{{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/install.md#prerequisites), or set frontEnd=gateway, which needs none" }}
+{{- end }}
+{{- with and $nodes (lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" $name)) }}
+{{- $running := int .spec.replicas }}
+{{- $wanted := int $.Values.store.replicas }}
+{{- if and (lt $wanted $running) (ne (toString $.Values.store.shrinkTo) (toString $wanted)) }}
+{{- fail (printf "store.replicas is %d, but the store has %d nodes and could lose its majority. Run `kvatlas store remove` for each node above %d, then set store.shrinkTo=%d too (docs/install.md#store-nodes)" $wanted $running $wanted $wanted) }}
+{{- end }}
+{{- $has := (first .spec.volumeClaimTemplates).spec.resources.requests.storage | toString }}
+{{- $size := toString $.Values.store.persistence.size }}
+{{- if and (regexMatch "^[0-9]+Gi$" $has) (regexMatch "^[0-9]+[GT]i$" $size) (ne $has $size) }}
+{{- fail (printf "store.persistence.size is %s, and Kubernetes cannot change the %s of a StatefulSet. Grow the claims data-%s-store-N, run `kubectl delete statefulset %s-store --cascade=orphan`, and upgrade again (docs/install.md#store-nodes)" $size $has $name $name) }}
+{{- end }}
+{{- end }}

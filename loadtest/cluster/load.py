@@ -1,0 +1,114 @@
+"""Conversations with a gateway's Service, through the API server's proxy."""
+
+import http.client
+import json
+import random
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from cluster import Failure, Namespace, require, wait_for
+from release import ENGINES, MODEL
+
+CONVERSATIONS = 6
+TURNS = 16
+PAUSE = 1.0
+
+Messages = list[dict[str, str]]
+
+
+@dataclass
+class Load:
+    space: Namespace
+    proxy: str
+    answered: int = 0
+    hits: int = 0
+    left_replaced: int = 0
+    failures: list[str] = field(default_factory=list)
+    moves: list[str] = field(default_factory=list)
+    over: threading.Event = field(default_factory=threading.Event)
+
+    def ask(self, messages: Messages) -> tuple[str, str, int]:
+        """The reply, the pod that gave it, and its cached tokens."""
+        connection = http.client.HTTPConnection("localhost")
+        connection.sock = socket.socket(socket.AF_UNIX)
+        try:
+            connection.sock.settimeout(60)
+            connection.sock.connect(self.proxy)
+            path = f"/api/v1/namespaces/{self.space.name}/services/q-epp:api/proxy/v1/chat/completions"
+            body = json.dumps({"model": MODEL, "messages": messages, "max_tokens": 4})
+            connection.request("POST", path, body, {"content-type": "application/json"})
+            answer = connection.getresponse()
+            text = answer.read().decode()
+        finally:
+            connection.close()
+        require(answer.status == 200, f"{answer.status} {text[:200]}")
+        reply = json.loads(text)
+        cached = (reply["usage"].get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+        return reply["choices"][0]["message"]["content"], answer.headers["x-engine"].removesuffix("-0"), cached
+
+    def talk(self, seed: int) -> None:
+        words = random.Random(seed)
+        while not self.over.is_set():
+            self.converse(words, words.randint(TURNS // 2, TURNS))
+
+    def converse(self, words: random.Random, turns: int) -> None:
+        messages: Messages = []
+        last = None
+        for turn in range(turns):
+            question = " ".join(str(words.random()) for _ in range(8 if messages else 80))
+            messages.append({"role": "user", "content": question})
+            now = time.strftime("%X")
+            try:
+                reply, engine, cached = self.ask(messages)
+            except (Failure, OSError, http.client.HTTPException) as failure:
+                self.failures.append(f"{now} {failure!r}")
+                self.over.wait(PAUSE)
+                return
+            self.answered += 1
+            self.hits += cached > 0
+            if last not in (None, engine):
+                if last in self.space.pods(ENGINES):
+                    self.moves.append(f"{now} turn {turn + 1} from {last} to {engine}")
+                else:
+                    self.left_replaced += 1
+            last = engine
+            messages.append({"role": "assistant", "content": reply})
+            if self.over.wait(PAUSE):
+                return
+
+    def go_on(self) -> None:
+        """Waits until each conversation has had a few more turns."""
+        enough = self.answered + 4 * CONVERSATIONS
+        wait_for("further answers", lambda: self.answered >= enough)
+
+
+@contextmanager
+def load(space: Namespace, may_move: bool = False) -> Iterator[Load]:
+    """No request may fail meanwhile, and no conversation may leave an engine that stays."""
+    with tempfile.TemporaryDirectory() as folder, space.serving("proxy", f"--unix-socket={folder}/proxy"):
+        running = Load(space, f"{folder}/proxy")
+        wait_for("a first answer", lambda: running.ask([{"role": "user", "content": "Hello"}]))
+        seeds = [random.getrandbits(64) for _ in range(CONVERSATIONS)]
+        threads = [threading.Thread(target=running.talk, args=(seed,)) for seed in seeds]
+        for thread in threads:
+            thread.start()
+        try:
+            running.go_on()
+            yield running
+            running.go_on()
+        finally:
+            running.over.set()
+            for thread in threads:
+                thread.join()
+            print(
+                f"  {running.answered} answered, {running.hits} from a cache, {len(running.failures)} failed, "
+                f"{len(running.moves)} moved, {running.left_replaced} left a replaced engine",
+                flush=True,
+            )
+    require(not running.failures, f"requests failed: {running.failures[:5]}")
+    require(may_move or not running.moves, f"conversations moved: {running.moves[:5]}")
