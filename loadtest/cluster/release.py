@@ -138,8 +138,9 @@ class Release:
 
     def wait_for_voters(self, count: int) -> None:
         def all_vote() -> bool:
-            members = self.kvatlas("store", "status", role="store")["members"]
-            require(len(members) == count and all(it["voter"] and it["ready"] for it in members), f"{members}")
+            members = self.kvatlas("store", "status", role="store")["nodes"]
+            serving = [it for it in members if it["voter"] and it["node"] and it["node"]["ready"]]
+            require(len(members) == len(serving) == count, f"{members}")
             return True
 
         wait_for(f"{count} voters", all_vote)

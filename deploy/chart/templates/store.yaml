@@ -1,11 +1,6 @@
 {{- if and (eq .Values.size "replicated") (not .Values.store.redis) }}
 {{- $role := dict "root" $ "name" "store" "role" "store" "settings" .Values.store "grace" 40
   "args" (list "store") "ports" (dict "grpc-store" 7400 "http" 7401) }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" .Release.Name) | dig "spec" "replicas" 0 | int }}
-{{- $wanted := int .Values.store.replicas }}
-{{- if and (lt $wanted $running) (ne (toString .Values.store.shrinkTo) (toString $wanted)) }}
-{{- fail (printf "store.replicas is %d, but the store has %d nodes and could lose its majority. Run `kvatlas store remove` for each node above %d, then set store.shrinkTo=%d too (docs/install.md#store-nodes)" $wanted $running $wanted $wanted) }}
-{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -9,7 +9,9 @@ use indexer_store::Backoff;
 use proto_model::Medium;
 use proto_model::engine::HashRules;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration};
+use services_edge::config::{
+    ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration,
+};
 use services_edge::memory;
 
 pub use model::{EngineKind, ModelSettings};

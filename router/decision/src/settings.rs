@@ -189,7 +189,9 @@ impl PickerSettings {
 
     /// Whether the pool comes from Kubernetes.
     pub fn is_in_kubernetes(&self) -> bool {
-        self.kubernetes || !self.pool.selector.is_empty() || (self.pool.name.is_some() && !self.is_listed())
+        self.kubernetes
+            || !self.pool.selector.is_empty()
+            || (self.pool.name.is_some() && !self.is_listed())
     }
 
     /// Whether engines become endpoints by publishing their events.
@@ -251,7 +253,11 @@ impl PickerSettings {
             mistakes.push("pool.ports", format!("{ports:?}"), want);
         }
         if has_selector && !self.manifests.is_empty() {
-            mistakes.push("pool.selector", "labels, beside manifests", "one of the two");
+            mistakes.push(
+                "pool.selector",
+                "labels, beside manifests",
+                "one of the two",
+            );
         }
         if self.kubernetes && self.pool.name.is_none() && !has_selector {
             let want = "the InferencePool's name (--pool-name)";

@@ -110,7 +110,11 @@ impl StoreSection {
         if let Some(url) = &self.copy_from {
             host_port::check_url("copy_from", url, mistakes);
             if self.data.is_none() {
-                mistakes.push("data", "none, with store.copy_from", "a folder (--data DIR)");
+                mistakes.push(
+                    "data",
+                    "none, with store.copy_from",
+                    "a folder (--data DIR)",
+                );
             }
         }
         match role {

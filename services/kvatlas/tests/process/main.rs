@@ -16,6 +16,7 @@ mod hybrid;
 mod metrics;
 mod pool;
 mod replicated;
+mod rollout;
 mod running;
 mod traces;
 mod typed;

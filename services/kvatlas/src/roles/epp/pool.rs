@@ -52,7 +52,10 @@ impl Pool {
         let (discovery, departures) = if section.is_in_kubernetes() {
             let name = section.pool.name.as_deref().unwrap_or("pods");
             let ports = Some(section.pool.ports.clone()).filter(|ports| !ports.is_empty());
-            let pods = (section.pool.selector.clone(), ports.unwrap_or_else(|| vec![8000]));
+            let pods = (
+                section.pool.selector.clone(),
+                ports.unwrap_or_else(|| vec![8000]),
+            );
             let settings = KubernetesSettings {
                 pods: Some(pods).filter(|(labels, _)| !labels.is_empty()),
                 pool_namespace: section.pool.namespace.clone(),
