@@ -121,17 +121,14 @@ def replicated(release: Release) -> None:
 def upgrade(settings: str, engines: list[str], *flags: str) -> Callable[[Release], None]:
     def play(release: Release) -> None:
         old = previous(release)
+        release.helm("install", settings, version=old)
         release.start_engines(engines)
-        release.deploy(settings, version=old)
+        release.space.settle()
         with load(release.space):
             step("upgrade")
             release.deploy(settings, *flags)
             if REPLAY in settings:
                 release.wait_until_exact()
-        step("rollback")
-        release.roll_back()
-        with load(release.space, may_move=True):
-            pass
 
     return play
 
@@ -154,9 +151,20 @@ def sizes(release: Release) -> None:
         release.wait_until_exact()
 
 
+def upgrade_with_volume(release: Release) -> None:
+    old = previous(release)
+    release.start_engines(LISTENING, 1)
+    release.deploy(VOLUME, version=old)
+    for number in 1, 2:
+        release.deploy(f"{VOLUME},podLabels.round={number}")
+    release.roll_back()
+    with load(release.space):
+        release.wait_until_exact()
+
+
 def volume(release: Release) -> None:
     release.start_engines(LISTENING, 1)
-    release.deploy("size=small", version=release.previous)
+    release.deploy("size=small")
     step("a volume is added, and kept by an upgrade")
     release.deploy(VOLUME)
     release.deploy(f"{VOLUME},podLabels.round=2")
@@ -175,6 +183,7 @@ SCENARIOS: dict[str, Callable[[Release], None]] = {
     "replicated": replicated,
     "upgrade-small": upgrade("size=small", publishing_to("q-epp"), "--reuse-values"),
     "upgrade-replicated": upgrade(f"{REPLICATED},{REPLAY}", publishing_to("q-ingestor")),
+    "upgrade-volume": upgrade_with_volume,
     "sizes": sizes,
     "volume": volume,
     "manifests": manifests_in_any_order,

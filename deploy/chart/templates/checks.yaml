@@ -28,6 +28,12 @@
 {{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (lookup "v1" "Secret" .Release.Namespace "") }}
 {{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/install.md#prerequisites), or set frontEnd=gateway, which needs none" }}
 {{- end }}
+{{- with and (eq .Values.size "small") .Values.small.persistence.enabled (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-epp" $name)) }}
+{{- $owners := toJson .metadata.managedFields }}
+{{- if and .spec.strategy.rollingUpdate (contains `"operation":"Apply"` $owners) (not (contains "f:rollingUpdate" $owners)) }}
+{{- fail "Helm cannot change the strategy that Kubernetes has filled in for this release. Upgrade once without small.persistence.enabled, and then with it" }}
+{{- end }}
+{{- end }}
 {{- with and $nodes (lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" $name)) }}
 {{- $running := int .spec.replicas }}
 {{- $wanted := int $.Values.store.replicas }}

@@ -86,6 +86,14 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $claim }}
+  {{- $persistence := deepCopy .Values.small.persistence }}
+  {{- $live := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
+  {{- if and $live (not (dig "metadata" "labels" "app.kubernetes.io/name" "" $live)) }}
+  {{- /* Claims without this label were applied with a class of null. Leaving it out would clear it. */}}
+  {{- $_ := set $persistence "storageClass" ($persistence.storageClass | default $live.spec.storageClassName) }}
+  {{- else }}
+  labels: {{ include "kvatlas.release" . }}
+  {{- end }}
 spec:
-  {{- include "kvatlas.claim" .Values.small.persistence | nindent 2 }}
+  {{- include "kvatlas.claim" $persistence | nindent 2 }}
 {{- end }}
