@@ -133,6 +133,18 @@ def upgrade(settings: str, engines: list[str], *flags: str) -> Callable[[Release
     return play
 
 
+def rollback(release: Release) -> None:
+    old, settings = previous(release), f"{REPLICATED},{REPLAY}"
+    release.helm("install", settings, version=old)
+    release.start_engines(publishing_to("q-ingestor"))
+    release.space.settle()
+    with load(release.space):
+        release.deploy(settings, "--set-string=env[0].name=KVATLAS__STORE__KEEP_FORMAT,env[0].value=true")
+        step("rollback to the previous release")
+        release.roll_back()
+        release.wait_for_voters(3)
+
+
 def sizes(release: Release) -> None:
     release.deploy(REPLAY)
     for host in "q-ingestor", "q-events", "q-epp":
@@ -184,6 +196,7 @@ SCENARIOS: dict[str, Callable[[Release], None]] = {
     "upgrade-small": upgrade("size=small", publishing_to("q-epp"), "--reuse-values"),
     "upgrade-replicated": upgrade(f"{REPLICATED},{REPLAY}", publishing_to("q-ingestor")),
     "upgrade-volume": upgrade_with_volume,
+    "rollback": rollback,
     "sizes": sizes,
     "volume": volume,
     "manifests": manifests_in_any_order,
