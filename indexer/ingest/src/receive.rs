@@ -160,6 +160,8 @@ impl ReceiveContext {
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
         self.findings.forget(&peer.ip().to_string());
+        let closed = Inbound::Closed { connection: id };
+        self.queue.send(closed).await;
     }
 }
 

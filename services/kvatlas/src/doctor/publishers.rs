@@ -161,15 +161,13 @@ fn publisher(
         _ if is_explained => {}
         // The lost connection is the finding, unless the engine is back.
         Ok(Trust::Suspect) if known.disconnected.contains(subject.as_str()) => {}
-        Ok(Trust::Partial) if endpoint.lost == 0 => {
-            if !known.is_index_full {
-                warn(
-                    "trust partial: some of its blocks were left out".to_owned(),
-                    "trust exact",
-                    "raise store.blocks if the store was full; the engine's restart restores trust",
-                );
-            }
-        }
+        // The full store is the finding.
+        Ok(Trust::Partial) if endpoint.lost == 0 && known.is_index_full => {}
+        Ok(Trust::Partial) if endpoint.lost == 0 => warn(
+            "trust partial: some of its blocks were left out".to_owned(),
+            "trust exact",
+            "raise store.blocks if the store was full; the engine's restart restores trust",
+        ),
         Ok(Trust::Partial) => warn(
             "trust partial: its first messages were not seen".to_owned(),
             "trust exact, the whole incarnation seen",

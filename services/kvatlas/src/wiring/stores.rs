@@ -20,8 +20,10 @@ pub(crate) fn remote(source: &StoreSource) -> Result<RemoteSettings> {
 
 /// The default history settings, with what the process asks of its store.
 pub(crate) fn history(source: &StoreSource) -> HistorySettings {
-    let mut history = HistorySettings::default();
-    history.keep_format = source.keep_format;
+    let mut history = HistorySettings {
+        keep_format: source.keep_format,
+        ..HistorySettings::default()
+    };
     if let Some(blocks) = source.blocks {
         history.limits.blocks = blocks.get();
     }
