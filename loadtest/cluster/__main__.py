@@ -48,7 +48,8 @@ def play(name: str, args: argparse.Namespace) -> bool:
         print(f"skipped: {name} {reason}", flush=True)
     except Failure as failure:
         has_failed = True
-        print(f"FAILED: {name}: {failure}\n{space.kubectl('get', 'pods')}", flush=True)
+        print(f"FAILED: {name}: {failure}", flush=True)
+        print(space.kubectl("get", "pods"), flush=True)
     finally:
         if not (has_failed and args.keep):
             space.delete()
