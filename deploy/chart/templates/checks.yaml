@@ -13,7 +13,7 @@
 {{- if and $selects (not .Values.modelServers.matchLabels) }}
 {{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
 {{- end }}
-{{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
+{{- if regexMatch ":[^/]*$" .Values.image.repository }}
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}
 {{- if and $gateway .Values.httpRoute.create }}

@@ -11,6 +11,12 @@
 {{- $_ := set $container "resources" (fromYaml "{requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 1Gi}}") }}
 {{- $config := fromYaml `{name: config, downwardAPI: {items: [{path: config.yaml, fieldRef: {fieldPath: "metadata.annotations['config']"}}]}}` }}
 {{- $spec := dict "restartPolicy" "Never" "containers" (list $container) "volumes" (prepend (rest $pod.spec.volumes) $config) }}
+{{- /* The old pod holds the user's claims, which perhaps only one node can mount. */}}
+{{- if and .Values.volumes (not .Values.affinity) }}
+{{- $router := dict "matchLabels" (include "kvatlas.selector" (list $ "router") | fromYaml) }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $router }}
+{{- $_ := set $spec "affinity" (dict "podAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term)))) }}
+{{- end }}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -18,7 +24,7 @@ metadata:
   labels: {{ omit $pod.metadata.labels "app.kubernetes.io/instance" | toJson }}
   annotations:
     {{- $own := dict "helm.sh/hook" "pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded"
-      "helm.sh/hook-output-log-policy" "hook-failed" "config" (include "kvatlas.configFile" .) }}
+      "helm.sh/hook-output-log-policy" "hook-failed" "sidecar.istio.io/inject" "false" "config" (include "kvatlas.configFile" .) }}
     {{- merge $own $pod.metadata.annotations | toYaml | nindent 4 }}
 spec:
   {{- omit $pod.spec "serviceAccountName" "containers" "volumes" | merge $spec | toYaml | nindent 2 }}

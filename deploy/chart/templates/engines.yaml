@@ -16,7 +16,9 @@ spec:
   - {name: port-{{ . }}, port: {{ . }}}
   {{- end }}
 {{- end }}
+{{- $taken := list (printf "%s-events" .Release.Name) (printf "%s-ingestor" .Release.Name) }}
 {{- range .Values.events.aliases }}
+{{- if not (and (has .name $taken) (eq (.namespace | default $.Release.Namespace) $.Release.Namespace)) }}
 ---
 # A name that engines have in their flags.
 apiVersion: v1
@@ -27,4 +29,5 @@ metadata:
 spec:
   type: ExternalName
   externalName: {{ include "kvatlas.events" $ }}.cluster.local
+{{- end }}
 {{- end }}

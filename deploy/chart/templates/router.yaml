@@ -9,6 +9,10 @@
 {{- $ports := dict "http" (or $small $gateway | ternary 8090 9090) }}
 {{- if $gateway }}
 {{- $_ := set $ports "api" 8080 }}
+{{- /* Tokens and the NetworkPolicy close the other ports. An argument, because old pods read the ConfigMap too. */}}
+{{- if and (dig "gateway" "keys" "" .Values.config) .Values.networkPolicy.enabled .Values.access.enabled (not (hasKey (.Values.config.access | default dict) "private")) }}
+{{- $args = append $args "--set=access.private=false" }}
+{{- end }}
 {{- else }}
 {{- $args = append $args (empty $claim | ternary "--set=drain_timeout=120s" "--set=drain_timeout=10s") }}
 {{- $ports = merge $ports (dict "grpc-ext-proc" 9002 "grpc-health" 9003) }}

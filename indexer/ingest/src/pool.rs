@@ -144,7 +144,7 @@ impl PoolFollower {
         }
         let runs = self.engines.iter().map(|known| (known.address, known.run));
         let runs: HashMap<_, _> = runs.collect();
-        for engine in engines.iter() {
+        for engine in engines.iter().filter(|it| !it.is_left_to_peer) {
             if runs
                 .get(&engine.address)
                 .is_some_and(|run| *run < engine.run)

@@ -71,6 +71,8 @@ pub(crate) fn steering_in(headers: &Headers) -> impl Iterator<Item = &'static st
 pub struct Steering {
     /// Every model and adapter that it names.
     pub models: Vec<String>,
+    /// It is an object without `model`, so engines choose their own, whatever else it names.
+    pub lacks_model: bool,
     /// A field that makes the engine connect somewhere.
     connecting: Option<&'static str>,
 }
@@ -101,6 +103,7 @@ impl Steering {
         if json.iter().take(4).any(|byte| *byte == 0) {
             return Err(unchecked("it is not in UTF-8 or UTF-16"));
         }
+        found.lacks_model = true;
         let (mut depth, mut at) = (0_usize, 0);
         while let Some(byte) = json.get(at) {
             match byte {
@@ -131,6 +134,7 @@ impl Steering {
         let name: Cow<'_, str> = serde_json::from_slice(name).unwrap_or_default();
         let connecting = CONNECTING_FIELDS.into_iter().find(|field| *field == name);
         self.connecting = self.connecting.or(connecting);
+        self.lacks_model &= !(depth == 1 && name == "model");
         // Ollama ignores the case of names.
         if (depth == 1 && name.eq_ignore_ascii_case("model")) || ADAPTER_FIELDS.contains(&&*name) {
             let model = String::deserialize(&mut serde_json::Deserializer::from_slice(value));
@@ -190,6 +194,15 @@ mod tests {
         let many = format!("{{{}}}", r#""model":"a","#.repeat(MODELS_MAX + 1));
         for body in [r#"{"lora_path":["c"]}"#, "\0\0\0{", "{\0\"\0", &many] {
             assert!(Steering::of(body.as_bytes()).is_err(), "{body}");
+        }
+    }
+
+    #[test]
+    fn a_name_that_engines_ignore_is_no_model() {
+        let lacks_model = |json: &str| Steering::of(json.as_bytes()).unwrap().lacks_model;
+        assert!(!lacks_model(r#"{"model": "a"}"#));
+        for json in ["{}", r#"{"MODEL": "a"}"#, r#"{"x": {"lora_path": "a"}}"#] {
+            assert!(lacks_model(json), "{json}");
         }
     }
 }

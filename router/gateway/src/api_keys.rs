@@ -123,7 +123,7 @@ impl Keys {
     /// `clients` has one key per line, each with or without attributes. `engines` has one key.
     ///
     /// # Errors
-    /// If a file cannot be read, has no key, or has a wrong line.
+    /// If a file cannot be read, or has no key. A wrong line is a finding.
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
@@ -132,15 +132,27 @@ impl Keys {
         };
         if let Some(path) = &keys.clients_file {
             let table = keys.load(path).map_err(|source| unusable(path, source))?;
-            if let Some(wrong) = table.wrong.clone() {
-                return Err(unusable(path, io::Error::other(wrong)));
-            }
             keys.refresh(path, Ok(table));
         }
         if let (EngineKey::File(file), Some(path)) = (&keys.engines, engines) {
             file.read().map_err(|source| unusable(&path, source))?;
         }
         Ok(keys)
+    }
+
+    /// For a check before a start.
+    ///
+    /// # Errors
+    /// As [`Self::read`], and for a wrong line.
+    pub fn check_files(
+        clients: Option<PathBuf>,
+        engines: Option<PathBuf>,
+    ) -> Result<(), KeysError> {
+        let keys = Self::read(None, engines)?;
+        let Some(path) = clients else { return Ok(()) };
+        let table = keys.load(&path).map_err(|source| unusable(&path, source))?;
+        let wrong = table.wrong.map(io::Error::other);
+        wrong.map_or(Ok(()), |wrong| Err(unusable(&path, wrong)))
     }
 
     /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
@@ -237,7 +249,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("keys");
         std::fs::write(&path, "a name=ann\nb priority=x\n").unwrap();
-        let wrong = Keys::read(Some(path.clone()), None).unwrap_err();
+        let wrong = Keys::check_files(Some(path.clone()), None).unwrap_err();
         assert_eq!(
             wrong.source.to_string(),
             "key 2: `priority` is not a whole number"

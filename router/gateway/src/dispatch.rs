@@ -95,6 +95,7 @@ impl Route {
             ("v1", _) if method == Method::DELETE && rest.starts_with("models") => false,
             ("models" | "props", "") => is_get || method == Method::OPTIONS,
             ("chat", "completions") | ("version", "") => true,
+            ("api", _) if is_openai_below_api(rest, is_get) => true,
             ("api", _) => method != Method::DELETE && is_inference_below_api(rest),
             (_, "") => PLAIN_API.contains(&first),
             _ => API.contains(&first) && !rest.split('/').any(is_administration),
@@ -115,6 +116,18 @@ fn is_administration(segment: &str) -> bool {
         .iter()
         .flat_map(|kind| kind.traits().administration);
     segment.starts_with("..") || listed.any(|listed| listed.eq_ignore_ascii_case(name))
+}
+
+/// LM Studio and Lemonade serve OpenAI's routes below `/api/v0` and `/api/v1`.
+fn is_openai_below_api(rest: &str, is_get: bool) -> bool {
+    let mut segments = rest.split('/');
+    let is_known = matches!(segments.next(), Some("v0" | "v1"))
+        && match segments.next() {
+            Some("audio" | "images" | "reranking" | "responses") => true,
+            Some("models") => is_get,
+            _ => false,
+        };
+    is_known && !segments.any(is_administration)
 }
 
 fn is_inference_below_api(rest: &str) -> bool {
@@ -234,6 +247,7 @@ mod tests {
             "/api/embed",
             "GET /api/tags",
             "/api/v1/chat/completions",
+            "/api/v1/audio/speech",
         ] {
             assert_eq!(route(line), Route::Engine, "{line}");
         }

@@ -75,15 +75,17 @@ impl Gateway {
             deciding_headers(&request.headers),
             Instant::now() + self.settings.decision_timeout,
         );
-        let mut names = Steering::read(&self.decoder, &headers, &request.body, until)
-            .await?
-            .models;
+        let steering = Steering::read(&self.decoder, &headers, &request.body, until).await?;
+        let mut names = steering.models;
         names.extend(models_beside_json(request).await);
         if let Some(name) = names.iter().find(|name| !allowed.has(name)) {
             return Err(forbidden(format!(
                 "this key may not use the model `{}`: GET /v1/models lists those that it may",
                 cut(name)
             )));
+        }
+        if steering.lacks_model {
+            names.clear();
         }
         let roster = self.engines.current();
         let rules = names.iter().filter_map(|name| roster.view.models.get(name));

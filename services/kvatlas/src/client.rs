@@ -7,8 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
-use services_edge::access::read_keys;
-use services_edge::config::{decode_text, read_bounded};
+use services_edge::config::{decode_text, entries, read_bounded, read_text};
 use services_edge::diagnosis::with_causes;
 use services_edge::tls::{TlsSettingNames, system_authorities};
 use tonic::metadata::AsciiMetadataValue;
@@ -53,23 +52,24 @@ impl Interceptor for AddToken {
 
 impl AskArgs {
     pub(crate) fn http_url(&self) -> String {
-        let usual = || at_port(self.server.as_deref(), Config::default().scorer.http.port());
+        let usual = || at_port(None, Config::default().scorer.http.port());
         self.http.clone().unwrap_or_else(usual)
     }
 
-    /// With only `--http`, that process is asked for its gRPC port.
+    /// With only `--http`, that process is asked for its gRPC port. A picker has none, and then the
+    /// usual port of this machine applies.
     pub(crate) async fn grpc_url(&self) -> Result<String> {
-        let mut port = Config::default().scorer.grpc.port();
-        match (&self.server, &self.http) {
-            (Some(server), _) => return Ok(server.clone()),
-            (None, Some(http)) => {
-                let (_, ports) = self.http("GET", format!("{http}/v1/ports"), None).await?;
-                let ports = serde_json::from_str::<serde_json::Value>(&ports).unwrap_or_default();
-                port = serde_json::from_value(ports["grpc"].clone()).unwrap_or(port);
-            }
-            (None, None) => {}
+        if let Some(server) = &self.server {
+            return Ok(server.clone());
         }
-        Ok(at_port(self.http.as_deref(), port))
+        let usual = at_port(None, Config::default().scorer.grpc.port());
+        let Some(http) = &self.http else {
+            return Ok(usual);
+        };
+        let (_, ports) = self.http("GET", format!("{http}/v1/ports"), None).await?;
+        let ports = serde_json::from_str::<serde_json::Value>(&ports).unwrap_or_default();
+        let port = serde_json::from_value::<u16>(ports["grpc"].clone());
+        Ok(port.map_or(usual, |port| at_port(Some(http), port)))
     }
 
     /// Sends an HTTP request and returns the response's status and body. `body` is JSON.
@@ -153,8 +153,14 @@ impl AskArgs {
         let Some(path) = &self.token_file else {
             return Ok(None);
         };
-        let tokens = read_keys(path).with_context(|| format!("--token-file {}", path.display()))?;
-        Ok(tokens.first().map(|token| format!("Bearer {token}")))
+        let text = read_text(path, ANSWER_LIMIT as u64);
+        let text = text.with_context(|| format!("--token-file {}", path.display()))?;
+        // A file of one token may begin with `#`, or be empty where the port is open.
+        let first = entries(&text).next().map(|(_, token)| token);
+        Ok(Some(format!(
+            "Bearer {}",
+            first.unwrap_or_else(|| text.trim())
+        )))
     }
 
     fn authority(&self) -> Result<Option<Vec<u8>>> {

@@ -105,7 +105,7 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         ports.push(("store.tls", wiring::stores::server_tls(&config.store.tls)?));
     }
     if is(&[Role::Gateway]) {
-        let keys = |clients, engines| Keys::read(clients, engines).map(drop).map_err(Error::from);
+        let keys = |clients, engines| Keys::check_files(clients, engines).map_err(Error::from);
         read.push(("gateway.keys", keys(gateway.keys.clone(), None)));
         read.push(("gateway.engine_key", keys(None, gateway.engine_key.clone())));
         let source = gateway.certificates.as_deref().map(TlsSource::directory);

@@ -32,7 +32,9 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let answer = answer.map_err(|status| status_error(&status, server));
     let answer = answer?.into_inner();
     if args.ask.json {
-        println!("{}", serde_json::to_string(&answer)?);
+        let mut json = serde_json::to_value(&answer)?;
+        json["prompt_tokens"] = answer.prompt_tokens.into();
+        println!("{json}");
     } else {
         print_table(&answer);
     }

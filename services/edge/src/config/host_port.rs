@@ -47,12 +47,16 @@ pub fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D
 }
 
 /// The addresses in a text, between commas or blanks. A text with a `=NAME` is one address unless
-/// every part has a `:` or a `=`, because a name may have commas and blanks.
+/// every part begins with an address, because a name may have commas and blanks.
 #[must_use]
 pub fn split(text: &str) -> Vec<&str> {
     let parts = text.split(|c: char| c == ',' || c.is_whitespace());
     let parts: Vec<_> = parts.filter(|part| !part.is_empty()).collect();
-    let has_name = text.contains('=') && !parts.iter().all(|part| part.contains([':', '=']));
+    let is_address = |part: &&str| {
+        let address = tidy(part.split('=').next().unwrap_or_default());
+        address.contains("://") || is_host_port(&address)
+    };
+    let has_name = text.contains('=') && !parts.iter().all(is_address);
     match has_name || parts.is_empty() {
         true => vec![text],
         false => parts,
@@ -106,6 +110,8 @@ mod tests {
         assert_eq!(tidy("http://v1"), "http://v1");
         assert_eq!(split("a:1=x, b:2 c:3,"), ["a:1=x", "b:2", "c:3"]);
         assert_eq!(split("a:1=rack 3, left"), ["a:1=rack 3, left"]);
+        assert_eq!(split("a:1=zone=a,rack=3"), ["a:1=zone=a,rack=3"]);
+        assert_eq!(split("a:1=llama3:8b,qwen:7b"), ["a:1=llama3:8b,qwen:7b"]);
     }
 
     #[test]

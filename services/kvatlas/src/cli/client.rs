@@ -11,7 +11,7 @@ use crate::doctor::SILENT_AFTER;
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AskArgs {
-    /// The HTTP address of the process to ask; default: port 8090 of this machine, or of --server.
+    /// The HTTP address of the process to ask; default: port 8090 of this machine.
     /// A standalone answers everything; else `pool` asks a gateway or a picker (port 9090),
     /// `forget` an ingestor (port 7501), the others a scorer.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
