@@ -79,7 +79,7 @@ pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Re
             let recovered = recovered.with_context(|| format!("--from {}", from.display()))?;
             let text = format!(
                 "{} holds store {} with {} publishers; start the node there, then add nodes with \
-                 empty folders by `join` and `promote`\n",
+                 empty folders, by store.peers or by `join` and `promote`\n",
                 settings.data.display(),
                 recovered.cluster,
                 recovered.publishers
@@ -152,7 +152,8 @@ fn table(status: &ClusterStatus) -> String {
     let leader = match status.leader_id {
         Some(leader) => leader.to_string(),
         None if status.nodes.is_empty() => {
-            "none: make a store with `kvatlas store init`".to_owned()
+            "none: ask another node if a store exists, else make one with `kvatlas store init`"
+                .to_owned()
         }
         None => "none: no majority of the nodes answers, so nothing is appended".to_owned(),
     };

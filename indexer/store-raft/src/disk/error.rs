@@ -44,8 +44,8 @@ pub enum OpenError {
     Full { path: PathBuf },
     #[error(
         "{path} ends at write {seen}, but write {acknowledged} was acknowledged: the end is lost; \
-         remove node {node} from the cluster, then join it again with an empty directory \
-         (an older copy of this one would break what the node promised)"
+         start it with an empty directory. Without store.peers, also remove node {node} and join \
+         it again (an older copy of this one would break what the node promised)"
     )]
     Behind {
         path: PathBuf,
@@ -54,8 +54,8 @@ pub enum OpenError {
         node: NodeId,
     },
     #[error(
-        "{path} is damaged: {what}; remove node {node} from the cluster, then join it again with \
-         an empty directory (an older copy of this one would break what the \
+        "{path} is damaged: {what}; start it with an empty directory. Without store.peers, also \
+         remove node {node} and join it again (an older copy of this one would break what the \
          node promised)"
     )]
     Damaged {

@@ -40,6 +40,18 @@ impl MembershipChanges {
         if matches!(Box::pin(self.cluster.raft.is_initialized()).await, Ok(true)) {
             return refuse(AlreadyInitialised, IN_A_CLUSTER);
         }
+        // A node that has lost its disk would make a second store beside its peers'.
+        let peers = self.cluster.settings.peers.iter();
+        for (id, address) in peers.filter(|(id, _)| !members.contains_key(id)) {
+            let report = self.cluster.peers.inspect(&Peer::at(*id, address)).await;
+            if report.is_ok_and(|report| report.cluster.is_some()) {
+                let message = format!(
+                    "node {id} of store.peers is in a store already; see \
+                     `kvatlas store status --at {address}`, and join this node there, or recover"
+                );
+                return refuse(AlreadyInitialised, message);
+            }
+        }
         for (id, node) in &mut members {
             node.directory = if *id == self.cluster.settings.node_id {
                 self.cluster.peers.disk.identity()

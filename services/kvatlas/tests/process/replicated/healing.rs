@@ -53,6 +53,9 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
         let (_, said) = http("GET", &format!("{url}/readyz"));
         said.contains("node 3 was removed").then_some(())
     });
+    let second_store = cluster.command(&cluster.nodes[2].address, &["init"]);
+    let said = text(&second_store.stderr);
+    assert!(said.contains("is in a store already"), "{said}");
     for query in ["", "?force=true"] {
         let (status, said) = http("GET", &format!("{url}/v1/store/backup{query}"));
         assert_eq!(status, 503, "{said}");
