@@ -44,6 +44,8 @@ ingest:
   batch_delay: 2ms
   replay_timeout: 5s
   http: :7501
+  peers: []
+  peer_name: null
 store:
   backend: embedded
   addresses: []
@@ -65,6 +67,7 @@ store:
     key: null
     ca: null
   data: null
+  copy_from: null
   history: 64MiB
   blocks: null
   keep_format: false
@@ -147,6 +150,8 @@ epp:
     name: null
     namespace: null
     group: null
+    selector: {}
+    ports: []
   cluster: null
   choices: 1
   scorer_timeout: 200ms
