@@ -50,6 +50,8 @@ pub(super) struct FollowerTask {
     /// Entries that the next read asks for.
     count: usize,
     polled_at: Instant,
+    /// Redis's revision at that time.
+    polled_revision: Revision,
     /// The most replicas that the server has had at a time, and its identity.
     replicas_max: (u32, String),
 }
@@ -78,6 +80,7 @@ impl FollowerTask {
             catching_up: None,
             count: 1,
             polled_at: Instant::now(),
+            polled_revision: Revision(0),
             replicas_max: Default::default(),
             shared,
         }
@@ -175,6 +178,10 @@ impl FollowerTask {
         let sent = Confirmed::now();
         let entries = read::entries(self.link.command(&command).await?)?;
         let (found, asked_for) = (entries.len(), self.count);
+        // A checkpoint has trimmed what was missing, and no later entry shows the gap.
+        if found == 0 && position.revision < self.polled_revision {
+            return Ok(Some(ReadEnd::Gap));
+        }
         self.catching_up.take_if(|_| found < asked_for);
         if let Some(ended) = self.take(entries).await {
             return Ok(Some(ended));
@@ -242,6 +249,7 @@ impl FollowerTask {
         }
         let _epoch = answer.text()?;
         let revision = Revision(answer.number()?);
+        self.polled_revision = revision;
         let total = answer.number()?;
         let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
         self.shared.metrics.stream(total, checkpoint_total);
