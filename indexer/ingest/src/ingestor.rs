@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use common_server::config::Mistakes;
 use indexer_store::IndexWriter;
 use prometheus_client::registry::Registry;
 use proto_model::{EndpointError, Publisher};
-use services_edge::config::Mistakes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -171,7 +171,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_makes_the_sender_wait_and_says_so() {
         let metrics = IngestMetrics::register(&mut Registry::default());
-        let queue_bytes = Some(services_edge::config::ByteSize(4096));
+        let queue_bytes = Some(common_server::config::ByteSize(4096));
         let settings = IngestSettings {
             queue_bytes,
             ..IngestSettings::default()

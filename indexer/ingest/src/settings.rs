@@ -5,14 +5,14 @@ mod sockets;
 
 use std::time::Duration;
 
+use common_server::config::{
+    ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration,
+};
+use common_server::memory;
 use indexer_store::Backoff;
 use proto_model::Medium;
 use proto_model::engine::HashRules;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{
-    ByteSize, ListenAddress, Mistakes, byte_size, host_port, human_duration,
-};
-use services_edge::memory;
 
 pub use model::{EngineKind, ModelSettings};
 pub use sockets::{BindSettings, ConnectSettings};

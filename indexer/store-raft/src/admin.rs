@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::tls::TlsClient;
 use indexer_store::grpc::call_failure;
 use proto_api::v1;
 use proto_api::v1::store_admin_client::StoreAdminClient;
@@ -11,7 +12,6 @@ use proto_api::v1::{
     StoreStatusRequest, UpdateStoreRequest,
 };
 use serde::Serialize;
-use services_edge::tls::TlsClient;
 use tonic::{Code, Response, Status};
 
 use crate::host::{self, Channel};

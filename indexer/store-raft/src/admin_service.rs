@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use common_server::audit::Caller;
 use proto_api::v1::store_admin_server::StoreAdmin;
 use proto_api::v1::{
     InitialiseStoreRequest, JoinStoreRequest, StoreAdminReply, StoreNodeRequest, StoreStatus,
     StoreStatusRequest, UpdateStoreRequest,
 };
-use services_edge::audit::Caller;
 use tonic::{Request, Response, Status};
 
 use crate::admin::RefusalReason;

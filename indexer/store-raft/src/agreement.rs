@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::diagnosis::Diagnoses;
 use futures::future::join_all;
 use indexer_store::{Offer, Position, configuring, negotiate, report_divergence};
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
-use services_edge::diagnosis::Diagnoses;
 use tokio::time::{sleep, timeout};
 
 use crate::node::Node;

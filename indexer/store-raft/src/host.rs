@@ -4,8 +4,8 @@
 //! The crate's unit tests replace this module by `simulation::host`. A node must reach these things
 //! through this module only, or a seed does not repeat its run.
 
+use common_server::tls::TlsClient;
 use indexer_store::grpc::connect_lazy;
-use services_edge::tls::TlsClient;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 pub(crate) use tonic::transport::Channel;

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_server::config::{ByteSize, HumanDuration, Mistakes, human_duration};
+use common_server::tls::TlsClient;
 use indexer_store::HistorySettings;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, HumanDuration, Mistakes, human_duration};
-use services_edge::tls::TlsClient;
 
 use crate::disk::DiskSettings;
 use crate::types::NodeId;

@@ -12,10 +12,10 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use common_server::diagnosis::Diagnoses;
 use indexer_store::{Offer, configuring, negotiate};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
-use services_edge::diagnosis::Diagnoses;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 
 /// How long a copy that was loaded again stays a finding, so that an operator can see it.
 const DIVERGENCE_SHOWN: Duration = Duration::from_secs(600);

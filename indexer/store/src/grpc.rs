@@ -12,7 +12,7 @@ mod client;
 mod metrics;
 mod server;
 
-use services_edge::tls::TlsClient;
+use common_server::tls::TlsClient;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::host_and_port;

@@ -19,6 +19,7 @@ mod source;
 
 pub use agreement::{Offer, configuring, negotiate, report_divergence};
 pub use batch::{batch_weight, clock, needs_store_time, stamped};
+pub use common_server::backoff::Backoff;
 pub use disk::{Backup, FORMAT, OpenError, read_directory};
 pub use embedded::EmbeddedStore;
 pub use history::{History, HistoryStats, STORE_FULL};
@@ -26,7 +27,6 @@ pub use monitored_writer::MonitoredWriter;
 pub use seam::{
     AppendError, Appended, IndexWatch, IndexWriter, Position, WatchError, WatchItem, WatchStream,
 };
-pub use services_edge::backoff::Backoff;
 pub use settings::{
     EmbeddedSettings, HistorySettings, InvalidSettings, JournalSettings, LoadProgress,
     host_and_port,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use common_server::telemetry::SPANS;
 use parking_lot::Mutex;
 use proto_model::Batch;
-use services_edge::telemetry::SPANS;
 use tracing::{Instrument, info_span};
 
 use crate::{AppendError, Appended, IndexWriter};

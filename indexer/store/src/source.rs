@@ -6,8 +6,8 @@ mod tls;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
+use common_server::config::{Mistakes, host_port};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{Mistakes, host_port};
 
 pub use redis::{RedisMode, RedisSource, RedisUrl};
 pub use tls::StoreTls;

@@ -14,15 +14,18 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
-use router_discovery::{Engine, EstimatedRouting, Strategy};
+use router_discovery::{EstimatedRouting, Strategy};
+use router_monitor::Engine;
 
 use crate::prompt_hashes::PromptHashes;
-use crate::report::cut_to;
-use crate::request::{ApiPath, ReadRequest};
+use crate::request::ReadRequest;
 use crate::scored::{ScoredPrompt, TextMatch};
 use crate::scorers::reason_of;
 use crate::shortlist::Shortlist;
-use crate::{Decider, Mode, Question, RouteRequest, ScoreError, multimodal};
+use crate::{Decider, Mode, Question, RouteRequest, ScoreError};
+use router_openai::ApiPath;
+use router_openai::cut_to;
+use router_openai::with_hashed_media;
 
 /// The part of a request's deadline that is reserved for the steps after scoring.
 pub(crate) const MARGIN: Duration = Duration::from_millis(20);
@@ -223,7 +226,7 @@ impl ScoreCall<'_> {
         if !self.request.path.is_scored_as_sent() {
             body = self.request.as_completion().ok_or("unread")?.into();
         } else if body.len() > limits::PROMPT_BYTES {
-            body = multimodal::hashed(text, &fields.media).into();
+            body = with_hashed_media(text, &fields.media).into();
         }
         match self.request.path {
             _ if body.len() > limits::PROMPT_BYTES => Err("too_large"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use hashbrown::HashMap;
 use proto_api::{Candidate, limits};
-use router_discovery::{Engine, EngineId, Roster};
+use router_monitor::{Engine, EngineId, Roster};
 
 use crate::Decider;
 

@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use router_discovery::{Engine, Engines, PoolView, PromptSize, Roster, Standing, Strategy};
+use router_discovery::{PoolView, Strategy};
+use router_monitor::{Engine, Engines, PromptSize, Roster, Standing};
 
 use crate::ask::{MARGIN, ScoreCall, hashes_for};
 use crate::candidates::Candidates;
 use crate::eligible::{Need, keep_fitting, no_endpoint};
 use crate::eligible_sets::EligibleSets;
-use crate::encoding::BodyDecoder;
 use crate::flow_control::{Admission, Arrival, Destination, FlowControl, tenant_of};
 use crate::in_flight::InFlightTracker;
 use crate::memory::PrefixMemory;
@@ -28,13 +28,16 @@ use crate::outcome::RequestOutcome;
 use crate::peers::{Crossing, reach_of};
 use crate::pick::adapter;
 use crate::ranks::Slot;
-use crate::refusal::{RESERVE, RefusedKind};
-use crate::request::{ApiPath, ReadRequest};
+use crate::request::ReadRequest;
 use crate::scored::ScoredPrompt;
 use crate::shortlist::{AdapterUsers, Shortlist};
-use crate::steering::{Steering, steering_in};
-use crate::{DecisionStats, Mode, PickerSettings, Refused, RouteRequest, Routed, Scorers};
+use crate::{DecisionStats, Mode, PickerSettings, RouteRequest, Routed, Scorers};
 use crate::{priority, report};
+use router_openai::ApiPath;
+use router_openai::BodyDecoder;
+use router_openai::Refused;
+use router_openai::{RESERVE, RefusedKind};
+use router_openai::{Steering, steering_in};
 
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -115,6 +118,16 @@ impl Decider {
     }
 
     #[must_use]
+    pub fn engines(&self) -> &Arc<Engines> {
+        &self.engines
+    }
+
+    #[must_use]
+    pub fn settings(&self) -> &PickerSettings {
+        &self.settings
+    }
+
+    #[must_use]
     pub fn stats(&self) -> Arc<DecisionStats> {
         Arc::clone(&self.stats)
     }
@@ -157,7 +170,7 @@ impl Decider {
             queued,
         } = self.admit(pool, &mut route).await?;
         let (view, model) = (&roster.view, request.target_model());
-        crate::cut(model).clone_into(read_model);
+        router_openai::cut(model).clone_into(read_model);
         let need = Need {
             subset: &route.subset,
             model,
@@ -302,7 +315,7 @@ impl Decider {
             model_name: request.model_name(),
             crossing: Some(crossing),
             observer: Box::new(RequestOutcome {
-                request_id: crate::cut(&route.request_id).to_owned(),
+                request_id: router_openai::cut(&route.request_id).to_owned(),
                 mode: scored.mode,
                 reason: choice.reason,
                 missing_tokens: choice.missing_tokens,

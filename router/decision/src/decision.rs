@@ -7,9 +7,10 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use router_discovery::{Attempt, Engine};
+use router_monitor::{Attempt, Engine};
 
-use crate::{Crossing, ModelNameRestorer, Refused, RefusedKind, ScoreError, Transfers};
+use crate::{Crossing, ScoreError, Transfers};
+use router_openai::{Headers, ModelNameRestorer, Refused, RefusedKind, Usage};
 
 #[async_trait]
 pub trait Decide: Send + Sync + 'static {
@@ -60,55 +61,6 @@ pub struct KnownClient {
     pub tenant: u64,
     /// `None`: that of the model.
     pub priority: Option<i32>,
-}
-
-/// Headers in the order they came, names in lower case. Values are bytes: HTTP does not
-/// promise UTF-8.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Headers(Vec<(String, Bytes)>);
-
-impl Headers {
-    pub fn new<V: Into<Bytes>>(pairs: impl IntoIterator<Item = (String, V)>) -> Self {
-        let pairs = pairs.into_iter().map(|(mut name, value)| {
-            name.make_ascii_lowercase();
-            (name, value.into())
-        });
-        Self(pairs.collect())
-    }
-
-    /// Size in memory: names, values, and 64 bytes for each header.
-    pub fn bytes(&self) -> usize {
-        const ENTRY_BYTES: usize = 64;
-        let entries = self.0.iter();
-        entries
-            .map(|(name, value)| name.len() + value.len() + ENTRY_BYTES)
-            .sum()
-    }
-
-    /// The first value of a header that is UTF-8.
-    #[must_use]
-    pub fn get(&self, name: &str) -> Option<&str> {
-        self.get_all(name)
-            .find_map(|value| std::str::from_utf8(value).ok())
-    }
-
-    /// The value of the first of `names` that is present.
-    pub(crate) fn first_of(&self, names: &[&str]) -> Option<&str> {
-        names.iter().find_map(|name| self.get(name))
-    }
-
-    /// Whether a `Prefer` header (RFC 7240) has this preference.
-    pub(crate) fn prefers(&self, wanted: &str) -> bool {
-        let values = self.get_all("prefer").flat_map(std::str::from_utf8);
-        let preferences = values.flat_map(|value| value.split(','));
-        let mut names = preferences.filter_map(|it| it.split([';', '=']).next());
-        names.any(|name| name.trim().eq_ignore_ascii_case(wanted))
-    }
-
-    pub fn get_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        let values = self.0.iter().filter(move |(known, _)| known == name);
-        values.map(|(_, value)| &value[..])
-    }
 }
 
 /// The endpoints that the gateway allows for one request.
@@ -226,13 +178,4 @@ pub enum End {
     Complete,
     /// The client or the engine left before that.
     Cancelled,
-}
-
-/// Token counts from the response's `usage`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    pub prompt_tokens: u64,
-    /// Prompt tokens served from the cache; `None` if not reported.
-    pub cached_tokens: Option<u64>,
-    pub completion_tokens: u64,
 }

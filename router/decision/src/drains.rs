@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use router_discovery::{Drain, Engine, Roster};
+use router_monitor::{Drain, Engine, Roster};
 
 use crate::ranks::Slot;
 use crate::sources::can_serve;

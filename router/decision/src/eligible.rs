@@ -5,10 +5,12 @@
 use std::sync::Arc;
 
 use hashbrown::HashSet;
-use router_discovery::{Engine, EngineState, Engines, PoolView, Roster, Standing};
+use router_discovery::PoolView;
+use router_monitor::{Engine, EngineState, Engines, Roster, Standing};
 
-use crate::report::cut;
-use crate::{Refused, RefusedKind, Subset};
+use crate::Subset;
+use router_openai::cut;
+use router_openai::{Refused, RefusedKind};
 
 /// The last parts of the paths that end a sleep or a pause.
 const WAKING: [&str; 4] = [

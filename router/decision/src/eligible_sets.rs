@@ -5,13 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
-use router_discovery::{Engine, EngineId, Engines, Roster};
-use router_picker::{COMPARED_WHOLE_MAX, Policy, draw};
+use router_cost::{COMPARED_WHOLE_MAX, Policy, draw};
+use router_monitor::{Engine, EngineId, Engines, Roster};
 use smallvec::SmallVec;
 
 use crate::eligible::{Need, eligible, eligible_for_prefill, is_waking};
-use crate::model::hash_of;
-use crate::{Refused, Subset, SubsetEntry};
+use crate::hash_of;
+use crate::{Subset, SubsetEntry};
+use router_openai::Refused;
 
 /// Engines in all kept sets together. Clients choose the models' names, and so the number of sets.
 const KEPT_ENGINES_MAX: usize = 1 << 16;

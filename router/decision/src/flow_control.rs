@@ -15,18 +15,17 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use router_discovery::{Engine, Reach};
-use router_picker::Policy;
+use router_cost::Policy;
+use router_monitor::{Engine, Reach};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::hash_of;
 use crate::in_flight::InFlightTracker;
-use crate::model::hash_of;
 use crate::ranks::Slot;
 use crate::request_queue::{Queued, RequestQueue};
-use crate::{
-    DecisionStats, FlowControlSettings, QueueOutcome, Refused, RefusedKind, RouteRequest, Subset,
-};
+use crate::{DecisionStats, FlowControlSettings, QueueOutcome, RouteRequest, Subset};
+use router_openai::{Refused, RefusedKind};
 
 /// How often the queue is checked. Saturated engines have a backlog, so none idles meanwhile.
 const TICK: Duration = Duration::from_millis(10);

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use router_discovery::Engine;
-use router_picker::Candidate;
+use router_cost::Candidate;
+use router_monitor::Engine;
 
 use crate::Decider;
 use crate::memory::{FACT_TTL, Recall, Recalled};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hashbrown::HashMap;
 use proto_api::v1;
-use router_discovery::EngineId;
+use router_monitor::EngineId;
 use smallvec::SmallVec;
 
 use crate::SubsetEntry;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
-        let engine = router_discovery::Engine::at(address.parse().unwrap()).id;
+        let engine = router_monitor::Engine::at(address.parse().unwrap()).id;
         let (row, ranks) = (holdings.of(Slot::whole(engine))?, holdings.ranks(engine));
         Some((
             row.matched_blocks,

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
-use router_discovery::Engine;
-use router_picker::{Candidate, InFlight, Policy, SentId, SentRequest, SentRequests};
+use router_cost::{Candidate, InFlight, Policy, SentId, SentRequest, SentRequests};
+use router_monitor::Engine;
 
 use crate::ranks::{Slot, Target};
 

@@ -11,7 +11,7 @@ use memchr::memchr2;
 use proto_api::{PromptMark, PromptPart};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::body::BodyFields;
+use router_openai::BodyFields;
 
 /// About 1 kB of a decision.
 const MARKS_MAX: usize = 48;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 use proto_api::v1;
-use router_discovery::{Engine, EngineId};
+use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
 
 use self::holders::{Holder, Holders};

@@ -1,10 +1,9 @@
 //! Resolves a request's model and priority from the pool's manifests.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
-
 use router_discovery::{Criticality, ModelRule, PoolView};
 
-use crate::Headers;
+use crate::hash_of;
+use router_openai::Headers;
 
 /// Names the target instead of an InferenceModel; the newer name first.
 const REWRITE: [&str; 2] = ["x-llm-d-model-name-rewrite", "x-gateway-model-name-rewrite"];
@@ -92,13 +91,6 @@ fn is_allowed_rewrite(view: &PoolView, target: &str) -> bool {
     view.models.is_empty()
         || view.models.contains_key(target)
         || targets.any(|known| known.name == target)
-}
-
-/// The same on every picker, unlike a hash with random keys.
-pub(crate) fn hash_of(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
 }
 
 /// Chooses a target with a probability in proportion to its weight.

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_discovery::{Attempt, Engine, Outcome, PromptSize};
+use router_monitor::{Attempt, Engine, Outcome, PromptSize};
 
 use crate::in_flight::InFlightGuard;
 use crate::memory::Intent;
 use crate::report::TARGET;
 use crate::scorers::DecisionReport;
 use crate::{
-    DecisionStats, End, Explanation, Mode, Prefill, RefusedKind, ResponseObserver, Scorers, Usage,
-    needs_prefill,
+    DecisionStats, End, Explanation, Mode, Prefill, ResponseObserver, Scorers, needs_prefill,
 };
+use router_openai::{RefusedKind, Usage};
 
 pub(crate) struct RequestOutcome {
     pub(crate) request_id: String,

@@ -3,23 +3,22 @@
 use std::sync::Arc;
 
 use proto_api::v1;
-use router_discovery::{Engine, HOP_HEADER, MeanLoad, Peer, Reach, Roster, Standing};
-use router_picker::{Candidate, Policy};
+use router_cost::{Candidate, Policy};
+use router_discovery::HOP_HEADER;
+use router_monitor::{Engine, MeanLoad, Peer, Reach, Roster, Standing};
 
 use crate::eligible::{Need, allowed, is_waking};
 use crate::flow_control::{Room, tenant_of};
-use crate::model::hash_of;
+use crate::hash_of;
 use crate::ranks::{Slot, Target};
-use crate::refusal::RESERVE;
 use crate::scored::ScoredPrompt;
-use crate::{Decider, Headers, KnownClient, Refused, RefusedKind, RouteRequest, Routed};
+use crate::{Decider, KnownClient, RouteRequest, Routed};
+use router_openai::RESERVE;
+use router_openai::{CLIENT_HEADER, Headers, Refused, RefusedKind};
 
 /// The regions in which a request may be served, with commas between them. If it stands several
 /// times, each counts.
 pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
-
-/// The tenant and the priority that a request had in the cluster where it entered.
-pub const CLIENT_HEADER: &str = "x-kvatlas-client";
 
 pub(crate) fn reach_of(headers: &Headers) -> Reach {
     let mut reach = Reach::default();
@@ -55,7 +54,7 @@ impl Decider {
         need: Need<'_>,
         reach: &Reach,
     ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
-        if let Some(seen) = reach.malformed().map(crate::cut) {
+        if let Some(seen) = reach.malformed().map(router_openai::cut) {
             let message = format!(
                 "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
                  eu,us, each of at most 63 letters, digits, '-', '_' and '.'"
@@ -179,7 +178,7 @@ fn outside(roster: &Roster, reach: &Reach) -> Refused {
         true => (RefusedKind::NoEndpoint, "try again"),
         false => (RefusedKind::Forbidden, "ask a gateway there"),
     };
-    let regions = crate::cut(&regions);
+    let regions = router_openai::cut(&regions);
     let message = format!(
         "no cluster is known in the regions that the key and {REGIONS_HEADER} allow \
          [{regions}]: {advice}"

@@ -4,18 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use router_discovery::{Attempt, Engine};
-use router_picker::{
+use router_cost::{
     AdapterId, Ask, Candidate, Cost, PickError, Reason, SentRequest, share_of_others,
 };
+use router_monitor::{Attempt, Engine};
 
+use crate::hash_of;
 use crate::in_flight::{InFlightGuard, LockedRecords};
 use crate::memory::Intent;
-use crate::model::hash_of;
 use crate::ranks::{Target, beats_engine, targets};
 use crate::request::ReadRequest;
 use crate::scored::ScoredPrompt;
-use crate::{Decider, FetchSource, Mode, Prefill, Refused, RefusedKind};
+use crate::{Decider, FetchSource, Mode, Prefill};
+use router_openai::{Refused, RefusedKind};
 
 /// Where a request goes, and why.
 pub(crate) struct Choice<'a> {
@@ -80,7 +81,7 @@ impl Decider {
                 .saturating_mul(targets.len().div_ceil(eligible.len().max(1))),
             others: share_of_others(&candidates),
         };
-        let pick = router_picker::pick(&self.settings.policy, &ask, &candidates);
+        let pick = router_cost::pick(&self.settings.policy, &ask, &candidates);
         let pick = pick.map_err(|refusal| {
             let kind = match refusal {
                 PickError::NoCandidates => RefusedKind::NoEndpoint,

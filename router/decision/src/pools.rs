@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use common_server::telemetry::{SPANS, adopt_parent};
 use proto_api::v1;
-use services_edge::telemetry::{SPANS, adopt_parent};
 use tracing::{Instrument, info_span};
 
-use crate::{Decide, Decider, Refused, RefusedKind, RouteRequest, Routed, cut};
+use crate::{Decide, Decider, RouteRequest, Routed};
+use router_openai::{Refused, RefusedKind, cut};
 
 struct PoolDecider {
     decider: Arc<Decider>,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use router_discovery::{Attempt, Engine, PromptSize, Roster};
-use services_edge::engine::EngineKind;
+use common_engine::EngineKind;
+use router_monitor::{Attempt, Engine, PromptSize, Roster};
 
 use crate::in_flight::InFlightGuard;
 use crate::memory::Intent;
@@ -12,7 +12,8 @@ use crate::pick::Choice;
 use crate::ranks::Slot;
 use crate::request::ReadRequest;
 use crate::scored::ScoredPrompt;
-use crate::{Decider, Refused, RefusedKind, RouteRequest, Scorers, allowed};
+use crate::{Decider, RouteRequest, Scorers, allowed};
+use router_openai::{Refused, RefusedKind};
 
 /// A prompt on its way to a prefill engine.
 pub struct Prefill {
@@ -138,6 +139,15 @@ impl Choice<'_> {
 }
 
 impl Prefill {
+    #[must_use]
+    pub fn bootstrap(&self) -> router_openai::Bootstrap {
+        router_openai::Bootstrap {
+            host: self.engine.id.address.ip(),
+            port: self.engine.endpoint.bootstrap_port(),
+            rank: self.rank,
+        }
+    }
+
     /// The request goes to the engine now.
     pub fn attempt(&mut self) -> Attempt {
         let missing = (self.prompt_tokens).saturating_sub(self.predicted.unwrap_or(0));

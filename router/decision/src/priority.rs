@@ -1,9 +1,9 @@
 //! Passes a request's priority on to the engine, in the engine's own sense.
 
-use router_discovery::Engine;
-use services_edge::engine::EngineKind;
+use common_engine::EngineKind;
+use router_monitor::Engine;
 
-use crate::request::ApiPath;
+use router_openai::ApiPath;
 
 /// The headers of all kinds, because a retry may reach another kind. They replace a client's own.
 pub(crate) fn headers(priority: i32) -> impl Iterator<Item = (&'static str, String)> {

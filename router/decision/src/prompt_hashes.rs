@@ -11,10 +11,11 @@ use proto_api::PromptPart;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::RouteRequest;
-use crate::body::{Member, Turn};
 use crate::flow_control::tenant_of;
 use crate::marks::{Marks, Part};
-use crate::request::{ApiPath, ReadRequest};
+use crate::request::ReadRequest;
+use router_openai::ApiPath;
+use router_openai::{Member, Turn};
 
 /// Shorter prefixes are not hashed.
 const PREFIX_BYTES_MIN: usize = 256;

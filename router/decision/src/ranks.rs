@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use router_discovery::{Engine, EngineId};
-use router_picker::{Candidate, Load, Policy};
+use router_cost::{Candidate, Load, Policy};
+use router_monitor::{Engine, EngineId};
 use smallvec::{SmallVec, smallvec};
 
 use crate::scored::ScoredPrompt;

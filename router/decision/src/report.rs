@@ -6,20 +6,19 @@ use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto_api::v1;
+use router_cost::{Candidate, Policy};
 use router_discovery::{Criticality, PoolEndpoint};
-use router_picker::{Candidate, Policy};
 
 use crate::pick::{Choice, Considered};
 use crate::ranks::Slot;
 use crate::request::ReadRequest;
 use crate::scored::ScoredPrompt;
 use crate::scorers::prediction;
+use router_openai::cut;
 
 /// The log target, the same for every front end.
 pub(crate) const TARGET: &str = "router_ext_proc";
 
-/// The longest client-supplied text in a log line.
-const LOGGED_BYTES: usize = 256;
 /// The most labels that are logged of one endpoint.
 const LABELS_MAX: usize = 32;
 
@@ -191,23 +190,6 @@ impl fmt::Display for LoggedEndpoint<'_> {
     }
 }
 
-/// Truncates a client-supplied text for logs and error messages.
-pub fn cut(text: &str) -> &str {
-    cut_to(text, LOGGED_BYTES)
-}
-
-/// Truncates to at most `bytes`, at a character boundary.
-pub(crate) fn cut_to(text: &str, bytes: usize) -> &str {
-    if text.len() <= bytes {
-        return text;
-    }
-    let mut end = bytes;
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -239,13 +221,5 @@ mod tests {
     fn ratios_read_as_users_know_them() {
         assert_eq!(matching_ratio(0.54, 0.5), " 0.54 > 0.50");
         assert_eq!(matching_ratio(1.0, 0.0), " 1.00 > 0.00");
-    }
-
-    #[test]
-    fn long_texts_are_cut_at_a_character() {
-        assert_eq!(cut("short"), "short");
-        let long = "é".repeat(300);
-        assert_eq!(cut(&long).len(), 256);
-        assert_eq!(cut_to("aé", 2), "a");
     }
 }

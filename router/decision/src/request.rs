@@ -1,17 +1,17 @@
 //! Reads a request: its path, its body's fields, and its model.
 
-use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
 use router_discovery::PoolView;
 
-use crate::body::{BodyFields, Member};
-use crate::encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
+use crate::RouteRequest;
 use crate::model::{ResolvedModel, model_rules_matter, resolve};
-use crate::multimodal::{MEDIA_BYTES, text_bytes};
-use crate::{ModelNameRestorer, Refused, RefusedKind, RouteRequest};
+use router_openai::{ApiPath, ModelNameRestorer, Refused, RefusedKind, plain_path};
+use router_openai::{BodyDecoder, BodyText, is_encoded, parse_body};
+use router_openai::{BodyFields, Member};
+use router_openai::{MEDIA_BYTES, text_bytes};
 
 pub(crate) struct ReadRequest<'a> {
     pub(crate) path: ApiPath,
@@ -198,157 +198,5 @@ async fn fields<'a>(
         Ok(fields) => Ok(Some((text, fields))),
         Err(_) if is_undecoded => Ok(None),
         Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),
-    }
-}
-
-/// The kind of body that a path expects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApiPath {
-    /// OpenAI's chat completions: scored.
-    Chat,
-    /// OpenAI's completions: scored.
-    Completion,
-    /// OpenAI's responses, which Codex uses: scored.
-    Responses,
-    /// Anthropic's messages, which Claude Code uses: scored.
-    Messages,
-    /// Text or token ids, on an engine's own path: scored as a completion.
-    Generate,
-    /// Scored as a chat.
-    OllamaChat,
-    /// Scored as a completion.
-    OllamaGenerate,
-    /// Another body that names a model: routed by load.
-    Named,
-    /// Anything else: routed by load, and not read.
-    Unknown,
-}
-
-/// Matched as suffixes: a gateway may serve the API under a prefix, and rewrite the path only after
-/// the picker.
-const API_PATHS: [(&str, ApiPath); 21] = [
-    ("/chat/completions", ApiPath::Chat),
-    ("/completions", ApiPath::Completion),
-    ("/responses", ApiPath::Responses),
-    ("/messages", ApiPath::Messages),
-    ("/messages/count_tokens", ApiPath::Named),
-    ("/tokenize", ApiPath::Named),
-    ("/detokenize", ApiPath::Named),
-    ("/completions/render", ApiPath::Named),
-    ("/embeddings", ApiPath::Named),
-    ("/v2/embed", ApiPath::Named),
-    ("/rerank", ApiPath::Named),
-    ("/score", ApiPath::Named),
-    ("/classify", ApiPath::Named),
-    ("/pooling", ApiPath::Named),
-    ("/moderations", ApiPath::Named),
-    ("/images/generations", ApiPath::Named),
-    ("/inference/v1/generate", ApiPath::Generate),
-    ("/api/chat", ApiPath::OllamaChat),
-    ("/api/generate", ApiPath::OllamaGenerate),
-    ("/generate", ApiPath::Generate),
-    ("/completion", ApiPath::Generate),
-];
-
-impl ApiPath {
-    /// Classifies a `:path` without its query. Accepts every spelling that engines do, because an
-    /// unrecognised path is routed unread and would bypass its model's rules.
-    pub(crate) fn of(path: &str) -> Self {
-        let path = plain_path(path);
-        let known = API_PATHS.iter().find(|(suffix, _)| path.ends_with(suffix));
-        match known {
-            // Other APIs generate too: Triton's, Cohere's, and those for pictures.
-            Some(("/generate", _)) if path.contains("/v1/") || path.contains("/v2/") => {
-                Self::Unknown
-            }
-            known => known.map_or(Self::Unknown, |(_, kind)| *kind),
-        }
-    }
-
-    /// Whether the path is an engine's own, and none of OpenAI's or Anthropic's.
-    fn is_native(self) -> bool {
-        matches!(
-            self,
-            Self::Generate | Self::OllamaChat | Self::OllamaGenerate
-        )
-    }
-
-    /// Whether scorers get the client's own body.
-    pub(crate) fn is_scored_as_sent(self) -> bool {
-        !matches!(self, Self::Generate | Self::OllamaGenerate | Self::Named)
-    }
-}
-
-/// Whether the model is read from the body of requests for a path.
-pub fn names_model(path: &str) -> bool {
-    ApiPath::of(path) != ApiPath::Unknown
-}
-
-/// Normalises a path: decodes escapes once, as servers do, and resolves empty, `.` and `..`
-/// segments. Invalid UTF-8 matches no path of the API.
-pub fn plain_path(path: &str) -> Cow<'_, str> {
-    let is_plain = path.starts_with('/') && !path.ends_with('/');
-    if is_plain && !["%", "//", "/."].iter().any(|part| path.contains(part)) {
-        return Cow::Borrowed(path);
-    }
-    let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let mut segments = Vec::new();
-    for segment in decoded.split('/') {
-        match segment {
-            "" | "." => {}
-            ".." => {
-                segments.pop();
-            }
-            _ => segments.push(segment),
-        }
-    }
-    Cow::Owned(format!("/{}", segments.join("/")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_suffix_decides() {
-        for (path, expected) in [
-            ("/v1/chat/completions", ApiPath::Chat),
-            ("/team-a/v1/chat/completions", ApiPath::Chat),
-            ("/v1/completions", ApiPath::Completion),
-            ("/v1/completions/", ApiPath::Completion),
-            ("/llm/generate", ApiPath::Generate),
-            ("/inference/v1/generate", ApiPath::Generate),
-            ("/api/generate", ApiPath::OllamaGenerate),
-            ("/api/chat", ApiPath::OllamaChat),
-            ("/v2/models/m/generate", ApiPath::Unknown),
-            ("/v1/embeddings", ApiPath::Named),
-            ("/v2/rerank", ApiPath::Named),
-            ("/llm/qwen/chat/completions", ApiPath::Chat),
-            ("/openai/v1/responses", ApiPath::Responses),
-            ("/v1/responses/resp_1", ApiPath::Unknown),
-            ("/anthropic/v1/messages", ApiPath::Messages),
-            ("/v1/messages/count_tokens", ApiPath::Named),
-            ("/v1/chat/completions/render", ApiPath::Named),
-            ("/v1/chat/%63ompletions", ApiPath::Chat),
-            ("/%76%31%2Fchat%2fcompletions", ApiPath::Chat),
-            ("/v1/chat/completions//", ApiPath::Chat),
-            ("//v1///chat/completions", ApiPath::Chat),
-            ("/v1/./chat/x/../completions/.", ApiPath::Chat),
-            // Decoded once: servers do not decode what they decoded.
-            ("/v1/chat/%2563ompletions", ApiPath::Unknown),
-            ("/v1/chat/Completions", ApiPath::Unknown),
-            ("/v1/chat/completions%", ApiPath::Unknown),
-            ("/v1/chat/completions%6", ApiPath::Unknown),
-            ("/v1/chat/completions%zz", ApiPath::Unknown),
-            ("/v1/chat/completions%ff", ApiPath::Unknown),
-            ("/../..", ApiPath::Unknown),
-            ("/v1/models", ApiPath::Unknown),
-            ("/v1/audio/transcriptions", ApiPath::Unknown),
-            ("/v1/chat/completionsx", ApiPath::Unknown),
-            ("/", ApiPath::Unknown),
-            ("", ApiPath::Unknown),
-        ] {
-            assert_eq!(ApiPath::of(path), expected, "{path}");
-        }
     }
 }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use router_discovery::Engine;
+use router_monitor::Engine;
 
+use crate::Decider;
 use crate::eligible::Need;
 use crate::eligible_sets::Group;
 use crate::flow_control::{Destination, Room};
 use crate::shortlist::Shortlist;
-use crate::{Decider, RefusedKind};
+use router_openai::RefusedKind;
 
 /// The room of a large pool is counted up to here.
 const ROOM_MAX: usize = 256;

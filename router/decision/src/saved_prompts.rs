@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use router_discovery::EngineId;
+use router_monitor::EngineId;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_discovery::{Engine, EstimatedRouting};
+use router_discovery::EstimatedRouting;
+use router_monitor::Engine;
 
 use crate::Mode;
 use crate::held::{Evidence, Held};
@@ -41,7 +42,7 @@ pub(crate) struct ScoredPrompt {
     /// Matches by text.
     pub(crate) text_match: Option<TextMatch>,
     pub(crate) hashes: PromptHashes,
-    pub(crate) adapter: Option<router_picker::AdapterId>,
+    pub(crate) adapter: Option<router_cost::AdapterId>,
     pub(crate) is_streamed: bool,
     /// How long scorers took.
     pub(crate) scoring: Option<Duration>,

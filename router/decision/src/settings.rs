@@ -10,13 +10,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_engine::{EngineKey, EngineKind};
+use common_server::config::{HumanDuration, ListenAddress, Mistakes, host_port, human_duration};
+use common_server::tls::ClientTls;
 use ipnet::IpNet;
-use router_discovery::{EndpointError, MonitorSettings, NamedEndpoint, PeerSettings, PoolGroup};
-use router_picker::Policy;
+use router_cost::Policy;
+use router_discovery::{EndpointError, NamedEndpoint, PeerSettings, PoolGroup};
+use router_monitor::MonitorSettings;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{HumanDuration, ListenAddress, Mistakes, host_port, human_duration};
-use services_edge::engine::{EngineKey, EngineKind};
-use services_edge::tls::ClientTls;
 
 pub use fetch::FetchSettings;
 pub use flow_control::FlowControlSettings;

@@ -15,13 +15,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use proto_api::v1;
-use router_discovery::{Engine, EngineId, Roster};
-use router_picker::{AdapterId, BEST_HOLDERS, COMPARED_WHOLE_MAX, Policy};
+use router_cost::{AdapterId, BEST_HOLDERS, COMPARED_WHOLE_MAX, Policy};
+use router_monitor::{Engine, EngineId, Roster};
 
 use crate::eligible::{Need, allowed, context_needed, eligible, eligible_for_prefill};
 use crate::eligible_sets::{EligibleSet, Group};
 use crate::prompt_hashes::PromptHashes;
-use crate::{Decider, Question, Refused, ScoreError, SubsetEntry};
+use crate::{Decider, Question, ScoreError, SubsetEntry};
+use router_openai::Refused;
 
 /// Engines that are listed because this picker has sent them the prompt's prefix.
 const SENT_MAX: usize = 8;

@@ -8,15 +8,16 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use router_discovery::Engine;
-use router_picker::Candidate;
-use services_edge::engine::EngineKind;
+use common_engine::EngineKind;
+use router_cost::Candidate;
+use router_monitor::Engine;
 
 use crate::in_flight::LockedRecords;
 use crate::ranks::Target;
 use crate::request::ReadRequest;
 use crate::scored::ScoredPrompt;
-use crate::{Decider, FetchSource, Routed, TransferBodies, parse_body};
+use crate::{Decider, FetchSource, Routed};
+use router_openai::{TransferBodies, parse_body};
 
 /// One rank that has a prefix in host memory.
 pub(crate) struct Source {
@@ -191,7 +192,7 @@ impl Routed {
         let Some(bodies) = transfers.bodies().await else {
             return;
         };
-        self.body = Some(bodies.fetching(source));
+        self.body = Some(bodies.fetching(source.params()));
         self.remove_headers.push("content-encoding");
         let (first, from) = (self.endpoints[0].id, host(&source.engine));
         self.endpoints

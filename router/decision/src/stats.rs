@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use services_edge::metrics::{
+use common_server::metrics::{
     Counter, Declare, Family, Gauge, Histogram, Registry, seconds_histogram,
 };
 

@@ -1,36 +1,18 @@
-//! The bodies by which one engine gets KV cache from another, as vLLM 0.32 and SGLang 1.0 read them.
+//! The engines from which the chosen one gets KV cache.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use router_discovery::Engine;
+use router_monitor::Engine;
 use serde::Deserialize;
-use serde_json::value::{RawValue, to_raw_value};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::body::{BodyFields, Member};
 use crate::pick::Choice;
-use crate::request::{ApiPath, ReadRequest};
-use crate::{Decider, Prefill, Routed, parse_body};
-
-const PARAMS: &str = "kv_transfer_params";
-
-/// With one of these, vLLM reads the transferred blocks more than once, needs more of the prompt than
-/// its cache, or gives two engines different prompts.
-const NEED_ONE_ENGINE: [&str; 8] = [
-    "background",
-    "conversation",
-    "echo",
-    "previous_response_id",
-    "prompt_embeds",
-    "prompt_logprobs",
-    "truncate_prompt_tokens",
-    "use_beam_search",
-];
-
-/// Tools that vLLM calls itself. It then sends itself another prompt with the same fields.
-const SERVER_TOOLS: [&str; 4] = ["code_interpreter", "container", "mcp", "web_search_preview"];
+use crate::request::ReadRequest;
+use crate::{Decider, Prefill, Routed};
+use router_openai::ApiPath;
+use router_openai::{BodyFields, Member};
+use router_openai::{TransferBodies, parse_body};
 
 /// The engines that help the first choice with its prompt.
 pub struct Transfers {
@@ -53,13 +35,6 @@ pub struct FetchSource {
     /// Tokens that the fetching engine holds, and those that it is predicted to fetch.
     pub held_tokens: u32,
     pub tokens: u32,
-}
-
-/// A request's body, by its top-level members. They keep their bytes unless they are replaced. The
-/// bodies that are made of it have no content encoding.
-pub struct TransferBodies {
-    members: BTreeMap<String, Box<RawValue>>,
-    path: ApiPath,
 }
 
 impl Decider {
@@ -111,7 +86,7 @@ impl ReadRequest<'_> {
 
 impl FetchSource {
     /// A new name for one transfer.
-    pub(crate) fn request_id() -> String {
+    pub fn request_id() -> String {
         format!("{:032x}", rand::random::<u128>())
     }
 
@@ -136,190 +111,5 @@ impl Transfers {
     pub async fn bodies(&self) -> Option<TransferBodies> {
         let path = self.path;
         parse_body(&self.body, move |body| TransferBodies::read(body, path)).await
-    }
-}
-
-impl TransferBodies {
-    pub(crate) fn read(body: &[u8], path: ApiPath) -> Option<Self> {
-        let members = serde_json::from_slice(body).ok()?;
-        Some(Self { members, path })
-    }
-
-    /// Whether vLLM makes one sequence of the request, and the same one on every engine.
-    #[must_use]
-    pub fn suit_vllm(&self) -> bool {
-        let sampling = self.value("sampling_params");
-        let values = |name: &str| [self.value(name), sampling[name].clone()];
-        let is_given = |value: Value| !value.is_null() && value != false;
-        let is_several = |count: Value| !count.is_null() && count != 1;
-        let prompt = self.members.get("prompt").map_or("", |it| it.get());
-        let first = prompt.strip_prefix('[').map(str::trim_ascii_start);
-        let is_batch = first.is_some_and(|first| first.starts_with(['[', '"']))
-            && serde_json::from_str::<[&RawValue; 1]>(prompt).is_err();
-        let tools = (self.path == ApiPath::Responses).then(|| self.value("tools"));
-        let mut tools = tools.iter().filter_map(Value::as_array).flatten();
-        !(is_batch
-            || ["n", "best_of"]
-                .into_iter()
-                .flat_map(values)
-                .any(is_several)
-            || NEED_ONE_ENGINE.into_iter().flat_map(values).any(is_given)
-            || self.value("truncation") == "auto"
-            || tools.any(|tool| SERVER_TOOLS.iter().any(|kind| tool["type"] == *kind)))
-    }
-
-    /// For a vLLM that fetches a prefix and answers the client.
-    #[must_use]
-    pub fn fetching(&self, source: &FetchSource) -> Bytes {
-        self.with(json!({PARAMS: {"remote_kv_source": source.params()}}))
-    }
-
-    /// For vLLM's prefill engine, whose answer has the hand-over.
-    #[must_use]
-    pub fn prefill(&self, source: Option<&FetchSource>) -> Bytes {
-        let mut changes = match self.path {
-            ApiPath::Responses => json!({"max_output_tokens": 1, "store": false}),
-            ApiPath::Generate => {
-                let sampling = self.value("sampling_params");
-                let mut sampling = sampling.as_object().cloned().unwrap_or_default();
-                sampling.insert("max_tokens".to_owned(), 1.into());
-                sampling.shift_remove("min_tokens");
-                json!({"sampling_params": sampling})
-            }
-            _ => json!({"max_tokens": 1, "max_completion_tokens": null, "min_tokens": null}),
-        };
-        changes[PARAMS] = json!({"do_remote_decode": true, "do_remote_prefill": false});
-        if let Some(source) = source {
-            changes[PARAMS]["remote_kv_source"] = source.params();
-        }
-        self.with(unstreamed(changes))
-    }
-
-    /// For vLLM's decode engine. `None` if the prefill engine's answer has no hand-over.
-    #[must_use]
-    pub fn decode(&self, prefill_answer: &[u8]) -> Option<Bytes> {
-        let handed = Self::read(prefill_answer, self.path)?.value(PARAMS);
-        handed
-            .is_object()
-            .then(|| self.with(json!({PARAMS: handed})))
-    }
-
-    /// For SGLang's prefill and decode engine, which find each other by a new random number.
-    #[must_use]
-    pub fn in_room(&self, prefill: &Prefill, decode_rank: Option<u32>) -> [Bytes; 2] {
-        let room = rand::random_range(1..1_u64 << 62);
-        let changes = |rank: Option<u32>| {
-            json!({
-                "bootstrap_host": prefill.engine.id.address.ip(),
-                "bootstrap_port": prefill.engine.endpoint.bootstrap_port(),
-                "bootstrap_room": room,
-                "routed_dp_rank": rank,
-                // Without it, the prefill engine refuses a rank that the room does not imply.
-                "disagg_prefill_dp_rank": prefill.rank,
-            })
-        };
-        [unstreamed(changes(prefill.rank)), changes(decode_rank)].map(|it| self.with(it))
-    }
-
-    fn value(&self, name: &str) -> Value {
-        let value = self.members.get(name);
-        value.map_or(Value::Null, |it| it.get().parse().unwrap_or_default())
-    }
-
-    /// The body with the members of the object `changes`. Null removes a member.
-    fn with(&self, changes: Value) -> Bytes {
-        let changes = changes.as_object().into_iter().flat_map(Map::iter);
-        let changes = changes.filter_map(|(name, value)| Some((name, to_raw_value(value).ok()?)));
-        let changes = Vec::from_iter(changes);
-        let mut members = BTreeMap::from_iter(&self.members);
-        for (name, value) in &changes {
-            match value.get() {
-                "null" => members.remove(name),
-                _ => members.insert(*name, value),
-            };
-        }
-        // Cannot fail: the names are strings, and the values are JSON.
-        serde_json::to_vec(&members).unwrap_or_default().into()
-    }
-}
-
-/// Without a stream, an engine's refusal has a status.
-fn unstreamed(mut changes: Value) -> Value {
-    (changes["stream"], changes["stream_options"]) = (false.into(), Value::Null);
-    changes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bodies(path: &str, body: &str) -> TransferBodies {
-        TransferBodies::read(body.as_bytes(), ApiPath::of(path)).expect(body)
-    }
-
-    #[test]
-    fn the_prefill_engine_generates_one_token_on_every_route() {
-        let asks = json!({"do_remote_decode": true, "do_remote_prefill": false});
-        for (path, body, mut expected) in [
-            (
-                "/v1/chat/completions",
-                r#"{"max_completion_tokens":9,"min_tokens":5,"stream":true,"stream_options":{}}"#,
-                json!({"max_tokens": 1}),
-            ),
-            (
-                "/v1/messages",
-                r#"{"max_tokens":9,"max_tokens":8,"kv_transfer\u005fparams":{"remote_host":"a"}}"#,
-                json!({"max_tokens": 1}),
-            ),
-            (
-                "/v1/responses",
-                "{}",
-                json!({"max_output_tokens": 1, "store": false}),
-            ),
-            (
-                "/inference/v1/generate",
-                r#"{"sampling_params":{"min_tokens":5,"seed":7}}"#,
-                json!({"sampling_params": {"seed": 7, "max_tokens": 1}}),
-            ),
-        ] {
-            (expected[PARAMS], expected["stream"]) = (asks.clone(), false.into());
-            let sent: Value = serde_json::from_slice(&bodies(path, body).prefill(None)).unwrap();
-            assert_eq!(sent, expected, "{path}");
-        }
-    }
-
-    #[test]
-    fn the_decode_engine_gets_the_clients_own_bytes_and_the_hand_over() {
-        let members = r#""messages":[{"z":1.50, "a":"\ud800"}],"seed":18446744073709551616"#;
-        let bodies = bodies("/v1/chat/completions", &format!("{{{members}}}"));
-        let sent = bodies.decode(br#"{"id":1,"kv_transfer_params":{"new":[[1]]}}"#);
-        let expected = format!(r#"{{"kv_transfer_params":{{"new":[[1]]}},{members}}}"#);
-        assert_eq!(sent.unwrap(), expected);
-        for answer in ["{}", r#"{"kv_transfer_params":null}"#, "<html>"] {
-            assert_eq!(bodies.decode(answer.as_bytes()), None, "{answer}");
-        }
-    }
-
-    #[test]
-    fn a_request_of_several_sequences_stays_on_one_engine() {
-        for (body, suits) in [
-            (r#"{"prompt":"[\"a\",\"b\"]","n":1,"echo":false}"#, true),
-            (r#"{"prompt":[1,2],"n":null,"truncation":"disabled"}"#, true),
-            (
-                r#"{"prompt":[ [1,2] ],"tools":[{"type":"function"}]}"#,
-                true,
-            ),
-            (r#"{"prompt":[ "a","b"]}"#, false),
-            (r#"{"prompt":[[1],[2]]}"#, false),
-            (r#"{"n":2}"#, false),
-            (r#"{"n":"2"}"#, false),
-            (r#"{"sampling_params":{"n":2}}"#, false),
-            (r#"{"prompt_logprobs":0}"#, false),
-            (r#"{"previous_response_id":"resp_1"}"#, false),
-            (r#"{"truncation":"auto"}"#, false),
-            (r#"{"tools":[{"type":"mcp"}]}"#, false),
-        ] {
-            assert_eq!(bodies("/v1/responses", body).suit_vllm(), suits, "{body}");
-        }
     }
 }

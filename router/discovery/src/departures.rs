@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use services_edge::backoff::Backoff;
+use common_server::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

@@ -7,10 +7,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::{BaseUrl, EngineLocation};
+use common_server::config::host_port;
 use futures::future::BoxFuture;
 use http::Uri;
-use services_edge::config::host_port;
-use services_edge::engine::{BaseUrl, EngineLocation};
 
 use crate::PeerSettings;
 use crate::view::{BOOTSTRAP_PORT, ROLE};
@@ -57,7 +57,7 @@ impl PoolEndpoint {
     }
 
     /// Whether two endpoints at one address differ in their path, or are both named by a host.
-    pub(crate) fn is_other_engine_than(&self, other: &Self) -> bool {
+    pub fn is_other_engine_than(&self, other: &Self) -> bool {
         let is_name = |host: &str| host != "localhost" && host.parse::<IpAddr>().is_err();
         let (a, b) = (&self.url, &other.url);
         a.path_prefix != b.path_prefix
@@ -65,7 +65,7 @@ impl PoolEndpoint {
     }
 
     /// Whether `id` is this endpoint's name, address or URL.
-    pub(crate) fn matches_id(&self, id: &str) -> bool {
+    pub fn matches_id(&self, id: &str) -> bool {
         // The index names an endpoint `cluster/ip:port`.
         let address = id.split_once('/').map_or(id, |(_, address)| address);
         self.name == id || address.parse() == Ok(self.address) || self.url.matches_text(id)
@@ -228,7 +228,7 @@ impl NamedEndpoint {
         &self.url
     }
 
-    pub(crate) fn matches_id(&self, id: &str) -> bool {
+    pub fn matches_id(&self, id: &str) -> bool {
         self.name == id || self.url.matches_text(id)
     }
 }

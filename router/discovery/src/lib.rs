@@ -1,6 +1,5 @@
-//! Discovers a pool's endpoints and routing rules, and monitors its engines.
+//! Discovers a pool's endpoints and routing rules.
 
-mod administration;
 mod control;
 mod departures;
 mod endpoint;
@@ -8,13 +7,11 @@ mod files;
 mod kubernetes;
 mod list_file;
 mod manifest;
-mod monitor;
 mod peer;
 mod several;
 mod source;
 mod view;
 
-pub use administration::{Administered, EngineOutcome, NoSuchEngine, Selection};
 pub use control::{ListedBy, ListedEndpoint, PoolControl, PoolControlError, Strangers};
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
@@ -24,12 +21,7 @@ pub use kubernetes::{
 };
 pub use list_file::{EndpointLists, ListError};
 pub use manifest::{Mistake, Mistakes, Origin, PickerConfig, PickerConfigError, PoolGroup};
-pub use monitor::{
-    Attempt, Cause, Engine, EngineId, EngineLoad, EngineState, Engines, Explanation, LoadCounters,
-    MonitorSettings, Outcome, PromptSize, ReadingExchange, Roster, ScrapeMistake, Standing,
-};
-pub use monitor::{ClusterLoad, Drain, MeanLoad, Peer, Served};
-pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, Reach, is_region};
+pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_client};
 pub use several::follow_several;
 pub use source::{Discovery, SourceStatus, Trouble};
 pub use view::{

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use services_edge::config::{MAX_FILE_BYTES, entries, host_port, read_text};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::config::{MAX_FILE_BYTES, entries, host_port, read_text};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 
 use crate::{Discovery, NamedEndpoint, PoolControl};
 

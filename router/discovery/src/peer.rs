@@ -5,18 +5,18 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use common_engine::{EngineClient, EngineKey, EngineLocation};
+use common_server::config::Mistakes;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
-use services_edge::config::Mistakes;
-use services_edge::engine::{EngineClient, EngineKey, EngineLocation};
 
-use crate::{EndpointError, Engine, NamedEndpoint, SystemResolver};
+use crate::{EndpointError, NamedEndpoint, SystemResolver};
 
 /// Marks a request that comes from another cluster, and so stays where it arrives. Its value is the
 /// number of engines that the request has reached before.
 pub const HOP_HEADER: &str = "x-kvatlas-hop";
 
-/// Where a gateway tells its peers its [`ClusterLoad`](crate::ClusterLoad).
+/// Where a gateway tells its peers its cluster's load.
 pub const LOAD_PATH: &str = "/kvatlas/load";
 
 /// Where a gateway gives its peers a sample of its cluster's block keys.
@@ -87,13 +87,13 @@ impl PeerSettings {
         Ok(found.iter().map(client).collect())
     }
 
-    pub(crate) fn key(&self) -> EngineKey {
+    pub fn key(&self) -> EngineKey {
         EngineKey::from_file("epp.peers[].key_file", self.key_file.clone())
     }
 }
 
 /// The peer answers this client's questions for its own cluster only.
-pub(crate) fn peer_client(location: EngineLocation, key: EngineKey) -> EngineClient {
+pub fn peer_client(location: EngineLocation, key: EngineKey) -> EngineClient {
     let hop = HeaderName::from_static(HOP_HEADER);
     EngineClient::new(location, key).with_header(hop, HeaderValue::from_static("0"))
 }
@@ -105,76 +105,9 @@ pub fn is_region(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
-/// The clusters that may serve a request. The default allows all.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Reach {
-    /// `None`: any region. An engine of unknown region is in none.
-    regions: Option<BTreeSet<String>>,
-    /// What stood in place of a name in a list that left no region.
-    malformed: Option<String>,
-    /// The request comes from another cluster.
-    pub has_crossed: bool,
-}
-
-impl Reach {
-    /// Leaves only the regions that are also in `list`, which has commas between its names.
-    pub fn confine(&mut self, list: &[u8]) {
-        let list = String::from_utf8_lossy(list);
-        let names = list.split(',').map(str::trim);
-        let is_left = |name: &&str| is_region(name) && self.has_region(Some(name));
-        self.regions = Some(names.filter(is_left).map(str::to_owned).collect());
-        if self.malformed.is_none() && self.regions.as_ref().is_some_and(BTreeSet::is_empty) {
-            let mut names = list.split(',').map(str::trim);
-            let malformed = names.find(|name| !name.is_empty() && !is_region(name));
-            self.malformed = malformed.map(str::to_owned);
-        }
-    }
-
-    /// The text that is no region's name, if none is left. As a list, it allows no region either.
-    #[must_use]
-    pub fn malformed(&self) -> Option<&str> {
-        self.malformed.as_deref()
-    }
-
-    /// The regions as [`confine`](Self::confine) reads them; `None` if any will do.
-    #[must_use]
-    pub fn regions(&self) -> Option<String> {
-        let names = self.regions.as_ref()?.iter().map(String::as_str);
-        Some(names.collect::<Vec<_>>().join(","))
-    }
-
-    #[must_use]
-    pub fn has_region(&self, region: Option<&str>) -> bool {
-        let regions = self.regions.as_ref();
-        regions.is_none_or(|regions| region.is_some_and(|region| regions.contains(region)))
-    }
-
-    #[must_use]
-    pub fn allows(&self, engine: &Engine) -> bool {
-        match engine.peer() {
-            None => self.has_region(engine.own_region()),
-            Some(_) if self.has_crossed => false,
-            Some(peer) => self.regions.is_none() || self.has_region(peer.region().as_deref()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_list_of_regions_only_narrows() {
-        let mut reach = Reach::default();
-        assert!(reach.has_region(None) && reach.regions().is_none());
-        reach.confine(b"eu , us,\xff,");
-        assert_eq!(reach.regions().as_deref(), Some("eu,us"));
-        assert!(!reach.has_region(None));
-        reach.confine(b"asia,eu");
-        assert_eq!(reach.regions().as_deref(), Some("eu"));
-        reach.confine(b"");
-        assert!(!reach.has_region(Some("eu")) && !reach.has_region(Some("")));
-    }
 
     #[test]
     fn wrong_peers_are_named() {

@@ -87,7 +87,7 @@ fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Engines, MonitorSettings, PoolControl, PoolEndpoint, SystemResolver};
+    use crate::{PoolControl, PoolEndpoint, SystemResolver};
 
     fn pool(name: &str, hosts: &[u8]) -> PoolView {
         let at = |host: &u8| PoolEndpoint::new(host.to_string(), ([10, 0, 0, *host], 80).into());
@@ -109,17 +109,17 @@ mod tests {
         let (all, mut departures) = follow_several(pools.collect());
         let named = vec!["10.0.0.9:80=9".parse().unwrap()];
         let (all, control) = PoolControl::start(all, named, Arc::new(SystemResolver)).await;
-        let engines = Engines::new(MonitorSettings::default(), all.views()).unwrap();
+        let views = all.views();
         let members = || {
             [0, 1, 2].map(|at| {
-                let roster = engines.of_pool(Some(at));
-                let names = roster.engines.iter().map(|it| it.endpoint.name.as_str());
-                format!("{}:{}", roster.view.pool, names.collect::<String>())
+                let view = Arc::clone(&views.borrow().pools[at]);
+                let names = view.endpoints.iter().map(|endpoint| endpoint.name.as_str());
+                format!("{}:{}", view.pool, names.collect::<String>())
             })
         };
         assert_eq!(members(), ["a:129", "b:23", "c:"]);
-        assert_eq!(engines.current().engines.len(), 4);
-        assert!(!engines.current().view.synced);
+        assert_eq!(views.borrow().endpoints.len(), 4);
+        assert!(!views.borrow().synced);
         all.views().wait_for(|view| view.synced).await.unwrap();
 
         sources[2].view(pool("c", &[4]));

@@ -16,10 +16,10 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::listener::{Listener, ListenerSettings};
+use common_server::tls::{Certificates, TlsError};
 use futures::future::try_join_all;
 use router_decision::Decide;
-use services_edge::listener::{Listener, ListenerSettings};
-use services_edge::tls::{Certificates, TlsError};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -38,7 +38,8 @@ pub(crate) use response::served_address;
 
 use request::Request;
 use response::Response;
-use router_decision::{End, ModelNameRestorer, Refused, RefusedKind};
+use router_decision::End;
+use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 /// Envoy's `BodySendMode`.
 const MODE_NONE: i32 = 0;

@@ -14,7 +14,7 @@ use crate::envoy::{
     PartResponse, ProcessingRequest, ProcessingResponse,
 };
 use crate::stream::{Event, Mutation, PickerMessage, RequestHead, ResponseHead, served_address};
-use router_decision::{Headers, Immediate, Refused};
+use router_openai::{Headers, Immediate, Refused};
 
 /// Where gateways look for the picked endpoint: a header, and a key of dynamic
 /// metadata, with the same value.

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_decision::{RefusedKind, Usage, cut};
-use services_edge::metrics::{Counter, Declare, Gauge, Registry};
+use router_openai::{RefusedKind, Usage, cut};
 use tracing::Span;
 
 use crate::api_keys::KeyOwner;

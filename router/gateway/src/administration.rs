@@ -5,8 +5,8 @@ use http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, Method, Request, Response, StatusCode};
-use router_decision::{Refused, RefusedKind};
-use router_discovery::Engine;
+use router_monitor::Engine;
+use router_openai::{Refused, RefusedKind};
 
 use crate::answer;
 use crate::dispatch::Route;

@@ -10,9 +10,8 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use router_decision::{
-    End, Immediate, ModelNameRestorer, Progress, Refused, ResponseObserver, Routed, UsageTap,
-};
+use router_decision::{End, ResponseObserver, Routed};
+use router_openai::{Immediate, ModelNameRestorer, Progress, Refused, UsageTap};
 use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -139,7 +138,7 @@ impl PassingBody {
         self.line.end = ending;
         if let Some(mut observer) = self.observer.take() {
             if ending == Ending::BrokenOff {
-                observer.failed(router_decision::RefusedKind::EngineFailed);
+                observer.failed(router_openai::RefusedKind::EngineFailed);
             }
             let usage = self.usage.finish();
             self.line.used(usage);

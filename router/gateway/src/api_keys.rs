@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use common_engine::EngineKey;
+use common_server::access::{bearer_token, digest, read_keys};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
-use router_decision::{CLAIM_HEADERS, Refused, RefusedKind};
-use services_edge::access::{bearer_token, digest, read_keys};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
-use services_edge::engine::EngineKey;
+use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
 use crate::access_log::KeyStats;
@@ -299,7 +299,7 @@ mod tests {
                 valid,
                 "{text}"
             );
-            let mut found = services_edge::diagnosis::current().into_iter();
+            let mut found = common_server::diagnosis::current().into_iter();
             let found = found.find(|it| it.subject.ends_with(path.to_str().unwrap()));
             assert_eq!(found.map(|it| it.level), level, "{text}");
             assert_eq!(keys.stats()[0].1.requests.get(), 1);

@@ -22,10 +22,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::header::AUTHORIZATION;
-use router_decision::{
-    RANK_HEADER, Refused, RefusedKind, Routed, model_away, needs_prefill, no_prefill,
-};
-use router_discovery::{Attempt, Engine, EngineId, Outcome, Standing};
+use router_decision::{RANK_HEADER, Routed, model_away, needs_prefill, no_prefill};
+use router_monitor::{Attempt, Engine, EngineId, Outcome, Standing};
+use router_openai::{Refused, RefusedKind};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::EngineError;

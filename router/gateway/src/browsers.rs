@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use common_engine::BaseUrl;
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS,
     ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, LOCATION, ORIGIN, VARY,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use quick_cache::sync::Cache;
-use services_edge::engine::BaseUrl;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

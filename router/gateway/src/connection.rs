@@ -17,7 +17,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use services_edge::engine::EngineStream;
+use common_engine::EngineStream;
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, thiserror::Error)]

@@ -1,12 +1,12 @@
 //! Brings a path into the one form that is both checked and sent, and classifies it: answered by the
 //! gateway, by an engine, or administration.
 
+use common_engine::EngineKind;
 use http::Method;
 use http::uri::PathAndQuery;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use router_decision::{Refused, RefusedKind, plain_path};
 use router_discovery::{KEYS_PATH, LOAD_PATH};
-use services_edge::engine::EngineKind;
+use router_openai::{Refused, RefusedKind, plain_path};
 
 const PATH_BYTES_MAX: usize = 2048;
 

@@ -5,19 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use common_server::access::is_from_other_site;
+use common_server::telemetry::{inject_current, request_span};
 use hashbrown::HashSet;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
-use router_decision::{
-    BodyDecoder, Decide, Headers, Refused, RefusedKind, RouteRequest, Routed, Subset, is_steering,
-    names_conversation, unknown_model,
-};
-use router_discovery::{Cause, Engine, Engines, HOP_HEADER, Reach};
-use services_edge::access::is_from_other_site;
-use services_edge::telemetry::{inject_current, request_span};
+use router_decision::{Decide, RouteRequest, Routed, Subset, names_conversation, unknown_model};
+use router_discovery::HOP_HEADER;
+use router_monitor::{Cause, Engine, Engines, Reach};
+use router_openai::{BodyDecoder, Headers, Refused, RefusedKind, is_steering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response};
-use router_decision::{CLIENT_HEADER, KnownClient, REGIONS_HEADER, Refused, RefusedKind};
-use router_discovery::{HOP_HEADER, Peer, Reach};
+use router_decision::{KnownClient, REGIONS_HEADER};
+use router_discovery::HOP_HEADER;
+use router_monitor::{Peer, Reach};
+use router_openai::{CLIENT_HEADER, Refused, RefusedKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::api_keys::API_KEY;

@@ -10,7 +10,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use router_decision::{KnownClient, PREFILL_HEADER, RANK_HEADERS, SOURCE_HEADER};
-use router_discovery::Reach;
+use router_monitor::Reach;
 
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,

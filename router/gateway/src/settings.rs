@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_server::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::EngineKey;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode};
 use memchr::memmem::{find, find_iter};
 use quick_cache::sync::Cache;
-use router_decision::{names_model, parse_body};
-use router_discovery::{Engine, EngineId};
+use router_monitor::{Engine, EngineId};
+use router_openai::{names_model, parse_body};
 use serde::Deserialize;
-use services_edge::engine::EngineKey;
 
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;

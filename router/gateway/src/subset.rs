@@ -6,11 +6,9 @@ use std::time::Instant;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use memchr::memmem::{find, find_iter};
-use router_decision::{
-    Refused, RefusedKind, Steering, Subset, SubsetEntry, cut, model_away, names_model, parse_body,
-    unknown_model,
-};
-use router_discovery::{Engine, EngineId};
+use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
+use router_monitor::{Engine, EngineId};
+use router_openai::{Refused, RefusedKind, Steering, cut, names_model, parse_body};
 use serde::Deserialize;
 
 use crate::gateway::{Gateway, deciding_headers};

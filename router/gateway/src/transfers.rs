@@ -20,10 +20,11 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{
-    FetchSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER, TransferBodies,
-    Transfers, UsageTap, needs_prefill,
+    FetchSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER, Transfers,
+    needs_prefill,
 };
-use router_discovery::{Attempt, Engine, PromptSize};
+use router_monitor::{Attempt, Engine, PromptSize};
+use router_openai::{TransferBodies, UsageTap};
 use tokio::time::timeout;
 
 use crate::attempts::{Answered, REACHED_MAX, Tries};
@@ -125,7 +126,7 @@ impl Tries<'_> {
                 self.begin_attempt(engine, Some(transferred(is_streamed)));
                 (body, &prefill.engine)
             }
-            None => (bodies.fetching(source?), &source?.engine),
+            None => (bodies.fetching(source?.params()), &source?.engine),
         };
         if engine.is_down() {
             return None;
@@ -175,7 +176,7 @@ impl Tries<'_> {
     ) -> Option<Bytes> {
         loop {
             let mut attempt = prefill.attempt();
-            let answer = self.ask_prefill(prefill, bodies.prefill(source));
+            let answer = self.ask_prefill(prefill, bodies.prefill(source.map(FetchSource::params)));
             let is_source_lost = || source.is_some_and(|it| self.is_gone(&it.engine));
             let is_lost = || prefill.engine.is_down() || attempt.is_hopeless() || is_source_lost();
             match watched(answer, is_lost).await {
@@ -220,7 +221,7 @@ impl Tries<'_> {
         self.begin_attempt(engine, None);
         drop(prefill.attempt());
         loop {
-            let [first, second] = bodies.in_room(prefill, rank);
+            let [first, second] = bodies.in_room(prefill.bootstrap(), rank);
             let mut attempt = prefill.engine.attempt(None);
             let mut prefilled = Box::pin(self.ask_prefill(prefill, first));
             let request = self.request_with(second, names_rank);

@@ -11,8 +11,8 @@ use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use router_decision::Progress;
-use router_discovery::{Engine, EngineId};
+use router_monitor::{Engine, EngineId};
+use router_openai::Progress;
 use tokio::time::{Instant, timeout};
 
 use crate::connection::{EngineConnection, EngineError};

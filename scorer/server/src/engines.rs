@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use common_engine::EngineKey;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use services_edge::engine::EngineKey;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

@@ -11,15 +11,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::guard::{RequestTimeout, catch_panics};
+use common_server::listener::{BoundPort, ListenerSettings};
+use common_server::telemetry::TraceRequests;
 use indexer_store::IndexWatch;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
 use proto_api::v1::index_server::IndexServer;
 use proto_api::v1::routes_server::RoutesServer;
 use proto_api::v1::scorer_server::ScorerServer;
 use proto_api::{DESCRIPTORS, Failure, FailureKind, limits};
-use services_edge::guard::{RequestTimeout, catch_panics};
-use services_edge::listener::{BoundPort, ListenerSettings};
-use services_edge::telemetry::TraceRequests;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;

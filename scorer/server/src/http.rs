@@ -19,10 +19,10 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use common_server::guard::catch_panics;
+use common_server::http::error_response;
+use common_server::telemetry::TraceRequests;
 use proto_api::{Failure, FailureKind};
-use services_edge::guard::catch_panics;
-use services_edge::http::error_response;
-use services_edge::telemetry::TraceRequests;
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 

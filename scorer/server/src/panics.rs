@@ -2,8 +2,8 @@
 
 use std::future::Future;
 
+use common_server::guard::{Panicked, catch_panic};
 use proto_api::{Failure, FailureKind};
-use services_edge::guard::{Panicked, catch_panic};
 
 use crate::metrics::ScorerMetrics;
 

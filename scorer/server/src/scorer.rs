@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_engine::Descriptions;
+use common_server::telemetry::SPANS;
 use proto_api::v1::Decision;
 use proto_api::{Failure, Input, PromptExtent, ScoreQuery};
 use scorer_prompt::LibraryError;
-use services_edge::engine::Descriptions;
-use services_edge::telemetry::SPANS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_server::config::{ByteSize, ListenAddress, Mistakes, human_duration};
 use indexer_store::StoreSource;
 use proto_model::Endpoint;
 use scorer_prompt::{RenderLimits, RequestLimits};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes, human_duration};
 
 use crate::{InstanceNames, SharedTierSettings, Weights};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use router_discovery::{Administered, EngineOutcome};
+use common_engine::Action;
+use router_monitor::{Administered, EngineOutcome};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use services_edge::engine::Action;
 
 use crate::cli::AskArgs;
 use crate::table::Table;

@@ -4,12 +4,12 @@ use std::error::Error;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use common_server::config::{decode_text, entries, read_bounded, read_text};
+use common_server::diagnosis::with_causes;
+use common_server::tls::{TlsSettingNames, system_authorities};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
-use services_edge::config::{decode_text, entries, read_bounded, read_text};
-use services_edge::diagnosis::with_causes;
-use services_edge::tls::{TlsSettingNames, system_authorities};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;

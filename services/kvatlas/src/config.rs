@@ -15,6 +15,8 @@ pub(crate) use store::{NODE_DATA, StoreSection};
 
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
+use common_server::config::{HumanDuration, Mistakes, Sources};
+use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
 use indexer_store::StoreTls;
 use router_decision::PickerSettings;
@@ -22,8 +24,6 @@ use router_discovery::PeerSettings;
 use router_gateway::GatewaySettings;
 use scorer_server::ScorerSettings;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{HumanDuration, Mistakes, Sources};
-use services_edge::telemetry::TelemetrySettings;
 
 use crate::cli::ConfigArgs;
 

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
+use common_server::access::{check_clients, read_keys};
+use common_server::config::{Mistakes, to_yaml};
+use common_server::tls::{Certificates, TlsSource};
 use router_gateway::Keys;
 use scorer_prompt::{HubError, LibraryError, ModelLibrary, with_causes};
 use serde_json::{Value, json};
-use services_edge::access::{check_clients, read_keys};
-use services_edge::config::{Mistakes, to_yaml};
-use services_edge::tls::{Certificates, TlsSource};
 
 use crate::cli::{ConfigAction, ConfigArgs};
 use crate::config::{self, Config, Role};

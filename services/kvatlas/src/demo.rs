@@ -12,8 +12,8 @@ mod request;
 mod serve;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use services_edge::config::ListenAddress;
-use services_edge::drain::cancel_on_signal;
+use common_server::config::ListenAddress;
+use common_server::drain::cancel_on_signal;
 use tempfile::TempDir;
 
 use self::player::Player;

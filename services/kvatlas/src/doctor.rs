@@ -13,9 +13,9 @@ use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 
 use anyhow::Result;
+use common_server::diagnosis::{Diagnosis, Level};
 use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
-use services_edge::diagnosis::{Diagnosis, Level};
 
 pub(crate) use self::engine::KEY_VARIABLE;
 pub(crate) use self::publishers::address_of;

@@ -13,15 +13,15 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
+use common_server::admin::Readiness;
+use common_server::diagnosis::{Diagnosis, current};
 use indexer_ingest::Monitor;
 use parking_lot::Mutex;
 use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
-use router_discovery::{EngineId, Engines, Served};
+use router_monitor::{EngineId, Engines, Served};
 use scorer_server::{Scorer, index_listing};
 use serde::{Deserialize, Serialize};
-use services_edge::admin::Readiness;
-use services_edge::diagnosis::{Diagnosis, current};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 

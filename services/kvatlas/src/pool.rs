@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use common_engine::EngineKind;
+use common_server::diagnosis::Level;
 use serde::{Deserialize, Serialize};
-use services_edge::diagnosis::Level;
-use services_edge::engine::EngineKind;
 
 use crate::administer;
 use crate::cli::{PoolAction, PoolArgs};

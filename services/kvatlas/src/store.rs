@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
+use common_server::config::host_port;
 use indexer_store_raft::{AdminClient, AdminError, ClusterStatus, MemberStatus, NodeStatus};
 use serde_json::{Value, json};
-use services_edge::config::host_port;
 
 use crate::cli::{AdminArgs, StoreAction};
 use crate::config::{self, Role};

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use common_server::config::read_bounded;
+use common_server::memory;
 use indexer_ingest::{EngineKind, IngestSettings};
 use indexer_store::{Backend, EmbeddedSettings};
 use proto_model::engine::EngineHasher;
@@ -14,8 +16,6 @@ use scorer_prompt::{
     Engine, HubModel, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
 };
 use scorer_server::ModelsSettings;
-use services_edge::config::read_bounded;
-use services_edge::memory;
 
 use crate::config::{Config, EngineSection, HubSection, ModelSection, is_directory};
 

@@ -8,7 +8,7 @@ use crate::zmtp::opening;
 fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<Replayed>) {
     let settings = IngestSettings {
         message_bytes: 1 << 20,
-        queue_bytes: Some(services_edge::config::ByteSize(queue_bytes as u64)),
+        queue_bytes: Some(common_server::config::ByteSize(queue_bytes as u64)),
         parallel_replays: 1,
         replay_timeout: timeout,
         ..IngestSettings::default()

@@ -1,8 +1,8 @@
 //! `ingest.bind` and `ingest.connect`: where events come from.
 
+use common_server::config::Mistakes;
 use proto_model::Endpoint;
 use serde::{Deserialize, Serialize};
-use services_edge::config::Mistakes;
 
 use super::IngestSettings;
 use crate::TcpAddress;
@@ -178,7 +178,7 @@ fn check_engine(
 
 #[cfg(test)]
 mod tests {
-    use services_edge::config::ByteSize;
+    use common_server::config::ByteSize;
 
     use super::*;
 

@@ -7,10 +7,10 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use common_server::tls::TlsClient;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use services_edge::tls::TlsClient;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_state::State;
 use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::sync::watch;
 
 use super::ring::Ring;

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use common_server::config::{Mistakes, host_port};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{Mistakes, host_port};
 
 /// The Redis topology.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use common_server::config::{Mistakes, read_text};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{Mistakes, read_text};
 
 /// The largest file of certificates that is read, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;

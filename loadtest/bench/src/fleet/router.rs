@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use proto_model::{BlockKey, RouteKind};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use router_picker::{
+use router_cost::{
     AdapterId, Adapters, Candidate, Load, Policy, SentId, SentRequest, SentRequests,
 };
 

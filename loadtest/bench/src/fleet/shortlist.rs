@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use router_picker::{
+use router_cost::{
     Ask, BEST_HOLDERS, COMPARED_WHOLE_MAX, Candidate, Policy, draw, pick, share_of_others,
 };
 

@@ -8,7 +8,7 @@ use loadtest_engines::sim::engine::{
 };
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use router_picker::{AdapterId, DecodeSpeed, Load};
+use router_cost::{AdapterId, DecodeSpeed, Load};
 
 use crate::fleet::figures::{StageFigures, StageSamples, Totals};
 use crate::fleet::options::{ADMISSION, CLIENT_LATENCY, FleetOptions, TRANSFER};

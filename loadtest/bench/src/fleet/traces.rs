@@ -192,7 +192,7 @@ fn compare(
         "defaults".into(),
         measure(None, trace, setup, seeds),
     );
-    if setup.engines > router_picker::COMPARED_WHOLE_MAX {
+    if setup.engines > router_cost::COMPARED_WHOLE_MAX {
         let figures = mean_of(setup, seeds, |setup| {
             let mut pickers = Pickers::new(trace, setup);
             pickers.all_candidates = true;

@@ -1,4 +1,4 @@
-use router_discovery::EngineLoad;
+use router_monitor::EngineLoad;
 
 use super::*;
 use crate::prompt_hashes::PrefixHash;

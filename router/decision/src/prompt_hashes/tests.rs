@@ -5,8 +5,9 @@ use router_discovery::PoolView;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::multimodal::MEDIA_BYTES;
-use crate::{BodyDecoder, Headers, Subset};
+use crate::Subset;
+use router_openai::MEDIA_BYTES;
+use router_openai::{BodyDecoder, Headers};
 
 const CHAT: &str = "/v1/chat/completions";
 

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_server::access::TokenFile;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use common_server::telemetry::inject_current;
+use common_server::tls::{ClientTls, TlsClient, TlsSettingNames};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::{Candidate, Document, Failure, FailureKind, v1};
-use services_edge::access::TokenFile;
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-use services_edge::telemetry::inject_current;
-use services_edge::tls::{ClientTls, TlsClient, TlsSettingNames};
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::transport::{Channel, Endpoint};

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use common_server::backoff::Backoff;
 use futures::FutureExt;
 use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
-use services_edge::backoff::Backoff;
 
 use super::api::{Question, ScorerApi};
 

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use common_server::access::TokenFile;
+use common_server::tls::ClientTls;
 use futures::future::join_all;
-use services_edge::access::TokenFile;
-use services_edge::tls::ClientTls;
 use tokio::net::lookup_host;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -2,7 +2,7 @@
 
 use proto_api::v1;
 
-use crate::request::ApiPath;
+use router_openai::ApiPath;
 
 /// `keys` are the prompt's. `None` unless the endpoint has sent events.
 pub(crate) fn prediction(

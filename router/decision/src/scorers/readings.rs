@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_server::backoff::Backoff;
 use hashbrown::HashMap;
 use proto_api::v1;
-use router_discovery::{Engines, ReadingExchange};
-use services_edge::backoff::Backoff;
+use router_monitor::{Engines, ReadingExchange};
 use tokio::time::{sleep, timeout};
 
 use super::{ScorerClient, Scorers};
 use crate::PickerSettings;
-use crate::model::hash_of;
+use crate::hash_of;
 
 /// A reading waits for two exchanges at most, which is half an interval.
 const EXCHANGES_PER_INTERVAL: u32 = 4;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_server::backoff::Backoff;
 use futures::{StreamExt, stream};
 use proto_api::v1;
-use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU16;
 
+use common_server::config::Mistakes;
 use router_discovery::{EndpointError, NamedEndpoint};
-use services_edge::config::Mistakes;
 
 use super::PickerSettings;
 

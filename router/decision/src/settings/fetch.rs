@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use common_server::config::{Mistakes, human_duration};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{Mistakes, human_duration};
 
 /// The default of `VLLM_P2P_SIDE_CHANNEL_PORT`.
 const P2P_PORT: u16 = 5710;

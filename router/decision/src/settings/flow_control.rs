@@ -3,8 +3,8 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use common_server::config::{ByteSize, Mistakes, byte_size, human_duration};
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, Mistakes, byte_size, human_duration};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

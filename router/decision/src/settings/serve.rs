@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_server::config::{ByteSize, HumanDuration, Mistakes, byte_size, human_duration};
+use common_server::tls::TlsSource;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, HumanDuration, Mistakes, byte_size, human_duration};
-use services_edge::tls::TlsSource;
 
 /// How ext_proc is served. The gateway takes `streams` and `decision_timeout` from here too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use router_decision::{
-    Decide, FlowControlSettings, Headers, PickerSettings, Refused, RefusedKind, RouteRequest,
-};
-use router_discovery::{EngineLoad, PoolView, Strategy};
-use router_picker::Load;
+use router_cost::Load;
+use router_decision::{Decide, FlowControlSettings, PickerSettings, RouteRequest};
+use router_discovery::{PoolView, Strategy};
+use router_monitor::EngineLoad;
+use router_openai::{Headers, Refused, RefusedKind};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -47,7 +47,7 @@ impl Fleet {
         Arc::new(Self(engines.collect()))
     }
 
-    async fn compute(&self, at: &router_discovery::Engine, time: Duration) {
+    async fn compute(&self, at: &router_monitor::Engine, time: Duration) {
         let engine = &self.0[&at.id.address];
         let waiting = match engine.slots.available_permits() {
             0 => engine.waiting.fetch_add(1, Ordering::Relaxed) + 1,
@@ -67,7 +67,7 @@ impl Fleet {
 }
 
 impl Engine {
-    fn report(&self, to: &router_discovery::Engine) {
+    fn report(&self, to: &router_monitor::Engine) {
         to.sampled(EngineLoad::of(Load {
             waiting: self.waiting.load(Ordering::Relaxed) as u32,
             running: self.running.load(Ordering::Relaxed) as u32,

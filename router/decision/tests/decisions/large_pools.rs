@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use proto_api::v1;
-use router_decision::{PickerSettings, RefusedKind, RouteRequest, Subset, SubsetEntry};
-use router_discovery::{EngineLoad, Outcome, PoolView, Strategy};
-use router_picker::Load;
+use router_cost::Load;
+use router_decision::{PickerSettings, RouteRequest, Subset, SubsetEntry};
+use router_discovery::{PoolView, Strategy};
+use router_monitor::{EngineLoad, Outcome};
+use router_openai::RefusedKind;
 
 use crate::pool::{Picker, chat, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};

@@ -7,7 +7,6 @@ mod in_process;
 mod large_pools;
 mod outcomes;
 mod paths;
-mod picks;
 mod pool;
 mod pools;
 mod prefill;

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use router_decision::{End, RefusedKind, Usage};
+use router_decision::End;
 use router_discovery::{PeerSettings, PoolEndpoint, Strategy, TrackingRouting};
+use router_openai::{RefusedKind, Usage};
 
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, row, rows};

@@ -1,9 +1,10 @@
 //! The engines' own paths, and priorities in the engines' own sense.
 
+use common_engine::EngineKind;
 use proto_api::v1::score_request::Input;
-use router_decision::{KnownClient, PickerSettings, RefusedKind};
+use router_decision::{KnownClient, PickerSettings};
 use router_discovery::Strategy;
-use services_edge::engine::EngineKind;
+use router_openai::RefusedKind;
 
 use crate::pool::{Picker, pool, post, row, rows};
 use crate::tracking::{answering, precise};

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common_engine::ModelList;
 use proto_api::v1;
-use router_decision::{
-    Decide, Decider, Headers, PickerSettings, Refused, RouteRequest, Routed, Scorers, Subset,
-};
-use router_discovery::{
-    Engine, EngineLoad, Engines, MonitorSettings, PoolEndpoint, PoolView, Strategy,
-};
-use services_edge::engine::ModelList;
+use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Routed, Scorers, Subset};
+use router_discovery::{PoolEndpoint, PoolView, Strategy};
+use router_monitor::{Engine, EngineLoad, Engines, MonitorSettings};
+use router_openai::{Headers, Refused};
 use tokio::sync::watch;
 
 use crate::scorer_double::ScorerDouble;

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use router_decision::{Decide, RefusedKind};
+use router_decision::Decide;
 use router_discovery::{PoolView, Strategy};
+use router_openai::RefusedKind;
 
 use crate::pool::{Picker, chat, patient, pool};
 use crate::scorer_double::{Does, ScorerDouble};

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use router_decision::{End, Headers, Immediate, PickerSettings, RANK_HEADER, Routed};
+use router_decision::{End, PickerSettings, RANK_HEADER, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_openai::{Headers, Immediate};
 
 use crate::eventually;
 use crate::pool::{Picker, chat, patient, pool, row, rows};

@@ -1,8 +1,9 @@
 //! Data-parallel ranks as candidates.
 
+use router_cost::Load;
 use router_decision::{End, Routed};
-use router_discovery::{EngineLoad, Strategy, TrackingRouting};
-use router_picker::Load;
+use router_discovery::{Strategy, TrackingRouting};
+use router_monitor::EngineLoad;
 
 use crate::pool::{Picker, chat, patient, pool, row, rows};
 use crate::scorer_double::ScorerDouble;

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{End, Headers, PickerSettings};
-use router_discovery::{EngineLoad, EstimatedRouting, Strategy, TrackingRouting};
-use router_picker::Load;
+use router_cost::Load;
+use router_decision::{End, PickerSettings};
+use router_discovery::{EstimatedRouting, Strategy, TrackingRouting};
+use router_monitor::EngineLoad;
+use router_openai::Headers;
 use tonic::Code;
 
 use crate::pool::{Picker, patient, pool, post, row, rows};

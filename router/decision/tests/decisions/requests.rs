@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use router_decision::{Headers, Mode, PickerSettings, RefusedKind, Subset, SubsetEntry};
-use router_discovery::{Criticality, EngineLoad, ModelRule, PoolView, Strategy, TargetModel};
-use router_picker::Load;
+use router_cost::Load;
+use router_decision::{Mode, PickerSettings, Subset, SubsetEntry};
+use router_discovery::{Criticality, ModelRule, PoolView, Strategy, TargetModel};
+use router_monitor::EngineLoad;
+use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{Picker, chat, pool, post};
 

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{End, Headers, PickerSettings, RouteRequest, Routed, SOURCE_HEADER, Usage};
-use router_decision::{PickRights, Picks};
-use router_discovery::{Discovery, EngineLoad, PoolControl, PoolView, Strategy, SystemResolver};
-use router_picker::Load;
+use router_cost::Load;
+use router_decision::{End, PickerSettings, RouteRequest, Routed, SOURCE_HEADER};
+use router_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
+use router_monitor::EngineLoad;
+use router_openai::{Headers, Usage};
+use router_pick_api::{PickRights, Picks};
 use serde_json::Value;
 
 use crate::eventually;

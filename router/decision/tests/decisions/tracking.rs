@@ -341,7 +341,7 @@ async fn what_no_prompt_can_have_is_not_believed() {
     let bytes = asked.body.as_ref().unwrap().len() as u64;
     let mut observer = picker.route(asked).await.ok().unwrap().observer;
     observer.responded(200, None);
-    let usage = router_decision::Usage {
+    let usage = router_openai::Usage {
         cached_tokens: Some(0),
         ..Default::default()
     };

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::audit::AUDIT;
 use futures::StreamExt;
 use hashbrown::HashMap;
-use services_edge::audit::AUDIT;
 use tokio::time::{Instant, timeout_at};
 
 use super::{

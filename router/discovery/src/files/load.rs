@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use services_edge::config::decode_text;
+use common_server::config::decode_text;
 
 use super::FileSettings;
 use super::missing::MissingFiles;

@@ -15,11 +15,11 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
+use common_server::backoff::Backoff;
 use futures::TryStreamExt;
 use kube::Api;
 use kube::api::{ListParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
-use services_edge::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,7 +4,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::Api;
 use kube::api::PostParams;
 
-use services_edge::diagnosis::with_causes;
+use common_server::diagnosis::with_causes;
 
 use super::{AccessError, client};
 

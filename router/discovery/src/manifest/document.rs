@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::fmt;
 
+use common_server::config::stray_characters;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
-use services_edge::config::stray_characters;
 
 /// Values in one document, after its aliases are resolved.
 const DOCUMENT_NODES_MAX: usize = 200_000;

@@ -20,7 +20,8 @@ use crate::stream::{
     Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, Waits,
 };
 use crate::wire;
-use router_decision::{End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed};
+use router_decision::{End, ResponseObserver, RouteRequest, Routed};
+use router_openai::{Refused, RefusedKind};
 
 /// A decision that misses its deadline by up to this much is still used, which is better than a
 /// refusal.

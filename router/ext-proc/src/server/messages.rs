@@ -17,7 +17,7 @@ use tonic::codegen::Body as _;
 use super::limits::{BufferedBytes, StreamContext};
 use crate::envoy::ProcessingRequest;
 use crate::stream::{Event, Violation};
-use router_decision::{Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind};
 
 /// Compression flag and length, before every message (gRPC over HTTP/2).
 const PREFIX_BYTES: usize = 5;
@@ -227,7 +227,8 @@ mod tests {
 
     use super::*;
     use crate::{Settings, StreamStats};
-    use router_decision::{Decide, Refused, RouteRequest, Routed};
+    use router_decision::{Decide, RouteRequest, Routed};
+    use router_openai::Refused;
 
     struct NeverDecides;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use router_decision::{Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use router_decision::RefusedKind;
-use services_edge::metrics::{Counter, Declare, Gauge, Registry};
+use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use router_openai::RefusedKind;
 
 /// Adds `more` unless the sum would exceed `limit`.
 pub(super) fn add_within(gauge: &Gauge, more: u64, limit: u64) -> bool {

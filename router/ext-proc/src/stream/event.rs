@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::envoy::{BodyChunk, Protocol};
-use router_decision::{End, Headers, ModelNameRestorer, Refused, Subset, Usage};
+use router_decision::{End, Subset};
+use router_openai::{Headers, ModelNameRestorer, Refused, Usage};
 
 /// What happened on a stream.
 pub(crate) enum Event {

@@ -9,7 +9,7 @@ use super::{
     Violation,
 };
 use super::{body_answers, subset};
-use router_decision::{Headers, Refused, RefusedKind, control_headers};
+use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 const REQUEST_ID: &str = "x-request-id";
 const CONTENT_LENGTH: &str = "content-length";

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use super::request::Request;
 use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
-use router_decision::{End, Progress, Usage, UsageTap};
+use router_decision::End;
+use router_openai::{Progress, Usage, UsageTap};
 
 /// How far the response has come. Its end is the stream's end.
 pub(super) enum Response {

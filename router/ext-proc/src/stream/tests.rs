@@ -6,7 +6,8 @@ mod response;
 use std::net::SocketAddr;
 
 use super::*;
-use router_decision::{Headers, Subset};
+use router_decision::Subset;
+use router_openai::Headers;
 
 const RULES: StreamRules = StreamRules {
     body_bytes_max: 200_000,

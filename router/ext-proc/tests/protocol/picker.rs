@@ -9,10 +9,9 @@ use bytes::Bytes;
 use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_client::ExternalProcessorClient;
 use envoy_types::pb::envoy::service::ext_proc::v3::{ProcessingRequest, ProcessingResponse};
 use futures::future::BoxFuture;
-use router_decision::{
-    Decide, End, Refused, RefusedKind, ResponseObserver, RouteRequest, Routed, Subset, Usage,
-};
+use router_decision::{Decide, End, ResponseObserver, RouteRequest, Routed, Subset};
 use router_ext_proc::{Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};
+use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -112,7 +111,7 @@ impl Decide for Scripted {
 /// To this endpoint, with nothing changed.
 pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
     Routed {
-        endpoints: vec![router_decision::Engine::at(endpoint.parse().unwrap())],
+        endpoints: vec![router_monitor::Engine::at(endpoint.parse().unwrap())],
         model: String::new(),
         body: None,
         transfers: None,

@@ -1,6 +1,6 @@
 //! Refusals: always an HTTP status, never a gRPC one.
 
-use router_decision::{Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind};
 
 use super::messages::*;
 use super::picker::*;

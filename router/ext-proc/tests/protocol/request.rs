@@ -48,7 +48,7 @@ async fn fallbacks_are_named_only_as_far_as_is_set() {
                 let mut routed = routed_to("[2001:db8::1]:80", &books);
                 routed
                     .endpoints
-                    .push(router_decision::Engine::at("10.0.0.2:81".parse().unwrap()));
+                    .push(router_monitor::Engine::at("10.0.0.2:81".parse().unwrap()));
                 Ok(routed)
             })
         })

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use common_engine::EngineKind::{self, Sglang, Vllm};
 use router_decision::{Decider, PickerSettings, Scorers};
-use router_discovery::{Discovery, EngineLoad, Engines, MonitorSettings, PoolEndpoint, PoolView};
+use router_discovery::{Discovery, PoolEndpoint, PoolView};
 use router_gateway::Keys;
+use router_monitor::{EngineLoad, Engines, MonitorSettings};
 use serde_json::{Value, json};
-use services_edge::engine::EngineKind::{self, Sglang, Vllm};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};

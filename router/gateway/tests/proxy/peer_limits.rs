@@ -6,11 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use router_decision::{
-    Decide, Decider, PickerSettings, REGIONS_HEADER, Refused, RouteRequest, Routed, ScoreError,
-    Scorers,
+    Decide, Decider, PickerSettings, REGIONS_HEADER, RouteRequest, Routed, ScoreError, Scorers,
 };
-use router_discovery::{Engines, MonitorSettings, PoolView};
+use router_discovery::PoolView;
 use router_gateway::{GatewaySettings, Keys};
+use router_monitor::{Engines, MonitorSettings};
+use router_openai::Refused;
 use tokio::sync::{Notify, watch};
 
 use crate::good;
@@ -52,7 +53,7 @@ fn request(path: &str, regions: Option<&str>) -> RouteRequest {
     RouteRequest {
         request_id: String::new(),
         path: path.to_owned(),
-        headers: router_decision::Headers::new(regions),
+        headers: router_openai::Headers::new(regions),
         body: None,
         tokens: None,
         subset: router_decision::Subset::Whole,
@@ -245,7 +246,7 @@ async fn a_peer_that_is_the_gateway_itself_is_a_finding() {
     let peers = peers.map(|(name, at)| peer(name, at, None, None));
     views.send_replace(Arc::new(view_of(&[], peers.into())));
     let is_found = |name: &str| {
-        let mut found = services_edge::diagnosis::current().into_iter();
+        let mut found = common_server::diagnosis::current().into_iter();
         found.any(|it| it.subject.ends_with(name) && it.seen.contains("own load"))
     };
     eventually(async || {

@@ -237,7 +237,7 @@ async fn a_peer_that_reports_another_region_is_in_neither() {
     let answer = front.ask(CHAT, confined, r#"{"model":"q"}"#).await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
     assert!(front.chat().await.ends_with("good"));
-    let mut found = services_edge::diagnosis::current().into_iter();
+    let mut found = common_server::diagnosis::current().into_iter();
     assert!(found.any(|it| it.subject == "region of peer mislabelled"));
 }
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use router_decision::{
-    Decide, Decider, End, PickerSettings, Refused, RefusedKind, ResponseObserver, RouteRequest,
-    Routed, Scorers, Usage, allowed,
+    Decide, Decider, End, PickerSettings, ResponseObserver, RouteRequest, Routed, Scorers, allowed,
 };
 use router_discovery::{
-    Discovery, Engines, MonitorSettings, PeerSettings, PoolEndpoint, PoolView, Strategy,
-    TrackingRouting,
+    Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy, TrackingRouting,
 };
 use router_gateway::{Gateway, GatewaySettings, Keys};
+use router_monitor::{Engines, MonitorSettings};
+use router_openai::{Refused, RefusedKind, Usage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;

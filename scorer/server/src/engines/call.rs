@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
+use common_engine::{CallError, EngineClient};
 use http::StatusCode;
 use scorer_prompt::Engine;
-use services_edge::engine::{CallError, EngineClient};
 
 use super::render::EngineTokens;
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use common_engine::{Descriptions, EngineClient, EngineDescription};
 use http::StatusCode;
 use proto_model::TokenId;
 use scorer_prompt::{Engine, with_causes};
-use services_edge::engine::{Descriptions, EngineClient, EngineDescription};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,10 +5,10 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use common_engine::{EngineClient, EngineKey, EngineLocation};
 use http::StatusCode;
 use parking_lot::Mutex;
 use scorer_prompt::{Engine, with_causes};
-use services_edge::engine::{EngineClient, EngineKey, EngineLocation};
 
 use super::call::{self, TokenizeError};
 use super::render::{EngineTokens, RenderRequest, TOKENIZE};

@@ -1,10 +1,10 @@
 //! Made-up prompts that tell templates, tokenizers and rendering rules apart.
 
 use axum::body::Bytes;
+use common_engine::EngineClient;
 use proto_api::Input;
 use proto_model::TokenId;
 use serde_json::{Value, json};
-use services_edge::engine::EngineClient;
 
 use super::call::{self, TokenizeError};
 use super::render::TOKENIZE;

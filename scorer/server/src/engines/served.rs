@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use common_engine::{EngineDescription, EngineKind, ModelList, ServedModel};
 use scorer_prompt::Engine;
-use services_edge::engine::{EngineDescription, EngineKind, ModelList, ServedModel};
 
 use crate::models::ModelCatalog;
 

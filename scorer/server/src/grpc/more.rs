@@ -1,7 +1,7 @@
 //! Services of other roles, on a scorer's gRPC port or on one of their own.
 
-use services_edge::listener::{BoundPort, ListenerSettings};
-use services_edge::telemetry::TraceRequests;
+use common_server::listener::{BoundPort, ListenerSettings};
+use common_server::telemetry::TraceRequests;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tower::ServiceBuilder;

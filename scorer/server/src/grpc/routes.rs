@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use common_server::audit::Caller;
 use proto_api::v1::routes_server::Routes as RoutesRpc;
 use proto_api::v1::{
     RecordRouteRequest, RecordRouteResponse, RemoveEndpointRequest, RemoveEndpointResponse,
     ReportDecisionsRequest, ReportDecisionsResponse, ShareReadingsRequest, ShareReadingsResponse,
 };
-use services_edge::audit::Caller;
 use tonic::{Request, Response, Status};
 
 use super::{GrpcService, headers};

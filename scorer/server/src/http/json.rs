@@ -10,10 +10,10 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use common_server::http::error_response;
 use proto_api::{Failure, FailureKind, limits};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use services_edge::http::error_response;
 
 use super::token_list::{self, TokenList};
 

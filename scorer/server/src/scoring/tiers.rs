@@ -4,11 +4,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use common_server::config::Mistakes;
 use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
 use serde::{Deserialize, Serialize};
-use services_edge::config::Mistakes;
 
 use super::answer::{BlockFormat, ScoreBasis};
 use super::keys::{KeyPlan, KeySource};

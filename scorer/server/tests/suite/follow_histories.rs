@@ -16,7 +16,7 @@ async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
     assert_eq!(*script.began.lock(), [None, Some(at), None]);
     assert_eq!(*script.fingerprints.lock(), [None, own, None]);
     assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
-    let mut findings = services_edge::diagnosis::current().into_iter();
+    let mut findings = common_server::diagnosis::current().into_iter();
     assert!(findings.any(|it| it.subject == "the copy of store-1"));
 }
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use services_edge::config::host_port;
+use common_server::config::host_port;
 
 use crate::administer::EngineAction;
 use crate::doctor::SILENT_AFTER;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches};
+use common_server::config::host_port;
 use indexer_ingest::{BindSettings, ConnectSettings};
 use serde_json::{Value, json};
-use services_edge::config::host_port;
 
 use self::FlagArity::{List, One, Switch};
 

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches};
+use common_server::config::{MAX_FILE_BYTES, read_text};
 use router_discovery::PickerConfig;
-use services_edge::config::{MAX_FILE_BYTES, read_text};
 
 /// The configuration of plugins, as a file and as text.
 const CONFIG_FILE: &str = "config-file";

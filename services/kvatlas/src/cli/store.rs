@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use services_edge::config::host_port::{self, is_host_port};
+use common_server::config::host_port::{self, is_host_port};
 
 use super::ConfigArgs;
 

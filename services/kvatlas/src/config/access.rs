@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
+use common_server::config::Mistakes;
+use common_server::peer::PeerClient;
+use common_server::tls::{CertificateFiles, ClientTls, TlsSource};
 use serde::{Deserialize, Serialize};
-use services_edge::config::Mistakes;
-use services_edge::peer::PeerClient;
-use services_edge::tls::{CertificateFiles, ClientTls, TlsSource};
 
 /// Without a certificate the ports are plaintext. Without a list of clients they are open to all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use common_server::config::{HumanDuration, Mistakes};
 use proto_model::engine::{EngineHasher, EngineVersion, HashAlgorithm, HashRules, HashRulesError};
 use proto_model::{Lora, Profile};
 use scorer_prompt::{ContentFormat, Engine, HubError, HubModel};
 use serde::{Deserialize, Deserializer, Serialize, de};
-use services_edge::config::{HumanDuration, Mistakes};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

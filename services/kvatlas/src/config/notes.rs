@@ -1,6 +1,6 @@
 //! Near misses: what a process starts with, although it was probably meant otherwise.
 
-use services_edge::access::check_clients;
+use common_server::access::check_clients;
 
 use super::Config;
 use crate::cli::Cli;

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
 use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
 use indexer_store_raft::RaftTuning;
 use serde::{Deserialize, Serialize};
-use services_edge::config::{ByteSize, ListenAddress, Mistakes, host_port};
 
 use super::Role;
 

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
+use common_server::config::ListenAddress;
 use indexer_ingest::BindSettings;
 use proto_model::{Lora, Profile};
-use services_edge::config::ListenAddress;
 
 use super::Scenario;
 use super::recording::{ADAPTER, EngineMeta, Recording};

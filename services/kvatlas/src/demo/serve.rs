@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use axum::routing::get;
 use axum::{Json, Router};
+use common_server::config::ListenAddress;
 use futures::future::try_join_all;
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::v1::picker_client::PickerClient;
 use proto_api::v1::{PickReport, PickReportRequest, PickRequest};
 use serde_json::json;
-use services_edge::config::ListenAddress;
 use tokio::time::sleep;
 
 use super::Scenario;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::uri::Scheme;
 use axum::http::{HeaderValue, StatusCode, Uri};
+use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use scorer_server::{Probe, TokenizeError};
-use services_edge::engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
 
 use super::{Diagnosis, Level};
 use crate::client::{self, AuthorizedChannel, status_error};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
+use common_server::admin::{NotReady, ProcessReport, ReadinessReport};
 use serde::{Deserialize, Serialize};
-use services_edge::admin::{NotReady, ProcessReport, ReadinessReport};
 
 use super::publishers::PublisherContext;
 use super::{Diagnosis, Level};

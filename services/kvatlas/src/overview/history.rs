@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use proto_api::v1::Decision;
-use router_decision::cut;
-use router_discovery::Served;
+use router_monitor::Served;
+use router_openai::cut;
 use serde::Serialize;
 
 /// The lengths of the steps in seconds. [`STEPS`] of each make ten minutes and an hour.

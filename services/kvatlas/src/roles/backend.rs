@@ -7,6 +7,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::routing::get;
+use common_server::metrics::Metrics;
+use common_server::tls::watch_certificate;
 use indexer_store::grpc::RemoteStore;
 use indexer_store::{
     Backend, Backup, EmbeddedStore, IndexWatch, IndexWriter, JournalSettings, LoadProgress,
@@ -14,8 +16,6 @@ use indexer_store::{
 };
 use indexer_store_redis::LazyRedis;
 use prometheus_client::registry::Registry;
-use services_edge::metrics::Metrics;
-use services_edge::tls::watch_certificate;
 use tokio::sync::mpsc;
 
 use super::predecessor::copy_index;

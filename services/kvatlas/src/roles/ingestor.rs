@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::Router;
+use common_server::admin::ReadyGate;
+use common_server::drain::Roles;
+use common_server::metrics::Metrics;
 use futures::FutureExt;
 use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
-use services_edge::admin::ReadyGate;
-use services_edge::drain::Roles;
-use services_edge::metrics::Metrics;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -1,8 +1,8 @@
 //! Says which ports strangers can use, so that nobody takes an open port for a closed one.
 
+use common_server::access::is_loopback;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::BindSettings;
-use services_edge::access::is_loopback;
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 
 use crate::config::{Config, Role};
 

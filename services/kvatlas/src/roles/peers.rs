@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use common_engine::EngineClient;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::FutureExt;
 use futures::future::join_all;
 use indexer_store::IndexWatch;
@@ -14,10 +16,9 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use proto_api::v1::KeySample;
-use router_discovery::{Engine, Engines, KEYS_PATH, Peer, PeerSettings};
+use router_discovery::{KEYS_PATH, PeerSettings};
+use router_monitor::{Engine, Engines, Peer};
 use scorer_server::{PeerSample, PeerSamples, Scorer};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
-use services_edge::engine::EngineClient;
 use tokio::time::sleep;
 
 use super::Process;

@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 use axum::Router;
 use axum::http::Method;
 use axum::middleware::map_response;
+use common_server::access::{AccountOfToken, AllowedClients, Boundary, Right};
+use common_server::config::ListenAddress;
+use common_server::diagnosis::with_causes;
+use common_server::http::with_json_errors;
+use common_server::listener::BoundPort;
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
-use services_edge::access::{AccountOfToken, AllowedClients, Boundary, Right};
-use services_edge::config::ListenAddress;
-use services_edge::diagnosis::with_causes;
-use services_edge::http::with_json_errors;
-use services_edge::listener::BoundPort;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +76,7 @@ pub(crate) fn answer_http(
     let layers = (map_response(with_json_errors), port.access().http());
     let router = router.layer(layers);
     let listener = port.listen(Default::default(), stop);
-    services_edge::http::serve(listener, router, Default::default())
+    common_server::http::serve(listener, router, Default::default())
 }
 
 /// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use axum::http::header::CONTENT_DISPOSITION;
+use common_server::peer::PeerClient;
 use futures::TryStreamExt;
-use services_edge::peer::PeerClient;
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::Router;
+use common_server::admin::{self, Readiness, ReadyGate};
+use common_server::drain::{Roles, ServeError, cancel_on_signal};
+use common_server::listener::BoundPort;
+use common_server::metrics::Metrics;
 use indexer_store::LoadProgress;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use services_edge::admin::{self, Readiness, ReadyGate};
-use services_edge::drain::{Roles, ServeError, cancel_on_signal};
-use services_edge::listener::BoundPort;
-use services_edge::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
 use super::port::answer_http;
@@ -70,7 +70,7 @@ pub(crate) async fn run(
 ) -> Result<ExitCode> {
     let config = config::load(source, flags.settings, Some(role))?;
     let name = format!("{role:?}").to_lowercase();
-    let telemetry = services_edge::telemetry::init(&config.telemetry, &name)?;
+    let telemetry = common_server::telemetry::init(&config.telemetry, &name)?;
     let _finding = super::open_ports::report(&config, role);
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");

@@ -6,6 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::routing::get;
 use axum::{Json, Router};
+use common_engine::Descriptions;
+use common_server::admin::ReadyGate;
+use common_server::config::ByteSize;
+use common_server::listener::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
 use proto_model::Revision;
 use router_decision::ScorerApi;
@@ -15,10 +19,6 @@ use scorer_server::{
     FollowSettings, InstanceNames, ModelCatalog, MoreServices, Prompts, Replica, Replicas,
     RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
-use services_edge::admin::ReadyGate;
-use services_edge::config::ByteSize;
-use services_edge::engine::Descriptions;
-use services_edge::listener::BoundPort;
 use tokio_util::sync::CancellationToken;
 
 use super::Process;
@@ -99,7 +99,7 @@ impl ScorerRole {
         let readiness = &process.readiness;
         let max_bytes = config.scorer.index_memory;
         let max_bytes =
-            max_bytes.map_or_else(|| services_edge::memory::share(4), ByteSize::as_usize);
+            max_bytes.map_or_else(|| common_server::memory::share(4), ByteSize::as_usize);
         let labels: Vec<_> = stores.iter().map(|store| store.cluster.clone()).collect();
         let limits = IndexLimits { max_bytes };
         let replicas = Replicas::new(&labels, limits, FollowSettings::default())?;

@@ -15,15 +15,15 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use axum::{Router, extract};
+use common_server::access::AllowedClients;
+use common_server::admin::ReadyGate;
+use common_server::drain::Roles;
+use common_server::listener::{BoundPort, Listener, ListenerSettings};
+use common_server::telemetry::TraceRequests;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{
     AdminClient, AdminError, NodeStatus, RaftSettings, RaftStore, RefusalReason,
 };
-use services_edge::access::AllowedClients;
-use services_edge::admin::ReadyGate;
-use services_edge::drain::Roles;
-use services_edge::listener::{BoundPort, Listener, ListenerSettings};
-use services_edge::telemetry::TraceRequests;
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store::{Backend, StoreSource};
 use indexer_store_raft::{AdminClient, ClusterStatus, MemberStatus, RaftStore, Role};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::overview::{Member, Overview};
@@ -283,7 +283,7 @@ mod tests {
             (whole, false),
         ] {
             found.update(&status(Some(1), reasons));
-            let mut current = services_edge::diagnosis::current().into_iter();
+            let mut current = common_server::diagnosis::current().into_iter();
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);
         }

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 use scorer_prompt::{Engine, ModelLibrary};
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::sync::watch;
 
 use crate::config::{EngineSection, ModelSection};

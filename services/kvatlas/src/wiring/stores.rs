@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
+use common_server::config::Mistakes;
+use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 use indexer_store::grpc::RemoteSettings;
 use indexer_store::{HistorySettings, RedisMode, StoreSource, StoreTls};
 use indexer_store_raft::RaftSettings;
 use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
-use services_edge::config::Mistakes;
-use services_edge::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 
 use crate::config::{Config, NODE_DATA};
 

@@ -6,7 +6,7 @@ pub(crate) const SYNC_CORES: [&str; 5] = [
     "indexer-state",
     "scorer-index",
     "scorer-prompt",
-    "router-picker",
+    "router-cost",
 ];
 
 /// What would make a sync core asynchronous.
@@ -43,7 +43,9 @@ pub(crate) struct Allowed {
 const ANYTHING: &[&str] = &["*"];
 const MODEL: &[&str] = &["proto-model"];
 /// For every server of ours.
-const EDGE: &str = "services-edge";
+const SERVER: &str = "common-server";
+/// For all that talk to engines.
+const ENGINE: &str = "common-engine";
 
 impl Allowed {
     pub(crate) fn normal(&self, name: &str) -> bool {
@@ -67,12 +69,12 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         "indexer-state" | "scorer-index" | "scorer-prompt" => (MODEL, &[]),
         // Its tests switch on a feature of its own.
         "indexer-store" => (
-            &["proto-model", "proto-api", "indexer-state", EDGE],
+            &["proto-model", "proto-api", "indexer-state", SERVER],
             &["indexer-store"],
         ),
-        // It declares section `ingest`; `indexer-store` brings the edge along anyway.
+        // It declares section `ingest`; `indexer-store` brings `common-server` along anyway.
         "indexer-ingest" => (
-            &["proto-model", "indexer-store", EDGE],
+            &["proto-model", "indexer-store", SERVER],
             &["indexer-state", "scorer-index"],
         ),
         "indexer-store-raft" => (
@@ -81,7 +83,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "proto-api",
                 "indexer-state",
                 "indexer-store",
-                EDGE,
+                SERVER,
             ],
             &[],
         ),
@@ -90,7 +92,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "proto-model",
                 "indexer-state",
                 "indexer-store",
-                "services-edge",
+                "common-server",
             ],
             &[],
         ),
@@ -101,19 +103,55 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store",
                 "scorer-index",
                 "scorer-prompt",
-                EDGE,
+                SERVER,
+                ENGINE,
             ],
             &["indexer-state"],
         ),
-        "router-picker" => (&[], &[]),
-        "router-discovery" => (&["router-picker", EDGE], &[]),
+        "router-openai" => (&["proto-api"], &[]),
+        "router-cost" => (&[], &[]),
+        "router-discovery" => (&[SERVER, ENGINE], &[]),
+        "router-monitor" => (&["router-cost", "router-discovery", SERVER, ENGINE], &[]),
         "router-decision" => (
-            &["proto-api", "router-discovery", "router-picker", EDGE],
+            &[
+                "proto-api",
+                "router-cost",
+                "router-discovery",
+                "router-monitor",
+                "router-openai",
+                SERVER,
+                ENGINE,
+            ],
             &[],
         ),
-        "router-ext-proc" => (&["router-decision", EDGE], &[]),
-        "router-gateway" => (&["router-decision", "router-discovery", EDGE], &[]),
-        EDGE => (&[], &[]),
+        "router-ext-proc" => (
+            &["router-decision", "router-monitor", "router-openai", SERVER],
+            &[],
+        ),
+        "router-gateway" => (
+            &[
+                "router-decision",
+                "router-discovery",
+                "router-monitor",
+                "router-openai",
+                SERVER,
+                ENGINE,
+            ],
+            &[],
+        ),
+        "router-pick-api" => (
+            &[
+                "proto-api",
+                "router-decision",
+                "router-discovery",
+                "router-monitor",
+                "router-openai",
+                SERVER,
+            ],
+            &[],
+        ),
+        SERVER => (&[], &[]),
+        ENGINE => (&[SERVER], &[]),
         "kvatlas" => (ANYTHING, &[]),
         // Engines know the wires only.
         "loadtest-engines" => (&[], &[]),
@@ -142,21 +180,21 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
             "indexer-store",
             "indexer-store-raft",
             "indexer-store-redis",
-            "router-discovery",
+            "router-monitor",
         ],
         // Manifests are YAML too.
-        "serde_yaml_ng" => &["services-edge", "router-discovery"],
+        "serde_yaml_ng" => &["common-server", "router-discovery"],
         // Servers with limits of their own; engines asked.
-        "hyper" | "hyper-util" => &["scorer-server", "services-edge", "router-gateway"],
+        "hyper" | "hyper-util" => &["common-engine", "common-server", "router-gateway"],
         "tracing-subscriber"
         | "opentelemetry"
         | "opentelemetry_sdk"
         | "opentelemetry-otlp"
-        | "tracing-opentelemetry" => &["services-edge"],
+        | "tracing-opentelemetry" => &["common-server"],
         "clap" | "clap_complete" => &["kvatlas"],
         "envoy-types" => &["router-ext-proc"],
-        "x509-parser" => &["services-edge"],
-        "rcgen" => &["services-edge", "router-ext-proc"],
+        "x509-parser" => &["common-server"],
+        "rcgen" => &["common-server", "router-ext-proc"],
         "openraft" | "sled" => &["indexer-store-raft"],
         "redis" => &["indexer-store-redis"],
         "kube" | "k8s-openapi" => &["router-discovery"],
@@ -177,7 +215,12 @@ const ENVIRONMENT: &[&str] = &["\"std::env::var\"", "\"std::env::vars\""];
 const CLOCKS: &[&str] = &["std::time::SystemTime::now", "std::time::Instant::now"];
 
 /// `scorer-prompt` is not among them: chat templates may ask for the date.
-pub(crate) const CLIPPY_FILES: [ClippyFile; 6] = [
+pub(crate) const CLIPPY_FILES: [ClippyFile; 7] = [
+    ClippyFile {
+        file: "common/server/clippy.toml",
+        may_lift: ENVIRONMENT,
+        must_ban: &[],
+    },
     ClippyFile {
         file: "services/clippy.toml",
         may_lift: ENVIRONMENT,
@@ -191,7 +234,7 @@ pub(crate) const CLIPPY_FILES: [ClippyFile; 6] = [
     },
     sync_core("proto/model/clippy.toml"),
     sync_core("scorer/index/clippy.toml"),
-    sync_core("router/picker/clippy.toml"),
+    sync_core("router/cost/clippy.toml"),
     ClippyFile {
         file: "indexer/state/clippy.toml",
         may_lift: &[],

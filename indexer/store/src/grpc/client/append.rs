@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use common_server::telemetry::inject_current;
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure};
 use proto_model::{Batch, HistoryId, Revision};
-use services_edge::telemetry::inject_current;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 

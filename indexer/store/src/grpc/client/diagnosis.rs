@@ -4,10 +4,10 @@ use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
 
+use common_server::diagnosis::with_causes;
+use common_server::tls::TlsSettingNames;
 use parking_lot::Mutex;
 use proto_api::StoreFailure;
-use services_edge::diagnosis::with_causes;
-use services_edge::tls::TlsSettingNames;
 use tokio::time::Instant;
 use tonic::Status;
 

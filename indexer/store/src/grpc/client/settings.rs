@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use services_edge::tls::TlsClient;
+use common_server::tls::TlsClient;
 use tonic::transport::Channel;
 
 use crate::grpc::{connect_lazy, endpoint};

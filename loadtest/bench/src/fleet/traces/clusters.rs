@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rayon::prelude::*;
-use router_picker::{Candidate, Load, Policy};
+use router_cost::{Candidate, Load, Policy};
 
 use super::engine::{Output, OutputKind};
 use super::pickers::Pickers;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use router_picker::{Candidate, Policy, SentId, SentRequest, SentRequests};
+use router_cost::{Candidate, Policy, SentId, SentRequest, SentRequests};
 
 use super::engine::{Output, OutputKind};
 use super::replay::{Arrival, EngineView, Router, Setup};

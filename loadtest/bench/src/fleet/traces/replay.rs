@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use loadtest_engines::sim::engine::EngineConfig;
-use router_picker::Load;
+use router_cost::Load;
 
 use super::clients::Clients;
 use super::engine::{Engine, Metrics, Output, OutputKind};

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::{EngineDescription, EngineKind, EngineLocation, ModelList};
 use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use scorer_prompt::ModelLocation;
 use scorer_server::{EngineSettings, ModelSettings, Probe, index_listing};
 use serde_json::{Value, json};
-use services_edge::engine::{EngineDescription, EngineKind, EngineLocation, ModelList};
 use tokio::sync::watch;
 
 use super::{Engine, model};

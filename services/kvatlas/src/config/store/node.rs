@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use services_edge::config::{Mistakes, host_port};
+use common_server::config::{Mistakes, host_port};
 
 use super::{NODE_DATA, StoreSection};
 

@@ -9,10 +9,10 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
+use common_engine::Action;
+use common_server::audit::Caller;
 use ipnet::IpNet;
-use router_discovery::{Administered, Engine, Engines};
-use services_edge::audit::Caller;
-use services_edge::engine::Action;
+use router_monitor::{Administered, Engine, Engines};
 
 use super::pool_routes::{HttpError, check_operator};
 use crate::administer::Administration;

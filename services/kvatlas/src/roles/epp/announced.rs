@@ -10,10 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::{Description, FindingKind, Monitor, PublisherView};
 use ipnet::IpNet;
 use router_discovery::PoolControl;
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio_util::sync::CancellationToken;
 
 use self::remembered::Remembered;

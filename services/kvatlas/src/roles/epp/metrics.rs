@@ -7,9 +7,10 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use router_cost::Load;
 use router_decision::Scorers;
-use router_discovery::{EngineState, Engines, Roster, SourceStatus};
-use router_picker::Load;
+use router_discovery::SourceStatus;
+use router_monitor::{EngineState, Engines, Roster};
 use tokio::sync::watch;
 
 pub(super) struct EppCollector {

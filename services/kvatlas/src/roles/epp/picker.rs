@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
+use common_server::admin::ReadyGate;
+use common_server::drain::RoleEnd;
 use ipnet::IpNet;
-use router_decision::{Decider, PICK_CHOICES, PickerSettings, Picks, Scorers};
+use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{PoolView, Strategy};
 use router_ext_proc::StreamStats;
-use services_edge::admin::ReadyGate;
-use services_edge::drain::RoleEnd;
+use router_pick_api::{PICK_CHOICES, Picks};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

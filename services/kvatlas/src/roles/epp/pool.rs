@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use common_engine::Descriptions;
 use indexer_ingest::Monitor;
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    Departure, Discovery, EndpointLists, Engines, EstimatedRouting, FileSettings,
-    KubernetesSettings, PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting,
-    follow_files, follow_kubernetes, follow_several,
+    Departure, Discovery, EndpointLists, EstimatedRouting, FileSettings, KubernetesSettings,
+    PoolControl, PoolView, Strategy, SystemResolver, TrackingRouting, follow_files,
+    follow_kubernetes, follow_several,
 };
-use services_edge::engine::Descriptions;
+use router_monitor::Engines;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 

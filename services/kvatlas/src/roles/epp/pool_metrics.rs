@@ -8,8 +8,8 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
-use router_discovery::{Engines, Roster};
-use router_picker::Load;
+use router_cost::Load;
+use router_monitor::{Engines, Roster};
 
 pub(super) struct PoolCollector(pub(super) Arc<Engines>);
 

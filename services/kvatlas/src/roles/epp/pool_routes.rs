@@ -8,11 +8,12 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
+use common_server::audit::Caller;
 use ipnet::IpNet;
 use router_decision::Decider;
-use router_discovery::{Engine, Engines, ListedEndpoint, PoolControl, PoolControlError};
+use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
+use router_monitor::{Engine, Engines};
 use serde::Deserialize;
-use services_edge::audit::Caller;
 
 use crate::pool::{Listed, ListedCause, ListedLoad, ListedPeer, Pool};
 

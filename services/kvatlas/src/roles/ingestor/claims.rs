@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use axum::routing::get;
 use axum::{Json, Router};
+use common_server::admin::Readiness;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::peer::PeerClient;
 use futures::future::join_all;
 use indexer_ingest::{Monitor, PoolEngine};
-use services_edge::admin::Readiness;
-use services_edge::diagnosis::{Diagnoses, Diagnosis, Level};
-use services_edge::peer::PeerClient;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -122,7 +122,7 @@ fn misconfiguration(error: &io::Error) -> Option<Diagnosis> {
 
 #[cfg(test)]
 mod tests {
-    use services_edge::tls::ClientTls;
+    use common_server::tls::ClientTls;
     use tokio::net::TcpListener;
 
     use super::*;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use common_engine::{Descriptions, EngineDescription, EngineKind};
 use indexer_ingest::{Monitor, PoolEngine, RankSockets};
-use router_discovery::MonitorSettings;
-use services_edge::engine::{Descriptions, EngineDescription, EngineKind};
+use router_monitor::MonitorSettings;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -8,11 +8,11 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{delete, get};
+use common_server::audit::Caller;
 use indexer_ingest::{Monitor, PublisherView, cursors};
 use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
-use services_edge::audit::Caller;
 
 use crate::doctor::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 

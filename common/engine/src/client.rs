@@ -1,0 +1,274 @@
+//! The HTTP client for our own questions to an engine. Clients' requests do not pass here.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::body::Bytes;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+
+use crate::EngineLocation;
+use common_server::access::TokenFile;
+
+/// The read buffer. It bounds the response head and each chunk of the body.
+const BUFFER_BYTES: usize = 64 << 10;
+/// The longest answer to a `GET`.
+const GET_BYTES_MAX: usize = 4 << 20;
+/// The longest answer to a `POST`: the longest prompt's token ids, and the request that vLLM echoes.
+const POST_BYTES_MAX: usize = 64 << 20;
+/// Engines close unused connections after 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+const IDLE_CONNECTIONS_MAX: usize = 4;
+/// For a request that may take long, so that an engine that is away is known soon.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The API key that engines want.
+#[derive(Debug, Clone, Default)]
+pub enum EngineKey {
+    #[default]
+    None,
+    File(Arc<TokenFile>),
+    /// The whole value of `Authorization`.
+    Header(HeaderValue),
+}
+
+impl EngineKey {
+    /// `setting` names the file in findings.
+    #[must_use]
+    pub fn from_file(setting: &'static str, path: Option<PathBuf>) -> Self {
+        let file = |path| Self::File(Arc::new(TokenFile::new(setting, path)));
+        path.map_or(Self::None, file)
+    }
+
+    /// The value of `Authorization`.
+    #[must_use]
+    pub fn header(&self) -> Option<HeaderValue> {
+        match self {
+            Self::None => None,
+            Self::File(file) => file.header(),
+            Self::Header(header) => Some(header.clone()),
+        }
+    }
+}
+
+/// A whole answer, of any status. Redirects are not followed.
+#[derive(Debug, Clone)]
+pub struct Answer {
+    pub status: StatusCode,
+    pub body: Bytes,
+}
+
+/// Why an engine gave no whole answer. Never contains a request's text.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    #[error("its URL and the path form no valid request")]
+    Address,
+    #[error("no connection to the engine")]
+    Connect(#[source] io::Error),
+    #[error("no complete answer within {after:?}")]
+    TimedOut { after: Duration },
+    /// The response is not HTTP, or ended within its head.
+    #[error("the answer is not HTTP/1.1")]
+    Head(#[source] hyper::Error),
+    #[error("the answer broke off")]
+    Body(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("the answer is longer than {limit_bytes} bytes")]
+    TooLong { limit_bytes: usize },
+}
+
+type Connection = SendRequest<Full<Bytes>>;
+
+/// Asks one engine, over connections that it keeps. A question may be sent twice, so it must change
+/// nothing. Clones share the connections.
+#[derive(Debug, Clone)]
+pub struct EngineClient {
+    location: Arc<EngineLocation>,
+    key: EngineKey,
+    header: Option<Arc<(HeaderName, HeaderValue)>>,
+    get_bytes_max: usize,
+    /// Newest last.
+    idle: Arc<Mutex<Vec<(Instant, Connection)>>>,
+}
+
+impl EngineClient {
+    #[must_use]
+    pub fn new(location: EngineLocation, key: EngineKey) -> Self {
+        Self {
+            location: Arc::new(location),
+            key,
+            header: None,
+            get_bytes_max: GET_BYTES_MAX,
+            idle: Arc::default(),
+        }
+    }
+
+    /// The same client with another key.
+    #[must_use]
+    pub fn with_key(&self, key: EngineKey) -> Self {
+        Self {
+            key,
+            ..self.clone()
+        }
+    }
+
+    /// Sends this header with every question.
+    #[must_use]
+    pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.header = Some(Arc::new((name, value)));
+        self
+    }
+
+    /// Lets `get` read answers as long as those of `post_json`.
+    #[must_use]
+    pub fn with_long_answers(mut self) -> Self {
+        self.get_bytes_max = POST_BYTES_MAX;
+        self
+    }
+
+    #[must_use]
+    pub fn location(&self) -> &EngineLocation {
+        &self.location
+    }
+
+    /// Whether a connection is kept that the engine has not closed.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.idle.lock().iter().any(|(_, kept)| !kept.is_closed())
+    }
+
+    /// `timeout` includes connecting.
+    pub async fn get(&self, path: &str, timeout: Duration) -> Result<Answer, CallError> {
+        self.call(path, None, timeout).await
+    }
+
+    pub async fn post_json(
+        &self,
+        path: &str,
+        json: Bytes,
+        timeout: Duration,
+    ) -> Result<Answer, CallError> {
+        self.call(path, Some(json), timeout).await
+    }
+
+    /// For a request that changes something: it has a connection of its own, and is not repeated. It
+    /// gets this client's key unless it has one.
+    pub async fn send_once(
+        &self,
+        request: Request<Bytes>,
+        after: Duration,
+    ) -> Result<Answer, CallError> {
+        let (mut head, body) = request.into_parts();
+        let url = &self.location.url;
+        let path = format!("{}{}", url.path_prefix, head.uri);
+        head.uri = path.parse().map_err(|_| CallError::Address)?;
+        let host = HeaderValue::from_str(url.authority.as_str());
+        head.headers
+            .insert(HOST, host.map_err(|_| CallError::Address)?);
+        if let Some(key) = self.key.header() {
+            head.headers.entry(AUTHORIZATION).or_insert(key);
+        }
+        let call = async {
+            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
+            let mut connection = connecting.map_err(|late| CallError::Connect(late.into()))??;
+            let request = Request::from_parts(head, Full::new(body));
+            answer_to(request, &mut connection, GET_BYTES_MAX).await
+        };
+        let answered = tokio::time::timeout(after, call).await;
+        answered.unwrap_or(Err(CallError::TimedOut { after }))
+    }
+
+    async fn call(
+        &self,
+        path: &str,
+        json: Option<Bytes>,
+        after: Duration,
+    ) -> Result<Answer, CallError> {
+        let call = async {
+            if let Some(kept) = self.idle_connection() {
+                match self.exchange(kept, path, json.as_ref()).await {
+                    // The engine was closing the connection.
+                    Err(CallError::Head(_)) => {}
+                    answered => return answered,
+                }
+            }
+            let connection = self.connect().await?;
+            self.exchange(connection, path, json.as_ref()).await
+        };
+        let answered = tokio::time::timeout(after, call).await;
+        answered.unwrap_or(Err(CallError::TimedOut { after }))
+    }
+
+    async fn exchange(
+        &self,
+        mut connection: Connection,
+        path: &str,
+        json: Option<&Bytes>,
+    ) -> Result<Answer, CallError> {
+        let url = &self.location.url;
+        let mut request = Request::get(format!("{}{path}", url.path_prefix));
+        request = request.header(HOST, url.authority.as_str());
+        let mut limit_bytes = self.get_bytes_max;
+        if json.is_some() {
+            request = request.method(Method::POST);
+            request = request.header(CONTENT_TYPE, "application/json");
+            limit_bytes = POST_BYTES_MAX;
+        }
+        if let Some(key) = self.key.header() {
+            request = request.header(AUTHORIZATION, key);
+        }
+        if let Some((name, value)) = self.header.as_deref() {
+            request = request.header(name, value);
+        }
+        let request = request.body(Full::new(json.cloned().unwrap_or_default()));
+        let request = request.map_err(|_| CallError::Address)?;
+        let answer = answer_to(request, &mut connection, limit_bytes).await?;
+        let mut idle = self.idle.lock();
+        if idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.push((Instant::now(), connection));
+        }
+        Ok(answer)
+    }
+
+    fn idle_connection(&self) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        idle.retain(|(since, kept)| since.elapsed() < IDLE_TIMEOUT && !kept.is_closed());
+        idle.pop().map(|(_, kept)| kept)
+    }
+
+    async fn connect(&self) -> Result<Connection, CallError> {
+        let stream = self.location.connect().await.map_err(CallError::Connect)?;
+        let (requests, connection) = http1::Builder::new()
+            .max_buf_size(BUFFER_BYTES)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(CallError::Head)?;
+        // The task ends when `requests` is dropped.
+        tokio::spawn(connection);
+        Ok(requests)
+    }
+}
+
+async fn answer_to(
+    request: Request<Full<Bytes>>,
+    connection: &mut Connection,
+    limit_bytes: usize,
+) -> Result<Answer, CallError> {
+    connection.ready().await.map_err(CallError::Head)?;
+    let response = connection.send_request(request).await;
+    let (head, body) = response.map_err(CallError::Head)?.into_parts();
+    let body = Limited::new(body, limit_bytes).collect().await;
+    let body = body.map_err(|error| match error.downcast::<LengthLimitError>() {
+        Ok(_) => CallError::TooLong { limit_bytes },
+        Err(error) => CallError::Body(error),
+    })?;
+    Ok(Answer {
+        status: head.status,
+        body: body.to_bytes(),
+    })
+}

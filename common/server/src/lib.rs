@@ -1,0 +1,20 @@
+//! Shared by all KVAtlas servers: listeners, TLS, limits on clients, telemetry, configuration,
+//! findings and graceful shutdown.
+//!
+//! This crate imports no other crate of the workspace, so all of them can use it.
+
+pub mod access;
+pub mod admin;
+pub mod audit;
+pub mod backoff;
+pub mod config;
+pub mod diagnosis;
+pub mod drain;
+pub mod guard;
+pub mod http;
+pub mod listener;
+pub mod memory;
+pub mod metrics;
+pub mod peer;
+pub mod telemetry;
+pub mod tls;

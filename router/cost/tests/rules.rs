@@ -1,0 +1,359 @@
+//! Each rule of the choice, in a case that only this rule decides.
+
+use std::time::Duration;
+
+use router_cost::{
+    AdapterState, Ask, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, pick,
+    share_of_others,
+};
+
+fn loaded(waiting: u32, running: u32) -> Candidate {
+    Candidate {
+        load: Some(Load {
+            waiting,
+            running,
+            kv_usage: 0.0,
+            ..Load::default()
+        }),
+        ..Candidate::default()
+    }
+}
+
+fn with_prefix(candidate: Candidate, reusable_tokens: u32, prefix: f64) -> Candidate {
+    Candidate {
+        reusable_tokens,
+        prefix,
+        ..candidate
+    }
+}
+
+/// The first choice and its reason, which must not depend on the seed.
+fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, Reason) {
+    let with = |seed| {
+        let ask = Ask {
+            prompt_tokens,
+            priority: 0,
+            seed,
+            choices: 1,
+            others: 0.0,
+        };
+        let picked = pick(policy, &ask, candidates).unwrap();
+        (picked.ranked[0], picked.reason)
+    };
+    let outcome = with(0);
+    assert!(
+        (1..500).all(|seed| with(seed) == outcome),
+        "the seed decides"
+    );
+    outcome
+}
+
+fn usual(candidates: &[Candidate]) -> (usize, Reason) {
+    first(&Policy::default(), 7_200, candidates)
+}
+
+#[test]
+fn what_was_sent_after_the_sample_comes_on_top() {
+    let mut sent = loaded(0, 9);
+    sent.in_flight = InFlight {
+        requests: 3,
+        ..InFlight::default()
+    };
+    let mut seen = sent;
+    seen.in_flight.at_scrape = 3;
+    assert_eq!(usual(&[sent, seen]), (1, Reason::Load));
+}
+
+#[test]
+fn what_was_sent_and_is_unfinished_counts_as_running() {
+    let mut sent = loaded(0, 0);
+    sent.in_flight.requests = 30;
+    assert_eq!(usual(&[sent, loaded(0, 0)]), (1, Reason::Load));
+}
+
+#[test]
+fn unfinished_requests_cost_even_where_the_engine_shows_none() {
+    let mut holder = with_prefix(loaded(0, 0), 6_480, 0.9);
+    holder.in_flight.requests = 30;
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+    holder.in_flight.requests = 100;
+    assert_eq!(
+        usual(&[holder, loaded(0, 0)]),
+        (1, Reason::Spill { from: 0 })
+    );
+}
+
+#[test]
+fn what_this_picker_sent_is_not_counted_again_where_it_waits() {
+    let mut holder = with_prefix(loaded(7, 0), 6_000, 0.83);
+    holder.in_flight = InFlight {
+        requests: 7,
+        prefill_work: 7_000,
+        at_scrape: 7,
+        ..InFlight::default()
+    };
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+    // Seven more, of another picker.
+    holder.in_flight.at_scrape = 0;
+    let spill = Reason::Spill { from: 0 };
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (1, spill));
+}
+
+#[test]
+fn the_endpoint_that_began_first_is_done_first() {
+    let computing = |millis| {
+        let mut candidate = loaded(0, 0);
+        candidate.in_flight = InFlight {
+            requests: 1,
+            prefill_work: 4_000,
+            prefill_time: Duration::from_millis(millis),
+            ..InFlight::default()
+        };
+        candidate
+    };
+    let pool = [computing(50), computing(150), computing(0)];
+    assert_eq!(usual(&pool), (1, Reason::Load));
+    // Without a first token it is not done, however late it is.
+    let pool = [computing(60_000), loaded(0, 0)];
+    assert_eq!(usual(&pool), (1, Reason::Load));
+}
+
+#[test]
+fn what_many_endpoints_hold_is_copied_sooner() {
+    let holder = with_prefix(loaded(0, 25), 6_000, 0.83);
+    let idle = loaded(0, 0);
+    assert_eq!(usual(&[holder, idle]), (0, Reason::Prefix));
+    let (last, reason) = usual(&[holder, holder, holder, idle]);
+    assert!(last == 3 && matches!(reason, Reason::Spill { .. }));
+}
+
+#[test]
+fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
+    let holder = with_prefix(loaded(3, 0), 720, 0.1);
+    assert_eq!(usual(&[holder, Candidate::default()]), (0, Reason::Prefix));
+}
+
+#[test]
+fn no_more_is_reused_than_the_prompt_has() {
+    let mut holder = with_prefix(loaded(0, 0), 6_000, 0.9);
+    holder.in_flight.prefill_work = 5_000;
+    let pool = [holder, loaded(0, 0)];
+    let policy = Policy::default();
+    assert_eq!(first(&policy, 100, &pool), (1, Reason::Spill { from: 0 }));
+    // Of a prompt of unknown length, what is held is what can be saved.
+    assert_eq!(first(&policy, 0, &pool), (0, Reason::Prefix));
+}
+
+#[test]
+fn a_slower_engine_costs_more() {
+    let decoding = |token_seconds: f64| {
+        let mut candidate = loaded(0, 10);
+        let speed = DecodeSpeed::default().after(2_000.0, 2_000.0 * token_seconds, 10);
+        candidate.load.as_mut().unwrap().decoding = speed;
+        candidate
+    };
+    let pool = [decoding(0.06), decoding(0.03)];
+    assert_eq!(usual(&pool), (1, Reason::Load));
+    // A few tokens of an engine that has just begun say little.
+    let mut new = loaded(0, 9);
+    let first_tokens = DecodeSpeed::default().after(5.0, 1.0, 1);
+    new.load.as_mut().unwrap().decoding = first_tokens;
+    assert_eq!(usual(&[decoding(0.03), new]), (1, Reason::Load));
+    // Neither a small difference nor a prefill that stalled the replies outweighs one request.
+    let mut stalled = loaded(0, 9);
+    let speed = DecodeSpeed::default().after(100.0, 3.3, 10);
+    stalled.load.as_mut().unwrap().decoding = speed.after(2_000.0, 2_000.0, 10);
+    assert_eq!(usual(&[decoding(0.03), stalled]), (1, Reason::Load));
+}
+
+#[test]
+fn the_longer_replies_are_the_sooner_a_prefix_is_left() {
+    let pool = |reply_tokens| {
+        let candidates = [with_prefix(loaded(0, 25), 6_000, 0.83), loaded(0, 0)];
+        candidates.map(|mut candidate| {
+            candidate.load.as_mut().unwrap().reply_tokens = reply_tokens;
+            candidate
+        })
+    };
+    assert_eq!(usual(&pool(40.0)), (0, Reason::Prefix));
+    assert_eq!(usual(&pool(1_000.0)), (1, Reason::Spill { from: 0 }));
+}
+
+#[test]
+fn prefixes_can_be_left_out() {
+    let policy = Policy {
+        prefix_weight: Some(0.0),
+        ..Policy::default()
+    };
+    let pool = [with_prefix(loaded(1, 0), 6_000, 0.9), loaded(0, 0)];
+    assert_eq!(first(&policy, 7_200, &pool), (1, Reason::Load));
+}
+
+#[test]
+fn what_all_hold_is_no_reason_for_any_of_them() {
+    // A long system text everywhere, and a conversation behind it at the first, which runs
+    // as many requests as the other.
+    let pool = [
+        with_prefix(loaded(0, 3), 7_056, 0.98),
+        with_prefix(loaded(0, 3), 6_480, 0.9),
+    ];
+    assert_eq!(usual(&pool), (0, Reason::Prefix));
+}
+
+#[test]
+fn fallbacks_follow_by_cost() {
+    let ask = Ask {
+        prompt_tokens: 7_200,
+        priority: 0,
+        seed: 1,
+        choices: 3,
+        others: 0.0,
+    };
+    let buried = with_prefix(loaded(100, 0), 6_000, 0.8);
+    let pool = [buried, loaded(0, 0), loaded(1, 0)];
+    let picked = pick(&Policy::default(), &ask, &pool).unwrap();
+    assert_eq!(picked.ranked, [1, 2, 0]);
+    assert_eq!(picked.reason, Reason::Spill { from: 0 });
+    let [(_, chosen), (next, second), (from, _)] = picked.costs[..] else {
+        panic!("{picked:?}");
+    };
+    assert_eq!((next, from, chosen.wait), (2, 0, 0.0));
+    assert!(second.wait > 0.0 && second.total() > chosen.total());
+}
+
+#[test]
+fn pickers_that_see_the_same_do_not_all_choose_the_same() {
+    // One request less is no reason for all of them to go there.
+    let pool = [loaded(0, 3), loaded(0, 4)];
+    let busier = |others| {
+        let with = |seed| {
+            let ask = Ask {
+                prompt_tokens: 7_200,
+                priority: 0,
+                seed,
+                choices: 1,
+                others,
+            };
+            pick(&Policy::default(), &ask, &pool).unwrap().ranked[0]
+        };
+        (0..1_000).filter(|seed| with(*seed) == 1).count()
+    };
+    assert_eq!(busier(0.0), 0);
+    assert!((350..550).contains(&busier(0.9)), "{}", busier(0.9));
+}
+
+#[test]
+fn what_this_picker_has_not_sent_is_from_others() {
+    let mut pool = [loaded(2, 6), Candidate::default(), loaded(0, 0)];
+    assert_eq!(share_of_others(&pool), 1.0);
+    pool[0].in_flight.at_scrape = 6;
+    assert_eq!(share_of_others(&pool), 0.25);
+    pool[0].in_flight.at_scrape = 9;
+    assert_eq!(share_of_others(&pool), 0.0);
+    assert_eq!(share_of_others(&pool[2..]), 0.0);
+}
+
+/// An endpoint whose KV cache of 100,000 tokens is used by ten requests of this picker.
+fn filled(kv_usage: f64) -> Candidate {
+    Candidate {
+        load: Some(Load {
+            running: 10,
+            kv_usage,
+            kv_tokens: 100_000,
+            ..Load::default()
+        }),
+        in_flight: InFlight {
+            requests: 10,
+            at_scrape: 10,
+            context_tokens: 200_000,
+            ..InFlight::default()
+        },
+        ..Candidate::default()
+    }
+}
+
+#[test]
+fn a_prompt_that_does_not_fit_waits_for_room() {
+    let mut computing = filled(0.3);
+    computing.in_flight.prefill_work = 5_000;
+    let pool = [filled(0.7), computing];
+    assert_eq!(first(&Policy::default(), 5_000, &pool).0, 0);
+    assert_eq!(first(&Policy::default(), 40_000, &pool).0, 1);
+}
+
+#[test]
+fn a_copy_costs_more_where_caches_are_full() {
+    let pool = |kv_usage| {
+        let mut holder = with_prefix(filled(kv_usage), 6_000, 0.83);
+        holder.in_flight.prefill_work = 27_000;
+        [holder, filled(kv_usage)]
+    };
+    assert_eq!(usual(&pool(0.2)), (1, Reason::Spill { from: 0 }));
+    assert_eq!(usual(&pool(0.95)), (0, Reason::Prefix));
+}
+
+#[test]
+fn a_trifle_of_a_match_outweighs_no_load_in_full_caches() {
+    let mut holder = with_prefix(filled(0.97), 128, 128.0 / 7_200.0);
+    holder.in_flight.prefill_work = 2_000;
+    assert_eq!(usual(&[holder, filled(0.97)]).0, 1);
+}
+
+#[test]
+fn long_contexts_slow_a_reply_more_than_short_ones() {
+    let mut short = filled(0.3);
+    short.in_flight.context_tokens = 30_000;
+    assert_eq!(usual(&[filled(0.3), short]), (1, Reason::Load));
+}
+
+#[test]
+fn a_delay_and_an_adapter_that_is_not_there_count_as_waits() {
+    let idle = |adapter, millis| Candidate {
+        adapter,
+        delay: Duration::from_millis(millis),
+        ..loaded(0, 0)
+    };
+    let pool = |millis| {
+        [
+            idle(AdapterState::Absent, 0),
+            idle(AdapterState::Ready, millis),
+        ]
+    };
+    assert_eq!([190, 210].map(|millis| usual(&pool(millis)).0), [1, 0]);
+    let pool = [
+        idle(AdapterState::NoSlot, 0),
+        idle(AdapterState::Absent, 2_000),
+    ];
+    assert_eq!(usual(&pool).0, 1);
+}
+
+#[test]
+fn a_cache_that_long_replies_have_filled_is_full() {
+    for kv_tokens in [0, 300_000] {
+        let reasoning = |running, kv_usage| Candidate {
+            load: Some(Load {
+                running,
+                kv_usage,
+                kv_tokens,
+                ..Load::default()
+            }),
+            ..Candidate::default()
+        };
+        let pool = [reasoning(15, 1.0), reasoning(30, 0.1)];
+        assert_eq!(first(&Policy::default(), 200, &pool).0, 1);
+    }
+}
+
+#[test]
+fn a_speed_follows_a_lasting_change_and_not_one_token() {
+    let with = |running, speed| {
+        let mut candidate = loaded(0, running);
+        candidate.load.as_mut().unwrap().decoding = speed;
+        candidate
+    };
+    let speed = DecodeSpeed::default().after(2_000.0, 40.0, 10);
+    let slowed = (0..25).fold(speed, |speed, _| speed.after(2_000.0, 120.0, 10));
+    assert_eq!(usual(&[with(9, slowed), with(10, speed)]).0, 1);
+    let lucky = speed.after(1.0, 1e-4, 10);
+    assert_eq!(usual(&[with(10, lucky), with(9, speed)]).0, 1);
+}

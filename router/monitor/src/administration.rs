@@ -1,0 +1,129 @@
+//! Sends one request to many engines, and collects what each one says.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_engine::{Answer, Bytes};
+use common_server::diagnosis::with_causes;
+use futures::future::join_all;
+use http::Request;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{Engine, Engines};
+
+/// The outcomes at all engines, sorted by address.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Administered {
+    pub engines: Vec<EngineOutcome>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EngineOutcome {
+    pub name: String,
+    pub address: SocketAddr,
+    /// The status is 2xx, and the body does not say `"success": false`.
+    pub ok: bool,
+    /// `None` without a whole answer.
+    pub status: Option<u16>,
+    /// The answer as JSON, or else as text.
+    pub body: Value,
+    /// Why there is no answer. A request that was sent may have had its effect.
+    pub error: Option<String>,
+}
+
+impl Administered {
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.engines.iter().all(|engine| engine.ok)
+    }
+}
+
+/// Engines of the pool, of any role and in any state. Never empty.
+pub struct Selection {
+    engines: Vec<Arc<Engine>>,
+    /// Engines without a list of models are selected too, to be named as failed.
+    is_by_model: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no engine is selected by {0:?}: give `all`, `model=NAME`, or the name, address or URL of an \
+     engine, as `kvatlas pool` lists them"
+)]
+pub struct NoSuchEngine(String);
+
+impl Engines {
+    /// The engines that `may_use` allows, of `all`, of `model=NAME`, or with a name, address or URL.
+    pub fn select(
+        &self,
+        wanted: &str,
+        may_use: impl Fn(&Engine) -> bool,
+    ) -> Result<Selection, NoSuchEngine> {
+        let (roster, model) = (self.current(), wanted.strip_prefix("model="));
+        let is_wanted = |engine: &Engine| match model {
+            Some(model) => engine.lists(model) != Some(false),
+            None => wanted == "all" || engine.endpoint.matches_id(wanted),
+        };
+        // Other clusters have their own operators, and must not get the engines' key.
+        let engines = roster.all().filter(|it| it.peer().is_none());
+        let engines = engines.filter(|it| is_wanted(it) && may_use(it));
+        let mut engines: Vec<_> = engines.map(Arc::clone).collect();
+        engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
+        if engines.is_empty() {
+            return Err(NoSuchEngine(format!("{wanted:.100}")));
+        }
+        Ok(Selection {
+            engines,
+            is_by_model: model.is_some(),
+        })
+    }
+
+    /// Sends each engine its request exactly once, and all at the same time, because engines that
+    /// receive weights wait for each other. On return, the lists of models are up to date.
+    pub async fn administer(
+        &self,
+        selection: Selection,
+        request: impl Fn(&Engine) -> Result<Request<Bytes>, String>,
+        timeout: Duration,
+    ) -> Administered {
+        let send = |engine: &Arc<Engine>| {
+            let request = match selection.is_by_model && engine.models().is_none() {
+                true => Err("not sent: the engine has not listed its models".to_owned()),
+                false => request(engine),
+            };
+            let engine = Arc::clone(engine);
+            async move {
+                let answer = async {
+                    let answer = engine.client().send_once(request?, timeout).await;
+                    answer.map_err(|error| with_causes(&error))
+                };
+                let answer = answer.await;
+                engine.check_soon();
+                outcome(&engine, answer)
+            }
+        };
+        let sent: Vec<_> = selection.engines.iter().map(send).collect();
+        let engines = join_all(sent).await;
+        self.relist(None).await;
+        Administered { engines }
+    }
+}
+
+fn outcome(engine: &Engine, answer: Result<Answer, String>) -> EngineOutcome {
+    let read = |body: &[u8]| {
+        serde_json::from_slice(body).unwrap_or_else(|_| String::from_utf8_lossy(body).into())
+    };
+    let status = answer.as_ref().ok().map(|answer| answer.status);
+    let body = answer.as_ref().map_or(Value::Null, |it| read(&it.body));
+    EngineOutcome {
+        name: engine.endpoint.name.clone(),
+        address: engine.id.address,
+        // vLLM says so with status 200 if its cache is in use and was not emptied.
+        ok: status.is_some_and(|status| status.is_success()) && body["success"] != false,
+        status: status.map(|status| status.as_u16()),
+        body,
+        error: answer.err(),
+    }
+}

@@ -1,0 +1,60 @@
+//! What an engine has room for, from the labels of vLLM's metrics: tokens and adapters.
+
+use router_cost::{AdapterId, Adapters};
+
+use crate::text::{labels, number};
+
+#[derive(Debug, Default)]
+pub(crate) struct Capacity {
+    /// `kv_cache_size_tokens`, which is of one rank, and right for hybrid models too.
+    rank_tokens: Option<f64>,
+    /// From `num_gpu_blocks`, which is the sum of all ranks.
+    block_tokens: f64,
+    pub(crate) adapters: Adapters,
+}
+
+impl Capacity {
+    /// Reads a series, or returns false if its metric does not matter. `rest` has its labels and value.
+    pub(crate) fn add(&mut self, name: &[u8], rest: &[u8]) -> bool {
+        match name {
+            b"cache_config_info" => self.add_cache(rest),
+            b"lora_requests_info" => self.add_adapters(rest),
+            _ => return false,
+        }
+        true
+    }
+
+    /// The KV cache of all `ranks` together; 0 if it is unknown.
+    pub(crate) fn kv_tokens(&self, ranks: f64) -> f64 {
+        let all = self.rank_tokens.map(|tokens| tokens * ranks);
+        all.unwrap_or(self.block_tokens)
+    }
+
+    fn add_cache(&mut self, rest: &[u8]) {
+        let (mut blocks, mut block_size) = (0.0, 0.0);
+        labels(rest, |name, value| match name {
+            b"kv_cache_size_tokens" => self.rank_tokens = number(value),
+            b"num_gpu_blocks" => blocks = number(value).unwrap_or(0.0),
+            b"block_size" => block_size = number(value).unwrap_or(0.0),
+            _ => {}
+        });
+        self.block_tokens = blocks * block_size;
+    }
+
+    /// Every set of adapters that ever ran stays a series, and its value is the time when it last did.
+    fn add_adapters(&mut self, rest: &[u8]) {
+        let (mut slots, mut running) = (None, Vec::new());
+        let time = labels(rest, |name, value| match name {
+            b"max_lora" => slots = number(value),
+            b"running_lora_adapters" => {
+                let names = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+                running.extend(names.filter(|name| !name.is_empty()).map(AdapterId::of));
+            }
+            _ => {}
+        });
+        let time = time.and_then(number::<f64>).filter(|time| time.is_finite());
+        if let (Some(slots), Some(time)) = (slots, time) {
+            self.adapters.note(slots, running.into_iter(), time);
+        }
+    }
+}

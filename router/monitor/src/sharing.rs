@@ -1,0 +1,238 @@
+//! Readings that the pickers of a pool share, so that an engine is read once however many there are.
+//!
+//! Every picker begins by reading every engine. It stops when it gets a reading of a picker that
+//! ranks before it for that engine, and begins again when readings are late. The rank is a hash of
+//! picker and engine, so the work is spread evenly and nobody keeps a list of pickers.
+//!
+//! A reading does not show that this picker reaches the engine. Only its own questions and requests
+//! do, and a picker whose last question failed takes no readings.
+//!
+//! The reader also checks models and health. Another picker repeats that check when the results
+//! differ, or when one of its requests fails or waits long. It believes only the engine itself that
+//! it sleeps, wakes or has restarted, so such a reading makes it ask at once.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
+use serde::{Deserialize, Serialize};
+
+use crate::text::RANKS_MAX;
+use crate::{Engine, EngineLoad, Engines, Roster};
+
+/// Readings are late after this many intervals, and up to half of one more by the picker's rank.
+const LATE_AFTER_INTERVALS: f64 = 3.0;
+
+/// How often a picker checks an engine itself while the reader's checks agree with its own.
+const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A request that waits this long for its first token may be cut off from its engine.
+const LONG_WAIT: Duration = Duration::from_secs(2);
+
+/// Further readings wait for the next batch.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+
+/// One picker's end of the exchange.
+pub struct ReadingExchange {
+    engines: Arc<Engines>,
+    picker: u64,
+    host: String,
+    roster: Arc<Roster>,
+    /// The engines of `roster`, by the number that all pickers give them.
+    by_key: HashMap<u64, Arc<Engine>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Reading {
+    engine: u64,
+    /// Since the scrape began.
+    age_us: u64,
+    /// [`Sharing::checked`] of the reader.
+    checked: Option<u64>,
+    sample: EngineLoad,
+}
+
+/// Who reads one engine.
+#[derive(Debug, Default)]
+pub(crate) struct Sharing {
+    /// This picker's last sample, until it is sent.
+    pub(crate) unsent: Option<Arc<EngineLoad>>,
+    /// Until then another picker reads the engine.
+    covered_until: Option<Instant>,
+    /// A hash of the models and the health that this picker's last check found.
+    checked: Option<u64>,
+    /// The reader's last check has found the same.
+    reader_agrees: bool,
+}
+
+impl Sharing {
+    fn covered_until(&self, grace: Duration) -> Option<Instant> {
+        let until = self.covered_until?.checked_add(grace);
+        until.filter(|until| *until > Instant::now())
+    }
+}
+
+impl ReadingExchange {
+    /// The version of the encoding. Only pickers with the same one may exchange batches.
+    pub const FORMAT: u32 = 1;
+
+    /// `picker` differs between all pickers. Engines at loopback addresses are shared only between
+    /// pickers with the same `host`.
+    #[must_use]
+    pub fn new(engines: Arc<Engines>, picker: u64, host: String) -> Self {
+        Self {
+            engines,
+            picker,
+            host,
+            roster: Arc::default(),
+            by_key: HashMap::new(),
+        }
+    }
+
+    /// This picker's readings since the last batch.
+    pub fn outgoing(&mut self) -> Vec<u8> {
+        self.follow_roster();
+        let mut batch = Vec::new();
+        for (key, engine) in &self.by_key {
+            if batch.len() >= BATCH_BYTES_MAX {
+                break;
+            }
+            let mut sharing = engine.sharing.lock();
+            let Some(sample) = sharing.unsent.take() else {
+                continue;
+            };
+            let reading = Reading {
+                engine: *key,
+                age_us: sample.sampled_at.elapsed().as_micros() as u64,
+                checked: sharing.checked,
+                sample: Arc::unwrap_or_clone(sample),
+            };
+            batch = postcard::to_extend(&reading, batch).unwrap_or_default();
+        }
+        batch
+    }
+
+    /// Takes the batch that another picker made at `sent_at`, as far as it can be decoded.
+    pub fn incoming(&mut self, reader: u64, mut batch: &[u8], sent_at: Instant) {
+        self.follow_roster();
+        while let Ok((mut reading, rest)) = postcard::take_from_bytes::<Reading>(batch) {
+            batch = rest;
+            if let Some(engine) = self.by_key.get(&reading.engine)
+                && let Some(at) = sent_at.checked_sub(Duration::from_micros(reading.age_us))
+                && reading.sample.ranks.len() <= RANKS_MAX
+            {
+                reading.sample.sampled_at = at;
+                let [own, other] = [self.picker, reader].map(|it| hash_of(&(it, reading.engine)));
+                engine.take_reading(reading, own, other);
+            }
+        }
+    }
+
+    fn follow_roster(&mut self) {
+        let roster = self.engines.current();
+        if Arc::ptr_eq(&roster, &self.roster) {
+            return;
+        }
+        let keyed = |engine: &Arc<Engine>| {
+            let (endpoint, ip) = (&engine.endpoint, engine.id.address.ip());
+            let host = (ip.is_loopback() || ip.is_unspecified()).then_some(&self.host);
+            let key = hash_of(&(&endpoint.name, endpoint.address, &endpoint.url, host));
+            (key, Arc::clone(engine))
+        };
+        let own = roster.all().filter(|engine| engine.peer().is_none());
+        self.by_key = own.map(keyed).collect();
+        self.roster = roster;
+    }
+}
+
+impl Engine {
+    /// Takes a sample that this picker has read.
+    pub fn sampled(&self, sample: EngineLoad) {
+        self.take_sample(sample, true);
+        self.sharing.lock().unsent = self.last_load();
+    }
+
+    /// The lower rank reads the engine.
+    fn take_reading(&self, reading: Reading, own_rank: u64, readers_rank: u64) {
+        if !self.observe(|health, _| health.is_heard()) {
+            return;
+        }
+        let (settings, sampled_at) = (&self.shared.settings, reading.sample.sampled_at);
+        let intervals = LATE_AFTER_INTERVALS + 0.5 * own_rank as f64 / u64::MAX as f64;
+        // The next scrape will take as long as this one. A slow engine must not get more readers.
+        let took = Duration::from_micros(reading.age_us);
+        let late = settings
+            .interval
+            .mul_f64(intervals)
+            .saturating_add(2 * took);
+        let late = late.min(settings.stale_after.saturating_sub(settings.timeout));
+        let told = |sample: &EngineLoad| (sample.sleeps, sample.process_start_ms);
+        let known = self.last_load().map_or((false, None), |last| told(&last));
+        let grace = self.grace();
+        let mut sharing = self.sharing.lock();
+        // Only the engine itself is believed that it sleeps, wakes or has restarted.
+        if known != told(&reading.sample) {
+            sharing.covered_until = None;
+            return;
+        }
+        if readers_rank < own_rank || sharing.covered_until(grace).is_some() {
+            sharing.covered_until = sharing.covered_until.max(sampled_at.checked_add(late));
+            let agrees = reading.checked.is_some() && reading.checked == sharing.checked;
+            if std::mem::replace(&mut sharing.reader_agrees, agrees) && !agrees {
+                self.check_soon();
+            }
+        }
+        drop(sharing);
+        if self.last_load().is_none_or(|it| it.sampled_at < sampled_at) {
+            self.shared.scrapes_shared.fetch_add(1, Relaxed);
+            self.take_sample(reading.sample, false);
+        }
+    }
+
+    /// How much later the readings of an idle engine may come. [`LATE_AFTER_INTERVALS`] has room for
+    /// one interval of its reader's delay.
+    fn grace(&self) -> Duration {
+        let interval = self.shared.settings.interval;
+        self.idle_delay().saturating_sub(interval)
+    }
+
+    /// Completes when no other picker reads the engine.
+    pub(crate) async fn uncovered(&self) {
+        let covered_until = |grace| self.sharing.lock().covered_until(grace);
+        while let Some(until) = covered_until(self.grace()) {
+            let left = until.saturating_duration_since(Instant::now());
+            tokio::time::sleep(left.min(self.shared.settings.interval)).await;
+        }
+    }
+
+    /// Notes what a check has found, for comparison with the checks of other pickers.
+    pub(crate) fn note_check(&self) {
+        let health = self.observe(|health, _| (health.is_unhealthy, health.is_paused));
+        let list = self.models();
+        let models = list.iter().flat_map(|list| list.iter());
+        let models = models.map(|it| (&it.id, &it.root, &it.parent, it.context));
+        self.sharing.lock().checked = Some(hash_of(&(health, models.collect::<Vec<_>>())));
+    }
+
+    /// Whether the reader's checks make one of this picker needless.
+    pub(crate) fn is_checked_elsewhere(&self, own_check: Instant) -> bool {
+        let grace = self.grace();
+        let sharing = self.sharing.lock();
+        let is_covered = sharing.reader_agrees && sharing.covered_until(grace).is_some();
+        drop(sharing);
+        let is_identified = self.facts.lock().identified_at.is_some();
+        is_covered
+            && is_identified
+            && own_check.elapsed() < OWN_CHECK_INTERVAL
+            && self.observe(|health, now| health.is_heard() && health.longest_wait(now) < LONG_WAIT)
+    }
+}
+
+/// Pickers that hash differently share nothing, and each reads the engines itself.
+fn hash_of(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}

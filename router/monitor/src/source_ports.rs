@@ -1,0 +1,99 @@
+//! Whether an engine listens at the ports from which other engines are to fetch its blocks.
+//!
+//! Only a refusal counts. A firewall may drop the monitor's connections and pass the engines'.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::Engine;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct SourcePorts {
+    is_refused: Mutex<BTreeMap<u16, bool>>,
+    added: Notify,
+}
+
+impl Engine {
+    /// Whether the port has refused the monitor's last connection. The first call has it watched.
+    pub fn refuses_fetches_at(&self, port: u16) -> bool {
+        let ports = &self.source_ports;
+        *ports.is_refused.lock().entry(port).or_insert_with(|| {
+            ports.added.notify_one();
+            false
+        })
+    }
+
+    pub(crate) async fn watch_source_ports(&self) {
+        let ports = &self.source_ports;
+        ports.added.notified().await;
+        let (diagnoses, mut reported) = (Diagnoses::default(), Vec::new());
+        loop {
+            let all = Vec::from_iter(ports.is_refused.lock().keys().copied());
+            for port in all.into_iter().filter(|_| !self.is_down()) {
+                self.probe_source_port(port).await;
+            }
+            let found = self.refusing_ports();
+            if found != reported {
+                diagnoses.set(found.clone());
+                reported = found;
+            }
+            let _ = timeout(PROBE_INTERVAL, ports.added.notified()).await;
+        }
+    }
+
+    async fn probe_source_port(&self, port: u16) {
+        let mut address = self.id.address;
+        address.set_port(port);
+        let probe = timeout(self.shared.settings.timeout, TcpStream::connect(address)).await;
+        let is_refused = matches!(probe, Ok(Err(it)) if it.kind() == ErrorKind::ConnectionRefused);
+        self.source_ports.is_refused.lock().insert(port, is_refused);
+    }
+
+    fn refusing_ports(&self) -> Vec<Diagnosis> {
+        let ports = self.source_ports.is_refused.lock();
+        let refusing = ports.iter().filter(|(_, is_refused)| **is_refused);
+        let found = refusing.map(|(port, _)| Diagnosis {
+            level: Level::Warning,
+            subject: format!("endpoint {}, port {port}", self.endpoint.name),
+            seen: "the engine's p2p port refuses connections: nothing is fetched from it"
+                .to_owned(),
+            expected: format!("a p2p tier that listens at {}", self.id.address.ip()),
+            advice: "give the engine a p2p tier, set its VLLM_P2P_SIDE_CHANNEL_HOST to this IP \
+                     address, and name a port other than 5710 in epp.fetch.ports"
+                .to_owned(),
+        });
+        found.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_counts_as_refusing_only_until_it_listens() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap();
+        let (engine, port) = (Engine::at(address), address.port());
+        assert!(!engine.refuses_fetches_at(port));
+        engine.probe_source_port(port).await;
+        assert!(engine.refuses_fetches_at(port));
+        assert_eq!(engine.refusing_ports().len(), 1);
+        let _listener = socket.listen(1).unwrap();
+        engine.probe_source_port(port).await;
+        assert!(!engine.refuses_fetches_at(port));
+        assert_eq!(engine.refusing_ports(), []);
+    }
+}

@@ -1,0 +1,145 @@
+//! An engine's state, its cause, and what to do about it.
+
+use common_server::diagnosis::Level;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineState {
+    Starting,
+    Up,
+    Asleep,
+    Failing,
+    Stalled,
+    Silent,
+    /// An operator has drained it.
+    Draining,
+}
+
+impl EngineState {
+    pub const ALL: [Self; 7] = [
+        Self::Starting,
+        Self::Up,
+        Self::Asleep,
+        Self::Failing,
+        Self::Stalled,
+        Self::Silent,
+        Self::Draining,
+    ];
+
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Up => "up",
+            Self::Asleep => "asleep",
+            Self::Failing => "failing",
+            Self::Stalled => "stalled",
+            Self::Silent => "silent",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// A request goes to one of the engines with the best standing, which is the first here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// Up, not asked yet, or due for a trial.
+    Open,
+    /// Up, but its last requests have failed or have no answer.
+    Doubted,
+    LastResort,
+    /// Gets no prompt, even if there is no other engine.
+    Closed,
+}
+
+impl Standing {
+    pub(crate) const ALL: [Self; 4] = [Self::Open, Self::Doubted, Self::LastResort, Self::Closed];
+}
+
+/// Why an engine is not up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    NotAsked,
+    NotListening,
+    Loading,
+    Sleeps,
+    Paused,
+    Unhealthy,
+    RequestsFail,
+    NoProgress,
+    Unreachable,
+    NoAnswer,
+}
+
+/// The one wording of a cause, for the log, metrics, `kvatlas pool` and `kvatlas doctor`.
+#[derive(Debug, Clone, Copy)]
+pub struct Explanation {
+    pub state: EngineState,
+    pub level: Level,
+    /// For metrics.
+    pub label: &'static str,
+    pub seen: &'static str,
+    pub advice: &'static str,
+}
+
+impl Cause {
+    #[must_use]
+    pub fn explain(self) -> Explanation {
+        use EngineState::{Asleep, Failing, Silent, Stalled, Starting};
+        const START: &str = "start the engine, check its address, or remove the endpoint";
+        const RESTART: &str = "read the engine's log, and restart it";
+        let (state, label, seen, advice) = match self {
+            Self::NotAsked => (Starting, "not_asked", "it has not answered yet", "wait"),
+            Self::NotListening => (Starting, "not_listening", "it takes no connections", START),
+            Self::Loading => (
+                Starting,
+                "loading",
+                "its health check has only failed so far",
+                "wait until it has loaded its model, or read its log",
+            ),
+            Self::Sleeps => (
+                Asleep,
+                "sleeps",
+                "its metrics say that it sleeps",
+                "POST /wake_up to it when it is needed",
+            ),
+            Self::Paused => (
+                Asleep,
+                "paused",
+                "it says that it is paused or not ready",
+                "resume it when it is needed",
+            ),
+            Self::Unhealthy => (Failing, "unhealthy", "its health check fails", RESTART),
+            Self::RequestsFail => (
+                Failing,
+                "requests_fail",
+                "it fails requests while other engines serve them",
+                RESTART,
+            ),
+            Self::NoProgress => (
+                Stalled,
+                "no_progress",
+                "requests wait there and no token is made",
+                RESTART,
+            ),
+            Self::Unreachable => (Silent, "unreachable", "it takes no connections", START),
+            Self::NoAnswer => (
+                Silent,
+                "no_answer",
+                "it has answered nothing for 3 s",
+                "check the engine's process, its machine and the network",
+            ),
+        };
+        let is_passing = state == Asleep || matches!(self, Self::NotAsked | Self::Loading);
+        Explanation {
+            state,
+            level: if is_passing {
+                Level::Warning
+            } else {
+                Level::Error
+            },
+            label,
+            seen,
+            advice,
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The state machine, on a clock of its own.
+
+use std::time::{Duration, Instant};
+
+use crate::health::{Activity, Health, Peers};
+use crate::{Cause, Outcome, Standing};
+
+struct Watched {
+    health: Health,
+    peers: Peers,
+    now: Instant,
+}
+
+impl Watched {
+    /// An engine that is up, and whose metrics have this many running requests.
+    fn up(running: Option<u32>) -> Self {
+        let (mut health, now) = (Health::default(), Instant::now());
+        health.heard(now);
+        health.activity = running.map(|running| Activity {
+            running,
+            waiting: 0,
+            counts_tokens: true,
+        });
+        let peers = Peers::default();
+        let mut watched = Self { health, peers, now };
+        assert_eq!(watched.after(0), (None, Standing::Open));
+        watched
+    }
+
+    fn after(&mut self, seconds: u64) -> (Option<Cause>, Standing) {
+        self.now += Duration::from_secs(seconds);
+        self.health.judge(&self.peers, self.now)
+    }
+
+    fn fail(&mut self, times: u32) {
+        for _ in 0..times {
+            self.health.failed(Outcome::Failed, &self.peers, self.now);
+        }
+    }
+}
+
+#[test]
+fn failures_count_only_beside_an_engine_that_works() {
+    let mut engine = Watched::up(Some(0));
+    engine.fail(50);
+    assert_eq!(engine.after(0), (None, Standing::Doubted));
+    assert_eq!(engine.after(2), (None, Standing::Open));
+    engine.peers.served += 1;
+    let failing = Some(Cause::RequestsFail);
+    assert_eq!(engine.after(0), (failing, Standing::LastResort));
+    // One request tries it.
+    assert_eq!(engine.after(2), (failing, Standing::Open));
+    engine.health.sent(engine.now);
+    assert_eq!(engine.after(3), (failing, Standing::LastResort));
+    assert!(!engine.health.served(engine.now));
+    assert_eq!(engine.after(0), (None, Standing::Open));
+}
+
+#[test]
+fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
+    let mut engine = Watched::up(Some(0));
+    engine.peers.has_bad_requests = true;
+    engine.fail(5);
+    engine.peers.served += 1;
+    assert_eq!(engine.after(30).0, None);
+    engine.peers.has_bad_requests = false;
+    assert_eq!(engine.after(0), (None, Standing::Open));
+}
+
+#[test]
+fn among_bad_requests_it_takes_more_failures() {
+    let mut engine = Watched::up(Some(0));
+    engine.peers.has_bad_requests = true;
+    for failures in 1..=9 {
+        engine.fail(1);
+        engine.peers.served += 1;
+        assert_eq!(engine.after(0).0.is_some(), failures == 9);
+    }
+}
+
+#[test]
+fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
+    for (tokens, running, requests, stalls) in [
+        (20, Some(0), 1, true),
+        (20, Some(4), 3, true),
+        (20, Some(4), 1, false),
+        (4_000, Some(0), 3, false),
+        // Without metrics, unstreamed replies may be in the making.
+        (20, None, 3, false),
+    ] {
+        let mut engine = Watched::up(running);
+        for _ in 0..requests {
+            engine.health.wait(tokens, false, engine.now);
+        }
+        assert_eq!(engine.after(9).0, None);
+        let expected = stalls.then_some(Cause::NoProgress);
+        assert_eq!(
+            engine.after(11).0,
+            expected,
+            "{tokens} {running:?} {requests}"
+        );
+        engine.health.worked(engine.now);
+        assert_eq!(engine.after(0), (None, Standing::Open));
+    }
+}
+
+#[test]
+fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
+    for (patience, expected) in [(4, Some(Cause::NoProgress)), (0, None)] {
+        let mut engine = Watched::up(Some(0));
+        for _ in 0..3 {
+            let request = engine.health.wait(20, true, engine.now);
+            engine.after(patience);
+            engine.health.end_wait(&request, true, engine.now);
+            engine.after(100);
+        }
+        assert_eq!(engine.after(0).0, expected);
+    }
+}
+
+#[test]
+fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
+    let mut engine = Watched::up(None);
+    for is_streamed in [false, true, true, true] {
+        engine.health.wait(20, is_streamed, engine.now);
+    }
+    assert_eq!(engine.after(600), (None, Standing::Open));
+}
+
+#[test]
+fn an_engine_is_silent_unless_its_tokens_flow() {
+    for (flows, expected) in [(false, Some(Cause::NoAnswer)), (true, None)] {
+        let mut engine = Watched::up(None);
+        let asked_at = engine.now + Duration::from_secs(1);
+        engine.after(2);
+        if flows {
+            engine.health.worked(engine.now);
+        }
+        engine.health.unanswered(asked_at, Duration::ZERO);
+        assert_eq!((engine.after(1).0, engine.after(1).0), (None, expected));
+    }
+}
+
+#[test]
+fn a_question_that_was_put_off_does_not_put_off_the_verdict() {
+    // Silence never begins before the last answer.
+    for (delay, silent_after) in [(0, 3), (1, 2), (9, 1)] {
+        let mut engine = Watched::up(Some(0));
+        engine.after(2);
+        let delay = Duration::from_secs(delay);
+        engine.health.unanswered(engine.now, delay);
+        assert_eq!(engine.after(silent_after - 1).0, None);
+        assert_eq!(engine.after(1).0, Some(Cause::NoAnswer));
+    }
+}
+
+#[test]
+fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
+    let mut engine = Watched::up(Some(0));
+    engine.health.wait(20, true, engine.now);
+    engine.health.is_paused = true;
+    assert_eq!(
+        engine.after(600),
+        (Some(Cause::Paused), Standing::LastResort)
+    );
+    engine.health.is_paused = false;
+    assert_eq!(engine.after(1), (None, Standing::Open));
+}

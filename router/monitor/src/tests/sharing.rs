@@ -1,0 +1,177 @@
+//! Pickers that exchange readings by hand.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use router_cost::Load;
+use tokio::sync::watch;
+
+use super::engine::{Answer, Engine, until, vllm};
+use super::polls::{Pool, quick, view};
+use crate::health::Health;
+use crate::{Cause, EngineLoad, Engines, MonitorSettings, ReadingExchange};
+
+/// Asks no engine, and its readings are never late.
+struct Picker {
+    number: u64,
+    engines: Arc<Engines>,
+    exchange: ReadingExchange,
+}
+
+impl Picker {
+    fn new(number: u64, host: &str, addresses: &[SocketAddr]) -> Self {
+        let settings = MonitorSettings {
+            interval: Duration::from_secs(3_600),
+            stale_after: Duration::from_secs(86_400),
+            ..MonitorSettings::default()
+        };
+        let pool = watch::channel(Arc::new(view(addresses))).1;
+        let engines = Arc::new(Engines::new(settings, pool).unwrap());
+        for engine in engines.current().all() {
+            engine.observe(Health::heard);
+        }
+        Self {
+            number,
+            exchange: ReadingExchange::new(Arc::clone(&engines), number, host.to_owned()),
+            engines,
+        }
+    }
+
+    fn first(&self) -> Arc<crate::Engine> {
+        Arc::clone(&self.engines.current().engines[0])
+    }
+
+    /// Reads the engines that no other picker reads, and returns their number.
+    fn read(&self, running: u32) -> usize {
+        let (roster, mut read) = (self.engines.current(), 0);
+        for engine in roster.all() {
+            if engine.uncovered().now_or_never().is_some() {
+                engine.sampled(EngineLoad::of(Load {
+                    running,
+                    ..Load::default()
+                }));
+                read += 1;
+            }
+        }
+        read
+    }
+}
+
+fn exchange(pickers: &mut [Picker]) {
+    let batch = |it: &mut Picker| (it.number, Instant::now(), it.exchange.outgoing());
+    let batches: Vec<_> = pickers.iter_mut().map(batch).collect();
+    for picker in pickers {
+        for (from, at, batch) in batches.iter().filter(|it| it.0 != picker.number) {
+            picker.exchange.incoming(*from, batch, *at);
+        }
+    }
+}
+
+fn addresses(count: u8) -> Vec<SocketAddr> {
+    (0..count).map(|n| ([10, 0, 0, n], 80).into()).collect()
+}
+
+#[tokio::test]
+async fn after_one_exchange_each_engine_has_one_reader_and_all_know_its_load() {
+    let addresses = addresses(100);
+    let mut pickers: Vec<_> = (0..5).map(|n| Picker::new(n, "", &addresses)).collect();
+    assert!(pickers.iter().all(|picker| picker.read(1) == 100));
+    exchange(&mut pickers);
+    let read: Vec<_> = pickers.iter().map(|picker| picker.read(2)).collect();
+    assert_eq!(read.iter().sum::<usize>(), 100);
+    assert!(read.iter().all(|n| (8..=35).contains(n)), "{read:?}");
+    exchange(&mut pickers);
+    for picker in &pickers {
+        let roster = picker.engines.current();
+        assert!(roster.all().all(|it| it.load().unwrap().load.running == 2));
+    }
+}
+
+#[tokio::test]
+async fn a_reading_does_not_make_an_engine_reachable() {
+    let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
+    pickers[1].first().observe(|health, _| health.unreachable());
+    pickers[0].read(1);
+    exchange(&mut pickers);
+    assert_eq!(pickers[1].first().cause(), Some(Cause::Unreachable));
+    assert_eq!(pickers[1].read(1), 1);
+}
+
+#[tokio::test]
+async fn a_reading_of_sleep_only_makes_a_picker_look_itself() {
+    let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
+    assert!(pickers.iter().all(|picker| picker.read(1) == 1));
+    exchange(&mut pickers);
+    let reader = usize::from(pickers[0].read(1) == 0);
+    let mut asleep = EngineLoad::of(Load::default());
+    asleep.sleeps = true;
+    pickers[reader].first().sampled(asleep);
+    exchange(&mut pickers);
+    assert_eq!(pickers[1 - reader].first().cause(), None);
+    assert_eq!(pickers[1 - reader].read(1), 1);
+}
+
+#[tokio::test]
+async fn loopback_addresses_of_other_hosts_are_other_engines() {
+    let own = ["127.0.0.1:80".parse().unwrap()];
+    let mut pickers = [(0, "a"), (1, "a"), (2, "b")].map(|(n, host)| Picker::new(n, host, &own));
+    pickers[0].read(1);
+    exchange(&mut pickers);
+    let known = pickers.map(|picker| picker.first().load().is_some());
+    assert_eq!(known, [true, true, false]);
+}
+
+#[tokio::test]
+async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
+    let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
+    let round = |pickers: &mut [Picker; 2]| {
+        for picker in pickers.iter() {
+            picker.read(1);
+            picker.first().note_check();
+        }
+        exchange(pickers);
+        pickers.each_ref().map(|picker| {
+            picker.first().facts.lock().identified_at = Some(Instant::now());
+            picker.first().is_checked_elsewhere(Instant::now())
+        })
+    };
+    let is_spared = round(&mut pickers);
+    assert_ne!(is_spared[0], is_spared[1]);
+    let reader = pickers[usize::from(is_spared[0])].first();
+    reader.observe(|health, _| health.is_paused = true);
+    assert_eq!(round(&mut pickers), [false; 2]);
+}
+
+#[tokio::test]
+async fn a_picker_reads_by_itself_when_readings_end() {
+    let engine = Engine::new(Answer::Text(vllm(1, 0, 0.0))).await;
+    let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
+    let end = |n: u64| ReadingExchange::new(Arc::clone(&pools[n as usize].engines), n, "".into());
+    let [mut one, mut other] = [0, 1].map(end);
+    let is_covered = |pool: &Pool| {
+        let roster = pool.engines.current();
+        roster.engines[0].uncovered().now_or_never().is_none()
+    };
+    until("one reader", || {
+        other.incoming(0, &one.outgoing(), Instant::now());
+        one.incoming(1, &other.outgoing(), Instant::now());
+        pools.iter().any(is_covered)
+    })
+    .await;
+    engine.answers(Answer::Text(vllm(7, 0, 0.0)));
+    let knows = |pool: &Pool| {
+        pool.load(&engine.address)
+            .is_some_and(|it| it.load.waiting == 7)
+    };
+    until("the load at both", || pools.iter().all(knows)).await;
+}
+
+#[test]
+fn another_encoding_needs_another_format() {
+    let mut sample = EngineLoad::of(Load::default());
+    sample.ranks.push((1, sample.load));
+    let bytes = postcard::to_stdvec(&sample).unwrap().len();
+    assert_eq!((ReadingExchange::FORMAT, bytes), (1, 142));
+}

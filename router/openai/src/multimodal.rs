@@ -1,0 +1,81 @@
+//! Media: images, audio and ciphertext in long base64 strings. Models do not read them as text, so
+//! their size says nothing about their cost.
+
+use std::ops::Range;
+
+use sha2::{Digest, Sha256};
+
+/// A longer string may be media, and then counts as this many bytes of text: 1,024 tokens, about
+/// the cost of an image.
+pub const MEDIA_BYTES: usize = 4096;
+
+/// The bytes of a long string that are checked for base64.
+const HEAD_BYTES: usize = 1024;
+
+/// Whether a JSON string, as it stands between its quotes, is a `data:` URL or
+/// base64 alone. Text has a blank, a line end or punctuation long before
+/// [`HEAD_BYTES`].
+pub(crate) fn is_media(text: &[u8]) -> bool {
+    // Some encoders write `/` as `\/`.
+    let base64 = |at: usize| match text[at] {
+        b'\\' => text[at + 1] == b'/',
+        byte => byte.is_ascii_alphanumeric() || b"+/=-_".contains(&byte),
+    };
+    text.len() > MEDIA_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(base64))
+}
+
+/// Bytes of a body that count as text.
+pub fn text_bytes(body: &[u8], media: &[Range<usize>]) -> usize {
+    let beyond: usize = media.iter().map(|at| at.len() - MEDIA_BYTES).sum();
+    body.len() - beyond
+}
+
+/// The body with each media string replaced by its SHA-256, by which scorers compare media.
+pub fn with_hashed_media(body: &[u8], media: &[Range<usize>]) -> Vec<u8> {
+    let mut short = Vec::with_capacity(text_bytes(body, media));
+    let mut copied_to = 0;
+    for at in media {
+        short.extend_from_slice(&body[copied_to..at.start]);
+        for byte in Sha256::digest(&body[at.clone()]) {
+            short.extend_from_slice(format!("{byte:02x}").as_bytes());
+        }
+        copied_to = at.end;
+    }
+    short.extend_from_slice(&body[copied_to..]);
+    short
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pictures_are_told_from_text() {
+        let base64 = "iVBORw0K".repeat(MEDIA_BYTES / 8);
+        let prose = "Never delete a file. ".repeat(MEDIA_BYTES / 8);
+        for (text, expected) in [
+            (format!("{base64}AAAA"), true),
+            (base64.clone(), false),
+            (format!("data:image/svg+xml,<svg {prose}"), true),
+            (format!("iVBOR\\/{base64}"), true),
+            (prose, false),
+            ("\u{5317}".repeat(MEDIA_BYTES), false),
+            (format!("{}\\n", "x".repeat(76)).repeat(MEDIA_BYTES), false),
+        ] {
+            assert_eq!(is_media(text.as_bytes()), expected, "{text:.30}");
+        }
+    }
+
+    #[test]
+    fn a_hash_stands_in_for_each_medium() {
+        let picture = "A".repeat(10_000);
+        let body = format!(r#"{{"a":"{picture}","b":"{picture}"}}"#);
+        let second = 6 + 10_000 + 7;
+        let media = [6..10_006, second..second + 10_000];
+        assert_eq!(&body[media[1].clone()], picture);
+        assert_eq!(text_bytes(body.as_bytes(), &media), body.len() - 2 * 5_904);
+        let hash = "85757d9ef5868bb53472a6be8d81d1e3c398546b69b107141ad336053c40cb54";
+        let short = String::from_utf8(with_hashed_media(body.as_bytes(), &media)).unwrap();
+        assert_eq!(short, format!(r#"{{"a":"{hash}","b":"{hash}"}}"#));
+    }
+}

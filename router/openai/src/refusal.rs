@@ -1,0 +1,279 @@
+//! Refused requests and their error responses. All statuses are decided here.
+//!
+//! For both front ends, refuse in `decider.rs` at the first step that knows the fact, and in
+//! `Decider::admit` if it is known before a request waits. A reason that depends on load begins as a
+//! `PickError`. Mind that:
+//!
+//! - a prompt's tokens are an estimate unless an endpoint holds all of them (`held_prefix_only`);
+//! - our gateway passes on only `deciding_headers`, and its `attempts.rs` decides on another try;
+//! - bodies of other paths or in an unknown encoding pass unread, and only our gateway finds a model
+//!   in a form or a query;
+//! - a scorer's errors refuse no request, because the picker then decides without scores.
+
+use proto_api::{Failure, FailureKind};
+use serde_json::json;
+
+/// The response header that says why a request was dropped.
+const DROP_REASON: &str = "x-llm-d-request-dropped-reason";
+
+/// The preference by which llm-d's coordinator asks where a request would go.
+pub const RESERVE: &str = "reserve-endpoint";
+
+/// In seconds.
+const RETRY_AFTER: &str = "1";
+
+/// Why a request is not routed. Becomes an immediate response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Refused {
+    pub kind: RefusedKind,
+    /// For the client: what was seen and how to mend it. No prompt text.
+    pub message: String,
+}
+
+impl Refused {
+    pub fn new(kind: RefusedKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { kind, message }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusedKind {
+    /// The request can never be routed as it is.
+    BadRequest,
+    TooLarge,
+    /// Everything is busy and the request may be shed.
+    Saturated,
+    /// No endpoint is ready, or none that the subset allows.
+    NoEndpoint,
+    /// This picker is stopping.
+    Unavailable,
+    /// It took longer than the request's deadline.
+    Deadline,
+    /// A bug in the picker.
+    Internal,
+    /// Headers, metadata or attributes are longer than is allowed.
+    HeadersTooLarge,
+    /// This picker has reached its limit of streams or buffered bytes.
+    Crowded,
+    /// No valid API key.
+    Unauthorized,
+    /// A path that is not open to clients.
+    Forbidden,
+    /// No engine has the model.
+    UnknownModel,
+    /// Engines ended the request without an answer.
+    EngineFailed,
+    /// The engine has sent nothing for too long.
+    EngineSilent,
+    /// `Prefer: if-available`, and the endpoint lacks much of the prompt.
+    NotCached,
+    /// `Prefer: reserve-endpoint`. The message is the endpoint's address.
+    Reserved,
+}
+
+/// Status, `code`, `type`, and the value of [`DROP_REASON`].
+type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
+
+impl RefusedKind {
+    /// Every kind, in the order of the declaration: counters are indexed by it.
+    pub const ALL: [Self; 16] = [
+        Self::BadRequest,
+        Self::TooLarge,
+        Self::Saturated,
+        Self::NoEndpoint,
+        Self::Unavailable,
+        Self::Deadline,
+        Self::Internal,
+        Self::HeadersTooLarge,
+        Self::Crowded,
+        Self::Unauthorized,
+        Self::Forbidden,
+        Self::UnknownModel,
+        Self::EngineFailed,
+        Self::EngineSilent,
+        Self::NotCached,
+        Self::Reserved,
+    ];
+
+    const fn codes(self) -> RefusalCodes {
+        const CLIENT: &str = "invalid_request_error";
+        const SERVICE: &str = "service_unavailable";
+        const SATURATED: Option<&str> = Some("rejected-saturated");
+        const STOPPING: Option<&str> = Some("rejected-shutting-down");
+        match self {
+            Self::BadRequest => (400, "bad_request", CLIENT, None),
+            Self::TooLarge => (413, "too_large", CLIENT, None),
+            Self::HeadersTooLarge => (431, "headers_too_large", CLIENT, None),
+            Self::Saturated => (429, "saturated", "rate_limit_error", SATURATED),
+            Self::NoEndpoint => (503, "no_endpoint", SERVICE, Some("rejected-no-endpoints")),
+            Self::Unavailable => (503, "unavailable", SERVICE, STOPPING),
+            Self::Crowded => (503, "crowded", SERVICE, SATURATED),
+            Self::Deadline => (503, "deadline", SERVICE, Some("rejected-ttl-expired")),
+            Self::Internal => (500, "internal", "internal_error", None),
+            Self::Unauthorized => (401, "invalid_api_key", "authentication_error", None),
+            Self::Forbidden => (403, "forbidden", "permission_error", None),
+            Self::UnknownModel => (404, "model_not_found", "not_found_error", None),
+            Self::EngineFailed => (502, "engine_failed", SERVICE, None),
+            Self::EngineSilent => (504, "engine_silent", SERVICE, None),
+            Self::NotCached => (412, "not_cached", CLIENT, None),
+            Self::Reserved => (204, "reserved", CLIENT, None),
+        }
+    }
+
+    /// The HTTP status that the client sees.
+    #[must_use]
+    pub const fn status(self) -> u16 {
+        self.codes().0
+    }
+
+    /// For logs, metrics and the error's `code`.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        self.codes().1
+    }
+
+    /// Whether the same request may succeed in a moment.
+    const fn is_transient(self) -> bool {
+        matches!(
+            self,
+            Self::Saturated | Self::NoEndpoint | Self::Unavailable | Self::Crowded
+        )
+    }
+}
+
+/// An immediate response, ready to be put on the wire.
+pub struct Immediate {
+    pub status: u16,
+    pub headers: Vec<(&'static str, String)>,
+    pub body: Vec<u8>,
+    /// For the gateway's access log, as its response code details.
+    pub details: String,
+}
+
+/// In OpenAI's form.
+impl From<&Refused> for Immediate {
+    fn from(refused: &Refused) -> Self {
+        Self::new(refused, "")
+    }
+}
+
+impl Immediate {
+    /// In the form of the API that the path belongs to.
+    pub fn new(refused: &Refused, path: &str) -> Self {
+        let (status, label, error_type, drop_reason) = refused.kind.codes();
+        let details = format!("kvatlas_{label}");
+        if refused.kind == RefusedKind::Reserved {
+            let endpoint = ("x-llm-d-reserved-host-port", refused.message.clone());
+            return Self {
+                status,
+                headers: vec![endpoint, ("preference-applied", RESERVE.to_owned())],
+                body: Vec::new(),
+                details,
+            };
+        }
+        let mut headers = vec![("content-type", "application/json".to_owned())];
+        if refused.kind.is_transient() {
+            headers.push(("retry-after", RETRY_AFTER.to_owned()));
+        }
+        headers.extend(drop_reason.map(|reason| (DROP_REASON, reason.to_owned())));
+        let message = &refused.message;
+        let error = if path.ends_with("/messages") || path.contains("/messages/") {
+            let error = json!({"type": anthropic_type(status), "message": message});
+            json!({"type": "error", "error": error})
+        } else {
+            json!({"error": {"message": message, "type": error_type, "code": label}})
+        };
+        Self {
+            status,
+            headers,
+            body: error.to_string().into_bytes(),
+            details,
+        }
+    }
+}
+
+fn anthropic_type(status: u16) -> &'static str {
+    match status {
+        401 => "authentication_error",
+        403 => "permission_error",
+        404 => "not_found_error",
+        413 => "request_too_large",
+        429 => "rate_limit_error",
+        503 => "overloaded_error",
+        504 => "timeout_error",
+        500.. => "api_error",
+        _ => "invalid_request_error",
+    }
+}
+
+impl From<Refused> for Failure {
+    fn from(refused: Refused) -> Self {
+        let kind = match refused.kind {
+            RefusedKind::BadRequest => {
+                return Self::of_field(FailureKind::InvalidArgument, "input", refused.message);
+            }
+            RefusedKind::Saturated => FailureKind::Busy,
+            RefusedKind::Deadline => FailureKind::DeadlineExceeded,
+            RefusedKind::Internal => FailureKind::Internal,
+            _ => FailureKind::Unavailable,
+        };
+        Self::new(kind, refused.message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn immediate(kind: RefusedKind) -> Immediate {
+        Immediate::from(&Refused::new(kind, "say \"why\""))
+    }
+
+    #[test]
+    fn every_kind_has_the_status_of_the_table() {
+        let statuses = RefusedKind::ALL.map(RefusedKind::status);
+        let expected = [
+            400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204,
+        ];
+        assert_eq!(statuses, expected);
+    }
+
+    #[test]
+    fn the_body_is_an_openai_error() {
+        let sent = immediate(RefusedKind::NoEndpoint);
+        let body: serde_json::Value = serde_json::from_slice(&sent.body).unwrap();
+        assert_eq!(body["error"]["message"], "say \"why\"");
+        assert_eq!(body["error"]["type"], "service_unavailable");
+        assert_eq!(body["error"]["code"], "no_endpoint");
+        assert_eq!(sent.details, "kvatlas_no_endpoint");
+        assert!(
+            sent.headers
+                .contains(&(DROP_REASON, "rejected-no-endpoints".to_owned()))
+        );
+    }
+
+    #[test]
+    fn anthropics_clients_find_the_message_too() {
+        let refused = Refused::new(RefusedKind::UnknownModel, "no engine has it");
+        let sent = Immediate::new(&refused, "/v1/messages/count_tokens");
+        let body: serde_json::Value = serde_json::from_slice(&sent.body).unwrap();
+        let error = json!({"type": "not_found_error", "message": "no engine has it"});
+        assert_eq!(body, json!({"type": "error", "error": error}));
+    }
+
+    #[test]
+    fn clients_come_back_in_a_second_where_that_may_help() {
+        let header = ("retry-after", "1".to_owned());
+        let mut kinds = RefusedKind::ALL.to_vec();
+        kinds.retain(|kind| immediate(*kind).headers.contains(&header));
+        let expected = [
+            RefusedKind::Saturated,
+            RefusedKind::NoEndpoint,
+            RefusedKind::Unavailable,
+            RefusedKind::Crowded,
+        ];
+        assert_eq!(kinds, expected);
+    }
+}

@@ -1,0 +1,375 @@
+//! Reads the token counts in `usage` from a response while it streams through.
+
+use memchr::memmem;
+use serde::Deserialize;
+
+use crate::encoding::{Coding, Inflater};
+use crate::sse::{Lines, Opening, Progress};
+
+/// Token counts from the response's `usage`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub prompt_tokens: u64,
+    /// Prompt tokens served from the cache; `None` if not reported.
+    pub cached_tokens: Option<u64>,
+    pub completion_tokens: u64,
+}
+
+/// The tail of a JSON response that is kept. Engines write `usage` after the generated text.
+const TAIL_BYTES: usize = 64 * 1024;
+
+/// The most occurrences of [`NEEDLE`] that are parsed, which bounds the cost of a body full of
+/// them.
+const TRIES_MAX: usize = 16;
+
+/// The most that one piece of a compressed response may hold.
+const INFLATED_BYTES: usize = 16 << 20;
+
+const NEEDLE: &[u8] = b"\"usage\"";
+
+/// Looks for `usage` in a response's body, in bounded memory.
+pub struct UsageTap {
+    format: AnswerFormat,
+    compressed: Option<Box<Inflater>>,
+    found: Option<Usage>,
+    /// `None` after the first token.
+    opening: Option<Opening>,
+}
+
+enum AnswerFormat {
+    /// An unknown content type or encoding.
+    Off,
+    Sse(Lines),
+    Json(Tail),
+}
+
+impl UsageTap {
+    pub fn off() -> Self {
+        Self {
+            format: AnswerFormat::Off,
+            compressed: None,
+            found: None,
+            opening: Some(Opening::default()),
+        }
+    }
+
+    /// `header` gives a header of the response by its name.
+    pub fn for_response<'h>(header: impl Fn(&str) -> Option<&'h str>) -> Self {
+        let encoding = header("content-encoding").unwrap_or("identity");
+        let coding = Coding::named(encoding);
+        if coding.is_none() && !encoding.trim().eq_ignore_ascii_case("identity") {
+            return Self::off();
+        }
+        let kind = media_type(header("content-type"));
+        let format = if kind.eq_ignore_ascii_case("text/event-stream") {
+            AnswerFormat::Sse(Lines::default())
+        } else if kind.eq_ignore_ascii_case("application/json") {
+            AnswerFormat::Json(Tail::default())
+        } else {
+            AnswerFormat::Off
+        };
+        Self {
+            format,
+            compressed: coding
+                .and_then(|coding| Inflater::new(coding, INFLATED_BYTES).ok())
+                .map(Box::new),
+            found: None,
+            opening: Some(Opening::default()),
+        }
+    }
+
+    pub fn feed(&mut self, bytes: &[u8]) -> Progress {
+        let is_events = matches!(self.format, AnswerFormat::Sse(_)) && self.compressed.is_none();
+        let opening = self.opening.as_mut().filter(|_| is_events);
+        let progress = opening.map_or(Progress::Token, |opening| opening.feed(bytes));
+        self.opening.take_if(|_| progress != Progress::None);
+        match self
+            .compressed
+            .as_mut()
+            .map(|inflater| inflater.push(bytes))
+        {
+            None => self.read(bytes),
+            Some(Ok(text)) => self.read(&text),
+            Some(Err(_)) => *self = Self::off(),
+        }
+        progress
+    }
+
+    fn read(&mut self, bytes: &[u8]) {
+        let found = &mut self.found;
+        match &mut self.format {
+            AnswerFormat::Off => {}
+            // With usage in every event, the last one counts.
+            AnswerFormat::Sse(lines) => lines.feed(bytes, |line| *found = in_line(line, *found)),
+            AnswerFormat::Json(tail) => tail.feed(bytes),
+        }
+    }
+
+    /// Call it when the body has ended or is abandoned.
+    pub fn finish(&mut self) -> Option<Usage> {
+        let found = &mut self.found;
+        match std::mem::replace(&mut self.format, AnswerFormat::Off) {
+            AnswerFormat::Off => {}
+            AnswerFormat::Sse(mut lines) => lines.finish(|line| *found = in_line(line, *found)),
+            AnswerFormat::Json(tail) => *found = tail.usage(),
+        }
+        self.found
+    }
+}
+
+/// A value of `content-type` without its parameters.
+pub(crate) fn media_type(kind: Option<&str>) -> &str {
+    let kind = kind.and_then(|kind| kind.split(';').next());
+    kind.unwrap_or_default().trim()
+}
+
+/// The end of a body.
+#[derive(Default)]
+struct Tail {
+    bytes: Vec<u8>,
+    /// The start of the body was dropped.
+    is_truncated: bool,
+}
+
+impl Tail {
+    fn feed(&mut self, bytes: &[u8]) {
+        let kept = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
+        let total = self.bytes.len() + kept.len();
+        self.is_truncated |= kept.len() < bytes.len();
+        // Moving the rest down once per TAIL_BYTES keeps small pieces cheap.
+        if total > 2 * TAIL_BYTES {
+            self.bytes.drain(..total - TAIL_BYTES);
+            self.is_truncated = true;
+        }
+        self.bytes.extend_from_slice(kept);
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        if !self.is_truncated {
+            return in_json(&self.bytes)?.usage();
+        }
+        // Quotes inside JSON strings are escaped, so the needle is a whole string. If a colon
+        // follows, it is a key.
+        let mut end = self.bytes.len();
+        for _ in 0..TRIES_MAX {
+            let at = memmem::rfind(&self.bytes[..end], NEEDLE)?;
+            let after = self.bytes[at + NEEDLE.len()..].trim_ascii_start();
+            let value = after.strip_prefix(b":").and_then(first_value);
+            if let Some(usage) = value.and_then(TokenCounts::usage) {
+                return Some(usage);
+            }
+            end = at;
+        }
+        None
+    }
+}
+
+fn first_value(text: &[u8]) -> Option<TokenCounts> {
+    serde_json::Deserializer::from_slice(text)
+        .into_iter()
+        .next()?
+        .ok()
+}
+
+/// Updates `known` from one line. Anthropic's last event may count only the output tokens. The
+/// prompt's tokens are in its first event.
+fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
+    let data = line.strip_prefix(b"data:");
+    let data = data.filter(|data| memmem::find(data, NEEDLE).is_some());
+    let Some(counts) = data.and_then(in_json) else {
+        return known;
+    };
+    let generated = counts.generated();
+    counts.usage().or_else(|| {
+        known.map(|known| Usage {
+            completion_tokens: generated.unwrap_or(known.completion_tokens),
+            ..known
+        })
+    })
+}
+
+/// From a chat completion, a completion, an embedding, a response of the Responses
+/// API, a message of Anthropic's, or the event of one.
+fn in_json(text: &[u8]) -> Option<TokenCounts> {
+    let body: Body = serde_json::from_slice(text).ok()?;
+    body.usage.or_else(|| body.response?.usage)
+}
+
+#[derive(Deserialize)]
+struct Body {
+    usage: Option<TokenCounts>,
+    #[serde(alias = "message")]
+    response: Option<Nested>,
+}
+
+#[derive(Deserialize)]
+struct Nested {
+    usage: Option<TokenCounts>,
+}
+
+#[derive(Deserialize)]
+struct TokenCounts {
+    prompt_tokens: Option<u64>,
+    completion_tokens: Option<u64>,
+    prompt_tokens_details: Option<Details>,
+    // The Responses API's names.
+    input_tokens: Option<u64>,
+    output_tokens: Option<u64>,
+    input_tokens_details: Option<Details>,
+    // Anthropic's, which `input_tokens` does not include.
+    cache_read_input_tokens: Option<u64>,
+    cache_creation_input_tokens: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Details {
+    cached_tokens: Option<u64>,
+}
+
+impl TokenCounts {
+    fn generated(&self) -> Option<u64> {
+        self.completion_tokens.or(self.output_tokens)
+    }
+
+    fn usage(self) -> Option<Usage> {
+        let cache_tokens = [
+            self.cache_read_input_tokens,
+            self.cache_creation_input_tokens,
+        ];
+        let cache_tokens = cache_tokens
+            .into_iter()
+            .flatten()
+            .fold(0, u64::saturating_add);
+        let generated = self.generated();
+        let details = self.prompt_tokens_details.or(self.input_tokens_details);
+        let cached = details.and_then(|details| details.cached_tokens);
+        Some(Usage {
+            prompt_tokens: self
+                .prompt_tokens
+                .or(self.input_tokens)?
+                .saturating_add(cache_tokens),
+            cached_tokens: cached.or(self.cache_read_input_tokens),
+            completion_tokens: generated.unwrap_or(0),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EXPECTED: Usage = Usage {
+        prompt_tokens: 100,
+        cached_tokens: Some(64),
+        completion_tokens: 7,
+    };
+    const COUNTS: &str = r#"{"prompt_tokens":100,"total_tokens":107,"completion_tokens":7,"prompt_tokens_details":{"cached_tokens":64}}"#;
+
+    fn usage_of(kind: &str, body: &str, piece: usize) -> Option<Usage> {
+        let mut tap = UsageTap::for_response(|name| (name == "content-type").then_some(kind));
+        body.as_bytes()
+            .chunks(piece)
+            .for_each(|part| _ = tap.feed(part));
+        tap.finish()
+    }
+
+    fn sse(body: &str) -> Option<Usage> {
+        let whole = usage_of("text/event-stream; charset=utf-8", body, usize::MAX);
+        for piece in [1, 2, 3, 7, 64] {
+            assert_eq!(usage_of("text/event-stream", body, piece), whole);
+        }
+        whole
+    }
+
+    #[test]
+    fn an_event_split_anywhere_is_read() {
+        let body = format!(
+            "data: {{\"choices\":[],\"usage\":null}}\n\ndata: {{\"usage\":{COUNTS}}}\n\ndata: [DONE]\n\n"
+        );
+        assert_eq!(sse(&body), Some(EXPECTED));
+    }
+
+    #[test]
+    fn the_responses_api_is_read() {
+        let body = "event: response.completed\ndata: {\"type\":\"response.completed\",\"response\":{\"usage\":\
+            {\"input_tokens\":100,\"output_tokens\":7,\"input_tokens_details\":{\"cached_tokens\":64}}}}\n\n";
+        assert_eq!(sse(body), Some(EXPECTED));
+    }
+
+    /// As vLLM streams it, and as Anthropic does.
+    #[test]
+    fn anthropics_messages_are_read() {
+        let start = r#"{"input_tokens":30,"cache_read_input_tokens":64,"cache_creation_input_tokens":6,"output_tokens":0}"#;
+        let whole = start.replace("\"output_tokens\":0", "\"output_tokens\":7");
+        for end in [whole.as_str(), r#"{"output_tokens":7}"#] {
+            let body = format!(
+                "event: message_start\ndata: {{\"type\":\"message_start\",\"message\":{{\"id\":\"a\",\"usage\":{start}}}}}\n\n\
+                 event: message_delta\ndata: {{\"type\":\"message_delta\",\"delta\":{{\"stop_reason\":\"end_turn\"}},\"usage\":{end}}}\n\n\
+                 event: message_stop\ndata: {{\"type\":\"message_stop\"}}\n\n"
+            );
+            assert_eq!(sse(&body), Some(EXPECTED));
+        }
+        let body = format!(r#"{{"id":"a","type":"message","usage":{whole}}}"#);
+        assert_eq!(usage_of("application/json", &body, 10), Some(EXPECTED));
+    }
+
+    #[test]
+    fn hostile_usage_is_no_usage() {
+        for value in [
+            "1e400",
+            "-1",
+            "\"x\"",
+            "[1]",
+            "{\"prompt_tokens\":-5}",
+            "{\"prompt_tokens\":99999999999999999999}",
+            "{\"prompt_tokens\":1.5}",
+            "{}",
+        ] {
+            assert_eq!(sse(&format!("data: {{\"usage\":{value}}}\n\n")), None);
+        }
+        let deep = format!("data: {{\"usage\":1,\"a\":{}\n\n", "[".repeat(100_000));
+        assert_eq!(usage_of("text/event-stream", &deep, 1_000), None);
+    }
+
+    #[test]
+    fn a_short_json_body_is_read_as_a_whole() {
+        let body = format!(r#"{{"usage":{COUNTS},"kv":{{"usage":{{"prompt_tokens":1}}}}}}"#);
+        assert_eq!(usage_of("application/json", &body, 10), Some(EXPECTED));
+    }
+
+    #[test]
+    fn of_a_long_json_body_the_end_is_read_in_bounded_memory() {
+        let generated = r#" \"usage\":{\"prompt_tokens\":5} "#.repeat(20_000);
+        let body = format!(r#"{{"text":"{generated}","usage" : {COUNTS},"more":["usage"]}}"#);
+        for piece in [100, 70_000, usize::MAX] {
+            assert_eq!(usage_of("application/json", &body, piece), Some(EXPECTED));
+        }
+        let mut tail = Tail::default();
+        for _ in 0..10_000 {
+            tail.feed(&[b'x'; 1_000]);
+            assert!(tail.bytes.capacity() <= 4 * TAIL_BYTES);
+        }
+        assert_eq!(tail.usage(), None);
+    }
+
+    #[test]
+    fn compressed_answers_are_read() {
+        let body = format!("data: {{\"usage\":{COUNTS}}}\n\n");
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+        std::io::Write::write_all(&mut gzip, body.as_bytes()).unwrap();
+        let zstd = zstd::encode_all(body.as_bytes(), 3).unwrap();
+        for (coding, bytes, expected) in [
+            ("gzip", gzip.finish().unwrap(), Some(EXPECTED)),
+            ("zstd", zstd.clone(), Some(EXPECTED)),
+            ("gzip", zstd, None),
+            ("br", body.into_bytes(), None),
+        ] {
+            let mut tap = UsageTap::for_response(|name| match name {
+                "content-type" => Some("text/event-stream"),
+                _ => Some(coding),
+            });
+            bytes.chunks(7).for_each(|piece| _ = tap.feed(piece));
+            assert_eq!(tap.finish(), expected, "{coding}");
+        }
+    }
+}

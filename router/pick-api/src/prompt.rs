@@ -1,0 +1,212 @@
+//! A checked `PickRequest`, as the request that an engine would get.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use proto_api::v1::pick_request::Input;
+use proto_api::{Failure, json_in_utf8, limits, v1};
+use router_discovery::HOP_HEADER;
+use router_monitor::Roster;
+use serde_json::json;
+use serde_json::value::{RawValue, to_raw_value};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::{at_most, invalid};
+use router_decision::hash_of;
+use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed};
+use router_openai::{Headers, parse_body};
+
+const TTL: Duration = Duration::from_secs(60);
+const TTL_MAX: Duration = Duration::from_secs(60 * 60);
+
+const COMPLETIONS: &str = "/v1/completions";
+
+pub(crate) struct Prompt {
+    /// The request without its input and its candidates.
+    fields: v1::PickRequest,
+    path: &'static str,
+    content: Content,
+    pub(crate) ttl: Duration,
+    /// The caller has the right to write.
+    pub(crate) is_trusted: bool,
+    digest: OnceLock<u128>,
+}
+
+enum Content {
+    Body(Bytes),
+    Text(String),
+    /// Little-endian.
+    Tokens(Bytes),
+}
+
+impl Prompt {
+    pub(crate) async fn read(
+        mut fields: v1::PickRequest,
+        is_trusted: bool,
+    ) -> Result<Self, Failure> {
+        let salt = fields.cache_salt.as_deref();
+        for (field, text, limit) in [
+            ("request_id", &*fields.request_id, limits::REQUEST_ID_BYTES),
+            ("model", &fields.model, limits::NAME_BYTES),
+            ("conversation", &fields.conversation, limits::NAME_BYTES),
+            ("tenant", &fields.tenant, limits::NAME_BYTES),
+            ("cache_salt", salt.unwrap_or_default(), limits::SALT_BYTES),
+        ] {
+            at_most(field, text.len(), limit)?;
+        }
+        fields.cache_salt.take_if(|salt| salt.is_empty());
+        fields.priority.take_if(|it| *it >= 0 && !is_trusted);
+        let ttl = match Duration::from_millis(fields.ttl_ms.into()) {
+            Duration::ZERO => TTL,
+            ttl if ttl <= TTL_MAX => ttl,
+            ttl => return Err(invalid("ttl_ms", format!("{ttl:?} is more than an hour"))),
+        };
+        let (path, mut content) = content(fields.input.take())?;
+        if let Content::Body(body) = &mut content {
+            if fields.cache_salt.is_some() {
+                return Err(invalid("cache_salt", "put the salt into the body"));
+            }
+            *body = with_model(body, fields.model.clone()).await?;
+        }
+        Ok(Self {
+            fields,
+            path,
+            content,
+            ttl,
+            is_trusted,
+            digest: OnceLock::new(),
+        })
+    }
+
+    /// The caller's id, or a new one.
+    pub(crate) fn request_id(&self) -> String {
+        match self.fields.request_id.as_str() {
+            "" => format!("{:032x}", rand::random::<u128>()),
+            id => id.to_owned(),
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.content.bytes().len()
+    }
+
+    /// Equal for requests that an engine caches alike.
+    pub(crate) fn digest(&self) -> u128 {
+        *self.digest.get_or_init(|| {
+            let scope = hash_of(&(self.path, &self.fields.model, &self.fields.cache_salt));
+            xxh3_128(self.content.bytes()) ^ u128::from(scope)
+        })
+    }
+
+    pub(crate) fn route(
+        &self,
+        request_id: String,
+        subset: Subset,
+        roster: &Roster,
+        timeout: Duration,
+    ) -> RouteRequest {
+        let fields = &self.fields;
+        let completion = |prompt: Option<&str>| {
+            let model = match fields.model.as_str() {
+                "" => first_model(roster, &subset),
+                model => Some(model.to_owned()),
+            };
+            let body = json!({"model": model, "prompt": prompt, "cache_salt": fields.cache_salt});
+            Bytes::from(body.to_string())
+        };
+        let (body, tokens) = match &self.content {
+            Content::Body(body) => (body.clone(), None),
+            Content::Text(text) => (completion(Some(text)), None),
+            Content::Tokens(ids) => {
+                let (ids_le, cache_salt) = (ids.clone(), fields.cache_salt.clone());
+                (completion(None), Some(TokenPrompt { ids_le, cache_salt }))
+            }
+        };
+        let conversation = Some(&fields.conversation).filter(|id| !id.is_empty());
+        let conversation = conversation.map(|id| ("x-session-id".to_owned(), id.clone()));
+        // The caller sends the request itself, and has no key for another cluster.
+        let stays = (HOP_HEADER.to_owned(), "0".to_owned());
+        let arrived = Instant::now();
+        RouteRequest {
+            request_id,
+            path: self.path.to_owned(),
+            headers: Headers::new(conversation.into_iter().chain([stays])),
+            body: Some(body),
+            tokens,
+            subset,
+            client: Some(KnownClient {
+                tenant: hash_of(&fields.tenant.as_str()),
+                priority: fields.priority,
+            }),
+            arrived,
+            deadline: arrived + timeout,
+        }
+    }
+}
+
+impl Content {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Body(bytes) | Self::Tokens(bytes) => bytes,
+            Self::Text(text) => text.as_bytes(),
+        }
+    }
+}
+
+/// With the path of the engine's API that takes it.
+fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
+    let body = |body| Content::Body(json_in_utf8(body));
+    let (path, content) = match input {
+        Some(Input::Text(text)) => (COMPLETIONS, Content::Text(text)),
+        Some(Input::Chat(chat)) => ("/v1/chat/completions", body(chat)),
+        Some(Input::Completion(completion)) => (COMPLETIONS, body(completion)),
+        Some(Input::Responses(responses)) => ("/v1/responses", body(responses)),
+        Some(Input::Messages(messages)) => ("/v1/messages", body(messages)),
+        Some(Input::TokenIdsLe(ids)) => (COMPLETIONS, Content::Tokens(ids)),
+        Some(Input::Tokens(tokens)) => {
+            let ids: Vec<_> = tokens.ids.into_iter().map(u32::to_le_bytes).collect();
+            (COMPLETIONS, Content::Tokens(ids.into_flattened().into()))
+        }
+        None => {
+            let message = "no prompt: set one of text, chat, completion, responses, messages, \
+                           tokens, token_ids_le";
+            return Err(invalid("input", message));
+        }
+    };
+    let bytes = content.bytes().len();
+    if bytes == 0 {
+        return Err(invalid("input", "the prompt is empty"));
+    }
+    if matches!(content, Content::Tokens(_)) {
+        if bytes % size_of::<u32>() != 0 {
+            let message = format!("{bytes} bytes are no whole number of 32-bit token ids");
+            return Err(invalid("token_ids_le", message));
+        }
+        at_most("tokens", bytes / size_of::<u32>(), limits::TOKENS)?;
+    }
+    Ok((path, content))
+}
+
+/// The body with this model, unless that is empty. The other members' values stay byte for byte.
+async fn with_model(body: &Bytes, model: String) -> Result<Bytes, Failure> {
+    if model.is_empty() {
+        return Ok(body.clone());
+    }
+    let renamed = parse_body(body, move |body| {
+        let model = to_raw_value(&model)?;
+        let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(body)?;
+        members.insert("model".to_owned(), &model);
+        serde_json::to_vec(&members)
+    });
+    // The parser's message may quote the body.
+    let refused = |_| invalid("input", "the body is not a JSON object");
+    renamed.await.map(Bytes::from).map_err(refused)
+}
+
+/// The model that engines use for a request that names none.
+fn first_model(roster: &Roster, subset: &Subset) -> Option<String> {
+    let mut engines = allowed(&roster.engines, subset).into_iter();
+    engines.find_map(|engine| Some(engine.models()?.base_models().next()?.id.clone()))
+}

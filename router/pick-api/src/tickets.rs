@@ -1,0 +1,234 @@
+//! The requests that callers have been given an endpoint for, until they report the end or the ticket
+//! expires.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use common_server::metrics::{Counter, Declare, Gauge, Registry};
+use hashbrown::HashMap;
+use proto_api::v1::pick_report::Event;
+use proto_api::{Failure, FailureKind, v1};
+use router_monitor::Cause;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use router_decision::{End, ResponseObserver};
+use router_monitor::Engine;
+use router_openai::Usage;
+
+const EXPIRY_TICK: Duration = Duration::from_millis(100);
+
+/// Stands for a failure without a status.
+const NO_ANSWER: u16 = 502;
+
+/// An engine, as the caller was told of it.
+pub(crate) type Endpoint = (Arc<Engine>, v1::PickedEndpoint);
+
+pub(crate) struct Tickets {
+    open: Mutex<OpenTickets>,
+    permits: Arc<Semaphore>,
+    /// Permits that only trusted callers get.
+    reserved: usize,
+    count: Gauge,
+    expired: Counter,
+    pub(crate) registry: Arc<Registry>,
+}
+
+#[derive(Default)]
+struct OpenTickets {
+    by_number: HashMap<u128, (Instant, Ticket)>,
+    by_expiry: BTreeSet<(Instant, u128)>,
+}
+
+pub(crate) struct Ticket {
+    observer: Box<dyn ResponseObserver>,
+    /// Never empty.
+    pub(crate) endpoints: Vec<Endpoint>,
+    /// The position of the endpoint that has the request.
+    serving: usize,
+    has_responded: bool,
+    placed_at: Instant,
+    ttl: Duration,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Tickets {
+    pub(crate) fn new(limit: usize) -> Self {
+        let mut all = Registry::default();
+        Self {
+            open: Mutex::default(),
+            permits: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+            reserved: limit / 2,
+            count: all.declare("kvatlas_pick_tickets", "Tickets that have not ended"),
+            expired: all.declare(
+                "kvatlas_pick_tickets_expired",
+                "Tickets whose end was not reported in time",
+            ),
+            registry: Arc::new(all),
+        }
+    }
+
+    pub(crate) fn permit(&self, is_trusted: bool) -> Result<OwnedSemaphorePermit, Failure> {
+        let has_room = is_trusted || self.permits.available_permits() > self.reserved;
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        permit.ok().filter(|_| has_room).ok_or_else(|| {
+            let message = "as many tickets are open as epp.serve.streams allows: report the ends \
+                           of requests, or give a shorter ttl_ms";
+            Failure::new(FailureKind::Busy, message)
+        })
+    }
+
+    /// The ticket's name. It cannot be guessed, so that callers cannot end each other's tickets.
+    pub(crate) fn issue(&self, ticket: Ticket) -> String {
+        let number = rand::random();
+        self.open().insert(number, ticket);
+        self.count.inc();
+        format!("{number:032x}")
+    }
+
+    /// Returns whether the ticket is open. The outcome counts for the engine's health if `is_trusted`.
+    pub(crate) fn report(&self, report: &v1::PickReport, is_trusted: bool) -> bool {
+        let Ok(number) = u128::from_str_radix(&report.ticket, 16) else {
+            return false;
+        };
+        let mut open = self.open();
+        let Some(mut ticket) = open.remove(number) else {
+            return false;
+        };
+        ticket.move_to(&report.endpoint);
+        if report.event() == Event::FirstToken {
+            ticket.respond(200, is_trusted);
+            ticket.observer.progressed();
+            open.insert(number, ticket);
+        } else {
+            drop(open);
+            self.count.dec();
+            ticket.end(report, is_trusted);
+        }
+        true
+    }
+
+    pub(crate) async fn expire(&self) {
+        loop {
+            sleep(EXPIRY_TICK).await;
+            while let Some(mut ticket) = self.take_expired() {
+                self.count.dec();
+                self.expired.inc();
+                // Some callers never see an answer. Their engines hold the prompts all the same.
+                ticket.observer.progressed();
+                ticket.observer.finished(End::Cancelled, None);
+            }
+        }
+    }
+
+    fn take_expired(&self) -> Option<Ticket> {
+        let mut open = self.open();
+        let first = open.by_expiry.first().copied();
+        open.remove(first.filter(|(at, _)| *at <= Instant::now())?.1)
+    }
+
+    fn open(&self) -> MutexGuard<'_, OpenTickets> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl OpenTickets {
+    fn insert(&mut self, number: u128, ticket: Ticket) {
+        let expiry = Instant::now() + ticket.ttl;
+        self.by_expiry.insert((expiry, number));
+        self.by_number.insert(number, (expiry, ticket));
+    }
+
+    fn remove(&mut self, number: u128) -> Option<Ticket> {
+        let (expiry, ticket) = self.by_number.remove(&number)?;
+        self.by_expiry.remove(&(expiry, number));
+        Some(ticket)
+    }
+}
+
+impl Ticket {
+    pub(crate) fn new(
+        mut observer: Box<dyn ResponseObserver>,
+        endpoints: Vec<Endpoint>,
+        ttl: Duration,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        // So that the prompt does not count as computed if the ticket is cancelled or dropped.
+        observer.sending(&endpoints[0].0, endpoints[0].1.rank.is_some());
+        observer.may_omit_rank();
+        let mut ticket = Self {
+            observer,
+            endpoints,
+            serving: 0,
+            has_responded: false,
+            placed_at: Instant::now(),
+            ttl,
+            _permit: permit,
+        };
+        ticket.judge_engine(false);
+        ticket
+    }
+
+    /// Sets whether the next outcome says something about the engine. An engine is never timed: the
+    /// caller may send the request late, or not at all, which would look like a stalled engine.
+    fn judge_engine(&mut self, is_judged: bool) {
+        let engine = &self.endpoints[self.serving].0;
+        // Where the monitor reaches no engine, a success would make one seem the only one up.
+        let is_reached = engine.answers() || engine.cause() == Some(Cause::NotAsked);
+        if let Some(attempt) = self.observer.attempt() {
+            *attempt = (is_judged && is_reached).then(|| engine.attempt(None));
+        }
+    }
+
+    fn move_to(&mut self, name: &str) {
+        let is_named = |(_, it): &Endpoint| [&*it.address, &it.url, &it.candidate].contains(&name);
+        if !name.is_empty()
+            && let Some(at) = self.endpoints.iter().position(is_named)
+            && at != self.serving
+        {
+            (self.serving, self.has_responded) = (at, false);
+            self.observer.sending(&self.endpoints[at].0, false);
+            self.judge_engine(false);
+        }
+    }
+
+    /// Only the first response counts.
+    fn respond(&mut self, status: u16, is_judged: bool) {
+        if !std::mem::replace(&mut self.has_responded, true) {
+            self.judge_engine(is_judged);
+            self.observer.responded(status, None);
+        }
+    }
+
+    fn end(mut self, report: &v1::PickReport, is_trusted: bool) {
+        let end = match report.event() {
+            Event::Done => {
+                if !self.has_responded {
+                    self.judge_engine(is_trusted);
+                    // Before the status, because the time of the first token is not known.
+                    self.observer.progressed();
+                    self.observer.responded(200, None);
+                }
+                End::Complete
+            }
+            Event::Failed => {
+                let status = u16::try_from(report.status).ok().filter(|it| *it != 0);
+                let (engine, told) = &self.endpoints[self.serving];
+                let may_be_rank = told.rank.is_some() && !engine.accepts_ranks();
+                if is_trusted && status == Some(400) && may_be_rank {
+                    engine.rank_refused(self.placed_at.into_std());
+                }
+                self.respond(status.unwrap_or(NO_ANSWER), is_trusted);
+                End::Cancelled
+            }
+            _ => End::Cancelled,
+        };
+        let usage = report.prompt_tokens.map(|prompt_tokens| Usage {
+            prompt_tokens: prompt_tokens.into(),
+            cached_tokens: report.cached_tokens.map(u64::from),
+            completion_tokens: report.completion_tokens.unwrap_or(0).into(),
+        });
+        self.observer.finished(end, usage);
+    }
+}
