@@ -7,55 +7,33 @@
 //!                                                         memory, held
 //! ```
 
-mod ask;
-mod candidates;
+mod admit;
+mod choose;
+mod commit;
+mod decide;
 mod decider;
-mod decision;
-mod drains;
-mod eligible;
-mod eligible_sets;
-mod flow_control;
+mod filter;
 mod hash;
-mod held;
-mod holdings;
-mod in_flight;
-mod marks;
-mod memory;
-mod model;
+mod history;
 mod outcome;
-mod peers;
-mod pick;
 mod pools;
-mod prefill;
-mod priority;
-mod prompt_hashes;
-mod ranks;
-mod record;
-mod report;
+mod prefix;
 mod request;
-mod request_queue;
-mod room;
-mod saved_prompts;
-mod scored;
-mod scorers;
+mod scorer_client;
 mod settings;
-mod shortlist;
-mod sources;
 mod stats;
-mod transfers;
 
+pub use choose::drains::EngineUse;
+pub use choose::prefill::{Prefill, needs_prefill, no_prefill};
+pub use commit::transfers::{FetchSource, Transfers};
+pub use decide::{Decide, KnownClient, RouteRequest, Routed, Subset, SubsetEntry, TokenPrompt};
 pub use decider::{Decider, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
-pub use decision::{
-    Decide, End, Explanation, KnownClient, ResponseObserver, RouteRequest, Routed, Subset,
-    SubsetEntry, TokenPrompt,
-};
-pub use drains::EngineUse;
-pub use eligible::{allowed, model_away, unknown_model};
+pub use filter::eligible::{allowed, model_away, unknown_model};
+pub use filter::peers::{Crossing, REGIONS_HEADER};
 pub use hash::hash_of;
-pub use peers::{Crossing, REGIONS_HEADER};
-pub use prefill::{Prefill, needs_prefill, no_prefill};
-pub use prompt_hashes::names_conversation;
-pub use scorers::{Question, ScoreError, ScorerApi, Scorers};
+pub use outcome::{End, Explanation, ResponseObserver};
+pub use request::prompt_hashes::names_conversation;
+pub use scorer_client::{Question, ScoreError, ScorerApi, Scorers};
 pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
@@ -63,4 +41,3 @@ pub use stats::{
     DecisionStats, FALLBACK_REASONS, Mode, ModelStats, QueueOutcome, QueueStats, ScorerStats,
     StatsByModel,
 };
-pub use transfers::{FetchSource, Transfers};

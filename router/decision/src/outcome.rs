@@ -1,5 +1,7 @@
 //! Follows a routed request to its end: where it was served, and whether the prediction was right.
 
+mod observer;
+
 use std::mem;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,14 +10,14 @@ use std::time::{Duration, Instant};
 use proto_api::v1;
 use router_monitor::{Attempt, Engine, Outcome, PromptSize};
 
-use crate::in_flight::InFlightGuard;
-use crate::memory::Intent;
-use crate::report::TARGET;
-use crate::scorers::DecisionReport;
-use crate::{
-    DecisionStats, End, Explanation, Mode, Prefill, ResponseObserver, Scorers, needs_prefill,
-};
+use crate::commit::report::TARGET;
+use crate::history::in_flight::InFlightGuard;
+use crate::history::memory::Intent;
+use crate::scorer_client::DecisionReport;
+use crate::{DecisionStats, Mode, Prefill, Scorers, needs_prefill};
 use router_openai::{RefusedKind, Usage};
+
+pub use observer::{End, Explanation, ResponseObserver};
 
 pub(crate) struct RequestOutcome {
     pub(crate) request_id: String,

@@ -1,5 +1,9 @@
 //! Reads a request: its path, its body's fields, and its model.
 
+pub(crate) mod marks;
+pub(crate) mod model;
+pub(crate) mod prompt_hashes;
+
 use std::ops::Range;
 use std::time::Instant;
 
@@ -7,7 +11,7 @@ use bytes::Bytes;
 use router_discovery::PoolView;
 
 use crate::RouteRequest;
-use crate::model::{ResolvedModel, model_rules_matter, resolve};
+use crate::request::model::{ResolvedModel, model_rules_matter, resolve};
 use router_openai::{ApiPath, ModelNameRestorer, Refused, RefusedKind, plain_path};
 use router_openai::{BodyDecoder, BodyText, is_encoded, parse_body};
 use router_openai::{BodyFields, Member};

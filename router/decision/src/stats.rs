@@ -8,7 +8,7 @@ use common_server::metrics::{
     Counter, Declare, Family, Gauge, Histogram, Registry, seconds_histogram,
 };
 
-use crate::scored::ScoredPrompt;
+use crate::prefix::scored::ScoredPrompt;
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;

@@ -1,0 +1,2 @@
+pub(crate) mod flow_control;
+pub(crate) mod request_queue;

@@ -1,0 +1,115 @@
+use router_monitor::EngineLoad;
+
+use super::*;
+use crate::request::prompt_hashes::PrefixHash;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn engine(port: u16) -> Arc<Engine> {
+    Engine::at(([10, 0, 0, 1], port).into())
+}
+
+fn prompt(hashes: &[u64]) -> PromptHashes {
+    let prefix = |(hash, bytes): (&u64, usize)| PrefixHash { bytes, hash: *hash };
+    PromptHashes {
+        prefixes: hashes.iter().zip(1..).map(prefix).collect(),
+        ..PromptHashes::default()
+    }
+}
+
+fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> Fact {
+    Fact {
+        at,
+        endpoint: Slot::whole(engine.id),
+        process_start_ms: Some(7),
+        hashes: hashes.to_vec(),
+    }
+}
+
+fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> Recalled {
+    let (slot, age_max) = (Slot::whole(engine.id), 5 * SECOND);
+    let recall = Recall {
+        engine,
+        slot,
+        age_max,
+    };
+    memory.recall(&prompt(hashes), [recall].into_iter(), now)[0]
+}
+
+#[test]
+fn an_intent_follows_its_request_and_leaves_nothing() {
+    let (memory, engines, now) = (
+        PrefixMemory::new(FACT_TTL),
+        [1, 2].map(engine),
+        Instant::now(),
+    );
+    let known = |now| {
+        let known = engines.iter().map(|at| recalled(&memory, at, &[1, 9], now));
+        Vec::from_iter(known.map(|it| (it.share, it.has_refused)))
+    };
+    let mut intent = memory.intend(&engines[0], None, vec![1, 2]);
+    assert_eq!(known(now), [(0.5, false), (0.0, false)]);
+    intent.move_to(&engines[1]);
+    assert_eq!(known(now), [(0.0, true), (0.5, false)]);
+    drop(intent);
+    assert_eq!(known(now + 2 * FACT_TTL), [(0.0, false); 2]);
+    assert!(memory.known().holders.is_empty());
+}
+
+#[test]
+fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+    memory.restore(fact(&engine, &[1, 2], now));
+    let share = |after: u32| recalled(&memory, &engine, &[1, 2], now + after * SECOND).share;
+    assert_eq!([share(5), share(6)], [1.0, 0.0]);
+    for (start_ms, expected) in [(None, 1.0), (Some(7), 1.0), (Some(8), 0.0)] {
+        let mut sample = EngineLoad::of(Default::default());
+        sample.process_start_ms = start_ms;
+        engine.sampled(sample);
+        assert_eq!(share(0), expected, "{start_ms:?}");
+    }
+    memory.restore(fact(&engine, &[3], now + FACT_TTL + SECOND));
+    assert_eq!(Vec::from_iter(memory.known().holders.keys()), [&3]);
+}
+
+#[test]
+fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+    for number in 1..=5 {
+        let mut fact = fact(&engine, &[0], now + number * SECOND);
+        fact.hashes.resize(HASHES_MAX / 4, number.into());
+        memory.restore(fact);
+    }
+    assert_eq!(memory.known().fact_hashes, HASHES_MAX);
+    let share = |number| recalled(&memory, &engine, &[0, number], now + 5 * SECOND).share;
+    assert_eq!([1, 2, 5].map(share), [0.5, 1.0, 1.0]);
+}
+
+#[test]
+fn the_engines_of_a_prompt_are_found_among_many() {
+    let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
+    for port in 0..1000 {
+        memory.restore(fact(&engine(port), &[1, 1000 + u64::from(port)], now));
+    }
+    let mut prompt = prompt(&[1, 1007, 5]);
+    prompt.id = Some(1009);
+    let found = memory.sent_to(&prompt, 4);
+    assert_eq!(found.len(), 4);
+    assert_eq!(found[..2], [engine(9).id, engine(7).id]);
+    assert_eq!(recalled(&memory, &engine(500), &[1, 1007], now).share, 0.5);
+}
+
+#[test]
+fn a_prefix_is_forgotten_with_the_last_of_its_engines() {
+    let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
+    let ports = [1, 2, 1, 3];
+    let intents = ports.map(|port| memory.intend(&engine(port), None, vec![7]));
+    let mut intents = intents.into_iter();
+    for expected in [[1.0, 1.0, 1.0], [1.0, 0.0, 1.0], [0.0, 0.0, 1.0], [0.0; 3]] {
+        assert!(memory.knows(7));
+        drop(intents.next());
+        let shares = [1, 2, 3].map(|port| recalled(&memory, &engine(port), &[7], now).share);
+        assert_eq!(shares, expected);
+    }
+    assert!(!memory.knows(7));
+}

@@ -1,0 +1,238 @@
+//! Saves which endpoint computed which prompt, so that conversations stay with their engines
+//! when a process restarts with an empty index.
+//!
+//! The file has a line per prompt and no prompt text:
+//! ```text
+//! TIME ENDPOINT ENGINE_START HASH HASH ...
+//! ```
+//! Times are milliseconds since 1970, `ENGINE_START` is 0 if unknown, and the hashes are those of
+//! [`prompt_hashes`](crate::request::prompt_hashes) in hexadecimal. The file is only a hint.
+//! It is never synced, and lines that cannot be read are skipped with a warning.
+
+use std::fmt::Write as _;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use router_monitor::EngineId;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::Decider;
+use crate::choose::ranks::Slot;
+use crate::history::memory::{FACT_TTL, Fact};
+
+/// A killed process loses the prompts of this much time.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Prompts that wait to be saved. Further ones are not saved.
+const UNSAVED_MAX: usize = 8192;
+
+/// A longer file is rotated. This size holds as many hashes as the picker keeps in memory.
+const FILE_BYTES: u64 = 8 << 20;
+
+impl Decider {
+    /// Reads the prompts that an earlier process saved in `file`, which blocks. The future saves
+    /// further ones until `stop`.
+    pub fn save_prompts(
+        &self,
+        file: PathBuf,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (restored, damaged_lines) = read(&file, Clock::now());
+        if damaged_lines > 0 {
+            tracing::warn!(
+                file = %file.display(),
+                damaged_lines,
+                "saved conversations cannot be read, and may leave their engines once"
+            );
+        }
+        let prompts = restored.len();
+        tracing::info!(file = %file.display(), prompts, "conversations of the last minutes are kept");
+        let (unsaved, queue) = mpsc::channel(UNSAVED_MAX);
+        restored
+            .into_iter()
+            .for_each(|fact| self.memory.restore(fact));
+        self.memory.unsaved.get_or_init(|| unsaved);
+        save(file.into(), queue, stop)
+    }
+}
+
+async fn save(file: Arc<Path>, mut queue: mpsc::Receiver<Fact>, stop: CancellationToken) {
+    let mut has_failed = false;
+    while !stop.is_cancelled() {
+        let pause = tokio::time::sleep(SAVE_INTERVAL);
+        stop.run_until_cancelled(pause).await;
+        let waiting = queue.len();
+        if waiting == 0 {
+            continue;
+        }
+        let mut prompts = Vec::new();
+        queue.recv_many(&mut prompts, waiting).await;
+        let path = Arc::clone(&file);
+        let saved = tokio::task::spawn_blocking(move || append(&path, &prompts, Clock::now()));
+        let saved = saved.await.unwrap_or_else(|error| Err(error.into()));
+        if let (Err(error), false) = (&saved, has_failed) {
+            tracing::warn!(
+                file = %file.display(),
+                %error,
+                "conversations are not saved, and may leave their engines at a restart: \
+                 make room there, or set TMPDIR or --data"
+            );
+        }
+        has_failed = saved.is_err();
+    }
+}
+
+fn append(file: &Path, prompts: &[Fact], clock: Clock) -> io::Result<()> {
+    let mut lines = String::new();
+    for prompt in prompts {
+        let (at, start) = (clock.unix_ms(prompt.at), prompt.process_start_ms);
+        // The newline comes first, to terminate a line that a crash cut short.
+        let Slot { engine, rank } = prompt.endpoint;
+        let _ = write!(lines, "\n{at} {}", engine.address);
+        if engine.url != 0 || rank.is_some() {
+            let rank = rank.map(|rank| rank.to_string()).unwrap_or_default();
+            let _ = write!(lines, "/{}/{rank}", engine.url);
+        }
+        let _ = write!(lines, " {}", start.unwrap_or(0));
+        for hash in &prompt.hashes {
+            let _ = write!(lines, " {hash:x}");
+        }
+    }
+    let mut open = OpenOptions::new().create(true).append(true).open(file)?;
+    open.write_all(lines.as_bytes())?;
+    if open.metadata()?.len() > FILE_BYTES {
+        fs::rename(file, older(file))?;
+    }
+    Ok(())
+}
+
+/// The unexpired prompts, oldest first, and the number of damaged lines.
+fn read(file: &Path, clock: Clock) -> (Vec<Fact>, usize) {
+    let (mut prompts, mut damaged_lines) = (Vec::new(), 0);
+    for file in [&older(file), file] {
+        let bytes = fs::read(file).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        for line in text.lines().filter(|line| !line.is_empty()) {
+            match parse(line, clock) {
+                Some(unexpired) => prompts.extend(unexpired),
+                None => damaged_lines += 1,
+            }
+        }
+    }
+    (prompts, damaged_lines)
+}
+
+/// The line's prompt unless it has expired; `None` if the line is damaged.
+fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = Fact>> {
+    let mut words = line.split(' ');
+    let at = clock.recent(words.next()?.parse().ok()?);
+    let mut parts = words.next()?.split('/');
+    let engine = EngineId {
+        address: parts.next()?.parse().ok()?,
+        url: parts.next().map_or(Ok(0), str::parse).ok()?,
+    };
+    let rank = parts.next().and_then(|rank| rank.parse().ok());
+    let endpoint = Slot { engine, rank };
+    let start: u64 = words.next()?.parse().ok()?;
+    let hashes = words.map(|hash| u64::from_str_radix(hash, 16).ok());
+    let hashes = hashes.collect::<Option<_>>()?;
+    let prompt = at.map(|at| Fact {
+        at,
+        endpoint,
+        process_start_ms: (start > 0).then_some(start),
+        hashes,
+    });
+    Some(prompt.into_iter())
+}
+
+fn older(file: &Path) -> PathBuf {
+    file.with_extension("older")
+}
+
+/// One moment on both clocks: an `Instant` means nothing to the next process.
+#[derive(Debug, Clone, Copy)]
+struct Clock {
+    instant: Instant,
+    unix: Duration,
+}
+
+impl Clock {
+    fn now() -> Self {
+        let unix = SystemTime::now().duration_since(UNIX_EPOCH);
+        Self {
+            instant: Instant::now(),
+            unix: unix.unwrap_or_default(),
+        }
+    }
+
+    fn unix_ms(self, at: Instant) -> u128 {
+        self.unix.saturating_sub(self.instant - at).as_millis()
+    }
+
+    /// `None` if the time is in the future, or too long ago to count.
+    fn recent(self, unix_ms: u64) -> Option<Instant> {
+        let age = self.unix.checked_sub(Duration::from_millis(unix_ms));
+        let age = age.filter(|age| *age <= FACT_TTL)?;
+        self.instant.checked_sub(age)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn clock(unix_seconds: u64) -> Clock {
+        Clock {
+            instant: Instant::now(),
+            unix: Duration::from_secs(unix_seconds),
+        }
+    }
+
+    fn prompt(clock: Clock, hashes: Vec<u64>) -> Fact {
+        Fact {
+            at: clock.instant,
+            endpoint: Slot {
+                engine: EngineId {
+                    address: "[fd00::1]:8000".parse().unwrap(),
+                    url: 0,
+                },
+                rank: Some(3),
+            },
+            process_start_ms: Some(7),
+            hashes,
+        }
+    }
+
+    #[test]
+    fn prompts_are_read_for_ten_minutes_also_behind_a_damaged_line() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, now) = (folder.path().join("prompts"), clock(1_000));
+        fs::write(&file, b"\n1000000 10.0.\xff").unwrap();
+        let saved = [prompt(now, vec![0xab, u64::MAX])];
+        append(&file, &saved, now).unwrap();
+        let line = b"\n1000000 [fd00::1]:8000/0/3 7 ab ffffffffffffffff";
+        assert!(fs::read(&file).unwrap().ends_with(line));
+        assert_eq!(read(&file, now), (saved.to_vec(), 1));
+        let found = [999, 1_600, 1_601].map(|unix| read(&file, clock(unix)));
+        let counts = found.map(|(prompts, damaged_lines)| (prompts.len(), damaged_lines));
+        assert_eq!(counts, [(0, 1), (1, 1), (0, 1)]);
+    }
+
+    #[test]
+    fn the_files_are_bounded_and_keep_the_newest_prompts() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, now) = (folder.path().join("prompts"), clock(1_000));
+        // Two of them fill a file.
+        let hashes = FILE_BYTES as usize / 17 / 2 + 1;
+        for number in 0..5 {
+            append(&file, &[prompt(now, vec![u64::MAX - number; hashes])], now).unwrap();
+        }
+        let kept = read(&file, now).0.into_iter();
+        let kept: Vec<_> = kept.map(|prompt| u64::MAX - prompt.hashes[0]).collect();
+        assert_eq!(kept, [2, 3, 4]);
+    }
+}

@@ -1,0 +1,358 @@
+//! The client for a picker's scorers.
+//!
+//! A circuit breaker leaves out a scorer that fails or times out, and probes it in the background
+//! so that requests do not pay for the check. Requests go to the least busy scorer that is not
+//! stale. A bounded share of slow requests is hedged to a second scorer.
+
+mod api;
+mod call;
+mod hedging;
+mod key_sample;
+mod node;
+mod pool;
+mod readings;
+mod recorder;
+mod reporter;
+
+pub use api::{Question, ScorerApi};
+pub(crate) use reporter::DecisionReport;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto_api::{Failure, FailureKind, v1};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::{PickerSettings, ScorerStats};
+
+use call::Call;
+use hedging::{Hedging, Latency};
+use node::ScorerNode;
+use pool::ScorerPool;
+use recorder::QueuedRecord;
+use reporter::Reports;
+
+const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
+
+/// The scorers of one picker.
+#[derive(Debug)]
+pub struct Scorers {
+    /// The scorer of this process, if that is the one to ask.
+    own: Option<Arc<ScorerNode>>,
+    shared: Arc<ScorerClient>,
+    queue: mpsc::Sender<QueuedRecord>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+#[derive(Debug)]
+struct ScorerClient {
+    pool: ScorerPool,
+    hedging: Hedging,
+    latency: Latency,
+    in_flight: Semaphore,
+    in_flight_max: usize,
+    max_age: Duration,
+    index_start: Mutex<IndexStart>,
+    reports: Reports,
+    stats: ScorerStats,
+}
+
+/// When the index started, as inferred from the revisions in answers.
+#[derive(Debug)]
+struct IndexStart {
+    /// The highest revision seen.
+    revision: u64,
+    at: Instant,
+}
+
+impl IndexStart {
+    /// A new store derives its first revision from the clock. This jump is about a minute of that
+    /// clock.
+    const REVISION_JUMP: u64 = 1 << 26;
+
+    /// Scorers lag one another slightly. A revision far ahead means that the index was recreated.
+    fn note(&mut self, revision: u64, now: Instant) {
+        if revision.saturating_sub(self.revision) > Self::REVISION_JUMP {
+            self.at = now;
+        }
+        self.revision = self.revision.max(revision);
+    }
+}
+
+impl Scorers {
+    /// Begins to follow the addresses. Connections are made when they are needed.
+    #[must_use]
+    pub fn start(settings: PickerSettings) -> Self {
+        let scorers = Self::of(ScorerPool::new(&settings), &settings);
+        let (resolver, until) = (Arc::clone(&scorers.shared), scorers.stop.clone());
+        let resolve = async move { resolver.pool.resolve(&settings.scorers, until).await };
+        scorers.tasks.spawn(resolve);
+        scorers
+    }
+
+    /// Asks only the scorer of this process, without gRPC; addresses are not used.
+    #[must_use]
+    pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &PickerSettings) -> Self {
+        let mut scorers = Self::of(ScorerPool::in_process(scorer), settings);
+        scorers.own = scorers.shared.pool.choose(&[]);
+        scorers
+    }
+
+    fn of(pool: ScorerPool, settings: &PickerSettings) -> Self {
+        let stop = CancellationToken::new();
+        let shared = Arc::new(ScorerClient {
+            pool,
+            hedging: Hedging::new(settings.hedge_share),
+            latency: Latency::default(),
+            in_flight: Semaphore::new(settings.serve.streams_max),
+            in_flight_max: settings.serve.streams_max,
+            max_age: settings.scorer_age_max,
+            index_start: Mutex::new(IndexStart {
+                revision: 0,
+                at: Instant::now(),
+            }),
+            reports: Reports::new(settings.name.clone()),
+            stats: ScorerStats::default(),
+        });
+        let tasks = TaskTracker::new();
+        let (queue, waiting) = mpsc::channel(recorder::QUEUE_MAX);
+        tasks.spawn(recorder::run(Arc::clone(&shared), waiting, stop.clone()));
+        tasks.spawn(reporter::run(Arc::clone(&shared), stop.clone()));
+        let (prober, until) = (Arc::clone(&shared), stop.clone());
+        tasks.spawn(async move { prober.pool.probe(until).await });
+        Self {
+            own: None,
+            shared,
+            queue,
+            tasks,
+            stop,
+        }
+    }
+
+    /// Always returns by `deadline`. `bytes` is the prompt's size, which selects the latency class
+    /// for hedging.
+    ///
+    /// # Errors
+    /// [`ScoreError`]; the caller goes on without scores.
+    pub async fn score(
+        &self,
+        question: &Question,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<v1::ScoreResponse, ScoreError> {
+        let Ok(_permit) = self.shared.in_flight.try_acquire() else {
+            return Err(ScoreError::Busy(self.shared.in_flight_max));
+        };
+        let call = Call::new(&self.shared, question, bytes, deadline);
+        let response = call.answer().await?;
+        self.index_start().note(response.revision, Instant::now());
+        Ok(response)
+    }
+
+    pub(crate) fn own(&self) -> Option<&dyn ScorerApi> {
+        self.own.as_ref().map(|node| &*node.api)
+    }
+
+    /// How long the index has received events. At most the age of this picker.
+    pub(crate) fn index_age(&self) -> Duration {
+        self.index_start().at.elapsed()
+    }
+
+    fn index_start(&self) -> MutexGuard<'_, IndexStart> {
+        let start = self.shared.index_start.lock();
+        start.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a route for one scorer to record. Never waits.
+    pub fn record(&self, request: v1::RecordRouteRequest) {
+        let waiting = QueuedRecord {
+            request,
+            since: Instant::now(),
+        };
+        if self.queue.try_send(waiting).is_err() {
+            self.shared.stats.records_lost.inc();
+        }
+    }
+
+    /// Queues a decision report for every scorer. Never waits. `None` if nobody would read it.
+    pub(crate) fn report(
+        &self,
+        decision: impl FnOnce() -> v1::Decision,
+    ) -> Option<Arc<DecisionReport>> {
+        let reports = &self.shared.reports;
+        let is_read = !self.shared.pool.nodes().is_empty() || reports.counter.get().is_some();
+        is_read.then(|| reports.begin(decision()))
+    }
+
+    /// Shows every report to `counter`, unless the scorer of this process gets them.
+    pub fn count_into(&self, counter: Arc<dyn proto_api::DecisionCounter>) {
+        if self.own.is_none() {
+            self.shared.reports.counter.get_or_init(|| counter);
+        }
+    }
+
+    /// Queues the report again, with the request's result.
+    pub(crate) fn report_end(&self, report: &Arc<DecisionReport>, result: v1::DecisionResult) {
+        self.shared.reports.end(report, result);
+    }
+
+    /// Removes an endpoint's memberships from the index, retrying until `deadline`.
+    ///
+    /// # Errors
+    /// The last scorer's failure.
+    pub async fn remove_endpoint(
+        &self,
+        request: v1::RemoveEndpointRequest,
+        deadline: Instant,
+    ) -> Result<(), ScoreError> {
+        let mut last = ScoreError::NoScorer;
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            if let Some(node) = self.shared.pool.choose(&[]) {
+                let timeout = left.min(REMOVAL_ATTEMPT_TIMEOUT);
+                let Err(failure) = node.remove_endpoint(request.clone(), timeout).await else {
+                    return Ok(());
+                };
+                last = ScoreError::Failed {
+                    scorer: node.name.clone(),
+                    failure,
+                };
+                if !last.retryable() {
+                    return Err(last);
+                }
+            }
+            tokio::time::sleep(REMOVAL_PAUSE.min(left)).await;
+        }
+        Err(last)
+    }
+
+    #[must_use]
+    pub fn stats(&self) -> &ScorerStats {
+        &self.shared.stats
+    }
+
+    /// Scorers known, and how many of them get requests.
+    #[must_use]
+    pub fn known_and_asked(&self) -> (usize, usize) {
+        let nodes = self.shared.pool.nodes();
+        (
+            nodes.len(),
+            nodes.iter().filter(|node| node.is_available()).count(),
+        )
+    }
+
+    /// Ends everything that runs in the background. Routes that still wait are lost.
+    pub async fn stop(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}
+
+impl Drop for Scorers {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// No scorer gave an answer that can be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ScoreError {
+    /// No scorer is configured, or no name resolves to an address.
+    #[error("no scorer is known")]
+    NoScorer,
+    /// All scorers failed recently and are left out.
+    #[error("all {0} scorers are left out after failures")]
+    AllLeftOut(usize),
+    /// This picker waits for too many answers already.
+    #[error("{0} requests wait for scorers already")]
+    Busy(usize),
+    #[error("scorer {scorer}: {failure}")]
+    Failed {
+        scorer: String,
+        /// Contains no prompt text.
+        failure: Failure,
+    },
+    #[error("no scorer answered within {0:?}")]
+    Late(Duration),
+    /// The request's own deadline is too near.
+    #[error("no time is left to ask")]
+    NoTime,
+    /// A scorer answered, but has not heard from its store for too long.
+    #[error("scorer {scorer} last heard its store {age:?} ago, more than {bound:?}")]
+    TooOld {
+        scorer: String,
+        age: Duration,
+        bound: Duration,
+    },
+}
+
+impl ScoreError {
+    /// Whether the same request may succeed later.
+    #[must_use]
+    pub fn retryable(&self) -> bool {
+        match self {
+            Self::Failed { failure, .. } => failure.retryable(),
+            Self::NoScorer
+            | Self::AllLeftOut(_)
+            | Self::Busy(_)
+            | Self::Late(_)
+            | Self::NoTime
+            | Self::TooOld { .. } => true,
+        }
+    }
+
+    /// A short name for logs and metrics.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::NoScorer => "no_scorer",
+            Self::AllLeftOut(_) => "left_out",
+            Self::Busy(_) => "busy",
+            Self::Late(_) => "late",
+            Self::NoTime => "deadline",
+            Self::TooOld { .. } => "stale",
+            Self::Failed { failure, .. } => reason_of(failure),
+        }
+    }
+}
+
+pub(crate) fn reason_of(failure: &Failure) -> &'static str {
+    match failure.kind {
+        FailureKind::InvalidArgument => "refused",
+        FailureKind::NotFound => "unknown_model",
+        FailureKind::FailedPrecondition => "not_configured",
+        FailureKind::TooLarge => "too_large",
+        FailureKind::Busy => "scorer_busy",
+        FailureKind::Unavailable => "unavailable",
+        FailureKind::DeadlineExceeded => "late",
+        FailureKind::Cancelled | FailureKind::Internal => "internal",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_that_begins_anew_is_young() {
+        let at = Instant::now();
+        let later = at + Duration::from_secs(1);
+        let first = 1_841_318_802_230_272;
+        let mut start = IndexStart {
+            revision: first,
+            at,
+        };
+        for revision in [0, 100, 90, 101] {
+            start.note(first + revision, later);
+            assert_eq!(start.at, at, "{revision}");
+        }
+        let ten_minutes_on = first + 600_000 * 1_024;
+        start.note(ten_minutes_on, later);
+        assert_eq!((start.revision, start.at), (ten_minutes_on, later));
+    }
+}
