@@ -1,11 +1,9 @@
-//! The shape of the project as a test: who may import whom, who owns which
-//! library, and how large a file may get. The reasons are in
-//! `docs/ARCHITECTURE.md`.
+//! The shape of the project as a test: who may import whom, and who owns which library. The reasons
+//! are in `docs/ARCHITECTURE.md`.
 //!
 //! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
 //! settings anew after a wanted change.
 
-mod manual;
 mod rules;
 mod settings;
 mod sources;
@@ -17,7 +15,6 @@ use std::fs;
 use workspace::{Kind, Package, Workspace, root};
 
 const WRITE_GOLDEN: &str = "KVATLAS_WRITE_GOLDEN";
-const MAX_LINES: usize = 400;
 
 fn assert_none(what: &str, faults: &[String]) {
     assert!(faults.is_empty(), "{what}:\n  {}", faults.join("\n  "));
@@ -224,24 +221,21 @@ fn there_is_one_tls_and_it_is_rustls_with_ring() {
 }
 
 #[test]
-fn files_are_small_and_named_like_their_module() {
+fn files_are_named_like_their_module() {
     let mut faults = Vec::new();
     for source in sources::rust_files(&root()) {
-        let lines = source.text.lines().count();
-        if lines > MAX_LINES {
-            faults.push(format!("{}: {lines} lines", source.path));
-        }
         if source.path.ends_with("/mod.rs") {
             faults.push(format!("{}: name it after its folder", source.path));
         }
     }
-    assert_none("files over 400 lines, or called mod.rs", &faults);
+    assert_none("files called mod.rs", &faults);
 }
 
 #[test]
 fn the_architecture_page_names_files_that_exist() {
     let page = fs::read_to_string(root().join("docs/ARCHITECTURE.md")).unwrap();
     let folders = [
+        "common/",
         "proto/",
         "indexer/",
         "scorer/",

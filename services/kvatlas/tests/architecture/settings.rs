@@ -13,7 +13,7 @@ use crate::assert_golden;
 use crate::sources::{Source, rust_files};
 use crate::workspace::root;
 
-pub(crate) const PAGE: &str = "docs/configuration.md";
+const PAGE: &str = "docs/configuration.md";
 const TABLE_HEAD: &str = "| key | default | what |\n|---|---|---|\n";
 
 /// The least that gives every list an element and every optional section a value.
