@@ -32,7 +32,7 @@ pub use decision::DecisionCounter;
 pub use encoding::json_in_utf8;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
-pub use marks::{PromptMark, PromptPart};
+pub use marks::{PromptCheckpoint, PromptPart};
 pub use query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,

@@ -8,7 +8,7 @@ const MARK_BYTES: usize = 20;
 /// A place in a prompt's JSON, in the order tools, system text, messages. Both hashes differ by
 /// model, adapter and salt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PromptMark {
+pub struct PromptCheckpoint {
     /// Of all that precedes the mark.
     pub prefix: u64,
     /// Of the last bytes before the mark. It differs by tenant too.
@@ -31,7 +31,7 @@ pub enum PromptPart {
     Message = 3,
 }
 
-impl PromptMark {
+impl PromptCheckpoint {
     pub fn pack(marks: impl ExactSizeIterator<Item = Self>) -> Bytes {
         let mut packed = Vec::with_capacity(marks.len() * MARK_BYTES);
         for mark in marks {

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use router_monitor::Engine;
 
-use crate::{Crossing, ResponseObserver, ScoreError, Transfers};
+use crate::{ClusterHop, ResponseObserver, ScoreError, Transfers};
 use router_openai::{Headers, ModelNameRestorer, Refused, RefusedKind};
 
 #[async_trait]
@@ -116,6 +116,6 @@ pub struct Routed {
     /// Set if the model was renamed: restores the client's name in the response.
     pub model_name: Option<ModelNameRestorer>,
     /// Also without peers, because one may appear before a retry. `None`: no peer gets the request.
-    pub crossing: Option<Crossing>,
+    pub crossing: Option<ClusterHop>,
     pub observer: Box<dyn ResponseObserver>,
 }

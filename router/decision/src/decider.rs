@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use router_discovery::{PoolView, Strategy};
-use router_monitor::{Engine, Engines, PromptSize, Roster, Standing};
+use router_monitor::{Engine, Engines, HealthTier, PromptSize, Roster};
 
 use crate::admit::flow_control::{Admission, Arrival, Destination, FlowControl, tenant_of};
 use crate::choose::pick::adapter;
@@ -23,7 +23,7 @@ use crate::choose::ranks::Slot;
 use crate::commit::{priority, report};
 use crate::filter::eligible::{Need, keep_fitting, no_endpoint};
 use crate::filter::eligible_sets::EligibleSets;
-use crate::filter::peers::{Crossing, reach_of};
+use crate::filter::peers::{ClusterHop, reach_of};
 use crate::filter::shortlist::{AdapterUsers, Shortlist};
 use crate::history::in_flight::InFlightTracker;
 use crate::history::memory::PrefixMemory;
@@ -170,7 +170,7 @@ impl Decider {
             queued,
         } = self.admit(pool, &mut route).await?;
         let (view, model) = (&roster.view, request.target_model());
-        router_openai::cut(model).clone_into(read_model);
+        router_openai::truncated(model).clone_into(read_model);
         let need = Need {
             subset: &route.subset,
             model,
@@ -180,7 +180,7 @@ impl Decider {
         let shortlist = Shortlist::new(self, need, hashes.conversation);
         let reach = reach_of(&route.headers);
         let may_fetch = self.settings.fetch.enabled && request.may_fetch().await;
-        let is_single_use = request.has_hand_over().await;
+        let is_single_use = request.has_kv_transfer().await;
         let first = self.with_peers(shortlist.engines(&roster), &roster, need, &reach)?;
         let mut helpers = self.drained_sources(&roster, &route.subset);
         helpers.extend(shortlist.asked_prefill(&roster));
@@ -203,7 +203,7 @@ impl Decider {
         if !latest.peers.is_empty() {
             model.clone_into(&mut scored.peers.model);
         }
-        let is_open = |engine: &&Arc<Engine>| engine.standing() == Standing::Open;
+        let is_open = |engine: &&Arc<Engine>| engine.health_tier() == HealthTier::Open;
         let is_same = Arc::ptr_eq(&latest, &roster) && !shortlist.is_large();
         let mut eligible = match is_same && first.iter().all(is_open) {
             true => first,
@@ -294,7 +294,7 @@ impl Decider {
         } else if !latest.prefill.is_empty() || choice.engine.endpoint.role().is_some() {
             remove_headers.extend(HELPER_HEADERS);
         }
-        let mut crossing = Crossing::of(&route, request.model.priority, &reach);
+        let mut crossing = ClusterHop::of(&route, request.model.priority, &reach);
         crossing.keep_fallback(choice.engine, &eligible, &route.request_id);
         Ok(Routed {
             endpoints: choice
@@ -315,7 +315,7 @@ impl Decider {
             model_name: request.model_name(),
             crossing: Some(crossing),
             observer: Box::new(RequestOutcome {
-                request_id: router_openai::cut(&route.request_id).to_owned(),
+                request_id: router_openai::truncated(&route.request_id).to_owned(),
                 mode: scored.mode,
                 reason: choice.reason,
                 missing_tokens: choice.missing_tokens,

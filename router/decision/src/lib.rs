@@ -25,15 +25,15 @@ mod stats;
 
 pub use choose::drains::EngineUse;
 pub use choose::prefill::{Prefill, needs_prefill, no_prefill};
-pub use commit::transfers::{FetchSource, Transfers};
+pub use commit::transfers::{P2pSource, Transfers};
 pub use decide::{Decide, KnownClient, RouteRequest, Routed, Subset, SubsetEntry, TokenPrompt};
 pub use decider::{Decider, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
 pub use filter::eligible::{allowed, model_away, unknown_model};
-pub use filter::peers::{Crossing, REGIONS_HEADER};
-pub use hash::hash_of;
+pub use filter::peers::{ClusterHop, REGIONS_HEADER};
+pub use hash::stable_hash;
 pub use outcome::{End, Explanation, ResponseObserver};
 pub use request::prompt_hashes::names_conversation;
-pub use scorer_client::{Question, ScoreError, ScorerApi, Scorers};
+pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };

@@ -12,7 +12,7 @@ use router_monitor::{Attempt, Engine, Outcome, PromptSize};
 
 use crate::commit::report::TARGET;
 use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::Intent;
+use crate::history::memory::PendingPrefix;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Prefill, Scorers, needs_prefill};
 use router_openai::{RefusedKind, Usage};
@@ -27,7 +27,7 @@ pub(crate) struct RequestOutcome {
     pub(crate) missing_tokens: u32,
     pub(crate) in_flight: InFlightGuard,
     /// `None` once the engine has computed or refused the prompt.
-    pub(crate) intent: Option<Intent>,
+    pub(crate) intent: Option<PendingPrefix>,
     /// The prefill engine that a header names, until the first token.
     pub(crate) prefill: Option<Prefill>,
     /// With a prefill engine: its predicted cached tokens, and those of its own answer.
@@ -174,7 +174,7 @@ impl RequestOutcome {
 impl ResponseObserver for RequestOutcome {
     fn responded(&mut self, status: u16, served: Option<SocketAddr>) {
         self.status = Some(status);
-        self.intent.iter().for_each(Intent::note_response);
+        self.intent.iter().for_each(PendingPrefix::note_response);
         if let Some(served) = served.filter(|served| *served != self.engine.id.address) {
             let mut known = self.predicted.iter().map(|(engine, _)| engine);
             let known = known.find(|engine| engine.id.address == served);
@@ -325,7 +325,12 @@ impl Drop for RequestOutcome {
         if self.is_sent_here || self.status.is_none() {
             self.end_attempt(Outcome::Abandoned);
         }
-        if !self.is_sent_here && self.intent.as_ref().is_some_and(Intent::is_unobservable) {
+        if !self.is_sent_here
+            && self
+                .intent
+                .as_ref()
+                .is_some_and(PendingPrefix::is_unobservable)
+        {
             self.confirm_intent();
         }
         // Envoy may be set up to show no response.

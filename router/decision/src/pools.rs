@@ -10,7 +10,7 @@ use proto_api::v1;
 use tracing::{Instrument, info_span};
 
 use crate::{Decide, Decider, RouteRequest, Routed};
-use router_openai::{Refused, RefusedKind, cut};
+use router_openai::{Refused, RefusedKind, truncated};
 
 struct PoolDecider {
     decider: Arc<Decider>,
@@ -29,7 +29,7 @@ impl Decider {
     async fn decide_in(&self, pool: Option<usize>, route: RouteRequest) -> Result<Routed, Refused> {
         let span = info_span!(target: SPANS, "pick");
         adopt_parent(&span, |name| route.headers.get(name));
-        let (id, arrived) = (cut(&route.request_id).to_owned(), route.arrived);
+        let (id, arrived) = (truncated(&route.request_id).to_owned(), route.arrived);
         let mut model = String::new();
         let routed = self.route(pool, route, &mut model).instrument(span).await;
         routed.inspect_err(|refused| self.report_refusal(id, model, arrived, refused.kind))
@@ -70,7 +70,7 @@ impl Decide for Decider {
     }
 
     fn refused(&self, request_id: &str, kind: RefusedKind) {
-        let id = cut(request_id).to_owned();
+        let id = truncated(request_id).to_owned();
         self.report_refusal(id, String::new(), Instant::now(), kind);
     }
 

@@ -14,7 +14,7 @@ mod readings;
 mod recorder;
 mod reporter;
 
-pub use api::{Question, ScorerApi};
+pub use api::{ScorerApi, ScorerRequest};
 pub(crate) use reporter::DecisionReport;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -141,7 +141,7 @@ impl Scorers {
     /// [`ScoreError`]; the caller goes on without scores.
     pub async fn score(
         &self,
-        question: &Question,
+        question: &ScorerRequest,
         bytes: usize,
         deadline: Instant,
     ) -> Result<v1::ScoreResponse, ScoreError> {

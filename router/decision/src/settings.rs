@@ -124,7 +124,7 @@ pub struct PickerSettings {
     pub serve: ServeSettings,
     /// The front end sends the request to the prefill endpoint itself.
     #[serde(skip)]
-    pub hands_over: bool,
+    pub transfers_kv: bool,
     /// TLS towards scorers.
     #[serde(skip)]
     pub scorer_tls: ClientTls,
@@ -198,7 +198,7 @@ impl Default for PickerSettings {
             departure_grace: Duration::from_secs(30),
             prefill_threshold: 512,
             always_prefill: false,
-            hands_over: false,
+            transfers_kv: false,
             trust_clients: false,
             refuse_connecting_fields: false,
             pass_priority: false,

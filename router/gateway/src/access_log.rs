@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use router_openai::{RefusedKind, Usage, cut};
+use router_openai::{RefusedKind, Usage, truncated};
 use tracing::Span;
 
 use crate::api_keys::KeyOwner;
@@ -116,7 +116,7 @@ impl AccessLine {
             client,
             owner: None,
             method: method.clone(),
-            path: cut(path).to_owned(),
+            path: truncated(path).to_owned(),
             began: Instant::now(),
             engine: None,
             status: None,
@@ -175,7 +175,7 @@ impl Drop for AccessLine {
             Ending::Complete | Ending::Refused(_) => {}
         }
         tracing::info!(
-            "x-request-id" = self.request_id.to_str().ok().map(cut),
+            "x-request-id" = self.request_id.to_str().ok().map(truncated),
             client = %self.client,
             key = self.owner.as_ref().and_then(|owner| owner.said.name.as_deref()),
             method = self.method.as_str(),

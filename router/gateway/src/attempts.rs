@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use http::header::AUTHORIZATION;
 use router_decision::{RANK_HEADER, Routed, model_away, needs_prefill, no_prefill};
-use router_monitor::{Attempt, Engine, EngineId, Outcome, Standing};
+use router_monitor::{Attempt, Engine, EngineId, HealthTier, Outcome};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::{sleep, timeout};
 
@@ -124,8 +124,8 @@ impl Tries<'_> {
         let (mut kept, mut has_spares, reached_before) = (None, true, self.reached);
         while self.reached < REACHED_MAX {
             let worst = match kept {
-                None => Some(Standing::LastResort),
-                Some((_, 500..)) => Some(Standing::Doubted),
+                None => Some(HealthTier::LastResort),
+                Some((_, 500..)) => Some(HealthTier::Doubted),
                 Some(_) => None,
             };
             if let Some(worst) = worst.filter(|_| next.is_empty() && take(&mut has_spares)) {
@@ -340,7 +340,7 @@ impl Tries<'_> {
                 .await;
         }
         if status != 400 || self.lists(refuser) != Some(true) {
-            let listing = self.others(Standing::Doubted, |it| self.lists(it) == Some(true));
+            let listing = self.others(HealthTier::Doubted, |it| self.lists(it) == Some(true));
             if !listing.is_empty() {
                 return listing;
             }
@@ -348,12 +348,12 @@ impl Tries<'_> {
                 // An engine with another base model may load the name on demand.
                 let base = |it: &Engine| Some(it.models()?.base_models().next()?.id.clone());
                 let is_new = |it: &Engine| self.tried.iter().all(|old| base(old) != base(it));
-                return self.others(Standing::Doubted, is_new);
+                return self.others(HealthTier::Doubted, is_new);
             }
         }
         let context = refuser.context(&model).filter(|_| status == 400);
         let is_longer = |it: &Engine| context.is_some() && it.context(&model) > context;
-        let mut longer = self.others(Standing::Doubted, |it| {
+        let mut longer = self.others(HealthTier::Doubted, |it| {
             is_longer(it) && self.lists(it) == self.lists(refuser)
         });
         let longest = |it: &Arc<Engine>| std::cmp::Reverse(it.context(&model));
@@ -362,12 +362,14 @@ impl Tries<'_> {
     }
 
     /// Untried engines of at least the standing `worst`: by standing, peers last, and else by chance.
-    fn others(&self, worst: Standing, fits: impl Fn(&Engine) -> bool) -> VecDeque<Arc<Engine>> {
+    fn others(&self, worst: HealthTier, fits: impl Fn(&Engine) -> bool) -> VecDeque<Arc<Engine>> {
         let roster = self.gateway.engines.current();
         let is_allowed = |it: &&Arc<Engine>| allows(self.only, it) && self.request.reach.allows(it);
         let mut others = Vec::from_iter(roster.destinations().filter(is_allowed));
-        others.retain(|it| it.standing() <= worst && !self.tried.contains(it) && fits(it));
-        others.sort_by_cached_key(|it| (it.standing(), it.peer().is_some(), rand::random::<u32>()));
+        others.retain(|it| it.health_tier() <= worst && !self.tried.contains(it) && fits(it));
+        others.sort_by_cached_key(|it| {
+            (it.health_tier(), it.peer().is_some(), rand::random::<u32>())
+        });
         others
             .into_iter()
             .take(SPARES_MAX)

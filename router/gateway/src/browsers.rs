@@ -96,7 +96,7 @@ impl Gateway {
         let _permit = self.origins.asking.acquire().await;
         let roster = self.engines.current();
         let engines = roster.engines.iter().filter(|engine| engine.answers());
-        let engine = engines.min_by_key(|engine| engine.standing());
+        let engine = engines.min_by_key(|engine| engine.health_tier());
         let upstream = self
             .upstreams
             .of(engine.filter(|_| !self.origins.is_fresh(origin))?);

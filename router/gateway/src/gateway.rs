@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use router_decision::{Decide, RouteRequest, Routed, Subset, names_conversation, unknown_model};
 use router_discovery::HOP_HEADER;
-use router_monitor::{Cause, Engine, Engines, Reach};
+use router_monitor::{AllowedClusters, Cause, Engine, Engines};
 use router_openai::{BodyDecoder, Headers, Refused, RefusedKind, is_steering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
@@ -274,7 +274,7 @@ impl Gateway {
         route: &Route,
         headers: &HeaderMap,
         allowed: Option<&AllowedModels>,
-        reach: &Reach,
+        reach: &AllowedClusters,
     ) -> Result<Option<Response<Bytes>>, Refused> {
         if !matches!(route, Route::Models | Route::Model(_)) {
             return Ok(None);

@@ -8,7 +8,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response};
 use router_decision::{KnownClient, REGIONS_HEADER};
 use router_discovery::HOP_HEADER;
-use router_monitor::{Peer, Reach};
+use router_monitor::{AllowedClusters, Peer};
 use router_openai::{CLIENT_HEADER, Refused, RefusedKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -68,8 +68,8 @@ pub(crate) fn passed_models(headers: &mut HeaderMap) -> Option<AllowedModels> {
 }
 
 /// The clusters that the request's headers and its key allow.
-pub(crate) fn reach_of(headers: &HeaderMap, owner: Option<&Owner>) -> Reach {
-    let mut reach = Reach::default();
+pub(crate) fn reach_of(headers: &HeaderMap, owner: Option<&Owner>) -> AllowedClusters {
+    let mut reach = AllowedClusters::default();
     reach.has_crossed = headers.contains_key(HOP_HEADER);
     let of_key = owner.and_then(|owner| owner.regions.as_deref());
     let lists = headers.get_all(REGIONS_HEADER).iter();
@@ -84,7 +84,7 @@ pub(crate) fn reach_of(headers: &HeaderMap, owner: Option<&Owner>) -> Reach {
 
 impl EngineRequest {
     /// Takes what the client's key says. The decision reads the regions from the headers.
-    pub(crate) fn belongs_to(&mut self, owner: Option<&Owner>, reach: Reach) {
+    pub(crate) fn belongs_to(&mut self, owner: Option<&Owner>, reach: AllowedClusters) {
         let malformed = reach.malformed().map(str::to_owned);
         if let Some(regions) = malformed.or_else(|| reach.regions()) {
             // Names of regions are valid in a header, and an empty list allows none.

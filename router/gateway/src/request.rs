@@ -10,7 +10,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use router_decision::{KnownClient, PREFILL_HEADER, RANK_HEADERS, SOURCE_HEADER};
-use router_monitor::Reach;
+use router_monitor::AllowedClusters;
 
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,
@@ -18,7 +18,7 @@ pub(crate) struct EngineRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) client: Option<KnownClient>,
-    pub(crate) reach: Reach,
+    pub(crate) reach: AllowedClusters,
     /// The models that its key allows, as peers are told. `None`: all.
     pub(crate) models: Option<String>,
 }
@@ -40,7 +40,7 @@ impl EngineRequest {
             headers,
             body,
             client: None,
-            reach: Reach::default(),
+            reach: AllowedClusters::default(),
             models: None,
         }
     }

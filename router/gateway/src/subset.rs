@@ -8,7 +8,7 @@ use http::header::CONTENT_TYPE;
 use memchr::memmem::{find, find_iter};
 use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
 use router_monitor::{Engine, EngineId};
-use router_openai::{Refused, RefusedKind, Steering, cut, names_model, parse_body};
+use router_openai::{Refused, RefusedKind, Steering, names_model, parse_body, truncated};
 use serde::Deserialize;
 
 use crate::gateway::{Gateway, deciding_headers};
@@ -103,7 +103,7 @@ impl Gateway {
         if let Some(name) = names.iter().find(|name| !allowed.has(name)) {
             return Err(forbidden(format!(
                 "this key may not use the model `{}`: GET /v1/models lists those that it may",
-                cut(name)
+                truncated(name)
             )));
         }
         if steering.lacks_model {

@@ -20,7 +20,7 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{
-    FetchSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER, Transfers,
+    P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER, Transfers,
     needs_prefill,
 };
 use router_monitor::{Attempt, Engine, PromptSize};
@@ -171,12 +171,12 @@ impl Tries<'_> {
     async fn hand_over(
         &mut self,
         prefill: &mut Prefill,
-        mut source: Option<&FetchSource>,
+        mut source: Option<&P2pSource>,
         bodies: &TransferBodies,
     ) -> Option<Bytes> {
         loop {
             let mut attempt = prefill.attempt();
-            let answer = self.ask_prefill(prefill, bodies.prefill(source.map(FetchSource::params)));
+            let answer = self.ask_prefill(prefill, bodies.prefill(source.map(P2pSource::params)));
             let is_source_lost = || source.is_some_and(|it| self.is_gone(&it.engine));
             let is_lost = || prefill.engine.is_down() || attempt.is_hopeless() || is_source_lost();
             match watched(answer, is_lost).await {

@@ -9,7 +9,7 @@ use common_engine::EngineKind;
 use router_cost::Load;
 use serde::{Deserialize, Serialize};
 
-use crate::{Engine, Engines, Standing};
+use crate::{Engine, Engines, HealthTier};
 
 /// What a gateway answers at [`LOAD_PATH`](router_discovery::LOAD_PATH). Other versions read it, so fields are
 /// only added.
@@ -173,7 +173,7 @@ impl Engines {
     /// The load of this cluster's own engines.
     pub fn cluster_load(&self) -> ClusterLoad {
         let roster = self.current();
-        let works = |engine: &&Arc<Engine>| engine.standing() < Standing::LastResort;
+        let works = |engine: &&Arc<Engine>| engine.health_tier() < HealthTier::LastResort;
         let answering = roster.engines.iter().filter(|engine| engine.answers());
         let lists: Vec<_> = answering
             .filter_map(|it| Some((it, it.models()?)))

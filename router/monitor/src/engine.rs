@@ -15,7 +15,7 @@ use crate::engines::Shared;
 use crate::health::{Activity, Health};
 use crate::peer::Peer;
 use crate::sharing::Sharing;
-use crate::state::{Cause, EngineState, Standing};
+use crate::state::{Cause, EngineState, HealthTier};
 use crate::text::EngineLoad;
 use router_discovery::PoolEndpoint;
 use router_discovery::peer_client;
@@ -54,7 +54,7 @@ pub struct Engine {
     health: Mutex<(Health, Option<Cause>)>,
     /// The last verdict, so that requests read it without the lock.
     standing: AtomicU8,
-    is_on_trial: AtomicBool,
+    is_half_open: AtomicBool,
     has_trouble: AtomicBool,
     numbering: Mutex<Numbering>,
 }
@@ -105,8 +105,8 @@ impl Engine {
             sharing: Mutex::default(),
             load: ArcSwapOption::empty(),
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
-            standing: AtomicU8::new(Standing::Open as u8),
-            is_on_trial: AtomicBool::new(false),
+            standing: AtomicU8::new(HealthTier::Open as u8),
+            is_half_open: AtomicBool::new(false),
             has_trouble: AtomicBool::new(false),
             numbering: Mutex::default(),
         }
@@ -128,8 +128,8 @@ impl Engine {
         &self.client
     }
 
-    pub fn standing(&self) -> Standing {
-        Standing::ALL[usize::from(self.standing.load(Relaxed))]
+    pub fn health_tier(&self) -> HealthTier {
+        HealthTier::ALL[usize::from(self.standing.load(Relaxed))]
     }
 
     /// `None` if the engine is up.
@@ -156,8 +156,8 @@ impl Engine {
     }
 
     /// Whether only a request can show that the engine works again.
-    pub fn is_on_trial(&self) -> bool {
-        self.is_on_trial.load(Relaxed)
+    pub fn is_half_open(&self) -> bool {
+        self.is_half_open.load(Relaxed)
     }
 
     /// `None` until the engine has listed its models.
@@ -302,8 +302,8 @@ impl Engine {
         let observed = observe(health, now);
         let (cause, standing) = health.judge(&self.shared.peers(), now);
         let has_moved = self.standing.swap(standing as u8, Relaxed) != standing as u8;
-        let is_on_trial = matches!(cause, Some(Cause::RequestsFail | Cause::NoProgress));
-        if self.is_on_trial.swap(is_on_trial, Relaxed) != is_on_trial || has_moved {
+        let is_half_open = matches!(cause, Some(Cause::RequestsFail | Cause::NoProgress));
+        if self.is_half_open.swap(is_half_open, Relaxed) != is_half_open || has_moved {
             self.shared.next_generation();
         }
         self.has_trouble.store(health.has_trouble(), Relaxed);

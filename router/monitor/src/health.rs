@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use common_server::backoff::Backoff;
 
 use crate::Outcome;
-use crate::state::{Cause, Standing};
+use crate::state::{Cause, HealthTier};
 
 /// An engine that has answered nothing for this long is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
@@ -266,15 +266,15 @@ impl Health {
     }
 
     /// Why the engine is not up, if it is not, and which requests it should get.
-    pub(crate) fn judge(&mut self, peers: &Peers, now: Instant) -> (Option<Cause>, Standing) {
+    pub(crate) fn judge(&mut self, peers: &Peers, now: Instant) -> (Option<Cause>, HealthTier) {
         self.advance(now);
         if let Some(cause) = self.own_word(now) {
             // Requests that wait for a paused engine do not make it stalled.
             (self.waited, self.abandoned) = (Duration::ZERO, (0, 0));
             let standing = match cause {
-                Cause::NotAsked => Standing::Open,
-                Cause::Sleeps => Standing::Closed,
-                _ => Standing::LastResort,
+                Cause::NotAsked => HealthTier::Open,
+                Cause::Sleeps => HealthTier::Closed,
+                _ => HealthTier::LastResort,
             };
             return (Some(cause), standing);
         }
@@ -307,16 +307,16 @@ impl Health {
                     || (unanswered >= SEVERAL
                         && overdue >= DOUBTED_AFTER
                         && !self.waiting.is_empty());
-                let doubted = is_doubted.then_some(Standing::Doubted);
-                return (None, doubted.unwrap_or(Standing::Open));
+                let doubted = is_doubted.then_some(HealthTier::Doubted);
+                return (None, doubted.unwrap_or(HealthTier::Open));
             }
         };
         let first = (1, now + self.trials().min);
         let (_, due) = *self.trial.get_or_insert(first);
         // A request that still waits there is a trial already.
         match now >= due && self.waiting.is_empty() {
-            true => (Some(cause), Standing::Open),
-            false => (Some(cause), Standing::LastResort),
+            true => (Some(cause), HealthTier::Open),
+            false => (Some(cause), HealthTier::LastResort),
         }
     }
 

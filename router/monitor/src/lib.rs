@@ -43,10 +43,10 @@ pub use engine::{Engine, EngineId};
 pub use engines::{Engines, LoadCounters, Roster};
 use mistake::LoadMistake;
 pub use peer::Peer;
-pub use reach::Reach;
+pub use reach::AllowedClusters;
 pub use served::Served;
 pub use sharing::ReadingExchange;
-pub use state::{Cause, EngineState, Explanation, Standing};
+pub use state::{Cause, EngineState, Explanation, HealthTier};
 pub use text::EngineLoad;
 
 /// Section `epp.scrape` of the configuration. Users cannot set the fields that serde skips.

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::health::Health;
-use crate::{Engine, EngineLoad, Engines, LoadMistake, Standing, text};
+use crate::{Engine, EngineLoad, Engines, HealthTier, LoadMistake, text};
 
 /// How often an idle engine of a large pool is read. Its load stays younger than 1 s even when its
 /// reader is lost.
@@ -106,7 +106,7 @@ impl Engines {
         let began = Instant::now();
         let key = key.filter(|_| matches!(self.shared.settings.key, EngineKey::None));
         let engines = roster.engines.iter();
-        let engines = engines.filter(|engine| engine.standing() < Standing::LastResort);
+        let engines = engines.filter(|engine| engine.health_tier() < HealthTier::LastResort);
         let listings = engines.map(|engine| async move {
             let client = engine.client();
             let client = key.map_or_else(

@@ -8,7 +8,7 @@ use crate::Engine;
 
 /// The clusters that may serve a request. The default allows all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Reach {
+pub struct AllowedClusters {
     /// `None`: any region. An engine of unknown region is in none.
     regions: Option<BTreeSet<String>>,
     /// What stood in place of a name in a list that left no region.
@@ -17,7 +17,7 @@ pub struct Reach {
     pub has_crossed: bool,
 }
 
-impl Reach {
+impl AllowedClusters {
     /// Leaves only the regions that are also in `list`, which has commas between its names.
     pub fn confine(&mut self, list: &[u8]) {
         let list = String::from_utf8_lossy(list);
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn each_list_of_regions_only_narrows() {
-        let mut reach = Reach::default();
+        let mut reach = AllowedClusters::default();
         assert!(reach.has_region(None) && reach.regions().is_none());
         reach.confine(b"eu , us,\xff,");
         assert_eq!(reach.regions().as_deref(), Some("eu,us"));

@@ -124,7 +124,8 @@ impl ReadingExchange {
                 && reading.sample.ranks.len() <= RANKS_MAX
             {
                 reading.sample.sampled_at = at;
-                let [own, other] = [self.picker, reader].map(|it| hash_of(&(it, reading.engine)));
+                let [own, other] =
+                    [self.picker, reader].map(|it| stable_hash(&(it, reading.engine)));
                 engine.take_reading(reading, own, other);
             }
         }
@@ -138,7 +139,7 @@ impl ReadingExchange {
         let keyed = |engine: &Arc<Engine>| {
             let (endpoint, ip) = (&engine.endpoint, engine.id.address.ip());
             let host = (ip.is_loopback() || ip.is_unspecified()).then_some(&self.host);
-            let key = hash_of(&(&endpoint.name, endpoint.address, &endpoint.url, host));
+            let key = stable_hash(&(&endpoint.name, endpoint.address, &endpoint.url, host));
             (key, Arc::clone(engine))
         };
         let own = roster.all().filter(|engine| engine.peer().is_none());
@@ -213,7 +214,7 @@ impl Engine {
         let list = self.models();
         let models = list.iter().flat_map(|list| list.iter());
         let models = models.map(|it| (&it.id, &it.root, &it.parent, it.context));
-        self.sharing.lock().checked = Some(hash_of(&(health, models.collect::<Vec<_>>())));
+        self.sharing.lock().checked = Some(stable_hash(&(health, models.collect::<Vec<_>>())));
     }
 
     /// Whether the reader's checks make one of this picker needless.
@@ -231,7 +232,7 @@ impl Engine {
 }
 
 /// Pickers that hash differently share nothing, and each reads the engines itself.
-fn hash_of(value: &impl Hash) -> u64 {
+fn stable_hash(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()

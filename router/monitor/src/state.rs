@@ -41,7 +41,7 @@ impl EngineState {
 
 /// A request goes to one of the engines with the best standing, which is the first here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum HealthTier {
     /// Up, not asked yet, or due for a trial.
     Open,
     /// Up, but its last requests have failed or have no answer.
@@ -51,7 +51,7 @@ pub enum Standing {
     Closed,
 }
 
-impl Standing {
+impl HealthTier {
     pub(crate) const ALL: [Self; 4] = [Self::Open, Self::Doubted, Self::LastResort, Self::Closed];
 }
 

@@ -22,6 +22,6 @@ pub use path::{ApiPath, names_model, plain_path};
 pub use refusal::{Immediate, RESERVE, Refused, RefusedKind};
 pub use sse::Progress;
 pub use steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
-pub use text::{cut, cut_to};
+pub use text::{truncated, truncated_to};
 pub use transfer_bodies::{Bootstrap, TransferBodies};
 pub use usage::{Usage, UsageTap};

@@ -4,12 +4,12 @@
 const LOGGED_BYTES: usize = 256;
 
 /// Truncates a client-supplied text for logs and error messages.
-pub fn cut(text: &str) -> &str {
-    cut_to(text, LOGGED_BYTES)
+pub fn truncated(text: &str) -> &str {
+    truncated_to(text, LOGGED_BYTES)
 }
 
 /// Truncates to at most `bytes`, at a character boundary.
-pub fn cut_to(text: &str, bytes: usize) -> &str {
+pub fn truncated_to(text: &str, bytes: usize) -> &str {
     if text.len() <= bytes {
         return text;
     }
@@ -26,9 +26,9 @@ mod tests {
 
     #[test]
     fn long_texts_are_cut_at_a_character() {
-        assert_eq!(cut("short"), "short");
+        assert_eq!(truncated("short"), "short");
         let long = "é".repeat(300);
-        assert_eq!(cut(&long).len(), 256);
-        assert_eq!(cut_to("aé", 2), "a");
+        assert_eq!(truncated(&long).len(), 256);
+        assert_eq!(truncated_to("aé", 2), "a");
     }
 }

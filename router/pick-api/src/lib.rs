@@ -24,7 +24,7 @@ use crate::named::{NamedCandidates, Resolved};
 use crate::prompt::Prompt;
 use crate::tickets::{Ticket, Tickets};
 use router_decision::RANK_HEADER;
-use router_decision::{Decide, Decider, FetchSource, Routed, Subset, SubsetEntry};
+use router_decision::{Decide, Decider, P2pSource, Routed, Subset, SubsetEntry};
 
 /// The choice and its fallbacks. One request reaches at most three engines.
 pub const PICK_CHOICES: usize = 3;
@@ -275,7 +275,7 @@ impl Picks {
         let source = transfers.and_then(|it| it.source).map(|it| v1::PickSource {
             address: it.engine.to_string(),
             tokens: it.tokens,
-            kv_request_id: FetchSource::request_id(),
+            kv_request_id: P2pSource::request_id(),
             remote_port: it.port.into(),
             remote_host: it.host,
         });

@@ -14,7 +14,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{at_most, invalid};
-use router_decision::hash_of;
+use router_decision::stable_hash;
 use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed};
 use router_openai::{Headers, parse_body};
 
@@ -95,7 +95,7 @@ impl Prompt {
     /// Equal for requests that an engine caches alike.
     pub(crate) fn digest(&self) -> u128 {
         *self.digest.get_or_init(|| {
-            let scope = hash_of(&(self.path, &self.fields.model, &self.fields.cache_salt));
+            let scope = stable_hash(&(self.path, &self.fields.model, &self.fields.cache_salt));
             xxh3_128(self.content.bytes()) ^ u128::from(scope)
         })
     }
@@ -137,7 +137,7 @@ impl Prompt {
             tokens,
             subset,
             client: Some(KnownClient {
-                tenant: hash_of(&fields.tenant.as_str()),
+                tenant: stable_hash(&fields.tenant.as_str()),
                 priority: fields.priority,
             }),
             arrived,

@@ -69,7 +69,7 @@ async fn ask(args: &WhyArgs) -> Result<Decisions> {
     if let Some(id) = &args.request_id {
         url += "&request_id=";
         // Pickers report only the beginning of a long id.
-        url.extend(router_openai::cut(id).bytes().map(percent_encoded));
+        url.extend(router_openai::truncated(id).bytes().map(percent_encoded));
     }
     match args.ask.http("GET", url.clone(), None).await? {
         (200, text) => serde_json::from_str(&text).with_context(|| format!("the answer of {url}")),

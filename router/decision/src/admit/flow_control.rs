@@ -16,14 +16,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use router_cost::Policy;
-use router_monitor::{Engine, Reach};
+use router_monitor::{AllowedClusters, Engine};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admit::request_queue::{Queued, RequestQueue};
 use crate::choose::ranks::Slot;
-use crate::hash_of;
 use crate::history::in_flight::InFlightTracker;
+use crate::stable_hash;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, RouteRequest, Subset};
 use router_openai::{Refused, RefusedKind};
 
@@ -69,7 +69,7 @@ pub(crate) struct Destination {
     pub(crate) pool: Option<usize>,
     pub(crate) model: String,
     pub(crate) subset: Subset,
-    pub(crate) reach: Reach,
+    pub(crate) reach: AllowedClusters,
 }
 
 pub(crate) struct Arrival {
@@ -171,7 +171,7 @@ impl FlowControl {
         }
         let (admit, admitted) = oneshot::channel();
         let waiting = WaitingRequest {
-            hash: hash_of(&arrival.destination),
+            hash: stable_hash(&arrival.destination),
             destination: arrival.destination,
             tenant,
             admit,
@@ -304,7 +304,7 @@ impl Room {
             })
         });
         Self {
-            endpoints: hash_of(&ids),
+            endpoints: stable_hash(&ids),
             requests: rooms.reduce(usize::saturating_add).unwrap_or(usize::MAX),
         }
     }
@@ -370,7 +370,7 @@ impl Drop for Admission<'_> {
 
 /// Requests without an id share one tenant.
 pub(crate) fn tenant_of(request: &RouteRequest) -> u64 {
-    let named = || hash_of(&request.headers.first_of(&FAIRNESS_ID).unwrap_or_default());
+    let named = || stable_hash(&request.headers.first_of(&FAIRNESS_ID).unwrap_or_default());
     request.client.map_or_else(named, |client| client.tenant)
 }
 

@@ -7,7 +7,7 @@ use router_monitor::Engine;
 
 use crate::Decider;
 use crate::choose::ranks::{Slot, Target};
-use crate::history::memory::{FACT_TTL, Recall, Recalled};
+use crate::history::memory::{CONFIRMED_TTL, Recall, Recalled};
 use crate::prefix::scored::ScoredPrompt;
 use crate::request::prompt_hashes::STEP_PARTS;
 
@@ -60,7 +60,7 @@ impl Decider {
             age_max: if known.is_complete {
                 self.settings.speculation
             } else {
-                FACT_TTL
+                CONFIRMED_TTL
             },
         });
         let recalled = self.memory.recall(&scored.hashes, recalls, Instant::now());

@@ -10,12 +10,12 @@ use router_cost::{
 use router_monitor::{Attempt, Engine};
 
 use crate::choose::ranks::{Target, beats_engine, targets};
-use crate::hash_of;
 use crate::history::in_flight::{InFlightGuard, LockedRecords};
-use crate::history::memory::Intent;
+use crate::history::memory::PendingPrefix;
 use crate::prefix::scored::ScoredPrompt;
 use crate::request::ReadRequest;
-use crate::{Decider, FetchSource, Mode, Prefill};
+use crate::stable_hash;
+use crate::{Decider, Mode, P2pSource, Prefill};
 use router_openai::{Refused, RefusedKind};
 
 /// Where a request goes, and why.
@@ -36,10 +36,10 @@ pub(crate) struct Choice<'a> {
     /// `None` if the engine's model does not compute the request.
     pub(crate) attempt: Option<Attempt>,
     pub(crate) in_flight: InFlightGuard,
-    pub(crate) intent: Intent,
+    pub(crate) intent: PendingPrefix,
     pub(crate) prefill: Option<Prefill>,
     /// For the engine that computes the prompt.
-    pub(crate) source: Option<FetchSource>,
+    pub(crate) source: Option<P2pSource>,
 }
 
 /// An endpoint that the request could have gone to.
@@ -65,7 +65,7 @@ impl Decider {
         let mut records = self.in_flight.lock();
         let candidates = self.candidates(&targets, scored, &mut records);
         let decision = self.decisions.fetch_add(1, Ordering::Relaxed);
-        let random_seed = || hash_of(&(request_id, decision.wrapping_add(1)));
+        let random_seed = || stable_hash(&(request_id, decision.wrapping_add(1)));
         // Concurrent requests under one id must not all break their ties alike.
         let seed = scored.hashes.conversation;
         let seed = seed.filter(|_| !records.is_conversation_running);
@@ -116,7 +116,7 @@ impl Decider {
             let next = targets[at].engine;
             let is_new = predicted.iter().all(|(known, _)| known != next);
             // A fallback is no trial.
-            let is_fallback = || !next.is_on_trial();
+            let is_fallback = || !next.is_half_open();
             if predicted.len() < self.settings.choices.max(1)
                 && is_new
                 && (at == first || is_fallback())

@@ -9,7 +9,7 @@ use router_monitor::{Attempt, Engine, PromptSize, Roster};
 use crate::choose::pick::Choice;
 use crate::choose::ranks::Slot;
 use crate::history::in_flight::InFlightGuard;
-use crate::history::memory::Intent;
+use crate::history::memory::PendingPrefix;
 use crate::prefix::scored::ScoredPrompt;
 use crate::request::ReadRequest;
 use crate::{Decider, RouteRequest, Scorers, allowed};
@@ -27,7 +27,7 @@ pub struct Prefill {
     fallbacks: Vec<(Arc<Engine>, Option<u32>)>,
     slot: Slot,
     /// `None` once the prompt is computed.
-    pending: Option<(InFlightGuard, Intent)>,
+    pending: Option<(InFlightGuard, PendingPrefix)>,
     attempt: Option<Attempt>,
     rank_refused_at: Option<Instant>,
     scorers: Arc<Scorers>,
@@ -48,11 +48,11 @@ impl Decider {
     pub(crate) fn wants_prefill(&self, request: &ReadRequest<'_>, choice: &Choice<'_>) -> bool {
         let (settings, engine) = (&self.settings, choice.engine);
         let is_long = (1..=choice.missing_tokens).contains(&settings.prefill_threshold);
-        match settings.hands_over.then(|| engine.kind()).flatten() {
+        match settings.transfers_kv.then(|| engine.kind()).flatten() {
             _ if engine.peer().is_some() => false,
             None | Some(EngineKind::Vllm | EngineKind::Unknown) => {
                 (is_long || settings.always_prefill)
-                    && !(settings.hands_over && request.is_routed())
+                    && !(settings.transfers_kv && request.is_routed())
             }
             Some(_) => needs_prefill(engine),
         }
@@ -67,10 +67,10 @@ impl Decider {
         (roster, model): (&'r Roster, &str),
         mut eligible: Vec<&'r Arc<Engine>>,
     ) -> Result<(), Refused> {
-        let (hands_over, decode) = (self.settings.hands_over, choice.engine);
-        let is_needed = (hands_over || self.settings.always_prefill) && needs_prefill(decode);
+        let (transfers_kv, decode) = (self.settings.transfers_kv, choice.engine);
+        let is_needed = (transfers_kv || self.settings.always_prefill) && needs_prefill(decode);
         let fits = |it: &&Arc<Engine>| {
-            *it != decode && (!hands_over || is_sglang(it) == is_sglang(decode))
+            *it != decode && (!transfers_kv || is_sglang(it) == is_sglang(decode))
         };
         eligible.retain(fits);
         if eligible.is_empty() && is_needed {
@@ -78,11 +78,12 @@ impl Decider {
             eligible = allowed(&roster.prefill, &route.subset);
             eligible.retain(|it| fits(it) && !it.is_down() && it.lists(model) != Some(false));
         }
-        let attempt = |engine: &Arc<Engine>, tokens| hands_over.then(|| attempt_at(engine, tokens));
+        let attempt =
+            |engine: &Arc<Engine>, tokens| transfers_kv.then(|| attempt_at(engine, tokens));
         let Ok(mut picked) = self.pick(&route.request_id, 0, scored, &eligible, attempt) else {
             return if is_needed { Err(no_prefill()) } else { Ok(()) };
         };
-        if !hands_over {
+        if !transfers_kv {
             // The sidecar sends the same headers to both engines.
             choice.omit_rank();
             picked.omit_rank();

@@ -16,7 +16,7 @@ use crate::choose::ranks::Target;
 use crate::history::in_flight::LockedRecords;
 use crate::prefix::scored::ScoredPrompt;
 use crate::request::ReadRequest;
-use crate::{Decider, FetchSource, Routed};
+use crate::{Decider, P2pSource, Routed};
 use router_openai::{TransferBodies, parse_body};
 
 /// One rank that has a prefix in host memory.
@@ -119,10 +119,10 @@ impl Decider {
         scored: &ScoredPrompt,
         engine: &Engine,
         chosen: &Candidate,
-    ) -> Option<FetchSource> {
+    ) -> Option<P2pSource> {
         let source = (chosen.fetched_tokens > 0).then(|| self.best_source(scored, engine))??;
         source.engine.named_as_source();
-        Some(FetchSource {
+        Some(P2pSource {
             engine: Arc::clone(&source.engine),
             host: host(&source.engine).to_string(),
             port: source.port,

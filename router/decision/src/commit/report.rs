@@ -14,7 +14,7 @@ use crate::choose::ranks::Slot;
 use crate::commit::prediction::prediction;
 use crate::prefix::scored::ScoredPrompt;
 use crate::request::ReadRequest;
-use router_openai::cut;
+use router_openai::truncated;
 
 /// The log target, the same for every front end.
 pub(crate) const TARGET: &str = "router_ext_proc";
@@ -50,9 +50,9 @@ pub(crate) fn decision(
         .first()
         .map(|it| it.candidate.in_flight.speed);
     v1::Decision {
-        request_id: cut(request_id).to_owned(),
+        request_id: truncated(request_id).to_owned(),
         decided_at_ms: now.map_or(0, |now| now.as_millis() as u64),
-        model: cut(request.target_model()).to_owned(),
+        model: truncated(request.target_model()).to_owned(),
         mode: scored.mode.as_str().to_owned(),
         fallback: scored.fallback.map(str::to_owned),
         reason: choice.reason.to_owned(),
@@ -103,7 +103,7 @@ pub(crate) fn log(
     decision: Duration,
     queued: Duration,
 ) {
-    let request_id = cut(request_id);
+    let request_id = truncated(request_id);
     if let Some((ratio, threshold)) = scored.ratio_above() {
         tracing::info!(
             target: TARGET,
@@ -118,8 +118,8 @@ pub(crate) fn log(
         target: TARGET,
         {
             "x-request-id" = request_id,
-            model = cut(request.named_model()),
-            resolvedTargetModel = cut(request.target_model()),
+            model = truncated(request.named_model()),
+            resolvedTargetModel = truncated(request.target_model()),
             criticality = criticality(request.model.criticality),
             endpoint = LoggedEndpoint(&choice.engine.endpoint).to_string(),
             rank = choice.rank.map(|(rank, _)| rank),

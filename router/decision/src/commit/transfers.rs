@@ -17,7 +17,7 @@ use router_openai::{TransferBodies, parse_body};
 /// The engines that help the first choice with its prompt.
 pub struct Transfers {
     /// For the engine that computes the prompt.
-    pub source: Option<FetchSource>,
+    pub source: Option<P2pSource>,
     /// Only for a gateway that hands over by itself.
     pub prefill: Option<Prefill>,
     pub is_streamed: bool,
@@ -27,7 +27,7 @@ pub struct Transfers {
 }
 
 /// An engine that serves a prefix of the prompt to others.
-pub struct FetchSource {
+pub struct P2pSource {
     pub engine: Arc<Engine>,
     pub host: String,
     /// That of its rank.
@@ -46,7 +46,7 @@ impl Decider {
         choice: &mut Choice<'_>,
     ) -> Option<Box<Transfers>> {
         let source = choice.source.take();
-        let prefill = choice.prefill.take_if(|_| self.settings.hands_over);
+        let prefill = choice.prefill.take_if(|_| self.settings.transfers_kv);
         if prefill.is_none() && source.is_none() {
             return None;
         }
@@ -67,7 +67,7 @@ impl ReadRequest<'_> {
     }
 
     /// Whether those name blocks of a prefill engine.
-    pub(crate) async fn has_hand_over(&self) -> bool {
+    pub(crate) async fn has_kv_transfer(&self) -> bool {
         #[derive(Deserialize)]
         struct Params {
             do_remote_prefill: bool,
@@ -84,7 +84,7 @@ impl ReadRequest<'_> {
     }
 }
 
-impl FetchSource {
+impl P2pSource {
     /// A new name for one transfer.
     pub fn request_id() -> String {
         format!("{:032x}", rand::random::<u128>())

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 use router_discovery::PoolView;
-use router_monitor::{Engine, EngineState, Engines, Roster, Standing};
+use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster};
 
 use crate::Subset;
-use router_openai::cut;
+use router_openai::truncated;
 use router_openai::{Refused, RefusedKind};
 
 /// The last parts of the paths that end a sleep or a pause.
@@ -46,7 +46,7 @@ pub(crate) fn eligible<'a>(
     if !model.is_empty() && same.is_none_or(|same| same.find(model).is_none()) {
         let lists = |engine: &&Arc<Engine>| engine.lists(model);
         let may_serve = |engine: &&Arc<Engine>| lists(engine) != Some(false);
-        let is_usable = |engine: &&Arc<Engine>| engine.standing() < Standing::LastResort;
+        let is_usable = |engine: &&Arc<Engine>| engine.health_tier() < HealthTier::LastResort;
         let is_hint = |engine: &&Arc<Engine>| lists(engine).unwrap_or_else(|| is_usable(engine));
         if eligible.iter().any(is_hint) {
             eligible.retain(may_serve);
@@ -61,12 +61,14 @@ pub(crate) fn eligible<'a>(
         });
         return Ok(eligible);
     }
-    let best = prefer(&mut eligible, |engine| match engine.standing() {
+    let best = prefer(&mut eligible, |engine| match engine.health_tier() {
         // The outcome of such a request is not judged, so it is no trial.
-        Standing::Open if need.other_path.is_some() && engine.is_on_trial() => Standing::LastResort,
+        HealthTier::Open if need.other_path.is_some() && engine.is_half_open() => {
+            HealthTier::LastResort
+        }
         standing => standing,
     });
-    if best == Some(Standing::Closed) && need.other_path.is_none() {
+    if best == Some(HealthTier::Closed) && need.other_path.is_none() {
         let message = "every engine for this request sleeps: wake one up";
         return Err(Refused::new(RefusedKind::NoEndpoint, message));
     }
@@ -106,8 +108,8 @@ pub(crate) fn context_needed(prompt_tokens: u32) -> u32 {
 pub(crate) fn eligible_for_prefill<'a>(roster: &'a Roster, need: Need<'_>) -> Vec<&'a Arc<Engine>> {
     let mut eligible = allowed(&roster.prefill, need.subset);
     // An engine that also answers requests gets its trials that way.
-    let waits_for_trial = |it: &Engine| it.is_on_trial() && !it.endpoint.only_prefills();
-    eligible.retain(|engine| engine.standing() == Standing::Open && !waits_for_trial(engine));
+    let waits_for_trial = |it: &Engine| it.is_half_open() && !it.endpoint.only_prefills();
+    eligible.retain(|engine| engine.health_tier() == HealthTier::Open && !waits_for_trial(engine));
     let lacks = |engine: &Engine| engine.lists(need.model) == Some(false);
     let is_listed = |engine: &Arc<Engine>| engine.lists(need.model) == Some(true);
     if prefer(&mut eligible, lacks) == Some(true) && roster.engines.iter().any(is_listed) {
@@ -136,7 +138,7 @@ pub fn allowed<'a>(engines: &'a [Arc<Engine>], subset: &Subset) -> Vec<&'a Arc<E
 }
 
 pub fn model_away(model: &str) -> Refused {
-    let model = cut(model);
+    let model = truncated(model);
     let message = format!("the engines of the model `{model}` have left the pool: try again");
     Refused::new(RefusedKind::NoEndpoint, message)
 }
@@ -153,7 +155,7 @@ pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
 }
 
 pub fn unknown_model(model: &str) -> Refused {
-    let model = cut(model);
+    let model = truncated(model);
     let message = format!("the model `{model}` does not exist: GET /v1/models lists those that do");
     Refused::new(RefusedKind::UnknownModel, message)
 }

@@ -10,7 +10,7 @@ use router_monitor::{Engine, EngineId, Engines, Roster};
 use smallvec::SmallVec;
 
 use crate::filter::eligible::{Need, eligible, eligible_for_prefill, is_waking};
-use crate::hash_of;
+use crate::stable_hash;
 use crate::{Subset, SubsetEntry};
 use router_openai::Refused;
 
@@ -75,7 +75,7 @@ impl EligibleSets {
             return EligibleSet::new(engines, roster, need);
         }
         // A kept set holds its roster, so no other roster has that address.
-        let key = hash_of(&(Arc::as_ptr(roster), model, other_path.is_some()));
+        let key = stable_hash(&(Arc::as_ptr(roster), model, other_path.is_some()));
         let known = (self.kept().sets.get(subset)).and_then(|sets| sets.get(&key).cloned());
         if let Some(set) = known.filter(|set| set.generation == engines.generation()) {
             return Ok(set);
@@ -90,7 +90,7 @@ impl EligibleSets {
         }
         // Most adapters of a model have the same engines, and share one set.
         let (groups, at) = ((set.decode.hash, set.prefill.hash), Arc::as_ptr(roster));
-        let content = hash_of(&(at, groups, set.context_min, set.generation));
+        let content = stable_hash(&(at, groups, set.context_min, set.generation));
         let kept = &mut *kept;
         kept.engines += NAME_ENGINES;
         if let (Subset::Only(entries), false) = (subset, kept.sets.contains_key(subset)) {
@@ -148,7 +148,7 @@ impl Group {
             }
         }
         Self {
-            hash: hash_of(&Vec::from_iter(engines.iter().map(|engine| engine.id))),
+            hash: stable_hash(&Vec::from_iter(engines.iter().map(|engine| engine.id))),
             engines,
             by_address,
             saturated_at: Mutex::default(),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use proto_api::v1;
 use router_cost::{Candidate, Policy};
 use router_discovery::HOP_HEADER;
-use router_monitor::{Engine, MeanLoad, Peer, Reach, Roster, Standing};
+use router_monitor::{AllowedClusters, Engine, HealthTier, MeanLoad, Peer, Roster};
 
 use crate::admit::flow_control::{Room, tenant_of};
 use crate::choose::ranks::{Slot, Target};
 use crate::filter::eligible::{Need, allowed, is_waking};
-use crate::hash_of;
 use crate::prefix::scored::ScoredPrompt;
+use crate::stable_hash;
 use crate::{Decider, KnownClient, RouteRequest, Routed};
 use router_openai::RESERVE;
 use router_openai::{CLIENT_HEADER, Headers, Refused, RefusedKind};
@@ -20,8 +20,8 @@ use router_openai::{CLIENT_HEADER, Headers, Refused, RefusedKind};
 /// times, each counts.
 pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
 
-pub(crate) fn reach_of(headers: &Headers) -> Reach {
-    let mut reach = Reach::default();
+pub(crate) fn reach_of(headers: &Headers) -> AllowedClusters {
+    let mut reach = AllowedClusters::default();
     // llm-d's coordinator sends the request itself, to an engine.
     reach.has_crossed = headers.get_all(HOP_HEADER).next().is_some() || headers.prefers(RESERVE);
     for list in headers.get_all(REGIONS_HEADER) {
@@ -52,9 +52,9 @@ impl Decider {
         own: Result<Vec<&'a Arc<Engine>>, Refused>,
         roster: &'a Roster,
         need: Need<'_>,
-        reach: &Reach,
+        reach: &AllowedClusters,
     ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
-        if let Some(seen) = reach.malformed().map(router_openai::cut) {
+        if let Some(seen) = reach.malformed().map(router_openai::truncated) {
             let message = format!(
                 "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
                  eu,us, each of at most 63 letters, digits, '-', '_' and '.'"
@@ -142,7 +142,7 @@ impl Decider {
 fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
     let may_serve = |engine: &&&Arc<Engine>| model.is_empty() || engine.lists(model) != Some(false);
     match engines.iter().find(may_serve) {
-        Some(engine) if engine.standing() < Standing::LastResort => Fitness::Serves,
+        Some(engine) if engine.health_tier() < HealthTier::LastResort => Fitness::Serves,
         Some(_) => Fitness::Failing,
         None => Fitness::Unlisted,
     }
@@ -151,12 +151,12 @@ fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
 fn fitness_of_peer(peer: &Engine, need: Need<'_>, limits: &Policy) -> Fitness {
     let is_read = need.other_path.is_none() && !need.model.is_empty();
     let mean = peer.mean_load(need.model).filter(|mean| mean.ranks > 0);
-    match (peer.lists(need.model), mean, peer.standing()) {
+    match (peer.lists(need.model), mean, peer.health_tier()) {
         (None, ..) => Fitness::NeverHeard,
         (Some(false), Some(_), _) if is_read => Fitness::Unlisted,
         (Some(false), None, _) if is_read => Fitness::NeverHeard,
-        (_, Some(mean), Standing::Open) if is_read && !is_full(&mean, limits) => Fitness::Serves,
-        (_, Some(_), Standing::Open | Standing::Doubted) => Fitness::IfNeeded,
+        (_, Some(mean), HealthTier::Open) if is_read && !is_full(&mean, limits) => Fitness::Serves,
+        (_, Some(_), HealthTier::Open | HealthTier::Doubted) => Fitness::IfNeeded,
         _ => Fitness::Failing,
     }
 }
@@ -167,7 +167,7 @@ fn is_full(mean: &MeanLoad, limits: &Policy) -> bool {
 }
 
 /// No cluster is in the request's regions.
-fn outside(roster: &Roster, reach: &Reach) -> Refused {
+fn outside(roster: &Roster, reach: &AllowedClusters) -> Refused {
     let regions = reach.regions().unwrap_or_default();
     // A drained peer may come back, and one that was never heard may turn out to be there.
     let may_be_there = |engine: &Arc<Engine>| {
@@ -178,7 +178,7 @@ fn outside(roster: &Roster, reach: &Reach) -> Refused {
         true => (RefusedKind::NoEndpoint, "try again"),
         false => (RefusedKind::Forbidden, "ask a gateway there"),
     };
-    let regions = router_openai::cut(&regions);
+    let regions = router_openai::truncated(&regions);
     let message = format!(
         "no cluster is known in the regions that the key and {REGIONS_HEADER} allow \
          [{regions}]: {advice}"
@@ -225,15 +225,15 @@ pub(crate) fn considered(engine: &Engine, candidate: &Candidate) -> Option<v1::C
 
 /// What a request takes along to another cluster.
 #[derive(Debug, Clone)]
-pub struct Crossing {
+pub struct ClusterHop {
     client: KnownClient,
     regions: Option<String>,
     /// An engine here, for a request whose best choices are all peers.
     fallback: Option<Arc<Engine>>,
 }
 
-impl Crossing {
-    pub(crate) fn of(route: &RouteRequest, priority: i32, reach: &Reach) -> Self {
+impl ClusterHop {
+    pub(crate) fn of(route: &RouteRequest, priority: i32, reach: &AllowedClusters) -> Self {
         Self {
             client: KnownClient {
                 tenant: tenant_of(route),
@@ -247,8 +247,10 @@ impl Crossing {
     pub(crate) fn keep_fallback(&mut self, chosen: &Engine, among: &[&Arc<Engine>], id: &str) {
         if chosen.peer().is_some() {
             let own = among.iter().copied();
-            let own = own.filter(|it| it.peer().is_none() && !it.is_on_trial());
-            self.fallback = own.min_by_key(|it| hash_of(&(id, it.id.address))).cloned();
+            let own = own.filter(|it| it.peer().is_none() && !it.is_half_open());
+            self.fallback = own
+                .min_by_key(|it| stable_hash(&(id, it.id.address)))
+                .cloned();
         }
     }
 

@@ -21,7 +21,7 @@ use router_monitor::{Engine, EngineId, Roster};
 use crate::filter::eligible::{Need, allowed, context_needed, eligible, eligible_for_prefill};
 use crate::filter::eligible_sets::{EligibleSet, Group};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::{Decider, Question, ScoreError, SubsetEntry};
+use crate::{Decider, ScoreError, ScorerRequest, SubsetEntry};
 use router_openai::Refused;
 
 /// Engines that are listed because this picker has sent them the prompt's prefix.
@@ -203,7 +203,7 @@ impl<'a> Shortlist<'a> {
     /// candidates are set here.
     pub(crate) async fn score(
         &self,
-        mut question: Question,
+        mut question: ScorerRequest,
         bytes: usize,
         deadline: Instant,
     ) -> Result<v1::ScoreResponse, ScoreError> {

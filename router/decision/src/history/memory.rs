@@ -4,7 +4,7 @@
 //! | | written | for | lasts |
 //! |---|---|---|---|
 //! | *intent* | at the decision | the engine that has the request | until its first token |
-//! | *fact* | at the first token | the engine that answered | [`FACT_TTL`] |
+//! | *fact* | at the first token | the engine that answered | [`CONFIRMED_TTL`] |
 //!
 //! Other pickers learn of an intent by a speculative route, and of a fact by an estimated one. The
 //! next process reads facts from a [file](crate::history::saved_prompts).
@@ -30,7 +30,7 @@ use crate::choose::ranks::Slot;
 use crate::request::prompt_hashes::PromptHashes;
 
 /// How long a computed prompt counts where the index cannot say what an engine holds.
-pub(crate) const FACT_TTL: Duration = Duration::from_secs(10 * 60);
+pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Hashes of all facts together: some 20,000 prompts of 10 KB, in about 60 MB at most.
 const HASHES_MAX: usize = 1 << 19;
@@ -47,12 +47,12 @@ pub(crate) struct PrefixMemory {
     speculation: Duration,
     has_seen_response: AtomicBool,
     /// Set where facts are saved.
-    pub(crate) unsaved: OnceLock<mpsc::Sender<Fact>>,
+    pub(crate) unsaved: OnceLock<mpsc::Sender<ConfirmedPrefix>>,
 }
 
 /// A prompt for which an endpoint has sent a first token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Fact {
+pub(crate) struct ConfirmedPrefix {
     pub(crate) at: Instant,
     pub(crate) endpoint: Slot,
     pub(crate) process_start_ms: Option<u64>,
@@ -79,7 +79,7 @@ pub(crate) struct Recall<'a> {
 }
 
 /// A prompt on its way to an engine. It is forgotten if it is dropped unconfirmed.
-pub(crate) struct Intent {
+pub(crate) struct PendingPrefix {
     memory: Arc<PrefixMemory>,
     engine: Arc<Engine>,
     slot: Slot,
@@ -96,7 +96,7 @@ struct Known {
     /// Until when an engine's speculative routes are in doubt.
     refusals: HashMap<EngineId, Instant>,
     /// Oldest first.
-    facts: VecDeque<Fact>,
+    facts: VecDeque<ConfirmedPrefix>,
     fact_hashes: usize,
 }
 
@@ -116,13 +116,13 @@ impl PrefixMemory {
         engine: &Arc<Engine>,
         rank: Option<u32>,
         hashes: Vec<u64>,
-    ) -> Intent {
+    ) -> PendingPrefix {
         let slot = Slot {
             engine: engine.id,
             rank,
         };
         self.known().intend(slot, &hashes, Instant::now());
-        Intent {
+        PendingPrefix {
             memory: Arc::clone(self),
             engine: Arc::clone(engine),
             slot,
@@ -132,7 +132,7 @@ impl PrefixMemory {
     }
 
     /// Adds a fact of an earlier process.
-    pub(crate) fn restore(&self, fact: Fact) {
+    pub(crate) fn restore(&self, fact: ConfirmedPrefix) {
         let mut known = self.known();
         known.intend(fact.endpoint, &fact.hashes, fact.at);
         known.confirm(fact);
@@ -200,7 +200,7 @@ impl PrefixMemory {
     }
 }
 
-impl Intent {
+impl PendingPrefix {
     pub(crate) fn note_response(&self) {
         self.memory.has_seen_response.store(true, Relaxed);
     }
@@ -247,7 +247,7 @@ impl Intent {
         if self.hashes.is_empty() {
             return;
         }
-        let fact = Fact {
+        let fact = ConfirmedPrefix {
             at: Instant::now(),
             endpoint: self.slot,
             process_start_ms: process_start_ms(&self.engine),
@@ -260,7 +260,7 @@ impl Intent {
     }
 }
 
-impl Drop for Intent {
+impl Drop for PendingPrefix {
     fn drop(&mut self) {
         if !self.hashes.is_empty() {
             let mut known = self.memory.known();
@@ -295,7 +295,7 @@ impl Known {
         let is_new = self.slots.insert(slot, (endpoint.engine, now)).is_none();
         if is_new && self.slots.len() == self.slots.capacity() {
             self.slots
-                .retain(|_, (_, last)| now - *last <= 2 * FACT_TTL);
+                .retain(|_, (_, last)| now - *last <= 2 * CONFIRMED_TTL);
         }
         self.prefetch(hashes);
         for hash in hashes {
@@ -304,8 +304,8 @@ impl Known {
     }
 
     /// Turns an intent into a fact, and evicts old facts.
-    fn confirm(&mut self, fact: Fact) {
-        let (now, size) = (fact.at, |fact: &Fact| {
+    fn confirm(&mut self, fact: ConfirmedPrefix) {
+        let (now, size) = (fact.at, |fact: &ConfirmedPrefix| {
             fact.hashes.len().max(FACT_HASHES_MIN)
         });
         self.change(fact.endpoint, &fact.hashes, |holder| {
@@ -316,8 +316,9 @@ impl Known {
         self.fact_hashes += size(&fact);
         self.facts.push_back(fact);
         for _ in 0..EVICTIONS_MAX {
-            let is_due =
-                |oldest: &Fact| self.fact_hashes > HASHES_MAX || now - oldest.at > FACT_TTL;
+            let is_due = |oldest: &ConfirmedPrefix| {
+                self.fact_hashes > HASHES_MAX || now - oldest.at > CONFIRMED_TTL
+            };
             if !self.facts.front().is_some_and(is_due) {
                 break;
             }

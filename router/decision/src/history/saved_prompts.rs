@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Decider;
 use crate::choose::ranks::Slot;
-use crate::history::memory::{FACT_TTL, Fact};
+use crate::history::memory::{CONFIRMED_TTL, ConfirmedPrefix};
 
 /// A killed process loses the prompts of this much time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -60,7 +60,11 @@ impl Decider {
     }
 }
 
-async fn save(file: Arc<Path>, mut queue: mpsc::Receiver<Fact>, stop: CancellationToken) {
+async fn save(
+    file: Arc<Path>,
+    mut queue: mpsc::Receiver<ConfirmedPrefix>,
+    stop: CancellationToken,
+) {
     let mut has_failed = false;
     while !stop.is_cancelled() {
         let pause = tokio::time::sleep(SAVE_INTERVAL);
@@ -86,7 +90,7 @@ async fn save(file: Arc<Path>, mut queue: mpsc::Receiver<Fact>, stop: Cancellati
     }
 }
 
-fn append(file: &Path, prompts: &[Fact], clock: Clock) -> io::Result<()> {
+fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: Clock) -> io::Result<()> {
     let mut lines = String::new();
     for prompt in prompts {
         let (at, start) = (clock.unix_ms(prompt.at), prompt.process_start_ms);
@@ -111,7 +115,7 @@ fn append(file: &Path, prompts: &[Fact], clock: Clock) -> io::Result<()> {
 }
 
 /// The unexpired prompts, oldest first, and the number of damaged lines.
-fn read(file: &Path, clock: Clock) -> (Vec<Fact>, usize) {
+fn read(file: &Path, clock: Clock) -> (Vec<ConfirmedPrefix>, usize) {
     let (mut prompts, mut damaged_lines) = (Vec::new(), 0);
     for file in [&older(file), file] {
         let bytes = fs::read(file).unwrap_or_default();
@@ -127,7 +131,7 @@ fn read(file: &Path, clock: Clock) -> (Vec<Fact>, usize) {
 }
 
 /// The line's prompt unless it has expired; `None` if the line is damaged.
-fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = Fact>> {
+fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = ConfirmedPrefix>> {
     let mut words = line.split(' ');
     let at = clock.recent(words.next()?.parse().ok()?);
     let mut parts = words.next()?.split('/');
@@ -140,7 +144,7 @@ fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = Fact>> {
     let start: u64 = words.next()?.parse().ok()?;
     let hashes = words.map(|hash| u64::from_str_radix(hash, 16).ok());
     let hashes = hashes.collect::<Option<_>>()?;
-    let prompt = at.map(|at| Fact {
+    let prompt = at.map(|at| ConfirmedPrefix {
         at,
         endpoint,
         process_start_ms: (start > 0).then_some(start),
@@ -176,7 +180,7 @@ impl Clock {
     /// `None` if the time is in the future, or too long ago to count.
     fn recent(self, unix_ms: u64) -> Option<Instant> {
         let age = self.unix.checked_sub(Duration::from_millis(unix_ms));
-        let age = age.filter(|age| *age <= FACT_TTL)?;
+        let age = age.filter(|age| *age <= CONFIRMED_TTL)?;
         self.instant.checked_sub(age)
     }
 }
@@ -192,8 +196,8 @@ mod tests {
         }
     }
 
-    fn prompt(clock: Clock, hashes: Vec<u64>) -> Fact {
-        Fact {
+    fn prompt(clock: Clock, hashes: Vec<u64>) -> ConfirmedPrefix {
+        ConfirmedPrefix {
             at: clock.instant,
             endpoint: Slot {
                 engine: EngineId {

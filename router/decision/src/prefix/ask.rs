@@ -22,9 +22,9 @@ use crate::prefix::scored::{ScoredPrompt, TextMatch};
 use crate::request::ReadRequest;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::scorer_client::reason_of;
-use crate::{Decider, Mode, Question, RouteRequest, ScoreError};
+use crate::{Decider, Mode, RouteRequest, ScoreError, ScorerRequest};
 use router_openai::ApiPath;
-use router_openai::cut_to;
+use router_openai::truncated_to;
 use router_openai::with_hashed_media;
 
 /// The part of a request's deadline that is reserved for the steps after scoring.
@@ -193,9 +193,10 @@ impl ScoreCall<'_> {
             .request
             .text()
             .map(|(_, fields)| fields.document.clone());
-        let question = Question {
+        let question = ScorerRequest {
             request: v1::ScoreRequest {
-                request_id: cut_to(&self.route.request_id, limits::REQUEST_ID_BYTES).to_owned(),
+                request_id: truncated_to(&self.route.request_id, limits::REQUEST_ID_BYTES)
+                    .to_owned(),
                 model: self.request.target_model().to_owned(),
                 input: Some(input),
                 cache_salt: (self.route.tokens.as_ref()).and_then(|it| it.cache_salt.clone()),

@@ -12,7 +12,7 @@ use crate::choose::held::{Evidence, Held};
 use crate::choose::ranks::Slot;
 use crate::choose::sources::Source;
 use crate::filter::peers::PeerScores;
-use crate::history::memory::FACT_TTL;
+use crate::history::memory::CONFIRMED_TTL;
 use crate::prefix::holdings::Holdings;
 use crate::request::prompt_hashes::PromptHashes;
 
@@ -161,7 +161,7 @@ impl ScoredPrompt {
             let has_all_events = match row.trust() {
                 v1::Trust::Exact => true,
                 // The missing blocks predate the index, and so every remembered prompt.
-                v1::Trust::Partial => self.index_age > FACT_TTL,
+                v1::Trust::Partial => self.index_age > CONFIRMED_TTL,
                 _ => false,
             };
             // Tokens end at a picture. What follows is reusable only if all before it is cached.

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use memchr::memchr2;
-use proto_api::{PromptMark, PromptPart};
+use proto_api::{PromptCheckpoint, PromptPart};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use router_openai::BodyFields;
@@ -105,7 +105,7 @@ pub(crate) struct Marks {
     /// Keeps the texts of models, salts and tenants apart.
     pub(crate) scope: u64,
     /// Each with its rank: where there are too many, the highest go first.
-    ranked: Vec<(u32, PromptMark)>,
+    ranked: Vec<(u32, PromptCheckpoint)>,
 }
 
 impl Marks {
@@ -125,7 +125,7 @@ impl Marks {
         prefix: u64,
     ) {
         let text = &text[text.len().saturating_sub(TEXT_BYTES)..];
-        let mark = PromptMark {
+        let mark = PromptCheckpoint {
             prefix,
             text: xxh3_64_with_seed(text, self.scope) as u32,
             end: end as u32,
@@ -151,6 +151,6 @@ impl Marks {
             limit = limit / 8 * 7;
             self.ranked.retain(|(rank, _)| *rank <= limit);
         }
-        PromptMark::pack(self.ranked.into_iter().map(|(_, mark)| mark))
+        PromptCheckpoint::pack(self.ranked.into_iter().map(|(_, mark)| mark))
     }
 }

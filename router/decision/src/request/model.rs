@@ -2,7 +2,7 @@
 
 use router_discovery::{Criticality, ModelRule, PoolView};
 
-use crate::hash_of;
+use crate::stable_hash;
 use router_openai::Headers;
 
 /// Names the target instead of an InferenceModel; the newer name first.
@@ -57,7 +57,7 @@ pub(crate) fn resolve(
         view.models.values().map(|rule| rule.criticality).min()
     };
     let criticality = criticality.unwrap_or_default();
-    let target = rewrite.or_else(|| weighted_target(rule?, hash_of(&(request_id, 0_u64))));
+    let target = rewrite.or_else(|| weighted_target(rule?, stable_hash(&(request_id, 0_u64))));
     let objective = headers
         .first_of(&OBJECTIVE)
         .and_then(|name| view.objectives.get(name));

@@ -39,7 +39,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 
 /// A score request, with the parts that a scorer in this process need not parse again.
 #[derive(Default)]
-pub struct Question {
+pub struct ScorerRequest {
     /// Without candidates.
     pub request: v1::ScoreRequest,
     pub candidates: Vec<Candidate>,
@@ -51,7 +51,7 @@ pub struct Question {
 pub trait ScorerApi: Send + Sync + 'static {
     async fn score(
         &self,
-        question: &Question,
+        question: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure>;
 
@@ -188,7 +188,7 @@ impl GrpcScorer {
 impl ScorerApi for GrpcScorer {
     async fn score(
         &self,
-        question: &Question,
+        question: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         let request = v1::ScoreRequest {

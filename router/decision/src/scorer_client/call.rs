@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use proto_api::{Failure, FailureKind, v1};
 
 use super::node::{ScorerFailure, ScorerNode};
-use super::{Question, ScoreError, ScorerClient};
+use super::{ScoreError, ScorerClient, ScorerRequest};
 
 /// The most scorers that one request is sent to.
 const ATTEMPTS_MAX: usize = 4;
@@ -26,7 +26,7 @@ const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
 
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
-    question: &'a Question,
+    question: &'a ScorerRequest,
     /// The prompt's size, which selects the latency class.
     bytes: usize,
     began: Instant,
@@ -52,7 +52,7 @@ enum Next {
 impl<'a> Call<'a> {
     pub(super) fn new(
         shared: &'a ScorerClient,
-        question: &'a Question,
+        question: &'a ScorerRequest,
         bytes: usize,
         deadline: Instant,
     ) -> Self {

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use proto_api::{Failure, FailureKind, v1};
 use rand::Rng;
 
-use super::api::{Question, ScorerApi};
+use super::api::{ScorerApi, ScorerRequest};
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,7 @@ impl ScorerNode {
     /// The caller enforces `timeout`. It is only a hint to the scorer.
     pub(super) async fn score(
         &self,
-        question: &Question,
+        question: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{ScorerClient, Scorers};
 use crate::PickerSettings;
-use crate::hash_of;
+use crate::stable_hash;
 
 /// A reading waits for two exchanges at most, which is half an interval.
 const EXCHANGES_PER_INTERVAL: u32 = 4;
@@ -56,14 +56,14 @@ async fn run(client: Arc<ScorerClient>, engines: Arc<Engines>, settings: PickerS
         let is_alone = company_at.elapsed() > ALONE_AFTER;
         sleep(if is_alone { PAUSE_ALONE } else { pause }).await;
         let pool = &engines.current().view.pool;
-        let group = hash_of(&(ReadingExchange::FORMAT, &settings.cluster, pool));
+        let group = stable_hash(&(ReadingExchange::FORMAT, &settings.cluster, pool));
         let nodes = client.pool.nodes();
         relays.retain(|name, _| nodes.iter().any(|node| node.name == *name));
         let is_due = |relay: &Relay| relay.retry_at.is_none_or(|at| at <= Instant::now());
         let usable = nodes.iter().filter(|node| node.is_available());
         let usable = usable.filter(|node| relays.get(&node.name).is_none_or(is_due));
         // All pickers of a group choose the same scorer.
-        let Some(node) = usable.min_by_key(|node| hash_of(&(group, &node.name))) else {
+        let Some(node) = usable.min_by_key(|node| stable_hash(&(group, &node.name))) else {
             continue;
         };
         let relay = relays.entry(node.name.clone()).or_default();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
-use router_decision::{Mode, PickerSettings, Question, RouteRequest, ScorerApi, Scorers};
+use router_decision::{Mode, PickerSettings, RouteRequest, ScorerApi, ScorerRequest, Scorers};
 use router_discovery::Strategy;
 use serde_json::Value;
 
@@ -35,7 +35,11 @@ impl OwnScorer {
 
 #[async_trait]
 impl ScorerApi for OwnScorer {
-    async fn score(&self, question: &Question, _: Duration) -> Result<v1::ScoreResponse, Failure> {
+    async fn score(
+        &self,
+        question: &ScorerRequest,
+        _: Duration,
+    ) -> Result<v1::ScoreResponse, Failure> {
         let names = question.candidates.iter().map(ToString::to_string);
         let request = v1::ScoreRequest {
             candidates: names.collect(),
@@ -86,7 +90,7 @@ impl ScorerApi for OwnScorer {
 
 async fn reason(scorers: &Scorers, patience: Duration) -> &'static str {
     let deadline = Instant::now() + patience;
-    let question = Question::default();
+    let question = ScorerRequest::default();
     let scored = scorers.score(&question, 10, deadline);
     let scored = within("an answer", scored).await;
     scored.map_or_else(|error| error.reason(), |_| "ok")

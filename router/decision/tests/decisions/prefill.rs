@@ -168,7 +168,7 @@ async fn a_sidecar_gets_no_rank_because_it_would_send_it_to_both_engines() {
 async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
     for (is_handed_over, predicted) in [(true, 30 * 16), (false, 10 * 16)] {
         let settings = PickerSettings {
-            hands_over: true,
+            transfers_kv: true,
             ..patient()
         };
         let (picker, scorer) = with_ranks(&RANKS, settings).await;

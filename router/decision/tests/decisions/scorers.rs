@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_decision::{PickerSettings, Question, ScoreError, Scorers};
+use router_decision::{PickerSettings, ScoreError, ScorerRequest, Scorers};
 use tonic::Code;
 
 use crate::scorer_double::{Does, ScorerDouble};
@@ -28,7 +28,7 @@ fn client(doubles: &[&ScorerDouble]) -> Scorers {
 
 async fn ask(scorers: &Scorers, patience: Duration) -> Result<u32, ScoreError> {
     let deadline = Instant::now() + patience;
-    let question = Question::default();
+    let question = ScorerRequest::default();
     let scored = scorers.score(&question, 10, deadline);
     let scored = within("an answer", scored).await?;
     Ok(scored.prompt_tokens)
@@ -148,7 +148,7 @@ async fn a_store_that_is_away_leaves_the_answers_of_others() {
     })))
     .await;
     let scorers = client(&[&scorer]);
-    let question = Question::default();
+    let question = ScorerRequest::default();
     let scored = scorers.score(&question, 10, Instant::now() + LIMIT);
     let scored = within("an answer", scored).await.unwrap();
     assert_eq!(scored.endpoints, [row("east")]);

@@ -184,7 +184,7 @@ async fn a_pick_has_only_a_source_that_is_for_its_endpoint() {
             ..view(&[HOLDER, IDLE][..2 - prefill.len()], &[])
         };
         let (picker, _scorer) = fetching(view.clone(), vec![holding(HOLDER, 0)], |it| {
-            (it.hands_over, it.always_prefill) = (true, true);
+            (it.transfers_kv, it.always_prefill) = (true, true);
         })
         .await;
         queue(&picker, HOLDER, 50);

@@ -92,7 +92,7 @@ pub(crate) struct BufferedRequest {
 
 impl std::fmt::Debug for BufferedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Question")
+        f.debug_struct("ScorerRequest")
             .field("request_id", &self.request_id)
             .field("body_bytes", &self.body.as_ref().map(Bytes::len))
             .field("subset", &self.subset)

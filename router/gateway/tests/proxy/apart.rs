@@ -81,7 +81,7 @@ struct Apart {
 impl Apart {
     async fn start(kind: EngineKind, prefill: usize, decode: usize) -> Self {
         let settings = PickerSettings {
-            hands_over: true,
+            transfers_kv: true,
             // For SGLang it does not count.
             prefill_threshold: u32::from(kind == Vllm),
             ..PickerSettings::default()
@@ -169,7 +169,7 @@ async fn vllm_gets_the_prompt_at_one_engine_and_then_the_hand_over_at_the_other(
     std::fs::write(&keys, "ann models=q").unwrap();
     let keys = Keys::read(Some(keys.path().to_owned()), None).unwrap();
     let settings = PickerSettings {
-        hands_over: true,
+        transfers_kv: true,
         always_prefill: true,
         ..PickerSettings::default()
     };

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::health::{Activity, Health, Peers};
-use crate::{Cause, Outcome, Standing};
+use crate::{Cause, HealthTier, Outcome};
 
 struct Watched {
     health: Health,
@@ -23,11 +23,11 @@ impl Watched {
         });
         let peers = Peers::default();
         let mut watched = Self { health, peers, now };
-        assert_eq!(watched.after(0), (None, Standing::Open));
+        assert_eq!(watched.after(0), (None, HealthTier::Open));
         watched
     }
 
-    fn after(&mut self, seconds: u64) -> (Option<Cause>, Standing) {
+    fn after(&mut self, seconds: u64) -> (Option<Cause>, HealthTier) {
         self.now += Duration::from_secs(seconds);
         self.health.judge(&self.peers, self.now)
     }
@@ -43,17 +43,17 @@ impl Watched {
 fn failures_count_only_beside_an_engine_that_works() {
     let mut engine = Watched::up(Some(0));
     engine.fail(50);
-    assert_eq!(engine.after(0), (None, Standing::Doubted));
-    assert_eq!(engine.after(2), (None, Standing::Open));
+    assert_eq!(engine.after(0), (None, HealthTier::Doubted));
+    assert_eq!(engine.after(2), (None, HealthTier::Open));
     engine.peers.served += 1;
     let failing = Some(Cause::RequestsFail);
-    assert_eq!(engine.after(0), (failing, Standing::LastResort));
+    assert_eq!(engine.after(0), (failing, HealthTier::LastResort));
     // One request tries it.
-    assert_eq!(engine.after(2), (failing, Standing::Open));
+    assert_eq!(engine.after(2), (failing, HealthTier::Open));
     engine.health.sent(engine.now);
-    assert_eq!(engine.after(3), (failing, Standing::LastResort));
+    assert_eq!(engine.after(3), (failing, HealthTier::LastResort));
     assert!(!engine.health.served(engine.now));
-    assert_eq!(engine.after(0), (None, Standing::Open));
+    assert_eq!(engine.after(0), (None, HealthTier::Open));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
     engine.peers.served += 1;
     assert_eq!(engine.after(30).0, None);
     engine.peers.has_bad_requests = false;
-    assert_eq!(engine.after(0), (None, Standing::Open));
+    assert_eq!(engine.after(0), (None, HealthTier::Open));
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
             "{tokens} {running:?} {requests}"
         );
         engine.health.worked(engine.now);
-        assert_eq!(engine.after(0), (None, Standing::Open));
+        assert_eq!(engine.after(0), (None, HealthTier::Open));
     }
 }
 
@@ -124,7 +124,7 @@ fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
     for is_streamed in [false, true, true, true] {
         engine.health.wait(20, is_streamed, engine.now);
     }
-    assert_eq!(engine.after(600), (None, Standing::Open));
+    assert_eq!(engine.after(600), (None, HealthTier::Open));
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
     engine.health.is_paused = true;
     assert_eq!(
         engine.after(600),
-        (Some(Cause::Paused), Standing::LastResort)
+        (Some(Cause::Paused), HealthTier::LastResort)
     );
     engine.health.is_paused = false;
-    assert_eq!(engine.after(1), (None, Standing::Open));
+    assert_eq!(engine.after(1), (None, HealthTier::Open));
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use proto_api::v1::{Causes, Decision, DecisionResult};
-use proto_api::{PromptMark, PromptPart};
+use proto_api::{PromptCheckpoint, PromptPart};
 
 use super::CAUSES;
 use super::tally::{Sum, Tally};
@@ -64,7 +64,7 @@ struct Use {
 
 /// A request that an engine has answered. Numbers are tokens from the start of the prompt.
 struct Answered<'a> {
-    marks: &'a [PromptMark],
+    marks: &'a [PromptCheckpoint],
     prompt: u32,
     cached: u32,
     /// What another endpoint held, if that is more than the picker expected of the chosen one.
@@ -78,8 +78,8 @@ struct Answered<'a> {
 
 /// The marks after the longest known prefix.
 struct Rest<'a> {
-    known: Option<(&'a PromptMark, Use)>,
-    marks: &'a [PromptMark],
+    known: Option<(&'a PromptCheckpoint, Use)>,
+    marks: &'a [PromptCheckpoint],
     /// The tokens up to the known prefix's end, then up to each mark.
     tokens: Vec<u32>,
 }
@@ -104,7 +104,7 @@ impl PromptHistory {
         tally: &Tally,
         now: Instant,
     ) -> Option<Causes> {
-        let (result, marks) = (decision.result.as_ref()?, PromptMark::unpack(marks));
+        let (result, marks) = (decision.result.as_ref()?, PromptCheckpoint::unpack(marks));
         let request = Answered::of(decision, result, &marks)?;
         let rest = self.rest_of(&request);
         let causes = self.causes(&request, &rest, decision.eligible > 1);
@@ -161,7 +161,7 @@ impl PromptHistory {
             start.min(prompt)
         };
         let bytes = rest.last().map_or(0, |last| last.end - from);
-        let at = |mark: &PromptMark| start + scaled(prompt - start, mark.end - from, bytes);
+        let at = |mark: &PromptCheckpoint| start + scaled(prompt - start, mark.end - from, bytes);
         Rest {
             known: known.map(|(at, used)| (&marks[at], used)),
             marks: rest,
@@ -204,7 +204,7 @@ impl PromptHistory {
         if rest.known.is_some_and(|(_, used)| used.is_open) || rest.marks.len() < 2 {
             return 0;
         }
-        let is_known = |mark: &PromptMark| {
+        let is_known = |mark: &PromptCheckpoint| {
             let mut firsts = self
                 .generations
                 .iter()
@@ -262,7 +262,11 @@ impl PromptHistory {
 }
 
 impl<'a> Answered<'a> {
-    fn of(decision: &Decision, result: &DecisionResult, marks: &'a [PromptMark]) -> Option<Self> {
+    fn of(
+        decision: &Decision,
+        result: &DecisionResult,
+        marks: &'a [PromptCheckpoint],
+    ) -> Option<Self> {
         let endpoints = &decision.endpoints;
         let served = endpoints
             .iter()
@@ -350,7 +354,7 @@ impl Rest<'_> {
             PromptPart::Tool => "tool",
             PromptPart::Message => "message",
         };
-        let is_tool = |mark: &PromptMark| mark.part == PromptPart::Tool;
+        let is_tool = |mark: &PromptCheckpoint| mark.part == PromptPart::Tool;
         let before = self
             .known
             .filter(|(mark, _)| is_tool(mark) == is_tool(next));

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, Prediction};
-use proto_api::{PromptMark, PromptPart};
+use proto_api::{PromptCheckpoint, PromptPart};
 use proto_model::{
     BlockKey, Cursor, Delta, Extras, Holder, Incarnation, KeySpace, Medium, Profile, Publisher,
     PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp, Trust,
@@ -29,7 +29,7 @@ pub(super) fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
         };
         let number = &mut numbers[usize::from(part == PromptPart::Tool)];
         *number += 1;
-        PromptMark {
+        PromptCheckpoint {
             prefix,
             text,
             end: 1024 * count,
@@ -63,7 +63,7 @@ pub(super) fn decision(words: &str, at_ms: u64, held: [u32; 2]) -> Decision {
             duration_us: Some(500_000),
             ..Default::default()
         }),
-        marks: PromptMark::pack(marks.into_iter()),
+        marks: PromptCheckpoint::pack(marks.into_iter()),
         ..Default::default()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
-use proto_api::{DecisionCounter, PromptMark};
+use proto_api::{DecisionCounter, PromptCheckpoint};
 use proto_model::Medium;
 use scorer_server::{InstanceNames, http_routes};
 
@@ -17,7 +17,7 @@ fn ended(number: u64, model: &str) -> Decision {
         model: model.to_owned(),
         prompt_tokens: 100,
         endpoints: vec![ConsideredEndpoint::default()],
-        marks: PromptMark::pack([PromptMark::default()].into_iter()),
+        marks: PromptCheckpoint::pack([PromptCheckpoint::default()].into_iter()),
         result: Some(DecisionResult {
             status: Some(200),
             ..Default::default()

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use proto_api::v1::Decision;
 use router_monitor::Served;
-use router_openai::cut;
+use router_openai::truncated;
 use serde::Serialize;
 
 /// The lengths of the steps in seconds. [`STEPS`] of each make ten minutes and an hour.
@@ -161,7 +161,7 @@ impl History {
     }
 
     fn model(&mut self, name: &str) -> Option<&mut Series> {
-        let name = cut(name);
+        let name = truncated(name);
         if !name.is_empty() && self.models.len() < MODELS_MAX && !self.models.contains_key(name) {
             self.models.insert(name.to_owned(), Series::default());
         }

@@ -87,7 +87,7 @@ impl GatewayRole {
         let section = &config.gateway;
         let epp = PickerSettings {
             choices: CHOICES,
-            hands_over: section.hand_over || !config.epp.prefill_endpoints.is_empty(),
+            transfers_kv: section.hand_over || !config.epp.prefill_endpoints.is_empty(),
             ..config.epp.clone()
         };
         let engines = Arc::clone(&pool.engines);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use proto_api::{Failure, ScoreQuery, v1};
-use router_decision::{Question, ScorerApi};
+use router_decision::{ScorerApi, ScorerRequest};
 use scorer_server::{Routes, Rpc, Scorer};
 
 pub(super) struct InProcess {
@@ -18,7 +18,7 @@ pub(super) struct InProcess {
 impl ScorerApi for InProcess {
     async fn score(
         &self,
-        question: &Question,
+        question: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         let query = ScoreQuery::try_from(question.request.clone()).map(|query| ScoreQuery {

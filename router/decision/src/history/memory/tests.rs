@@ -17,8 +17,8 @@ fn prompt(hashes: &[u64]) -> PromptHashes {
     }
 }
 
-fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> Fact {
-    Fact {
+fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> ConfirmedPrefix {
+    ConfirmedPrefix {
         at,
         endpoint: Slot::whole(engine.id),
         process_start_ms: Some(7),
@@ -39,7 +39,7 @@ fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant
 #[test]
 fn an_intent_follows_its_request_and_leaves_nothing() {
     let (memory, engines, now) = (
-        PrefixMemory::new(FACT_TTL),
+        PrefixMemory::new(CONFIRMED_TTL),
         [1, 2].map(engine),
         Instant::now(),
     );
@@ -52,7 +52,7 @@ fn an_intent_follows_its_request_and_leaves_nothing() {
     intent.move_to(&engines[1]);
     assert_eq!(known(now), [(0.0, true), (0.5, false)]);
     drop(intent);
-    assert_eq!(known(now + 2 * FACT_TTL), [(0.0, false); 2]);
+    assert_eq!(known(now + 2 * CONFIRMED_TTL), [(0.0, false); 2]);
     assert!(memory.known().holders.is_empty());
 }
 
@@ -68,7 +68,7 @@ fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
         engine.sampled(sample);
         assert_eq!(share(0), expected, "{start_ms:?}");
     }
-    memory.restore(fact(&engine, &[3], now + FACT_TTL + SECOND));
+    memory.restore(fact(&engine, &[3], now + CONFIRMED_TTL + SECOND));
     assert_eq!(Vec::from_iter(memory.known().holders.keys()), [&3]);
 }
 

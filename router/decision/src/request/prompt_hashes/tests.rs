@@ -1,6 +1,6 @@
 use std::time::{Duration, Instant};
 
-use proto_api::PromptMark;
+use proto_api::PromptCheckpoint;
 use router_discovery::PoolView;
 use serde_json::{Value, json};
 
@@ -191,10 +191,10 @@ fn lines(count: usize) -> String {
 
 /// How many of the first prompt's marks the second has, by prefix and by text.
 fn same_marks(one: &PromptHashes, other: &PromptHashes) -> [usize; 2] {
-    let [one, other] = [one, other].map(|it| PromptMark::unpack(&it.marks));
-    let hashes: [fn(&PromptMark) -> u64; 2] = [|it| it.prefix, |it| it.text.into()];
+    let [one, other] = [one, other].map(|it| PromptCheckpoint::unpack(&it.marks));
+    let hashes: [fn(&PromptCheckpoint) -> u64; 2] = [|it| it.prefix, |it| it.text.into()];
     hashes.map(|hash| {
-        let is_shared = |mark: &&PromptMark| other.iter().any(|it| hash(it) == hash(mark));
+        let is_shared = |mark: &&PromptCheckpoint| other.iter().any(|it| hash(it) == hash(mark));
         one.iter().filter(is_shared).count()
     })
 }
@@ -210,7 +210,7 @@ async fn marks_name_their_tools_and_messages() {
     let marks = hashed(CHAT, json!({"messages": messages, "tools": tools}))
         .await
         .marks;
-    let named = PromptMark::unpack(&marks)
+    let named = PromptCheckpoint::unpack(&marks)
         .into_iter()
         .map(|it| format!("{:?} {}", it.part, it.number));
     assert_eq!(
@@ -229,7 +229,7 @@ async fn marks_find_text_again_after_a_change_but_never_under_another_salt() {
     let one = chat("9 May", "a").await;
     let [prefixes, texts] = same_marks(&one, &chat("10 September", "a").await);
     assert!(
-        prefixes == 0 && texts >= 12 && texts + 1 >= PromptMark::unpack(&one.marks).len(),
+        prefixes == 0 && texts >= 12 && texts + 1 >= PromptCheckpoint::unpack(&one.marks).len(),
         "{texts}"
     );
     assert_eq!(same_marks(&one, &chat("9 May", "b").await), [0, 0]);
@@ -243,7 +243,7 @@ async fn a_long_conversation_has_few_marks_and_one_where_its_last_turn_ended() {
     earlier[590]["cache_control"] = json!({"type": "ephemeral"});
     let earlier = hashed(CHAT, json!({"messages": earlier})).await.marks;
     let later = hashed(CHAT, json!({"messages": turns(&texts)})).await.marks;
-    let [earlier, later] = [earlier, later].map(|marks| PromptMark::unpack(&marks));
+    let [earlier, later] = [earlier, later].map(|marks| PromptCheckpoint::unpack(&marks));
     assert!((30..=48).contains(&later.len()), "{}", later.len());
     assert!(later.contains(earlier.last().unwrap()));
 }

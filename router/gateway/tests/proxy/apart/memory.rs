@@ -13,7 +13,7 @@ use super::*;
 async fn a_compressed_body_counts_with_its_decoded_length() {
     let mut apart = Apart::start(Vllm, 1, 1).await;
     let picker = PickerSettings {
-        hands_over: true,
+        transfers_kv: true,
         always_prefill: true,
         ..PickerSettings::default()
     };
