@@ -27,7 +27,7 @@ use crate::filter::peers::{ClusterHop, reach_of};
 use crate::filter::shortlist::{AdapterUsers, Shortlist};
 use crate::history::in_flight::InFlightTracker;
 use crate::history::memory::PrefixMemory;
-use crate::outcome::RequestOutcome;
+use crate::outcome::{Committed, observe};
 use crate::prefix::ask::{MARGIN, ScoreCall, hashes_for};
 use crate::prefix::candidates::Candidates;
 use crate::prefix::scored::ScoredPrompt;
@@ -314,32 +314,27 @@ impl Decider {
             remove_headers,
             model_name: request.model_name(),
             crossing: Some(crossing),
-            observer: Box::new(RequestOutcome {
+            observer: observe(Committed {
                 request_id: router_openai::truncated(&route.request_id).to_owned(),
-                mode: scored.mode,
-                reason: choice.reason,
-                missing_tokens: choice.missing_tokens,
-                in_flight: choice.in_flight,
-                intent: Some(choice.intent),
-                prefilled: choice.prefill.as_ref().map(|it| (it.predicted, None)),
-                prefill: choice.prefill,
-                fetch,
-                _tenant_permit: admission.and_then(|mut admission| admission.tenant_permit.take()),
-                stats: Arc::clone(&self.stats),
-                is_exact: scored.mode == Mode::Tracking && scored.fallback.is_none(),
-                predicted: choice.predicted,
-                engine: Arc::clone(choice.engine),
-                attempt: choice.attempt,
-                work: work(choice.missing_tokens),
-                prompt_tokens: scored.prompt_tokens,
-                names_rank: choice.rank.is_some(),
-                is_sent_here: false,
-                status: None,
-                failure: None,
-                first_token: None,
                 model: request.target_model().to_owned(),
                 arrived: route.arrived,
-                awaits_first_token: request.is_streamed(),
+                is_streamed: request.is_streamed(),
+                prompt_tokens: scored.prompt_tokens,
+                work: work(choice.missing_tokens),
+                mode: scored.mode,
+                is_exact: scored.mode == Mode::Tracking && scored.fallback.is_none(),
+                reason: choice.reason,
+                engine: Arc::clone(choice.engine),
+                names_rank: choice.rank.is_some(),
+                missing_tokens: choice.missing_tokens,
+                predicted: choice.predicted,
+                fetch,
+                prefill: choice.prefill,
+                attempt: choice.attempt,
+                in_flight: choice.in_flight,
+                pending_prefix: choice.intent,
+                tenant_permit: admission.and_then(|mut admission| admission.tenant_permit.take()),
+                stats: Arc::clone(&self.stats),
                 scorers: Arc::clone(&self.scorers),
                 report,
             }),

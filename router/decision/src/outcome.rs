@@ -19,50 +19,124 @@ use router_openai::{RefusedKind, Usage};
 
 pub use observer::{End, Explanation, ResponseObserver};
 
-pub(crate) struct RequestOutcome {
+/// What a decision hands over when it has committed a request to an engine.
+pub(crate) struct Committed {
     pub(crate) request_id: String,
-    pub(crate) mode: Mode,
-    pub(crate) reason: &'static str,
-    /// What the cost counted as missing at the first choice.
-    pub(crate) missing_tokens: u32,
-    pub(crate) in_flight: InFlightGuard,
-    /// `None` once the engine has computed or refused the prompt.
-    pub(crate) intent: Option<PendingPrefix>,
-    /// The prefill engine that a header names, until the first token.
-    pub(crate) prefill: Option<Prefill>,
-    /// With a prefill engine: its predicted cached tokens, and those of its own answer.
-    pub(crate) prefilled: Option<(Option<u32>, Option<u64>)>,
-    /// With a source: the tokens that were held before, and those that are predicted to be fetched.
-    pub(crate) fetch: Option<(u32, u32)>,
-    pub(crate) _tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
-    pub(crate) stats: Arc<DecisionStats>,
     /// The target model.
     pub(crate) model: String,
     pub(crate) arrived: Instant,
-    /// The answer is streamed, and has not begun.
-    pub(crate) awaits_first_token: bool,
-    pub(crate) scorers: Arc<Scorers>,
-    /// `None` if no scorer is known.
-    pub(crate) report: Option<Arc<DecisionReport>>,
-    /// The whole prompt was compared by its tokens.
-    pub(crate) is_exact: bool,
-    /// Reusable tokens of each endpoint that the gateway was given.
-    pub(crate) predicted: Vec<(Arc<Engine>, Option<u32>)>,
-    /// The engine that has the request.
-    pub(crate) engine: Arc<Engine>,
-    /// `None` if the engine's model does not compute the request, or the front end took it.
-    pub(crate) attempt: Option<Attempt>,
+    pub(crate) is_streamed: bool,
+    pub(crate) prompt_tokens: u32,
     /// `None` if the engine's model does not compute the request. The prompt is `None` if nothing is
     /// generated.
     pub(crate) work: Option<Option<PromptSize>>,
-    pub(crate) prompt_tokens: u32,
+
+    pub(crate) mode: Mode,
+    /// The whole prompt was compared by its tokens.
+    pub(crate) is_exact: bool,
+    pub(crate) reason: &'static str,
+    /// The first choice.
+    pub(crate) engine: Arc<Engine>,
     pub(crate) names_rank: bool,
+    /// The tokens that the cost counted as missing at the first choice.
+    pub(crate) missing_tokens: u32,
+    /// The reusable tokens at the first choice and at each fallback.
+    pub(crate) predicted: Vec<(Arc<Engine>, Option<u32>)>,
+    /// With a P2P source: the tokens that the first choice holds, and those that it should fetch.
+    pub(crate) fetch: Option<(u32, u32)>,
+
+    /// The prefill engine that a header names.
+    pub(crate) prefill: Option<Prefill>,
+    /// `None` if the engine's model does not compute the request.
+    pub(crate) attempt: Option<Attempt>,
+    pub(crate) in_flight: InFlightGuard,
+    pub(crate) pending_prefix: PendingPrefix,
+    pub(crate) tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
+
+    pub(crate) stats: Arc<DecisionStats>,
+    pub(crate) scorers: Arc<Scorers>,
+    /// `None` if no scorer is known.
+    pub(crate) report: Option<Arc<DecisionReport>>,
+}
+
+/// Starts to follow a request. The observer holds the request's guards until it is dropped.
+pub(crate) fn observe(committed: Committed) -> Box<dyn ResponseObserver> {
+    let prefill = committed.prefill;
+    Box::new(RequestOutcome {
+        request_id: committed.request_id,
+        mode: committed.mode,
+        reason: committed.reason,
+        missing_tokens: committed.missing_tokens,
+        in_flight: committed.in_flight,
+        intent: Some(committed.pending_prefix),
+        prefilled: prefill.as_ref().map(|prefill| (prefill.predicted, None)),
+        prefill,
+        fetch: committed.fetch,
+        _tenant_permit: committed.tenant_permit,
+        stats: committed.stats,
+        model: committed.model,
+        arrived: committed.arrived,
+        awaits_first_token: committed.is_streamed,
+        scorers: committed.scorers,
+        report: committed.report,
+        is_exact: committed.is_exact,
+        predicted: committed.predicted,
+        engine: committed.engine,
+        attempt: committed.attempt,
+        work: committed.work,
+        prompt_tokens: committed.prompt_tokens,
+        names_rank: committed.names_rank,
+        is_sent_here: false,
+        status: None,
+        failure: None,
+        first_token: None,
+    })
+}
+
+struct RequestOutcome {
+    request_id: String,
+    mode: Mode,
+    reason: &'static str,
+    /// What the cost counted as missing at the first choice.
+    missing_tokens: u32,
+    in_flight: InFlightGuard,
+    /// `None` once the engine has computed or refused the prompt.
+    intent: Option<PendingPrefix>,
+    /// The prefill engine that a header names, until the first token.
+    prefill: Option<Prefill>,
+    /// With a prefill engine: its predicted cached tokens, and those of its own answer.
+    prefilled: Option<(Option<u32>, Option<u64>)>,
+    /// With a source: the tokens that were held before, and those that are predicted to be fetched.
+    fetch: Option<(u32, u32)>,
+    _tenant_permit: Option<tokio::sync::OwnedSemaphorePermit>,
+    stats: Arc<DecisionStats>,
+    /// The target model.
+    model: String,
+    arrived: Instant,
+    /// The answer is streamed, and has not begun.
+    awaits_first_token: bool,
+    scorers: Arc<Scorers>,
+    /// `None` if no scorer is known.
+    report: Option<Arc<DecisionReport>>,
+    /// The whole prompt was compared by its tokens.
+    is_exact: bool,
+    /// Reusable tokens of each endpoint that the gateway was given.
+    predicted: Vec<(Arc<Engine>, Option<u32>)>,
+    /// The engine that has the request.
+    engine: Arc<Engine>,
+    /// `None` if the engine's model does not compute the request, or the front end took it.
+    attempt: Option<Attempt>,
+    /// `None` if the engine's model does not compute the request. The prompt is `None` if nothing is
+    /// generated.
+    work: Option<Option<PromptSize>>,
+    prompt_tokens: u32,
+    names_rank: bool,
     /// The front end sends the request itself, and repeats it where that helps.
-    pub(crate) is_sent_here: bool,
-    pub(crate) status: Option<u16>,
+    is_sent_here: bool,
+    status: Option<u16>,
     /// Why the front end has ended the request.
-    pub(crate) failure: Option<RefusedKind>,
-    pub(crate) first_token: Option<Duration>,
+    failure: Option<RefusedKind>,
+    first_token: Option<Duration>,
 }
 
 impl RequestOutcome {
