@@ -15,42 +15,35 @@
 //! `replica` keeps the index current from a store. `routes` records where requests went. An answer
 //! waits for the network only if `engines` is set to ask an engine for token ids.
 
-mod decisions;
 mod engines;
 mod grpc;
 mod http;
-mod key_sample;
 mod listing;
 mod metrics;
 mod models;
-mod older_decisions;
 mod panics;
-mod readings;
+mod relay;
 mod replica;
 mod routes;
 mod runtime;
-mod savings;
 mod scorer;
 mod scoring;
 mod settings;
 mod tokenize;
 
-pub use decisions::Decisions;
 pub use engines::{Probe, TokenizeError};
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
-pub use key_sample::KeySampler;
 pub use listing::index_listing;
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
-pub use readings::ReadingRelay;
+pub use relay::{KeySampler, ReadingRelay};
 pub use replica::{
     Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
     RevisionWentBack,
 };
 pub use routes::{RouteWriting, Routes};
 pub use runtime::ScoringRuntime;
-pub use savings::{Cause, EventSums, ModelSavings, MoreCache, Savings, causes_in_words, span};
 pub use scorer::Scorer;
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, ScoreError, Scoring, Weights};
 pub use scoring::{PeerSample, PeerSamples, SharedTierSettings};

@@ -11,9 +11,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use scorer_analytics::{SavingsCollector, Tally};
 
 use crate::replica::Replicas;
-use crate::savings::{SavingsCollector, Tally};
 use crate::scoring::{Outcome, Row};
 pub(crate) use collectors::CacheCollector;
 use collectors::ReplicaCollector;
@@ -130,7 +130,7 @@ impl ScorerMetrics {
         );
         self.routes.register(registry);
         let replicas = replicas.into();
-        let savings = SavingsCollector(Arc::clone(&self.causes), replicas.clone());
+        let savings = SavingsCollector::new(Arc::clone(&self.causes), replicas.stored_blocks());
         registry.register_collector(Box::new(savings));
         registry.register_collector(Box::new(ReplicaCollector(replicas)));
     }

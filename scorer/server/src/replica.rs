@@ -15,6 +15,7 @@ mod follow;
 mod freshness;
 mod hosts;
 mod memory;
+mod observed;
 mod replicas;
 
 pub use content::{Content, RevisionWentBack};
@@ -30,11 +31,11 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
 use proto_api::ReplicaState;
 use proto_model::Revision;
+use scorer_analytics::StoredBlocks;
 use scorer_index::IndexLimits;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::GaugeGuard;
-use crate::savings::StoredBlocks;
 use freshness::Freshness;
 use memory::MemoryShare;
 pub(crate) use replicas::StoreFreshness;

@@ -9,16 +9,15 @@ use common_engine::Descriptions;
 use common_server::telemetry::SPANS;
 use proto_api::v1::Decision;
 use proto_api::{Failure, Input, PromptExtent, ScoreQuery};
+use scorer_analytics::{Decisions, Savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::decisions::Decisions;
 use crate::engines::{self, Engines};
-use crate::key_sample::KeySampler;
 use crate::metrics::{Rpc, ScorerMetrics};
-use crate::readings::ReadingRelay;
+use crate::relay::{KeySampler, ReadingRelay};
 use crate::scoring::{Outcome, ScoreError, Scoring, Target, View};
 use crate::settings::ScorerSettings;
 use crate::tokenize::PromptsError;
@@ -79,6 +78,22 @@ impl Scorer {
 
     pub(crate) fn decisions(&self) -> &Decisions {
         &self.decisions
+    }
+
+    /// What caches have saved in the last `period`.
+    pub(crate) fn savings(&self, period: Duration) -> Savings {
+        let replicas = self.scoring.replicas();
+        let view = View::of(replicas);
+        let base_model = |name: &str| {
+            let target = Target::resolve(&self.scoring, &view.directories(), name, None);
+            Some(target.ok()?.model)
+        };
+        Savings::of(
+            &self.decisions,
+            replicas.stored_blocks(),
+            period,
+            base_model,
+        )
     }
 
     pub fn readings(&self) -> &ReadingRelay {

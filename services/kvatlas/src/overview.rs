@@ -2,8 +2,6 @@
 //!
 //! Roles attach their parts while they start. A part that the process lacks is left out.
 
-mod history;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,12 +18,14 @@ use parking_lot::Mutex;
 use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 use router_monitor::{EngineId, Engines, Served};
+use scorer_analytics::history::{
+    COARSE_S, EngineCount, EngineCounters, FINE_S, Figures, HOUR_S, History, STEPS,
+};
 use scorer_server::{Scorer, index_listing};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use self::history::{COARSE_S, EngineCount, FINE_S, Figures, HOUR_S, History, STEPS};
 use crate::doctor::{self, Evidence, SILENT_AFTER};
 use crate::pool::Pool;
 use crate::roles::ingestor::ingest_report;
@@ -194,6 +194,12 @@ impl Overview {
                 let models = engine.models();
                 let model = models.as_ref().and_then(|list| list.base_models().next());
                 let model = model.map_or("", |model| &model.id);
+                let gained = EngineCounters {
+                    requests: gained.requests,
+                    first_token_seconds: gained.first_token_seconds,
+                    prompt_tokens: gained.prompt_tokens,
+                    cached_tokens: gained.cached_tokens,
+                };
                 let mut history = self.counter.history.lock();
                 history.add_served(at, model, gained, rate);
             }

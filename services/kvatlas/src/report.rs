@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_server::{ModelSavings, Savings, span};
+use scorer_analytics::{ModelSavings, Savings, span};
 
 use crate::cli::ReportArgs;
 use crate::table::{Table, escaped};

@@ -27,7 +27,7 @@ pub(crate) fn escaped(text: &str) -> String {
 /// How long ago a Unix time was, by this machine's clock.
 pub(crate) fn ago(time: Duration) -> String {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    scorer_server::span(now.saturating_sub(time)) + " ago"
+    scorer_analytics::span(now.saturating_sub(time)) + " ago"
 }
 
 /// Rows of text under a heading. Numeric columns are aligned right, others left.

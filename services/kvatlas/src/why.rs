@@ -259,7 +259,7 @@ fn explained(decision: &Decision) -> String {
     let causes = decision
         .causes
         .iter()
-        .flat_map(scorer_server::causes_in_words);
+        .flat_map(scorer_analytics::causes_in_words);
     text.extend(causes.map(|line| escaped(&line) + "\n"));
     text
 }

@@ -16,7 +16,6 @@ use super::Http;
 use super::json::{self, HttpFailure};
 use crate::listing::{self, EndpointFilter};
 use crate::replica::Directory;
-use crate::savings::Savings;
 use crate::scoring::{Scoring, View};
 
 /// The most endpoints that are named for a group that shares blocks.
@@ -125,8 +124,5 @@ pub(super) async fn savings(
         let text = format!("minutes is {minutes}; give 1 to 60, or read longer times from metrics");
         return Err(Failure::of_field(FailureKind::InvalidArgument, "minutes", text).into());
     }
-    json::ok_response(&Savings::of(
-        &http.scorer,
-        Duration::from_secs(60 * minutes),
-    ))
+    json::ok_response(&http.scorer.savings(Duration::from_secs(60 * minutes)))
 }

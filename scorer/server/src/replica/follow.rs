@@ -252,10 +252,9 @@ fn apply_item(
             },
             None,
         ) => advance(replica, revision, |content| {
-            let apply = |delta: &_| content.apply(std::slice::from_ref(delta));
             replica
                 .stored_blocks
-                .observe(content, &deltas, applied_at_ms, apply);
+                .observe(content, &deltas, applied_at_ms);
         }),
         (WatchItem::Heartbeat { revision, .. }, None) => advance(replica, revision, |_| ()),
     };

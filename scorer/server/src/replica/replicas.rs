@@ -8,6 +8,7 @@ use futures::future::select_all;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
+use scorer_analytics::StoredBlocks;
 use scorer_index::IndexLimits;
 
 use super::memory::MemoryShare;
@@ -97,6 +98,10 @@ impl Replicas {
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Replica>> {
         self.all.iter()
+    }
+
+    pub(crate) fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
+        self.iter().map(|replica| &replica.stored_blocks)
     }
 
     pub fn first(&self) -> &Arc<Replica> {

@@ -11,7 +11,7 @@ use proto_model::KeySpace;
 
 use super::keys::{KeyPlan, KeySource, plans};
 use super::{Row, Target, Warnings};
-use crate::key_sample::{KEYS_MAX, SPACES_MAX, sampled};
+use crate::relay::{KEYS_MAX, SPACES_MAX, sampled};
 use crate::tokenize::Prepared;
 
 /// A sample that has not been confirmed for this long is not used.

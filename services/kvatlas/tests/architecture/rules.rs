@@ -96,11 +96,14 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             ],
             &[],
         ),
+        // It sees a replica only through a trait.
+        "scorer-analytics" => (&["proto-model", "proto-api"], &["scorer-index"]),
         "scorer-server" => (
             &[
                 "proto-model",
                 "proto-api",
                 "indexer-store",
+                "scorer-analytics",
                 "scorer-index",
                 "scorer-prompt",
                 SERVER,

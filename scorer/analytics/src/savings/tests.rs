@@ -1,17 +1,19 @@
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, Prediction};
 use proto_api::{PromptCheckpoint, PromptPart};
 use proto_model::{
-    BlockKey, Cursor, Delta, Extras, Holder, Incarnation, KeySpace, Medium, Profile, Publisher,
-    PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp, Trust,
+    BlockKey, Cursor, Delta, Extras, Holder, Incarnation, KeySpace, Medium, MediumSet, Profile,
+    Publisher, PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp, Trust,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use scorer_index::PrefixIndex;
 
 use super::evicted::EvictedBlocks;
 use super::*;
-use crate::{Content, Decisions};
+use crate::{IndexView, ObservedIndex};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -236,8 +238,61 @@ fn a_sample_predicts_the_hits_of_larger_caches() {
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
+/// Stands in for a scorer's replica.
+struct Replica {
+    index: PrefixIndex,
+    directory: RefCell<Directory>,
+}
+
+#[derive(Clone, Default)]
+struct Directory {
+    confirmed: BTreeMap<Holder, Publisher>,
+    spaces: BTreeMap<Publisher, KeySpace>,
+}
+
+impl ObservedIndex for Replica {
+    fn view(&self) -> impl IndexView {
+        (&self.index, self.directory.borrow())
+    }
+
+    fn apply(&self, delta: &Delta) {
+        self.index.apply(delta);
+        let mut directory = self.directory.borrow_mut();
+        match delta.clone() {
+            Delta::HolderBegan {
+                holder,
+                publisher,
+                source: Source::Confirmed,
+            } => _ = directory.confirmed.insert(holder, publisher),
+            Delta::HolderEnded { holder } => _ = directory.confirmed.remove(&holder),
+            Delta::Space(SpaceAnnounced { publisher, space }) => {
+                directory.spaces.insert(publisher, space);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl IndexView for (&PrefixIndex, std::cell::Ref<'_, Directory>) {
+    fn is_confirmed(&self, holder: Holder) -> bool {
+        self.1.confirmed.contains_key(&holder)
+    }
+
+    fn key_space(&self, holder: Holder) -> Option<&KeySpace> {
+        self.1.spaces.get(self.1.confirmed.get(&holder)?)
+    }
+
+    fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
+        self.0.holders(key)
+    }
+
+    fn held_by(&self, holder: Holder) -> [u64; Medium::ALL.len()] {
+        self.0.held_by(holder)
+    }
+}
+
 /// Three engines with blocks of 16 tokens, and routes to the first as holder 9.
-struct Engines(Content, StoredBlocks);
+struct Engines(Replica, StoredBlocks);
 
 fn publisher(engine: u32) -> Publisher {
     let endpoint = format!("10.0.0.{engine}:80").parse().unwrap();
@@ -265,10 +320,11 @@ fn removed(holder: u32, medium: Medium, keys: std::ops::Range<u64>) -> Delta {
 
 impl Engines {
     fn new() -> Self {
-        let engines = Self(
-            Content::new(Default::default(), None),
-            StoredBlocks::default(),
-        );
+        let replica = Replica {
+            index: PrefixIndex::new(Default::default()),
+            directory: RefCell::default(),
+        };
+        let engines = Self(replica, StoredBlocks::default());
         let began = |holder, engine, source| Delta::HolderBegan {
             holder: Holder(holder),
             publisher: publisher(engine),
@@ -294,8 +350,7 @@ impl Engines {
 
     /// The blocks so far: computed, held elsewhere, and within twice the cache.
     fn observe(&self, deltas: &[Delta]) -> [u64; 3] {
-        let apply = |delta: &Delta| self.0.apply(std::slice::from_ref(delta));
-        self.1.observe(&self.0, deltas, NOW_MS, apply);
+        self.1.observe(&self.0, deltas, NOW_MS);
         let sums = self
             .1
             .tally

@@ -6,23 +6,24 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use proto_api::v1::Decision;
-use router_monitor::Served;
-use router_openai::truncated;
 use serde::Serialize;
 
 /// The lengths of the steps in seconds. [`STEPS`] of each make ten minutes and an hour.
-pub(super) const FINE_S: u64 = 5;
-pub(super) const COARSE_S: u64 = 30;
-pub(super) const STEPS: u64 = 120;
+pub const FINE_S: u64 = 5;
+pub const COARSE_S: u64 = 30;
+pub const STEPS: u64 = 120;
 
-pub(super) const HOUR_S: u64 = COARSE_S * STEPS;
+pub const HOUR_S: u64 = COARSE_S * STEPS;
 
 /// Further models count only for the fleet.
 const MODELS_MAX: usize = 64;
 
+/// A model's name is cut to this length.
+const NAME_BYTES_MAX: usize = 256;
+
 /// Times are seconds since the start of the process.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub struct History {
     fleet: Series,
     models: BTreeMap<String, Series>,
     last_decision: Option<u64>,
@@ -41,9 +42,20 @@ struct Step {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub(super) struct EngineCount {
-    pub(super) up: u32,
-    pub(super) all: u32,
+pub struct EngineCount {
+    pub up: u32,
+    pub all: u32,
+}
+
+/// What the counters of one engine have gained between two metrics samples.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct EngineCounters {
+    /// Requests that have had their first token.
+    pub requests: f64,
+    /// The sum of their TTFTs.
+    pub first_token_seconds: f64,
+    pub prompt_tokens: f64,
+    pub cached_tokens: f64,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -65,7 +77,7 @@ struct Traffic {
 
 /// A span of time, as the page gets it.
 #[derive(Debug, Serialize)]
-pub(super) struct Figures {
+pub struct Figures {
     seconds: f64,
     engines: Option<EngineCount>,
     #[serde(flatten)]
@@ -74,7 +86,7 @@ pub(super) struct Figures {
 
 impl History {
     /// `is_new`: the decision has not been counted without its result.
-    pub(super) fn count(&mut self, now: u64, decision: &Decision, is_new: bool) {
+    pub fn count(&mut self, now: u64, decision: &Decision, is_new: bool) {
         if !self.has_decisions(now) {
             // Engines have counted the same requests.
             let series = self.models.values_mut().chain([&mut self.fleet]);
@@ -92,12 +104,12 @@ impl History {
         }
     }
 
-    pub(super) fn has_decisions(&self, now: u64) -> bool {
+    pub fn has_decisions(&self, now: u64) -> bool {
         self.last_decision.is_some_and(|at| now < at + HOUR_S)
     }
 
     /// Adds what an engine's counters have gained. `prefill_rate` is in tokens per second.
-    pub(super) fn add_served(&mut self, at: u64, model: &str, served: Served, prefill_rate: f64) {
+    pub fn add_served(&mut self, at: u64, model: &str, served: EngineCounters, prefill_rate: f64) {
         if self.has_decisions(at) {
             return;
         }
@@ -120,7 +132,7 @@ impl History {
     }
 
     /// Notes the engines of a model, or with `None` those of the fleet.
-    pub(super) fn note_engines(&mut self, now: u64, model: Option<&str>, count: EngineCount) {
+    pub fn note_engines(&mut self, now: u64, model: Option<&str>, count: EngineCount) {
         let series = match model {
             None => Some(&mut self.fleet),
             Some(model) => self.model(model),
@@ -131,18 +143,18 @@ impl History {
     }
 
     /// Makes room for other models.
-    pub(super) fn forget_idle_models(&mut self, now: u64) {
+    pub fn forget_idle_models(&mut self, now: u64) {
         let is_used = |step: &Step| now < step.start + HOUR_S;
         self.models
             .retain(|_, series| series.0[1].back().is_some_and(is_used));
     }
 
-    pub(super) fn models(&self) -> impl Iterator<Item = &str> {
+    pub fn models(&self) -> impl Iterator<Item = &str> {
         self.models.keys().map(String::as_str)
     }
 
     /// The sum of the steps of length `step_s` that begin in `from..to`, for a model or the fleet.
-    pub(super) fn sum(&self, model: Option<&str>, step_s: u64, from: u64, to: f64) -> Figures {
+    pub fn sum(&self, model: Option<&str>, step_s: u64, from: u64, to: f64) -> Figures {
         let from = from - from % step_s;
         let mut figures = Figures {
             seconds: (to - from as f64).max(0.0),
@@ -167,6 +179,11 @@ impl History {
         }
         self.models.get_mut(name)
     }
+}
+
+fn truncated(name: &str) -> &str {
+    let end = (0..=NAME_BYTES_MAX).rfind(|end| name.is_char_boundary(*end));
+    &name[..end.unwrap_or(0)]
 }
 
 fn worse(one: Option<EngineCount>, other: Option<EngineCount>) -> Option<EngineCount> {

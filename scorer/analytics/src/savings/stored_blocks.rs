@@ -4,6 +4,7 @@
 //! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, blocks that
 //! come from another tier or a peer, and all blocks of engines that are handed their prompts.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use hashbrown::{HashMap, HashSet};
@@ -14,7 +15,7 @@ use proto_model::{BlockKey, Cursor, Delta, Holder, Medium, MediumSet, PublisherS
 use super::TIMES;
 use super::evicted::EvictedBlocks;
 use super::tally::{MODELS_MAX, Sum, Tally};
-use crate::replica::{Content, Directory};
+use crate::{IndexView, ObservedIndex};
 
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.
@@ -33,8 +34,8 @@ const LIVE_MESSAGES: u64 = 8;
 const DECODERS_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct StoredBlocks {
-    pub(super) tally: Tally,
+pub struct StoredBlocks {
+    pub(super) tally: Arc<Tally>,
     state: Mutex<State>,
 }
 
@@ -67,15 +68,9 @@ enum Origin {
 }
 
 impl StoredBlocks {
-    /// Looks at each delta, and then passes it to `apply`, which changes `content`. `at_ms` is the
-    /// store's time of the deltas, or 0.
-    pub(crate) fn observe(
-        &self,
-        content: &Content,
-        deltas: &[Delta],
-        at_ms: u64,
-        apply: impl Fn(&Delta),
-    ) {
+    /// Looks at each delta, and then applies it to `index`. `at_ms` is the store's time of the
+    /// deltas, or 0.
+    pub fn observe(&self, index: &impl ObservedIndex, deltas: &[Delta], at_ms: u64) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let at_ms = match at_ms {
             0 => UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64),
@@ -104,7 +99,7 @@ impl StoredBlocks {
                         },
                         _,
                     ) => {
-                        state.removed(content, *holder, *medium, keys, now);
+                        state.removed(&index.view(), *holder, *medium, keys, now);
                     }
                     (
                         Delta::Stored {
@@ -114,15 +109,14 @@ impl StoredBlocks {
                         },
                         Some(Delta::Status(status)),
                     ) => {
-                        let directory = content.directory();
-                        if let Some(stream) = state.stream(&directory, *holder) {
+                        let view = index.view();
+                        if let Some(stream) = state.stream(&view, *holder) {
                             let judge = || stream.is_live(&status.cursor, at_ms, now);
                             let counts = *is_live.get_or_insert_with(judge)
                                 && !is_fetched(*holder, keys, &command[at + 1])
                                 && !state.decoders.contains(status.publisher.endpoint.address());
                             let stored = Stored {
-                                content,
-                                directory: &directory,
+                                view: &view,
                                 holder: *holder,
                                 keys,
                             };
@@ -131,18 +125,18 @@ impl StoredBlocks {
                     }
                     _ => {}
                 }
-                apply(delta);
+                index.apply(delta);
             }
         }
     }
 
     /// A snapshot has replaced the index.
-    pub(crate) fn start_over(&self) {
+    pub fn start_over(&self) {
         let mut state = self.state.lock();
         (state.streams, state.models) = Default::default();
     }
 
-    pub(crate) fn set_decoder(&self, address: &str, is_decoder: bool) {
+    pub fn set_decoder(&self, address: &str, is_decoder: bool) {
         let decoders = &mut self.state.lock().decoders;
         for name in [address, host_and_port(address).0] {
             if !is_decoder {
@@ -163,13 +157,13 @@ fn is_fetched(holder: Holder, keys: &[BlockKey], next: &Delta) -> bool {
 
 impl State {
     /// `None` for routes.
-    fn stream(&mut self, directory: &Directory, holder: Holder) -> Option<&mut Stream> {
-        let (known, Source::Confirmed) = directory.holder(holder)? else {
+    fn stream(&mut self, view: &impl IndexView, holder: Holder) -> Option<&mut Stream> {
+        if !view.is_confirmed(holder) {
             return None;
-        };
+        }
         let stream = self.streams.entry(holder).or_default();
         if stream.format.is_none() {
-            let space = known.spaces.first()?;
+            let space = view.key_space(holder)?;
             let at = self
                 .models
                 .iter()
@@ -198,18 +192,17 @@ impl State {
 
     fn removed(
         &mut self,
-        content: &Content,
+        view: &impl IndexView,
         holder: Holder,
         medium: Medium,
         keys: &[BlockKey],
         now: Instant,
     ) {
-        let directory = content.directory();
         let Some(&mut Stream {
             format: Some((model, _)),
             capacity,
             ..
-        }) = self.stream(&directory, holder)
+        }) = self.stream(view, holder)
         else {
             return;
         };
@@ -218,15 +211,11 @@ impl State {
             if !evicted.samples(*key) {
                 continue;
             }
-            let (own, others) = copies(content, &directory, holder, *key);
+            let (own, others) = copies(view, holder, *key);
             if own.without(medium).is_empty() {
                 held.get_or_insert_with(|| {
                     // A slower tier also has what the GPU has.
-                    let held = content
-                        .index()
-                        .held_by(holder)
-                        .into_iter()
-                        .fold(capacity, u64::max);
+                    let held = view.held_by(holder).into_iter().fold(capacity, u64::max);
                     evicted.resize(capacity, held);
                     held
                 });
@@ -241,7 +230,7 @@ impl State {
     /// Counts the blocks only with a `status`.
     fn stored(
         &mut self,
-        stored: &Stored<'_>,
+        stored: &Stored<'_, impl IndexView>,
         status: Option<&PublisherStatus>,
         tally: &Tally,
         now: Instant,
@@ -267,7 +256,7 @@ impl State {
         let share = match status.markers[Medium::Gpu as usize] {
             0 => 1.0,
             markers => {
-                let held = stored.content.index().held_by(stored.holder)[Medium::Gpu as usize];
+                let held = stored.view.held_by(stored.holder)[Medium::Gpu as usize];
                 1.0 - markers as f64 / held.max(markers) as f64
             }
         };
@@ -309,18 +298,16 @@ impl Stream {
 }
 
 /// Blocks that are about to be added to a holder's GPU.
-struct Stored<'a> {
-    content: &'a Content,
-    directory: &'a Directory,
+struct Stored<'a, View> {
+    view: &'a View,
     holder: Holder,
     keys: &'a [BlockKey],
 }
 
-impl Stored<'_> {
+impl<View: IndexView> Stored<'_, View> {
     /// The number of blocks of each [`Origin`].
     fn by_origin(&self) -> [usize; 3] {
-        let origin = |key: &BlockKey| match copies(self.content, self.directory, self.holder, *key)
-        {
+        let origin = |key: &BlockKey| match copies(self.view, self.holder, *key) {
             (own, others) if !own.is_empty() || others.contains(Medium::Remote) => Origin::Loaded,
             (_, MediumSet::EMPTY) => Origin::Computed,
             _ => Origin::HeldElsewhere,
@@ -342,17 +329,12 @@ impl Stored<'_> {
 }
 
 /// The media on which `holder` has a block, and those on which other engines have it.
-fn copies(
-    content: &Content,
-    directory: &Directory,
-    holder: Holder,
-    key: BlockKey,
-) -> (MediumSet, MediumSet) {
+fn copies(view: &impl IndexView, holder: Holder, key: BlockKey) -> (MediumSet, MediumSet) {
     let (mut own, mut others) = (MediumSet::EMPTY, 0);
-    for (other, media) in content.index().holders(key) {
+    for (other, media) in view.holders(key) {
         if other == holder {
             own = media;
-        } else if let Some((_, Source::Confirmed)) = directory.holder(other) {
+        } else if view.is_confirmed(other) {
             others |= media.bits();
         }
     }

@@ -79,10 +79,10 @@ fn quantiles_are_within_a_few_percent() {
 #[test]
 fn engines_counters_stand_in_until_a_decision_comes() {
     let mut history = History::default();
-    let served = Served {
+    let served = EngineCounters {
         requests: 4.0,
         cached_tokens: 50.0,
-        ..Served::default()
+        ..EngineCounters::default()
     };
     history.add_served(1, "a", served, 100.0);
     assert_eq!(hour(&history, Some("a"), 9).saved_seconds, 0.5);

@@ -12,8 +12,8 @@ mod stored_blocks;
 mod tally;
 
 pub(crate) use causes::PromptHistory;
-pub(crate) use stored_blocks::StoredBlocks;
-pub(crate) use tally::{SavingsCollector, Tally};
+pub use stored_blocks::StoredBlocks;
+pub use tally::{SavingsCollector, Tally};
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,8 +22,7 @@ use std::time::{Duration, Instant};
 use proto_api::v1::Causes;
 use serde::{Deserialize, Serialize};
 
-use crate::Scorer;
-use crate::scoring::{Target, View};
+use crate::Decisions;
 use tally::{Sum, Sums};
 
 /// The multiples of today's caches that are predicted.
@@ -116,20 +115,31 @@ pub struct EventSums {
 }
 
 impl Savings {
-    pub(crate) fn of(scorer: &Scorer, period: Duration) -> Self {
-        let (scoring, now) = (scorer.scoring(), Instant::now());
-        let requests = &*scorer.metrics().causes;
-        let stores = scoring.replicas().iter().map(|it| &it.stored_blocks.tally);
-        let (view, mut fleet) = (View::of(scoring.replicas()), Sums::default());
+    /// The sums of the last `period`. Requests may name an alias or an adapter, whereas events name
+    /// the base model, so `base_model` resolves each name that it knows.
+    pub fn of<'a>(
+        decisions: &Decisions,
+        stores: impl Iterator<Item = &'a StoredBlocks>,
+        period: Duration,
+        base_model: impl Fn(&str) -> Option<String>,
+    ) -> Self {
+        let now = Instant::now();
+        let requests = decisions.tally();
+        let mut named_sums = Vec::new();
+        for store in stores {
+            named_sums.extend(store.tally.last(period, now));
+        }
+        named_sums.extend(requests.last(period, now));
+
+        let mut fleet = Sums::default();
         let mut models = BTreeMap::<_, Sums>::new();
-        for (name, sums) in stores.chain([requests]).flat_map(|it| it.last(period, now)) {
-            // Requests may name an alias or an adapter, and events name the base model.
-            let base = Target::resolve(scoring, &view.directories(), &name, None);
-            let base = base.map_or(name, |target| target.model);
+        for (name, sums) in named_sums {
+            let base = base_model(&name).unwrap_or(name);
             models.entry(base).or_default().merge(&sums);
             fleet.merge(&sums);
         }
-        let remembered = scorer.decisions().remembered(now);
+
+        let remembered = decisions.remembered(now);
         let of_model = |(name, sums)| ModelSavings::new(Some(name), &sums, remembered);
         Self {
             seconds: requests.age(now).min(period).as_secs(),

@@ -12,8 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
-use super::{CAUSES, TIMES};
-use crate::replica::Replicas;
+use super::{CAUSES, StoredBlocks, TIMES};
 
 /// Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
@@ -81,7 +80,7 @@ impl Sums {
 }
 
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub struct Tally {
     began: Instant,
     models: Mutex<BTreeMap<String, ModelTally>>,
 }
@@ -139,14 +138,26 @@ impl Tally {
     }
 }
 
+/// The fleet's sums since the start, as metrics.
 #[derive(Debug)]
-pub(crate) struct SavingsCollector(pub(crate) Arc<Tally>, pub(crate) Replicas);
+pub struct SavingsCollector {
+    tallies: Vec<Arc<Tally>>,
+}
+
+impl SavingsCollector {
+    /// `requests` is the tally that [`Decisions::new`](crate::Decisions::new) gets.
+    pub fn new<'a>(requests: Arc<Tally>, stores: impl Iterator<Item = &'a StoredBlocks>) -> Self {
+        let of_stores = stores.map(|store| Arc::clone(&store.tally));
+        Self {
+            tallies: of_stores.chain([requests]).collect(),
+        }
+    }
+}
 
 impl Collector for SavingsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut sums = Sums::default();
-        let stores = self.1.iter().map(|replica| &replica.stored_blocks.tally);
-        for tally in stores.chain([&*self.0]) {
+        for tally in &self.tallies {
             let models = tally.models.lock();
             models.values().for_each(|model| sums.merge(&model.total));
         }

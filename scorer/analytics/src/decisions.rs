@@ -32,7 +32,7 @@ struct History {
 }
 
 impl Decisions {
-    pub(crate) fn new(causes: Arc<Tally>) -> Self {
+    pub fn new(causes: Arc<Tally>) -> Self {
         Self(Mutex::new(History {
             causes,
             ..History::default()
@@ -41,7 +41,7 @@ impl Decisions {
 
     /// Shows `counter` the reports that are about to be kept. An end may be reported twice, and
     /// older pickers do not set `reported_before`.
-    pub(crate) fn count(&self, reported: &[Decision], counter: &dyn DecisionCounter) {
+    pub fn count(&self, reported: &[Decision], counter: &dyn DecisionCounter) {
         let kept = self.0.lock();
         for decision in reported {
             let earlier = kept.by_number.get(&decision.number);
@@ -77,13 +77,18 @@ impl Decisions {
         }
     }
 
+    /// The sums of the requests that have ended.
+    pub(crate) fn tally(&self) -> Arc<Tally> {
+        Arc::clone(&self.0.lock().causes)
+    }
+
     /// How far back prompts are known.
     pub(crate) fn remembered(&self, now: Instant) -> Duration {
         self.0.lock().prompts.remembered(now)
     }
 
     /// At most `limit` decisions, newest first; only those of `request_id` if that is given.
-    pub(crate) fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Arc<Decision>> {
+    pub fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Arc<Decision>> {
         let is_wanted = |decision: &&Arc<Decision>| {
             request_id.is_none_or(|wanted| decision.request_id == wanted)
         };
@@ -103,7 +108,7 @@ impl Decisions {
     }
 
     /// The request rate of each endpoint that received requests within the window.
-    pub(crate) fn requests_per_second(&self, now_ms: u64) -> BTreeMap<String, f64> {
+    pub fn requests_per_second(&self, now_ms: u64) -> BTreeMap<String, f64> {
         let latest = self.latest(None, CAPACITY);
         let window_start = now_ms.saturating_sub(RATE_WINDOW_MS);
         let since = match latest.get(CAPACITY - 1) {

@@ -1,0 +1,20 @@
+//! Explains where requests went, and what the engines' caches saved. No query waits for this crate.
+//!
+//! | module | reads | serves |
+//! |---|---|---|
+//! | `decisions` | pickers' decisions | `GET /v1/decisions`, `kvatlas why` |
+//! | `savings` | decisions, and a store's deltas through [`ObservedIndex`] | `GET /v1/savings`, `kvatlas report`, metrics |
+//! | [`history`] | decisions, or engines' counters | `GET /v1/overview`, the dashboard |
+
+mod decisions;
+pub mod history;
+mod observed_index;
+mod older_decisions;
+mod savings;
+
+pub use decisions::Decisions;
+pub use observed_index::{IndexView, ObservedIndex};
+pub use savings::{
+    Cause, EventSums, ModelSavings, MoreCache, Savings, SavingsCollector, StoredBlocks, Tally,
+    causes_in_words, span,
+};
