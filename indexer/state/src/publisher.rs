@@ -192,8 +192,11 @@ impl PublisherState {
         let Some(holder) = context.holders.take() else {
             // Holder numbers are exhausted, so the old holder stays and its keys are removed.
             for medium in Medium::ALL {
-                for key in self.member_keys(medium) {
-                    context.deltas.removed(medium, key);
+                // The table's order differs between copies of the state, and deltas must not.
+                let mut keys = self.table.member_keys(medium);
+                keys.sort_unstable();
+                for key in keys {
+                    context.deltas.removed(medium, key.0);
                 }
             }
             return;
@@ -302,17 +305,6 @@ impl PublisherState {
             *count = if member { *count + 1 } else { *count - 1 };
         }
         Some(member)
-    }
-
-    /// The keys that are members on `medium`, ascending.
-    pub(crate) fn member_keys(&self, medium: Medium) -> Vec<u64> {
-        let ids = self.table.ids();
-        let members = ids.filter(|id| self.table.is_member(*id, medium));
-        let mut keys: Vec<u64> = members.map(|id| self.table.key(id)).collect();
-        keys.sort_unstable();
-        // Hashes that share a key are one membership.
-        keys.dedup();
-        keys
     }
 }
 

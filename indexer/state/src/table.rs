@@ -17,8 +17,10 @@ mod runs;
 
 mod slot_meta;
 
+use std::collections::BTreeSet;
+
 use hashbrown::HashMap;
-use proto_model::Medium;
+use proto_model::{BlockKey, Medium};
 
 pub(crate) use self::runs::{NewBlock, RUN};
 use self::slot_meta::SlotMeta;
@@ -137,6 +139,19 @@ impl Table {
             .zip(&self.slots)
             .filter(|(_, slot)| slot.meta != SlotMeta::FREE)
             .map(|(id, _)| id)
+    }
+
+    /// The keys that are members on `medium`, each once. Most keys follow their parent's.
+    pub(crate) fn member_keys(&self, medium: Medium) -> Vec<BlockKey> {
+        let mut keys = Vec::new();
+        let mut shared_keys = BTreeSet::new();
+        for id in self.ids().filter(|id| self.is_member(*id, medium)) {
+            let slot = self.slots[id as usize];
+            if !slot.meta.shared() || shared_keys.insert(slot.key) {
+                keys.push(BlockKey(slot.key));
+            }
+        }
+        keys
     }
 
     /// Adds a block that is not in the table. It must be given a copy next, or

@@ -1,6 +1,10 @@
 //! The deltas that build a reader's replica from nothing.
+//!
+//! Keys come in chain order as far as the table knows it, because a scorer's index is fast only
+//! where the blocks of a chain lie side by side. That order depends on the table's history, so two
+//! equal states can list their keys differently.
 
-use proto_model::{BlockKey, Delta, Medium, Publisher, Source, SpaceAnnounced};
+use proto_model::{Delta, Medium, Publisher, Source, SpaceAnnounced};
 
 use crate::deltas::KEYS_PER_DELTA;
 use crate::publisher::PublisherState;
@@ -37,11 +41,7 @@ fn by_events(state: &PublisherState, publisher: &Publisher) -> Vec<Delta> {
         Delta::Space(SpaceAnnounced { publisher, space })
     }));
     for medium in Medium::ALL {
-        let keys: Vec<BlockKey> = state
-            .member_keys(medium)
-            .into_iter()
-            .map(BlockKey)
-            .collect();
+        let keys = state.table.member_keys(medium);
         deltas.extend(keys.chunks(KEYS_PER_DELTA).map(|keys| Delta::Stored {
             holder,
             medium,

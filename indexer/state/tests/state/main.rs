@@ -12,3 +12,4 @@ mod routes;
 mod shares;
 mod simulation;
 mod support;
+mod view;

@@ -189,7 +189,7 @@ impl HistoryWatcher {
             return Err(self.lagged(at.revision));
         };
         let last = snapshot.last.take();
-        // Copying and sorting a large publisher's keys takes milliseconds.
+        // Copying a large publisher's keys takes milliseconds.
         let next = tokio::task::spawn_blocking(move || pinned.pieces(last.as_ref())).await;
         let next = next.map_err(|error| WatchError::Unavailable {
             reason: error.to_string(),

@@ -105,17 +105,28 @@ pub(crate) fn open_set(directory: &Path, set: impl FnOnce(&mut HistorySettings))
     EmbeddedStore::open(directory, settings, JournalSettings::default()).expect("opens")
 }
 
-/// A new reader's snapshot, one line per delta.
+/// A new reader's snapshot, one line per delta. The keys that events stored are sorted, because
+/// their order depends on the history of the table.
 pub(crate) async fn content(store: &EmbeddedStore) -> Vec<String> {
     let mut watch = store.watch(None);
-    let mut lines = Vec::new();
+    let mut deltas = Vec::new();
     loop {
         match watch.next().await.expect("an item").expect("no error") {
-            WatchItem::Snapshot(deltas) => lines.extend(deltas.iter().map(|d| format!("{d:?}"))),
-            WatchItem::SnapshotEnd(_, _) => return lines,
+            WatchItem::Snapshot(piece) => deltas.extend_from_slice(&piece),
+            WatchItem::SnapshotEnd(_, _) => break,
             _ => {}
         }
     }
+
+    let mut is_confirmed = false;
+    for delta in &mut deltas {
+        match delta {
+            Delta::HolderBegan { source, .. } => is_confirmed = *source == Source::Confirmed,
+            Delta::Stored { keys, .. } if is_confirmed => keys.sort_unstable(),
+            _ => {}
+        }
+    }
+    deltas.iter().map(|delta| format!("{delta:?}")).collect()
 }
 
 /// The only file whose name begins so.
