@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The current state is the newest snapshot plus every journal from its revision on.
-//! `frame` has the files' layout. A snapshot replaces a journal that exceeds 256 MiB, and a journal of
-//! an older format is followed by a new one.
+//! `frame` has the files' layout. A snapshot replaces a journal that exceeds both 256 MiB and the
+//! newest snapshot. A journal of an older format is followed by a new one.
 //!
 //! An incomplete last group was never acknowledged, and is cut off when the directory opens. Any
 //! other damage is refused with an error that names the file, and nothing is changed.

@@ -71,8 +71,8 @@ impl Default for EmbeddedSettings {
 /// Settings of an embedded store on a disk.
 #[derive(Debug, Clone)]
 pub struct JournalSettings {
-    /// A journal longer than this is replaced by a snapshot, in bytes. Longer
-    /// means less writing and a slower start.
+    /// A journal longer than this and than the newest snapshot is replaced by a snapshot, in bytes.
+    /// Longer means less writing and a slower start.
     pub journal_bytes: u64,
     /// Batches waiting for the disk; one more makes `append` wait.
     pub queue: usize,

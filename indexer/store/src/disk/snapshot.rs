@@ -18,16 +18,20 @@ const MAGIC: &[u8; 8] = b"KVASNAP\n";
 const BUFFER: usize = 1 << 20;
 
 /// Writes the state at `revision` under a temporary name, and renames the file once it is durable.
-pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::Result<()> {
+/// Returns the file's size in bytes.
+pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::Result<u64> {
     let path = files::path(directory, FileKind::Snapshot, revision);
     let unfinished = path.with_extension("tmp");
+
     let mut file = File::create(&unfinished)?;
     for bytes in encode(state, revision) {
         file.write_all(&bytes?)?;
     }
     file.sync_all()?;
+
     fs::rename(&unfinished, &path)?;
-    files::sync_directory(directory)
+    files::sync_directory(directory)?;
+    Ok(file.metadata()?.len())
 }
 
 /// The bytes of a snapshot file, about [`BUFFER`] at a time. Discard all of them after an error.
@@ -108,6 +112,14 @@ pub(super) fn read(
                     .map_err(|error| damaged(error.to_string()));
             }
         }
+    }
+}
+
+/// The size of the newest snapshot in bytes; 0 if there is none.
+pub(super) fn newest_bytes(directory: &Path) -> Result<u64, OpenError> {
+    match files::list(directory, FileKind::Snapshot)?.last() {
+        Some((_, path)) => files::length(path),
+        None => Ok(0),
     }
 }
 

@@ -55,7 +55,7 @@ impl JournalHandle {
             directory: directory.to_owned(),
             history: history.clone(),
             journal: loaded.journal,
-            compactor: Compactor::default(),
+            compactor: Compactor::new(snapshot::newest_bytes(directory)?),
             journal_bytes: disk.journal_bytes,
         };
         let work = move || {
@@ -187,10 +187,21 @@ impl JournalWriter {
     }
 
     /// If the journal is too long, starts a new one and replaces the old ones by a snapshot.
+    ///
+    /// The journal may grow to the size of the newest snapshot. With a fixed limit, a large store
+    /// would write snapshots nearly all the time.
     fn compact_if_long(&mut self) -> Result<(), String> {
-        if self.journal.length() < self.journal_bytes || !self.compactor.is_idle() {
+        let length = self.journal.length();
+        if length < self.journal_bytes {
             return Ok(());
         }
+        let Some(snapshot_bytes) = self.compactor.snapshot_bytes_if_idle() else {
+            return Ok(());
+        };
+        if length < snapshot_bytes {
+            return Ok(());
+        }
+
         let (revision, state) = self.history.state();
         let format = frame::format(state.configuration().is_some());
         self.journal = Journal::create(&self.directory, format, revision).map_err(|error| {
@@ -227,14 +238,28 @@ impl CommitGroup {
 }
 
 /// Runs one compaction at a time, in its own thread.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Compactor {
-    running: Option<JoinHandle<()>>,
+    /// Returns the size of its snapshot, or `None` if it failed.
+    running: Option<JoinHandle<Option<u64>>>,
+    snapshot_bytes: u64,
 }
 
 impl Compactor {
-    fn is_idle(&self) -> bool {
-        self.running.as_ref().is_none_or(JoinHandle::is_finished)
+    fn new(snapshot_bytes: u64) -> Self {
+        Self {
+            running: None,
+            snapshot_bytes,
+        }
+    }
+
+    /// The size of the newest snapshot; `None` while the next one is being written.
+    fn snapshot_bytes_if_idle(&mut self) -> Option<u64> {
+        if !self.running.as_ref().is_none_or(JoinHandle::is_finished) {
+            return None;
+        }
+        self.wait();
+        Some(self.snapshot_bytes)
     }
 
     /// Writes `state` as it was at `revision`, then removes everything older.
@@ -242,11 +267,17 @@ impl Compactor {
     /// A failure costs only space: the old files stay valid.
     fn start(&mut self, directory: &Path, history: &History, state: State, revision: Revision) {
         self.wait();
-        let (directory, history) = (directory.to_owned(), history.clone());
+
+        let directory = directory.to_owned();
+        let history = history.clone();
         let work = move || match compact(&directory, &state, revision) {
-            Ok(()) => history.shared.core.lock().compactions += 1,
+            Ok(snapshot_bytes) => {
+                history.shared.core.lock().compactions += 1;
+                Some(snapshot_bytes)
+            }
             Err(reason) => {
                 tracing::warn!(directory = %directory.display(), reason, "the store's snapshot failed");
+                None
             }
         };
         self.running = std::thread::Builder::new()
@@ -256,16 +287,18 @@ impl Compactor {
     }
 
     fn wait(&mut self) {
-        if let Some(running) = self.running.take()
-            && running.join().is_err()
-        {
-            tracing::error!("the thread that writes the store's snapshot failed");
+        match self.running.take().map(JoinHandle::join) {
+            Some(Ok(Some(snapshot_bytes))) => self.snapshot_bytes = snapshot_bytes,
+            Some(Err(_)) => tracing::error!("the thread that writes the store's snapshot failed"),
+            Some(Ok(None)) | None => {}
         }
     }
 }
 
-fn compact(directory: &Path, state: &State, revision: Revision) -> Result<(), String> {
-    snapshot::write(directory, state, revision).map_err(|error| error.to_string())?;
+/// Returns the size of the new snapshot.
+fn compact(directory: &Path, state: &State, revision: Revision) -> Result<u64, String> {
+    let bytes = snapshot::write(directory, state, revision).map_err(|error| error.to_string())?;
     files::remove_before(directory, revision).map_err(|error| error.to_string())?;
-    files::sync_directory(directory).map_err(|error| error.to_string())
+    files::sync_directory(directory).map_err(|error| error.to_string())?;
+    Ok(bytes)
 }

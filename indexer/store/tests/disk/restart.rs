@@ -63,6 +63,45 @@ async fn long_journals_become_snapshots() {
     );
 }
 
+#[tokio::test]
+async fn a_journal_may_grow_to_the_size_of_its_snapshot() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let size_of = |prefix| {
+        let path = only(directory.path(), prefix);
+        std::fs::metadata(path).expect("a file").len()
+    };
+
+    // Each snapshot makes the next journal longer, although the setting allows only one byte.
+    let store = open_with(directory.path(), 1).expect("opens");
+    let mut sequence = 0;
+    while sequence < 200 || store.stats().compactions == 0 {
+        store.append(&batch(0, sequence)).await.expect("appended");
+        sequence += 1;
+    }
+    store.close().await;
+    assert!(store.stats().compactions < 20, "{:?}", store.stats());
+
+    // A reopened store finds the size in its directory.
+    let mut compactions = 0;
+    while compactions == 0 {
+        let snapshot_bytes = size_of("snapshot-");
+        let journal_bytes = size_of("journal-");
+        let store = open_with(directory.path(), 1).expect("opens");
+        for _ in 0..5 {
+            store.append(&batch(0, sequence)).await.expect("appended");
+            sequence += 1;
+        }
+        store.close().await;
+
+        compactions = store.stats().compactions;
+        if compactions == 0 {
+            assert!(size_of("journal-") < snapshot_bytes);
+        } else {
+            assert!(journal_bytes + 1_000 > snapshot_bytes);
+        }
+    }
+}
+
 /// A crash may come after a snapshot is durable and before what it replaces is
 /// removed.
 #[tokio::test]
