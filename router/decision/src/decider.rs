@@ -27,7 +27,7 @@ use crate::filter::peers::{ClusterHop, reach_of};
 use crate::filter::shortlist::{AdapterUsers, Shortlist};
 use crate::history::in_flight::InFlightTracker;
 use crate::history::memory::PrefixMemory;
-use crate::outcome::{Committed, observe};
+use crate::lifecycle::{Committed, observe};
 use crate::prefix::ask::{MARGIN, ScoreCall, hashes_for};
 use crate::prefix::candidates::Candidates;
 use crate::prefix::scored::ScoredPrompt;

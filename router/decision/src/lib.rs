@@ -15,7 +15,7 @@ mod decider;
 mod filter;
 mod hash;
 mod history;
-mod outcome;
+mod lifecycle;
 mod pools;
 mod prefix;
 mod request;
@@ -31,7 +31,7 @@ pub use decider::{Decider, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, SOURCE_HEA
 pub use filter::eligible::{allowed, model_away, unknown_model};
 pub use filter::peers::{ClusterHop, REGIONS_HEADER};
 pub use hash::stable_hash;
-pub use outcome::{End, Explanation, ResponseObserver};
+pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
 pub use request::prompt_hashes::names_conversation;
 pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{

@@ -1,6 +1,7 @@
 //! Envoy's external processing: its protocol, and the server that speaks it.
 
 mod envoy;
+mod guesses;
 mod server;
 mod stream;
 mod wire;

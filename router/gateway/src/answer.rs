@@ -10,7 +10,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use router_decision::{End, ResponseObserver, Routed};
+use router_decision::{End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{Immediate, ModelNameRestorer, Progress, Refused, UsageTap};
 use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
@@ -78,10 +78,8 @@ impl PassingBody {
         let (mut head, incoming) = answer.response.into_parts();
         remove_hop_by_hop_headers(&mut head.headers);
         head.version = http::Version::HTTP_11;
-        observer.responded(
-            head.status.as_u16(),
-            Some(answer.upstream.engine.id.address),
-        );
+        observer.on(RequestEvent::AnsweredBy(&answer.upstream.engine));
+        observer.on(RequestEvent::Responded(head.status.as_u16()));
         line.answered(head.status, &mut head.headers);
         line.engine = Some(answer.upstream.engine.id.address);
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
@@ -110,8 +108,10 @@ impl PassingBody {
 
     fn observe(&mut self, data: &[u8]) {
         match (self.usage.feed(data), &mut self.observer) {
-            (Progress::Token, Some(observer)) => observer.progressed(),
-            (Progress::Error(status), Some(observer)) => observer.responded(status, None),
+            (Progress::Token, Some(observer)) => observer.on(RequestEvent::Progressed),
+            (Progress::Error(status), Some(observer)) => {
+                observer.on(RequestEvent::Responded(status))
+            }
             _ => {}
         }
         self.line.bytes += data.len() as u64;
@@ -138,7 +138,9 @@ impl PassingBody {
         self.line.end = ending;
         if let Some(mut observer) = self.observer.take() {
             if ending == Ending::BrokenOff {
-                observer.failed(router_openai::RefusedKind::EngineFailed);
+                observer.on(RequestEvent::Failed(
+                    router_openai::RefusedKind::EngineFailed,
+                ));
             }
             let usage = self.usage.finish();
             self.line.used(usage);
@@ -152,8 +154,8 @@ impl PassingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, EngineError>>> {
         if let Some(failure) = self.failure.take() {
             self.upstream.engine.check_soon();
-            if let Some(Some(attempt)) = self.observer.as_mut().and_then(|it| it.attempt()) {
-                attempt.answer_ended(false);
+            if let Some(observer) = &mut self.observer {
+                observer.on(RequestEvent::BrokeOff);
             }
             self.finish(End::Cancelled, Ending::BrokenOff);
             return Poll::Ready(Some(Err(failure)));

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::header::AUTHORIZATION;
-use router_decision::{RANK_HEADER, Routed, model_away, needs_prefill, no_prefill};
+use router_decision::{RANK_HEADER, RequestEvent, Routed, model_away, needs_prefill, no_prefill};
 use router_monitor::{Attempt, Engine, EngineId, HealthTier, Outcome};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::{sleep, timeout};
@@ -71,7 +71,8 @@ impl Gateway {
         let mut routed = self.decide(request, self.subset_of(only)).await?;
         let decoded = routed.body_bytes().saturating_sub(request.body.len());
         let memory = self.bodies.take(decoded);
-        let _memory = memory.inspect_err(|refused| routed.observer.failed(refused.kind))?;
+        let _memory =
+            memory.inspect_err(|refused| routed.observer.on(RequestEvent::Failed(refused.kind)))?;
         // A subset has addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(only, engine));
         let spent = usize::from(routed.is_single_use) * REACHED_MAX;
@@ -106,10 +107,11 @@ impl Gateway {
             attempt.end(outcome);
         }
         let observer = &mut tries.routed.observer;
-        let (answer, status) = answer.inspect_err(|refused| observer.failed(refused.kind))?;
+        let (answer, status) =
+            answer.inspect_err(|refused| observer.on(RequestEvent::Failed(refused.kind)))?;
         if status == 404 && self.engines.away(&tries.routed.model).is_some() {
             let refused = model_away(&tries.routed.model);
-            observer.failed(refused.kind);
+            observer.on(RequestEvent::Failed(refused.kind));
             return Err(refused);
         }
         Ok((answer, tries.routed))
@@ -227,7 +229,9 @@ impl Tries<'_> {
         {
             return answered;
         }
-        self.routed.observer.sending(engine, names_rank);
+        self.routed
+            .observer
+            .on(RequestEvent::Sending { engine, names_rank });
         let (gateway, request, changes) = (self.gateway, self.request, &self.changes);
         // vLLM refuses a stream with status 200 and an error as the first event. Where that is
         // likely, the client's answer waits for that event.
@@ -273,12 +277,11 @@ impl Tries<'_> {
         let given_up = async {
             loop {
                 sleep(HOPE_INTERVAL).await;
-                let attempt = observer.attempt().and_then(|attempt| attempt.as_ref());
                 if engine.is_lost() {
                     return Err(EngineError::Connect(ErrorKind::TimedOut.into()));
                 }
                 if !is_last
-                    && attempt.is_some_and(Attempt::is_hopeless)
+                    && observer.has_timed_out()
                     && gateway
                         .engines
                         .current()
@@ -383,7 +386,7 @@ impl Tries<'_> {
     }
 
     pub(crate) fn take_attempt(&mut self) -> Option<Attempt> {
-        self.routed.observer.attempt()?.take()
+        self.routed.observer.take_attempt()
     }
 }
 

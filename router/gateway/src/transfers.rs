@@ -20,8 +20,8 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{
-    P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER, Transfers,
-    needs_prefill,
+    P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, SOURCE_HEADER,
+    Transfers, needs_prefill,
 };
 use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::{TransferBodies, UsageTap};
@@ -93,7 +93,7 @@ impl Tries<'_> {
         };
         if !matches!(answered, Some(Ok((_, ..300)))) {
             self.forget_helpers();
-            self.routed.observer.sending_plain();
+            self.routed.observer.on(RequestEvent::TransferDropped);
             self.gateway.stats.not_transferred.inc();
         }
         if answered.is_none() {
@@ -116,14 +116,16 @@ impl Tries<'_> {
         bodies: &TransferBodies,
     ) -> Option<Answered> {
         let (gateway, is_streamed) = (self.gateway, transfers.is_streamed);
-        self.routed.observer.sending(engine, names_rank);
+        self.routed
+            .observer
+            .on(RequestEvent::Sending { engine, names_rank });
         let (source, is_fetch) = (transfers.source.as_ref(), transfers.prefill.is_none());
         let (body, helper) = match &mut transfers.prefill {
             Some(prefill) => {
                 // The decode engine is not judged by the time that the prefill engine takes.
                 drop(self.take_attempt());
                 let body = self.hand_over(prefill, source, bodies).await?;
-                self.begin_attempt(engine, Some(transferred(is_streamed)));
+                self.begin_attempt(Some(transferred(is_streamed)));
                 (body, &prefill.engine)
             }
             None => (bodies.fetching(source?.params()), &source?.engine),
@@ -188,7 +190,9 @@ impl Tries<'_> {
                     usage.feed(&answer);
                     let cached = usage.finish().and_then(|it| it.cached_tokens);
                     let predicted = prefill.computed(true);
-                    self.routed.observer.prefilled(predicted, cached);
+                    self.routed
+                        .observer
+                        .on(RequestEvent::Prefilled { predicted, cached });
                     return bodies.decode(&answer).or_else(|| {
                         let (engine, advice) = (&prefill.engine, "start it with NixlConnector");
                         tracing::warn!(%engine, advice, "the prefill engine hands nothing over");
@@ -217,8 +221,10 @@ impl Tries<'_> {
         let mut headers = self.changes.set_headers.iter();
         let rank = headers.find(|(name, _)| names_rank && *name == RANK_HEADER);
         let rank = rank.and_then(|(_, rank)| rank.parse().ok());
-        self.routed.observer.sending(engine, names_rank);
-        self.begin_attempt(engine, None);
+        self.routed
+            .observer
+            .on(RequestEvent::Sending { engine, names_rank });
+        self.begin_attempt(None);
         drop(prefill.attempt());
         loop {
             let [first, second] = bodies.in_room(prefill.bootstrap(), rank);
@@ -250,15 +256,17 @@ impl Tries<'_> {
                     },
                 };
             attempt.progressed();
-            self.routed.observer.prefilled(prefill.computed(true), None);
+            self.routed.observer.on(RequestEvent::Prefilled {
+                predicted: prefill.computed(true),
+                cached: None,
+            });
             if let Some(answered) = early {
                 // The prefill engine's answer is about to end. To close it would abort its request.
                 tokio::spawn(timeout(STEP_MAX, prefilled));
                 return answered;
             }
-            self.begin_attempt(engine, Some(size));
-            let attempt = self.routed.observer.attempt().and_then(|it| it.as_ref());
-            return watched(decoded, || attempt.is_some_and(Attempt::is_hopeless)).await;
+            self.begin_attempt(Some(size));
+            return watched(decoded, || self.routed.observer.has_timed_out()).await;
         }
     }
 
@@ -327,10 +335,8 @@ impl Tries<'_> {
         request.map(|_| Full::new(body))
     }
 
-    fn begin_attempt(&mut self, engine: &Arc<Engine>, prompt: Option<PromptSize>) {
-        if let Some(attempt) = self.routed.observer.attempt() {
-            *attempt = Some(engine.attempt(prompt));
-        }
+    fn begin_attempt(&mut self, prompt: Option<PromptSize>) {
+        self.routed.observer.on(RequestEvent::NewAttempt(prompt));
     }
 
     /// An engine that has left the pool is not monitored, so its end would go unnoticed.

@@ -6,7 +6,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use router_decision::{End, ResponseObserver};
+use router_decision::{End, RequestEvent, ResponseObserver};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -58,7 +58,8 @@ impl Gateway {
         set_upgrade_headers(&mut head.headers, protocol);
         line.answered(head.status, &mut head.headers);
         line.engine = Some(answer.upstream.engine.id.address);
-        observer.responded(head.status.as_u16(), line.engine);
+        observer.on(RequestEvent::AnsweredBy(&answer.upstream.engine));
+        observer.on(RequestEvent::Responded(head.status.as_u16()));
         let (mut engine, early) = answer.connection.into_stream();
         let joined = async move {
             let mut client = TokioIo::new(client.await.ok()?);

@@ -13,7 +13,7 @@ use router_monitor::Cause;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use router_decision::{End, ResponseObserver};
+use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::Engine;
 use router_openai::Usage;
 
@@ -99,7 +99,7 @@ impl Tickets {
         ticket.move_to(&report.endpoint);
         if report.event() == Event::FirstToken {
             ticket.respond(200, is_trusted);
-            ticket.observer.progressed();
+            ticket.observer.on(RequestEvent::Progressed);
             open.insert(number, ticket);
         } else {
             drop(open);
@@ -116,7 +116,7 @@ impl Tickets {
                 self.count.dec();
                 self.expired.inc();
                 // Some callers never see an answer. Their engines hold the prompts all the same.
-                ticket.observer.progressed();
+                ticket.observer.on(RequestEvent::Progressed);
                 ticket.observer.finished(End::Cancelled, None);
             }
         }
@@ -154,9 +154,11 @@ impl Ticket {
         ttl: Duration,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        // So that the prompt does not count as computed if the ticket is cancelled or dropped.
-        observer.sending(&endpoints[0].0, endpoints[0].1.rank.is_some());
-        observer.may_omit_rank();
+        observer.on(RequestEvent::Sending {
+            engine: &endpoints[0].0,
+            names_rank: endpoints[0].1.rank.is_some(),
+        });
+        observer.on(RequestEvent::RankOptional);
         let mut ticket = Self {
             observer,
             endpoints,
@@ -176,8 +178,10 @@ impl Ticket {
         let engine = &self.endpoints[self.serving].0;
         // Where the monitor reaches no engine, a success would make one seem the only one up.
         let is_reached = engine.answers() || engine.cause() == Some(Cause::NotAsked);
-        if let Some(attempt) = self.observer.attempt() {
-            *attempt = (is_judged && is_reached).then(|| engine.attempt(None));
+        if is_judged && is_reached {
+            self.observer.on(RequestEvent::NewAttempt(None));
+        } else {
+            drop(self.observer.take_attempt());
         }
     }
 
@@ -188,7 +192,10 @@ impl Ticket {
             && at != self.serving
         {
             (self.serving, self.has_responded) = (at, false);
-            self.observer.sending(&self.endpoints[at].0, false);
+            self.observer.on(RequestEvent::Sending {
+                engine: &self.endpoints[at].0,
+                names_rank: false,
+            });
             self.judge_engine(false);
         }
     }
@@ -197,7 +204,7 @@ impl Ticket {
     fn respond(&mut self, status: u16, is_judged: bool) {
         if !std::mem::replace(&mut self.has_responded, true) {
             self.judge_engine(is_judged);
-            self.observer.responded(status, None);
+            self.observer.on(RequestEvent::Responded(status));
         }
     }
 
@@ -207,8 +214,8 @@ impl Ticket {
                 if !self.has_responded {
                     self.judge_engine(is_trusted);
                     // Before the status, because the time of the first token is not known.
-                    self.observer.progressed();
-                    self.observer.responded(200, None);
+                    self.observer.on(RequestEvent::Progressed);
+                    self.observer.on(RequestEvent::Responded(200));
                 }
                 End::Complete
             }

@@ -1,6 +1,7 @@
 //! Estimated routing: by where requests went before.
 
 use proto_api::v1;
+use router_decision::RequestEvent;
 use router_discovery::{EstimatedRouting, Strategy};
 
 use crate::eventually;
@@ -98,18 +99,24 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
     let picker = picker(&scorer).await;
     let sent = async || {
         let mut observer = picker.route(chat()).await.ok().unwrap().observer;
-        observer.sending(&picker.engine(B), false);
+        observer.on(RequestEvent::Sending {
+            engine: &picker.engine(B),
+            names_rank: false,
+        });
         observer
     };
     // A client leaves the gateway, the engine refuses, and a client leaves Envoy.
     drop(sent().await);
-    sent().await.responded(429, None);
+    sent().await.on(RequestEvent::Responded(429));
     picker.first(chat()).await;
     let mut retried = sent().await;
-    retried.sending(&picker.engine(A), false);
-    retried.responded(200, None);
-    retried.progressed();
-    retried.progressed();
+    retried.on(RequestEvent::Sending {
+        engine: &picker.engine(A),
+        names_rank: false,
+    });
+    retried.on(RequestEvent::Responded(200));
+    retried.on(RequestEvent::Progressed);
+    retried.on(RequestEvent::Progressed);
     eventually("a record", || !scorer.recorded().is_empty()).await;
     let recorded = scorer.recorded().into_iter();
     let recorded: Vec<_> = recorded.map(|it| (it.address, it.keys.len())).collect();

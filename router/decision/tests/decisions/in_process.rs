@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
-use router_decision::{Mode, PickerSettings, RouteRequest, ScorerApi, ScorerRequest, Scorers};
+use router_decision::{
+    Mode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
+};
 use router_discovery::Strategy;
 use serde_json::Value;
 
@@ -140,7 +142,7 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
     for number in 0..10 {
         let prompt = format!("{number} ").repeat(1000);
         let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
-        routed.observer.progressed();
+        routed.observer.on(RequestEvent::Progressed);
         let engine = routed.endpoints[0].to_string();
         drop(routed);
         assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto_api::v1;
 use router_cost::Load;
-use router_decision::{PickerSettings, RouteRequest, Subset, SubsetEntry};
+use router_decision::{PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{PoolView, Strategy};
 use router_monitor::{EngineLoad, Outcome};
 use router_openai::RefusedKind;
@@ -94,7 +94,7 @@ async fn without_scorers_conversations_stay_and_new_ones_spread() {
     for number in 0..40 {
         let prompt = format!("{number} ").repeat(1000);
         let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
-        routed.observer.progressed();
+        routed.observer.on(RequestEvent::Progressed);
         let engine = routed.endpoints[0].to_string();
         drop(routed);
         assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use router_decision::End;
+use router_decision::{End, RequestEvent};
 use router_discovery::{PeerSettings, PoolEndpoint, Strategy, TrackingRouting};
+use router_monitor::Engine;
 use router_openai::{RefusedKind, Usage};
 
 use crate::eventually;
@@ -42,8 +43,11 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
     // Exact, from the first choice; 16 off, from the fallback.
     for (served, cached) in [(None, 800), (Some(b), 176)] {
         let mut observer = picker.route(chat()).await.ok().unwrap().observer;
-        observer.responded(200, served);
-        observer.progressed();
+        if let Some(address) = served {
+            observer.on(RequestEvent::Forwarded(&Engine::at(address)));
+        }
+        observer.on(RequestEvent::Responded(200));
+        observer.on(RequestEvent::Progressed);
         observer.finished(End::Complete, usage(cached));
     }
     assert_eq!((stats.compared.get(), stats.compared_exact.get()), (2, 1));
@@ -72,7 +76,10 @@ async fn what_cannot_be_compared_is_not() {
         (200, Some(elsewhere), usage(0)),
     ] {
         let mut observer = picker.route(chat()).await.ok().unwrap().observer;
-        observer.responded(status, served);
+        if let Some(address) = served {
+            observer.on(RequestEvent::Forwarded(&Engine::at(address)));
+        }
+        observer.on(RequestEvent::Responded(status));
         observer.finished(End::Complete, usage);
     }
     // The outcome of this request is unknown.
@@ -105,7 +112,7 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
         scorers.iter().all(told)
     };
     eventually("a decision", || told(false)).await;
-    observer.responded(200, None);
+    observer.on(RequestEvent::Responded(200));
     observer.finished(End::Complete, usage(784));
     eventually("its end", || told(true)).await;
     let decision = scorers[1].last_decision().unwrap();
@@ -132,8 +139,13 @@ async fn a_request_that_its_front_end_gives_up_is_reported_again_with_the_reason
     let mut routed = picker.route(chat()).await.ok().unwrap();
     eventually("a decision", || scorer.last_decision().is_some()).await;
     assert!(!scorer.last_decision().unwrap().reported_before);
-    routed.observer.sending(&routed.endpoints[0], false);
-    routed.observer.failed(RefusedKind::EngineSilent);
+    routed.observer.on(RequestEvent::Sending {
+        engine: &routed.endpoints[0],
+        names_rank: false,
+    });
+    routed
+        .observer
+        .on(RequestEvent::Failed(RefusedKind::EngineSilent));
     drop(routed);
     let result = || scorer.last_decision()?.result;
     eventually("its result", || result().is_some()).await;
@@ -158,7 +170,7 @@ async fn the_answer_of_a_peer_is_compared_with_no_prediction() {
     }));
     let picker = Picker::with(view, &[&scorer], patient());
     let mut observer = picker.route(chat()).await.ok().unwrap().observer;
-    observer.responded(200, None);
+    observer.on(RequestEvent::Responded(200));
     observer.finished(End::Complete, usage(800));
     let stats = picker.decider.stats();
     assert_eq!(stats.by_model.of("m").cached_tokens.get(), 800);

@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 
 use common_engine::ModelList;
 use proto_api::v1;
-use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Routed, Scorers, Subset};
+use router_decision::{
+    Decide, Decider, PickerSettings, RequestEvent, RouteRequest, Routed, Scorers, Subset,
+};
 use router_discovery::{PoolEndpoint, PoolView, Strategy};
+use router_monitor::Outcome;
 use router_monitor::{Engine, EngineLoad, Engines, MonitorSettings};
 use router_openai::{Headers, Refused};
 use tokio::sync::watch;
@@ -92,7 +95,16 @@ impl Picker {
     /// The first choice.
     pub(crate) async fn first(&self, asked: RouteRequest) -> String {
         match self.route(asked).await {
-            Ok(routed) => routed.endpoints[0].to_string(),
+            Ok(mut routed) => {
+                // The request ends as it does behind an Envoy that shows no response.
+                if routed.observer.has_never_seen_response() {
+                    routed.observer.on(RequestEvent::PrefixAssumed);
+                }
+                routed
+                    .observer
+                    .on(RequestEvent::Unobserved(Outcome::Abandoned));
+                routed.endpoints[0].to_string()
+            }
             Err(refused) => panic!("refused: {refused}"),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_decision::{End, PickerSettings, RANK_HEADER, Routed};
+use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
 use router_discovery::{PoolView, Strategy, TrackingRouting};
 use router_openai::{Headers, Immediate};
 
@@ -70,8 +70,8 @@ async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
     let at = |address: &str| in_flight(&picker.engine(address));
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (1, 1));
     let mut observer = routed.observer;
-    observer.responded(200, None);
-    observer.progressed();
+    observer.on(RequestEvent::Responded(200));
+    observer.on(RequestEvent::Progressed);
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (1, 0));
     observer.finished(End::Complete, None);
     assert_eq!((at(DECODE[1]), at(PREFILL[1])), (0, 0));
@@ -138,7 +138,10 @@ async fn the_gateways_retry_leaves_the_prefill_endpoint_out() {
     let in_flight = picker.decider.in_flight();
     let mut observer = routed(&picker).await.observer;
     for (decode, at_prefill) in [(DECODE[1], 1), (DECODE[0], 0)] {
-        observer.sending(&picker.engine(decode), false);
+        observer.on(RequestEvent::Sending {
+            engine: &picker.engine(decode),
+            names_rank: false,
+        });
         assert_eq!(in_flight(&picker.engine(PREFILL[1])), at_prefill);
     }
 }
@@ -178,12 +181,15 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
         let at_prefill = || picker.decider.in_flight()(&picker.engine(PREFILL[1]));
         assert_eq!(at_prefill(), 1);
         let mut observer = routed.observer;
-        observer.prefilled(prefill.computed(true), Some(7));
+        observer.on(RequestEvent::Prefilled {
+            predicted: prefill.computed(true),
+            cached: Some(7),
+        });
         assert_eq!(at_prefill(), 0);
         if !is_handed_over {
-            observer.sending_plain();
+            observer.on(RequestEvent::TransferDropped);
         }
-        observer.responded(200, None);
+        observer.on(RequestEvent::Responded(200));
         observer.finished(End::Complete, None);
         let result = || scorer.last_decision()?.result;
         eventually("a result", || result().is_some()).await;

@@ -1,7 +1,7 @@
 //! Data-parallel ranks as candidates.
 
 use router_cost::Load;
-use router_decision::{End, Routed};
+use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 
@@ -67,7 +67,10 @@ async fn an_engine_that_refuses_a_number_gets_the_global_one_and_then_none() {
         for expected in expected {
             let (rank, mut routed) = named(&picker).await;
             assert_eq!(rank, expected);
-            routed.observer.responded(status, None);
+            routed.observer.on(RequestEvent::Responded(status));
+            if status == 400 {
+                routed.observer.on(RequestEvent::RankDoubted);
+            }
             routed.observer.finished(End::Complete, None);
         }
     }

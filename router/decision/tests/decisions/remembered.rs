@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_api::v1;
 use router_cost::Load;
-use router_decision::{End, PickerSettings};
+use router_decision::{End, PickerSettings, RequestEvent};
 use router_discovery::{EstimatedRouting, Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 use router_openai::Headers;
@@ -31,7 +31,7 @@ async fn turn(picker: &Picker, conversation: usize, turn: usize) -> String {
     let body = format!(r#"{{"model":"m","prompt":"{text}"}}"#);
     let routed = picker.route(post("/v1/completions", &body)).await;
     let mut routed = routed.ok().unwrap();
-    routed.observer.responded(200, None);
+    routed.observer.on(RequestEvent::Responded(200));
     routed.observer.finished(End::Complete, None);
     routed.endpoints[0].to_string()
 }
@@ -168,8 +168,8 @@ async fn the_next_turn_stays_before_the_engines_events_are_known() {
     for conversation in 0..20 {
         let first = format!(r#""{conversation}{}""#, " and so on".repeat(50));
         let mut routed = picker.route(turn(&first)).await.ok().unwrap();
-        routed.observer.responded(200, None);
-        routed.observer.progressed();
+        routed.observer.on(RequestEvent::Responded(200));
+        routed.observer.on(RequestEvent::Progressed);
         routed.observer.finished(End::Complete, None);
         let next = turn(&format!(r#"{first},"an answer","a question""#));
         assert_eq!(picker.first(next).await, routed.endpoints[0].to_string());
@@ -245,9 +245,15 @@ async fn after_a_retry_the_engine_that_answered_holds_the_prompt() {
         .ok()
         .unwrap();
     assert_eq!(routed.endpoints[0].to_string(), A);
-    routed.observer.sending(&picker.engine(A), false);
-    routed.observer.sending(&picker.engine(B), false);
-    routed.observer.responded(200, None);
+    routed.observer.on(RequestEvent::Sending {
+        engine: &picker.engine(A),
+        names_rank: false,
+    });
+    routed.observer.on(RequestEvent::Sending {
+        engine: &picker.engine(B),
+        names_rank: false,
+    });
+    routed.observer.on(RequestEvent::Responded(200));
     routed.observer.finished(End::Complete, None);
     assert_eq!(turn(&picker, 0, 1).await, B);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_api::v1;
 use router_cost::Load;
-use router_decision::{End, PickerSettings, RouteRequest, Routed, SOURCE_HEADER};
+use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
 use router_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
 use router_monitor::EngineLoad;
 use router_openai::{Headers, Usage};
@@ -90,7 +90,7 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
     let named = &body["kv_transfer_params"]["remote_kv_source"];
     assert_eq!(named["remote_host"], "10.0.0.1");
     assert_eq!(named["remote_port"], 5713);
-    routed.observer.responded(200, None);
+    routed.observer.on(RequestEvent::Responded(200));
     let usage = Usage {
         cached_tokens: Some(784),
         ..Usage::default()
@@ -284,7 +284,7 @@ async fn a_drained_engine_serves_its_conversation_in_a_pool_of_any_size() {
             (routed.endpoints[0].to_string().as_str(), header(&routed)),
             (HOLDER, None)
         );
-        routed.observer.responded(200, None);
+        routed.observer.on(RequestEvent::Responded(200));
         routed.observer.finished(End::Complete, None);
         picker.view.send_replace(Arc::new(view(&others, &[HOLDER])));
         let used = picker.decider.use_of(&picker.engine(HOLDER));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto_api::v1;
-use router_decision::{End, Mode, PickerSettings, RouteRequest, Subset, SubsetEntry};
+use router_decision::{End, Mode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
 use tonic::Code;
 
@@ -340,7 +340,7 @@ async fn what_no_prompt_can_have_is_not_believed() {
     let asked = chat();
     let bytes = asked.body.as_ref().unwrap().len() as u64;
     let mut observer = picker.route(asked).await.ok().unwrap().observer;
-    observer.responded(200, None);
+    observer.on(RequestEvent::Responded(200));
     let usage = router_openai::Usage {
         cached_tokens: Some(0),
         ..Default::default()

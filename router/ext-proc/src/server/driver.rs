@@ -16,11 +16,12 @@ use super::limits::{BufferedBytes, StreamContext, StreamPermit};
 use super::messages::{HEADERS_BYTES_MAX, MessageError, Messages};
 use super::service::{Answers, WaitingAnswer};
 use crate::envoy::ProcessingRequest;
+use crate::guesses::EnvoyObserver;
 use crate::stream::{
     Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, Waits,
 };
 use crate::wire;
-use router_decision::{End, ResponseObserver, RouteRequest, Routed};
+use router_decision::{End, RouteRequest, Routed};
 use router_openai::{Refused, RefusedKind};
 
 /// A decision that misses its deadline by up to this much is still used, which is better than a
@@ -32,7 +33,7 @@ pub(super) struct StreamDriver {
     permit: StreamPermit,
     answers: Answers,
     stream: Stream,
-    observer: Option<Box<dyn ResponseObserver>>,
+    observer: Option<EnvoyObserver>,
     decision: Option<BoxFuture<'static, Result<Routed, Refused>>>,
     /// Accounts for the response chunk that is being sent back.
     response_bytes: Option<BufferedBytes>,
@@ -200,9 +201,11 @@ impl StreamDriver {
         };
         routed.fix_headers();
         self.context.stats.routed.inc();
-        self.observer = Some(routed.observer);
+        let endpoints = routed.endpoints.iter().map(|engine| engine.id.address);
+        let endpoints = endpoints.collect();
+        self.observer = Some(EnvoyObserver::new(routed.observer, routed.endpoints));
         Event::Decided(Ok(Route {
-            endpoints: routed.endpoints.iter().map(|at| at.id.address).collect(),
+            endpoints,
             body: routed.body,
             set_headers: routed.set_headers,
             remove_headers: routed.remove_headers,
@@ -239,7 +242,7 @@ impl StreamDriver {
                 Action::Responded(status, served) => self.observe(|observer| {
                     observer.responded(status, served);
                 }),
-                Action::Progressed => self.observe(|observer| observer.progressed()),
+                Action::Progressed => self.observe(EnvoyObserver::progressed),
                 action @ (Action::Finished(..) | Action::Forget) => self.record_end(&action),
                 Action::Close => return ControlFlow::Break(()),
                 Action::Fail(violation) => {
@@ -259,9 +262,9 @@ impl StreamDriver {
         ControlFlow::Break(())
     }
 
-    fn observe(&mut self, notify: impl FnOnce(&mut dyn ResponseObserver)) {
+    fn observe(&mut self, notify: impl FnOnce(&mut EnvoyObserver)) {
         if let Some(observer) = &mut self.observer {
-            notify(observer.as_mut());
+            notify(observer);
         }
     }
 

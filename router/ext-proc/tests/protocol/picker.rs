@@ -9,7 +9,7 @@ use bytes::Bytes;
 use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_client::ExternalProcessorClient;
 use envoy_types::pb::envoy::service::ext_proc::v3::{ProcessingRequest, ProcessingResponse};
 use futures::future::BoxFuture;
-use router_decision::{Decide, End, ResponseObserver, RouteRequest, Routed, Subset};
+use router_decision::{Decide, End, RequestEvent, ResponseObserver, RouteRequest, Routed, Subset};
 use router_ext_proc::{Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};
 use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
@@ -56,6 +56,7 @@ impl Books {
     pub(crate) fn observer(self: &Arc<Self>) -> Box<dyn ResponseObserver> {
         Box::new(Recorded {
             books: Arc::clone(self),
+            served: None,
             finished: false,
         })
     }
@@ -63,21 +64,24 @@ impl Books {
 
 struct Recorded {
     books: Arc<Books>,
+    served: Option<SocketAddr>,
     finished: bool,
 }
 
 impl ResponseObserver for Recorded {
-    fn responded(&mut self, status: u16, served: Option<SocketAddr>) {
-        self.books.note(Note::Responded(status, served));
-    }
-
-    fn progressed(&mut self) {
-        self.books.note(Note::Progressed);
-    }
-
-    fn finished(mut self: Box<Self>, end: End, usage: Option<Usage>) {
-        self.finished = true;
-        self.books.note(Note::Finished(end, usage));
+    fn on(&mut self, event: RequestEvent<'_>) {
+        match event {
+            RequestEvent::Forwarded(engine) => self.served = Some(engine.id.address),
+            RequestEvent::Responded(status) => {
+                self.books.note(Note::Responded(status, self.served.take()));
+            }
+            RequestEvent::Progressed => self.books.note(Note::Progressed),
+            RequestEvent::Finished(end, usage) => {
+                self.finished = true;
+                self.books.note(Note::Finished(end, usage));
+            }
+            _ => {}
+        }
     }
 }
 

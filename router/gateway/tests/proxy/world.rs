@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use router_decision::{
-    Decide, Decider, End, PickerSettings, ResponseObserver, RouteRequest, Routed, Scorers, allowed,
+    Decide, Decider, End, PickerSettings, RequestEvent, ResponseObserver, RouteRequest, Routed,
+    Scorers, allowed,
 };
 use router_discovery::{
     Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy, TrackingRouting,
 };
 use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
-use router_openai::{Refused, RefusedKind, Usage};
+use router_openai::{Refused, RefusedKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -168,12 +169,10 @@ impl Decide for InOrder {
 }
 
 impl ResponseObserver for Observer {
-    fn responded(&mut self, _: u16, _: Option<SocketAddr>) {}
-
-    fn progressed(&mut self) {}
-
-    fn finished(self: Box<Self>, end: End, _: Option<Usage>) {
-        self.0.lock().unwrap().push(end);
+    fn on(&mut self, event: RequestEvent<'_>) {
+        if let RequestEvent::Finished(end, _) = event {
+            self.0.lock().unwrap().push(end);
+        }
     }
 }
 

@@ -1,0 +1,276 @@
+//! Owns a request's guards, and performs the effects of its state machine on them.
+
+use std::sync::Arc;
+
+use router_monitor::{Attempt, Engine, Outcome, PromptSize};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Committed;
+use super::machine::{Effect, Machine};
+use super::observer::{Explanation, RequestEvent, ResponseObserver};
+use super::prediction::{FetchTokens, Prediction, PrefillTokens};
+use super::summary::Summary;
+use crate::history::in_flight::InFlightGuard;
+use crate::history::memory::PendingPrefix;
+use crate::{Prefill, Scorers, needs_prefill};
+
+pub(super) struct Driver {
+    machine: Machine,
+    request: Request,
+    reason: &'static str,
+    /// The tokens that the cost counted as missing at the first choice.
+    missing_tokens: u32,
+}
+
+/// Everything that effects change.
+struct Request {
+    summary: Summary,
+    prediction: Prediction,
+    prompt_tokens: u32,
+    /// See [`Committed::work`].
+    work: Option<Option<PromptSize>>,
+    scorers: Arc<Scorers>,
+
+    /// The engine that has the request.
+    engine: Arc<Engine>,
+    in_flight: InFlightGuard,
+    /// `None` once the engine has computed or refused the prompt.
+    pending_prefix: Option<PendingPrefix>,
+    /// The prefill engine that a header names, until the first token.
+    prefill: Option<Prefill>,
+    /// `None` if the engine's model does not compute the request, or the front end took the attempt.
+    attempt: Option<Attempt>,
+    _tenant_permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Driver {
+    pub(super) fn new(committed: Committed) -> Self {
+        let machine = Machine::new(
+            committed.engine.id,
+            committed.is_streamed,
+            committed.names_rank,
+        );
+
+        let summary = Summary {
+            request_id: committed.request_id,
+            model: committed.model,
+            mode: committed.mode,
+            arrived: committed.arrived,
+            first_token: None,
+            failure: None,
+            stats: committed.stats,
+            report: committed.report,
+        };
+        let prediction = Prediction {
+            is_exact: committed.is_exact,
+            by_engine: committed.predicted,
+            at_prefill: committed.prefill.as_ref().map(|prefill| PrefillTokens {
+                predicted: prefill.predicted,
+                cached: None,
+            }),
+            fetch: committed
+                .fetch
+                .map(|(held, predicted)| FetchTokens { held, predicted }),
+        };
+        let request = Request {
+            summary,
+            prediction,
+            prompt_tokens: committed.prompt_tokens,
+            work: committed.work,
+            scorers: committed.scorers,
+            engine: committed.engine,
+            in_flight: committed.in_flight,
+            pending_prefix: Some(committed.pending_prefix),
+            prefill: committed.prefill,
+            attempt: committed.attempt,
+            _tenant_permit: committed.tenant_permit,
+        };
+
+        Self {
+            machine,
+            request,
+            reason: committed.reason,
+            missing_tokens: committed.missing_tokens,
+        }
+    }
+}
+
+impl ResponseObserver for Driver {
+    fn on(&mut self, event: RequestEvent<'_>) {
+        self.machine
+            .on(event, &mut |effect| self.request.perform(effect));
+    }
+
+    fn take_attempt(&mut self) -> Option<Attempt> {
+        self.request.attempt.take()
+    }
+
+    fn has_timed_out(&self) -> bool {
+        let attempt = self.request.attempt.as_ref();
+        attempt.is_some_and(Attempt::is_hopeless)
+    }
+
+    fn has_never_seen_response(&self) -> bool {
+        let pending = self.request.pending_prefix.as_ref();
+        pending.is_some_and(PendingPrefix::is_unobservable)
+    }
+
+    fn explanation(&self) -> Explanation {
+        let prompt_tokens = self.request.prompt_tokens;
+
+        let mut reusable_tokens = vec![prompt_tokens.saturating_sub(self.missing_tokens)];
+        for (_, tokens) in &self.request.prediction.by_engine[1..] {
+            reusable_tokens.push(tokens.unwrap_or(0));
+        }
+
+        Explanation {
+            reason: self.reason,
+            mode: self.request.summary.mode.as_str(),
+            prompt_tokens,
+            reusable_tokens,
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.on(RequestEvent::Abandoned);
+    }
+}
+
+impl Request {
+    fn perform(&mut self, effect: Effect<'_>) {
+        match effect {
+            Effect::MoveTo(engine) => self.move_to(engine),
+            Effect::ForgetRankPrediction => self.prediction.forget_first_choice(),
+            Effect::ForgetOptionalPrefill => {
+                if !needs_prefill(&self.engine) {
+                    self.forget_prefill();
+                }
+            }
+            Effect::ForgetTransfer => self.forget_transfer(),
+            Effect::NotePrefilled { predicted, cached } => {
+                self.prediction.at_prefill = Some(PrefillTokens { predicted, cached });
+                self.in_flight.prefilled_elsewhere();
+            }
+
+            Effect::EnsureAttempt => self.ensure_attempt(),
+            Effect::ReplaceAttempt(prompt) => self.attempt = Some(self.engine.attempt(prompt)),
+            Effect::AttemptProgressed => self.with_attempt(Attempt::progressed),
+            Effect::AnswerEnded { is_whole } => {
+                self.with_attempt(|attempt| attempt.answer_ended(is_whole));
+            }
+            Effect::EndAttempt(outcome) => self.with_attempt(|attempt| attempt.end(outcome)),
+            Effect::FailAttempt => self.fail_attempt(),
+            Effect::CheckEngine => self.engine.check_soon(),
+            Effect::AcceptRank => self.engine.rank_accepted(),
+            Effect::RefuseUnprovenRank => {
+                if !self.engine.accepts_ranks() {
+                    self.engine.rank_refused(self.summary.arrived);
+                }
+            }
+
+            Effect::NoteResponse => self.with_pending_prefix(PendingPrefix::note_response),
+            Effect::NoteFirstToken => self.note_first_token(),
+            Effect::NoteStreamWithoutToken => self.in_flight.note_stream(false),
+            Effect::NoteFailure(kind) => self.summary.failure = Some(kind),
+            Effect::EndPrefill => self.in_flight.end_prefill(),
+            Effect::ConfirmPrefix => self.confirm_prefix(),
+            Effect::DoubtPrefixes => self.with_pending_prefix(PendingPrefix::refused),
+            Effect::WithdrawPrompt => {
+                self.pending_prefix = None;
+                self.in_flight.refused();
+                self.prefill = None;
+            }
+
+            Effect::Count(ending) => self.summary.count(ending, &self.engine, &self.prediction),
+            Effect::Report(ending) => {
+                self.summary
+                    .report(ending, &self.engine, &self.prediction, &self.scorers);
+            }
+        }
+    }
+
+    fn move_to(&mut self, engine: &Arc<Engine>) {
+        let cached_tokens = self.prediction.reusable_at(engine).unwrap_or(0);
+        self.in_flight.move_to(engine, cached_tokens);
+        if let Some(pending) = &mut self.pending_prefix {
+            pending.move_to(engine);
+        }
+
+        // Only the first choice is told of the P2P source.
+        if *engine != self.engine {
+            self.prediction.fetch = None;
+        }
+
+        self.engine = Arc::clone(engine);
+        self.attempt = None;
+    }
+
+    fn forget_prefill(&mut self) {
+        self.prefill = None;
+        self.prediction.at_prefill = None;
+    }
+
+    fn forget_transfer(&mut self) {
+        self.forget_prefill();
+
+        // The prediction included the tokens of the fetch.
+        if self.prediction.fetch.is_some() {
+            self.prediction.forget_first_choice();
+        }
+
+        self.in_flight.send_again(&self.engine);
+    }
+
+    fn ensure_attempt(&mut self) {
+        if self.attempt.is_none()
+            && let Some(prompt) = self.work
+        {
+            let cached_tokens = self.prediction.exact_at(&self.engine).unwrap_or(0);
+            let tokens = self.prompt_tokens.saturating_sub(cached_tokens);
+            let prompt = prompt.map(|prompt| PromptSize { tokens, ..prompt });
+            self.attempt = Some(self.engine.attempt(prompt));
+        }
+    }
+
+    fn fail_attempt(&mut self) {
+        let outcome = if self.engine.is_secondary_model(&self.summary.model) {
+            Outcome::Unknown
+        } else {
+            Outcome::Failed
+        };
+        self.with_attempt(|attempt| attempt.end(outcome));
+    }
+
+    fn note_first_token(&mut self) {
+        self.summary.note_first_token();
+        self.in_flight.note_stream(true);
+        self.in_flight.first_token();
+
+        if let Some(prefill) = &mut self.prefill {
+            prefill.computed(true);
+        }
+    }
+
+    fn confirm_prefix(&mut self) {
+        if let Some(pending) = self.pending_prefix.take() {
+            pending.confirm(&self.scorers);
+        }
+        if let Some(mut prefill) = self.prefill.take() {
+            prefill.computed(false);
+        }
+    }
+
+    fn with_attempt(&mut self, change: impl FnOnce(&mut Attempt)) {
+        if let Some(attempt) = &mut self.attempt {
+            change(attempt);
+        }
+    }
+
+    fn with_pending_prefix(&self, note: impl FnOnce(&PendingPrefix)) {
+        if let Some(pending) = &self.pending_prefix {
+            note(pending);
+        }
+    }
+}

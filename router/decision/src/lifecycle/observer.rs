@@ -1,0 +1,115 @@
+//! How a front end reports what becomes of a request.
+
+use std::sync::Arc;
+
+use router_monitor::{Attempt, Engine, Outcome, PromptSize};
+use router_openai::{RefusedKind, Usage};
+
+/// Observes a routed request to its end. Dropping it before the end is
+/// [`RequestEvent::Abandoned`].
+pub trait ResponseObserver: Send + Sync {
+    /// Events after the one that ends the request are ignored.
+    fn on(&mut self, event: RequestEvent<'_>);
+
+    /// Ends the request, and releases its guards.
+    fn finished(mut self: Box<Self>, end: End, usage: Option<Usage>) {
+        self.on(RequestEvent::Finished(end, usage));
+    }
+
+    /// Takes the attempt at the current engine. The caller then decides what the attempt says about
+    /// the engine's health, and later events say nothing about it.
+    fn take_attempt(&mut self) -> Option<Attempt> {
+        None
+    }
+
+    /// Whether the request should stop waiting at the current engine, and go to another one.
+    fn has_timed_out(&self) -> bool {
+        false
+    }
+
+    /// Whether the prefix is still pending, and no front end has ever shown this picker a response.
+    fn has_never_seen_response(&self) -> bool {
+        false
+    }
+
+    /// For a front end that tells its client.
+    fn explanation(&self) -> Explanation {
+        Explanation::default()
+    }
+}
+
+/// What happens to a routed request. The request begins at the decision's first choice.
+#[derive(Debug, Clone, Copy)]
+pub enum RequestEvent<'a> {
+    /// The front end sends the request to `engine` now. Another engine than the first choice is told
+    /// of the prefill engine only if it needs one.
+    Sending {
+        engine: &'a Arc<Engine>,
+        names_rank: bool,
+    },
+    /// A proxy has sent the request to this engine, with all its headers.
+    Forwarded(&'a Arc<Engine>),
+    /// The client gets an answer that this engine has given to an earlier try.
+    AnsweredBy(&'a Arc<Engine>),
+    /// The engine's health is judged from now on, and by this prompt. Without a prompt, the engine is
+    /// not timed.
+    NewAttempt(Option<PromptSize>),
+    /// The request may be sent without its rank, so a success does not show that the engine takes it.
+    RankOptional,
+
+    /// A prefill engine has computed the prompt. The tokens that it was predicted to hold, and those
+    /// that it reports as cached, stand for the request's.
+    Prefilled {
+        predicted: Option<u32>,
+        cached: Option<u64>,
+    },
+    /// No other engine helps with the prompt after all.
+    TransferDropped,
+
+    /// The response has begun with this status, or its stream has had an error with this status.
+    Responded(u16),
+    /// A part of the response's body has passed. The first part marks the first token.
+    Progressed,
+    /// The engine has broken its response off.
+    BrokeOff,
+    /// The front end ends the request with an error of its own.
+    Failed(RefusedKind),
+
+    /// The engine may have lost the model.
+    ModelDoubted,
+    /// The engine may have refused the request because it named a rank.
+    RankDoubted,
+    /// The engine has computed the prompt, although no token may have been shown.
+    PromptComputed,
+    /// The engine probably holds the prompt. This says nothing about its health or its load.
+    PrefixAssumed,
+    /// The front end will show no more of a successful response's body.
+    BodyHidden,
+
+    /// Ends the request, which is then counted, reported to scorers and logged.
+    Finished(End, Option<Usage>),
+    /// Ends a request that the client or the front end has given up. It is only reported.
+    Abandoned,
+    /// Ends a request whose result is unknown, so nothing is reported. The outcome is that of its
+    /// attempt.
+    Unobserved(Outcome),
+}
+
+/// Why a request goes where it does, in the words of `kvatlas why`.
+#[derive(Debug, Default)]
+pub struct Explanation {
+    pub reason: &'static str,
+    pub mode: &'static str,
+    pub prompt_tokens: u32,
+    /// At each of [`Routed::endpoints`](crate::Routed::endpoints).
+    pub reusable_tokens: Vec<u32>,
+}
+
+/// How a request ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// The response has passed to its last byte.
+    Complete,
+    /// The client or the engine left before that.
+    Cancelled,
+}

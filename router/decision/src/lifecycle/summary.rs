@@ -1,0 +1,118 @@
+//! What metrics, scorers and the log learn of a request.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto_api::v1;
+use router_monitor::Engine;
+use router_openai::RefusedKind;
+
+use super::machine::Ending;
+use super::observer::End;
+use super::prediction::Prediction;
+use crate::commit::report::TARGET;
+use crate::scorer_client::DecisionReport;
+use crate::{DecisionStats, Mode, Scorers};
+
+pub(super) struct Summary {
+    pub(super) request_id: String,
+    /// The target model.
+    pub(super) model: String,
+    pub(super) mode: Mode,
+    pub(super) arrived: Instant,
+    pub(super) first_token: Option<Duration>,
+    /// Why the front end has ended the request.
+    pub(super) failure: Option<RefusedKind>,
+    pub(super) stats: Arc<DecisionStats>,
+    /// `None` if no scorer is known.
+    pub(super) report: Option<Arc<DecisionReport>>,
+}
+
+impl Summary {
+    pub(super) fn note_first_token(&mut self) {
+        let took = self.arrived.elapsed();
+        self.first_token = Some(took);
+
+        let of_model = self.stats.by_model.of(&self.model);
+        of_model.first_token.observe(took.as_secs_f64());
+    }
+
+    /// Updates the metrics, and writes the log line.
+    pub(super) fn count(&self, ending: Ending, engine: &Arc<Engine>, prediction: &Prediction) {
+        let Ending { end, status, usage } = ending;
+        let predicted = prediction.exact_at(engine);
+        let cached = prediction.cached(usage);
+
+        if status == Some(200) {
+            if let (Some(predicted), Some(cached)) = (predicted, cached) {
+                self.stats.compare(u64::from(predicted), cached);
+            }
+            if let Some(usage) = usage {
+                let of_model = self.stats.by_model.of(&self.model);
+                of_model.prompt_tokens.inc_by(usage.prompt_tokens);
+                of_model.cached_tokens.inc_by(cached.unwrap_or(0));
+                of_model.completion_tokens.inc_by(usage.completion_tokens);
+            }
+        }
+
+        if let (Some(fetch), Some(fetched)) = (prediction.fetch, prediction.fetched(usage)) {
+            let expected = u64::from(fetch.predicted);
+            self.stats.predicted_fetched_tokens.inc_by(expected);
+            self.stats.fetched_tokens.inc_by(fetched);
+        }
+
+        tracing::debug!(
+            target: TARGET,
+            {
+                "x-request-id" = self.request_id,
+                mode = self.mode.as_str(),
+                status,
+                served = %engine,
+                predicted_cached_tokens = predicted,
+                cached_tokens = cached,
+                prompt_tokens = usage.map(|usage| usage.prompt_tokens),
+                completion_tokens = usage.map(|usage| usage.completion_tokens),
+                end = match end {
+                    End::Complete => "complete",
+                    End::Cancelled => "cancelled",
+                },
+            },
+            "Request finished"
+        );
+    }
+
+    pub(super) fn report(
+        &self,
+        ending: Ending,
+        engine: &Arc<Engine>,
+        prediction: &Prediction,
+        scorers: &Scorers,
+    ) {
+        let Some(report) = &self.report else {
+            return;
+        };
+
+        let Ending { end, status, usage } = ending;
+        let status = status.or_else(|| self.failure.map(RefusedKind::status));
+        let result = v1::DecisionResult {
+            served_by: engine.to_string(),
+            status: status.map(u32::from),
+            complete: end == End::Complete,
+            predicted_tokens: prediction.exact_at(engine),
+            cached_tokens: prediction.cached(usage),
+            prompt_tokens: usage.map(|usage| usage.prompt_tokens),
+            completion_tokens: usage.map(|usage| usage.completion_tokens),
+            fetched_tokens: prediction.fetched(usage),
+            duration_us: Some(self.arrived.elapsed().as_micros() as u64),
+            first_token_us: self.first_token.map(|took| took.as_micros() as u64),
+            refusal: self.failure.map(|kind| kind.label().to_owned()),
+        };
+        scorers.report_end(report, result);
+    }
+}
+
+impl Drop for Summary {
+    fn drop(&mut self) {
+        self.stats.in_flight.dec();
+    }
+}

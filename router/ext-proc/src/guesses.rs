@@ -1,0 +1,170 @@
+//! What must be guessed about a request that Envoy sends.
+//!
+//! Envoy may be set up to show no response, or no body. It may send the request to a fallback, it
+//! cannot repeat a request with other headers, and it closes its stream without a reason. This file
+//! turns what Envoy does show into the events that every front end reports.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use router_decision::{End, RequestEvent, ResponseObserver};
+use router_monitor::{Engine, Outcome};
+use router_openai::Usage;
+
+/// Dropping it means that Envoy has closed the stream before the response's end.
+pub(crate) struct EnvoyObserver {
+    observer: Box<dyn ResponseObserver>,
+    /// The first choice and its fallbacks.
+    endpoints: Vec<Arc<Engine>>,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    NoResponse,
+    Responded(u16),
+    Finished,
+}
+
+impl EnvoyObserver {
+    pub(crate) fn new(observer: Box<dyn ResponseObserver>, endpoints: Vec<Arc<Engine>>) -> Self {
+        Self {
+            observer,
+            endpoints,
+            progress: Progress::NoResponse,
+        }
+    }
+
+    /// `served` is the endpoint from which Envoy says that the response comes.
+    pub(crate) fn responded(&mut self, status: u16, served: Option<SocketAddr>) {
+        if let Some(address) = served {
+            let engine = self.engine_at(address);
+            self.observer.on(RequestEvent::Forwarded(&engine));
+        }
+
+        self.progress = Progress::Responded(status);
+        self.observer.on(RequestEvent::Responded(status));
+
+        // A gateway would find the cause by another try, without the rank or at another engine.
+        match status {
+            400 => self.observer.on(RequestEvent::RankDoubted),
+            404 => self.observer.on(RequestEvent::ModelDoubted),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn progressed(&mut self) {
+        self.observer.on(RequestEvent::Progressed);
+    }
+
+    pub(crate) fn finished(mut self, end: End, usage: Option<Usage>) {
+        // A complete response has had its tokens, whether or not Envoy has shown them.
+        if end == End::Complete {
+            self.observer.on(RequestEvent::PromptComputed);
+        }
+        self.guess_what_was_hidden();
+
+        self.progress = Progress::Finished;
+        self.observer.on(RequestEvent::Finished(end, usage));
+    }
+
+    fn guess_what_was_hidden(&mut self) {
+        // Where Envoy shows no responses, the end of a request stands for its first token.
+        if self.observer.has_never_seen_response() {
+            self.observer.on(RequestEvent::PrefixAssumed);
+        }
+        if self.progress == Progress::Responded(200) {
+            self.observer.on(RequestEvent::BodyHidden);
+        }
+    }
+
+    /// Envoy may have used an endpoint that the decision did not name.
+    fn engine_at(&self, address: SocketAddr) -> Arc<Engine> {
+        let mut endpoints = self.endpoints.iter();
+        match endpoints.find(|engine| engine.id.address == address) {
+            Some(engine) => Arc::clone(engine),
+            None => Engine::at(address),
+        }
+    }
+}
+
+impl Drop for EnvoyObserver {
+    fn drop(&mut self) {
+        let end = match self.progress {
+            Progress::Finished => return,
+            // Envoy closes its stream without a word when a client leaves before the response.
+            Progress::NoResponse => RequestEvent::Unobserved(Outcome::Abandoned),
+            // The response may well go on, where Envoy shows no body.
+            Progress::Responded(..400) => RequestEvent::Unobserved(Outcome::Unknown),
+            // The status of an error is its whole result.
+            Progress::Responded(400..) => RequestEvent::Abandoned,
+        };
+
+        self.guess_what_was_hidden();
+        self.observer.on(end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    struct Recorder {
+        events: Arc<Mutex<Vec<String>>>,
+        has_never_seen_response: bool,
+    }
+
+    impl ResponseObserver for Recorder {
+        fn on(&mut self, event: RequestEvent<'_>) {
+            let name = match event {
+                RequestEvent::Forwarded(engine) => format!("Forwarded({engine})"),
+                RequestEvent::Finished(end, _) => format!("{end:?}"),
+                other => format!("{other:?}"),
+            };
+            self.events.lock().unwrap().push(name);
+        }
+
+        fn has_never_seen_response(&self) -> bool {
+            self.has_never_seen_response
+        }
+    }
+
+    #[test]
+    fn what_envoy_shows_becomes_ordinary_events() {
+        let fallback = "10.0.0.2:1".parse().ok();
+        // Whether Envoy has shown any response so far, this response, its end, and the events.
+        #[rustfmt::skip]
+        let table = [
+            (false, None, None, "PrefixAssumed Unobserved(Abandoned)"),
+            (false, None, Some(End::Cancelled), "PrefixAssumed Cancelled"),
+            (true, None, None, "Unobserved(Abandoned)"),
+            (true, Some((200, None)), None, "Responded(200) BodyHidden Unobserved(Unknown)"),
+            (true, Some((200, None)), Some(End::Complete), "Responded(200) PromptComputed BodyHidden Complete"),
+            (true, Some((200, None)), Some(End::Cancelled), "Responded(200) BodyHidden Cancelled"),
+            (true, Some((400, None)), None, "Responded(400) RankDoubted Abandoned"),
+            (true, Some((404, None)), None, "Responded(404) ModelDoubted Abandoned"),
+            (true, Some((503, fallback)), None, "Forwarded(10.0.0.2:1) Responded(503) Abandoned"),
+        ];
+
+        for (shows_responses, response, end, expected) in table {
+            let events = Arc::<Mutex<Vec<String>>>::default();
+            let recorder = Recorder {
+                events: Arc::clone(&events),
+                has_never_seen_response: !shows_responses,
+            };
+
+            let mut observer = EnvoyObserver::new(Box::new(recorder), Vec::new());
+            if let Some((status, served)) = response {
+                observer.responded(status, served);
+            }
+            match end {
+                Some(end) => observer.finished(end, None),
+                None => drop(observer),
+            }
+
+            assert_eq!(events.lock().unwrap().join(" "), expected);
+        }
+    }
+}
