@@ -1,5 +1,5 @@
-//! Packs the recordings that `kvatlas demo` plays (`src/demo/recording.rs` unpacks them), and finds
-//! the commit that `kvatlas --version` names.
+//! Packs the recordings that `kvatlas demo` plays (`src/commands/demo/recording.rs` unpacks
+//! them), and finds the commit that `kvatlas --version` names.
 
 use std::error::Error;
 use std::fs::{self, File};

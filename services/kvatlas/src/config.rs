@@ -5,9 +5,11 @@
 //! of all sections are reported together, before any port is bound.
 
 mod access;
+pub(crate) mod cli;
 mod models;
 mod notes;
 mod store;
+pub(crate) mod wiring;
 
 pub(crate) use access::AccessSection;
 pub(crate) use models::{EngineSection, HubSection, ModelSection, is_directory};
@@ -25,7 +27,7 @@ use router_gateway::GatewaySettings;
 use scorer_server::ScorerSettings;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::ConfigArgs;
+use crate::config::cli::ConfigArgs;
 
 /// Loads the configuration and checks it for `role`. Without a role, only the checks common to all
 /// roles run. The error lists every mistake.

@@ -1,6 +1,8 @@
 //! The page for operators, served on the HTTP port of every role that has something to show. The
 //! page queries the JSON routes of the same port, and hides the parts whose routes are missing.
 
+pub(crate) mod overview;
+
 use std::sync::Arc;
 
 use axum::Router;

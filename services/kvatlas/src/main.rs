@@ -1,31 +1,14 @@
 //! `kvatlas`: the binary. Subcommands, configuration and wiring; nothing else.
 
-mod administer;
-mod cli;
-mod client;
+mod commands;
 mod config;
-mod config_command;
 mod dashboard;
-mod demo;
-mod doctor;
-mod endpoints;
-mod forget;
-mod overview;
-mod pool;
-mod progress;
-mod report;
 mod roles;
-mod score;
-mod standalone;
-mod store;
-mod table;
-mod why;
-mod wiring;
 
 use std::process::ExitCode;
 
-use crate::cli::{Cli, Command, StoreArgs};
 use crate::config::Role;
+use crate::config::cli::{Cli, Command, StoreArgs};
 
 /// The system allocator retains memory that one thread frees for another. Under churn, the process
 /// then grows although its data does not.
@@ -47,7 +30,7 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
     let done = |()| ExitCode::SUCCESS;
     match command {
         Command::Standalone(args) => {
-            roles::run(Role::Standalone, &args, flags, standalone::start).await
+            roles::run(Role::Standalone, &args, flags, roles::standalone::start).await
         }
         Command::Gateway(args) => {
             roles::run(Role::Gateway, &args, flags, roles::gateway::start).await
@@ -59,18 +42,18 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
         Command::Epp(args) => roles::run(Role::Epp, &args, flags, roles::epp::start).await,
         Command::Store(StoreArgs { action, source }) => match action {
             None => roles::run(Role::Store, &source, flags, roles::store::start).await,
-            Some(action) => store::run(action, flags.settings).await,
+            Some(action) => commands::store::run(action, flags.settings).await,
         },
-        Command::Config { action } => config_command::run(&action).await,
+        Command::Config { action } => commands::config::run(&action).await,
         Command::Completion { shell } => Ok(Cli::print_completion(shell)),
-        Command::Why(args) => why::run(args).await,
-        Command::Report(args) => report::run(args).await.map(done),
-        Command::Forget(args) => forget::run(args).await,
-        Command::Doctor(args) => doctor::run(args).await,
-        Command::Demo(args) => Box::pin(demo::run(&args)).await.map(done),
-        Command::Score(args) => score::run(args).await.map(done),
-        Command::Endpoints(args) => endpoints::run(args).await.map(done),
-        Command::Pool(args) => pool::run(args).await,
+        Command::Why(args) => commands::why::run(args).await,
+        Command::Report(args) => commands::report::run(args).await.map(done),
+        Command::Forget(args) => commands::forget::run(args).await,
+        Command::Doctor(args) => commands::doctor::run(args).await,
+        Command::Demo(args) => Box::pin(commands::demo::run(&args)).await.map(done),
+        Command::Score(args) => commands::score::run(args).await.map(done),
+        Command::Endpoints(args) => commands::endpoints::run(args).await.map(done),
+        Command::Pool(args) => commands::pool::run(args).await,
     }
 }
 

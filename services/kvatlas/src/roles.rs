@@ -20,6 +20,7 @@ mod port;
 mod predecessor;
 mod process;
 pub(crate) mod scorer;
+pub(crate) mod standalone;
 pub(crate) mod store;
 mod store_nodes;
 

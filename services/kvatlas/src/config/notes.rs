@@ -3,7 +3,7 @@
 use common_server::access::check_clients;
 
 use super::Config;
-use crate::cli::Cli;
+use crate::config::cli::Cli;
 
 impl Config {
     /// A role logs these at its start, and `kvatlas config check` prints them.

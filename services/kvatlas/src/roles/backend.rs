@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use super::predecessor::copy_index;
 use crate::config::Config;
-use crate::wiring::{self, stores};
+use crate::config::wiring::{self, stores};
 
 /// An open store. Clones share it.
 #[derive(Clone)]

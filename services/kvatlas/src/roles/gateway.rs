@@ -31,8 +31,9 @@ use super::Process;
 use super::epp::{PickService, Picker, Pool, picker_settings};
 use super::port::{bind_http, bound_url};
 use super::scorer::Tokenizers;
+use super::standalone;
 use crate::config::Config;
-use crate::{dashboard, standalone};
+use crate::dashboard;
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;

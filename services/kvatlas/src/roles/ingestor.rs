@@ -28,7 +28,7 @@ use super::Process;
 use super::backend::OpenStore;
 use super::port::{bind_http, bound_url};
 use crate::config::Config;
-use crate::wiring;
+use crate::config::wiring;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.

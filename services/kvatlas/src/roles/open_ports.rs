@@ -77,7 +77,7 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::ConfigArgs;
+    use crate::config::cli::ConfigArgs;
 
     /// Of `key=value` pairs between spaces.
     fn config(settings: &str) -> Config {

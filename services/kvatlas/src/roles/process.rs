@@ -17,9 +17,9 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
 use super::port::answer_http;
-use crate::cli::{ConfigArgs, RoleFlags};
+use crate::config::cli::{ConfigArgs, RoleFlags};
 use crate::config::{self, Config, Role};
-use crate::overview::Overview;
+use crate::dashboard::overview::Overview;
 
 /// With the commit and the formats of stored data, which decide whether a downgrade is possible.
 pub(crate) static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {

@@ -27,7 +27,8 @@ use super::in_process::InProcess;
 use super::port::{answer_http, bind_grpc, bind_http, bound_url};
 use super::store_nodes::examine_store;
 use crate::config::Config;
-use crate::{dashboard, wiring};
+use crate::config::wiring;
+use crate::dashboard;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 

@@ -32,7 +32,7 @@ use super::port::{allowed_clients, bind_http, bound_url};
 use super::store_nodes::examine_peers;
 use super::{Process, load};
 use crate::config::Config;
-use crate::wiring::stores;
+use crate::config::wiring::stores;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// Connections that are still open this long after the stop are closed.

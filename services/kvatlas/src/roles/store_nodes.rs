@@ -14,8 +14,8 @@ use indexer_store::{Backend, StoreSource};
 use indexer_store_raft::{AdminClient, ClusterStatus, MemberStatus, RaftStore, Role};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::overview::{Member, Overview};
-use crate::wiring::stores::client_tls;
+use crate::config::wiring::stores::client_tls;
+use crate::dashboard::overview::{Member, Overview};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

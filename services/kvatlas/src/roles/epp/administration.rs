@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use router_monitor::{Administered, Engine, Engines};
 
 use super::pool_routes::{HttpError, check_operator};
-use crate::administer::Administration;
+use crate::commands::administer::Administration;
 
 pub(super) fn router(engines: Arc<Engines>, operators: Vec<IpNet>) -> Router {
     Router::new()

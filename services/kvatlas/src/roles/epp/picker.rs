@@ -24,7 +24,7 @@ use super::pool::Pool;
 use super::pool_metrics::PoolCollector;
 use super::{administration, pool_routes};
 use crate::config::Config;
-use crate::overview::PoolParts;
+use crate::dashboard::overview::PoolParts;
 use crate::roles::Process;
 use crate::roles::peers::PeerCollector;
 

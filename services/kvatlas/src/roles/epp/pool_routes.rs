@@ -15,7 +15,7 @@ use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines};
 use serde::Deserialize;
 
-use crate::pool::{Listed, ListedCause, ListedLoad, ListedPeer, Pool};
+use crate::commands::pool::{Listed, ListedCause, ListedLoad, ListedPeer, Pool};
 
 pub(super) type HttpError = (StatusCode, String);
 

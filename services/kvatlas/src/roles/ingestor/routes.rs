@@ -14,7 +14,7 @@ use indexer_store::{AppendError, IndexWriter};
 use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 
-use crate::doctor::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
+use crate::commands::doctor::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 
 /// The number of ranks to look up in the store if the request names none.
 const RANKS: u32 = 256;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use scorer_analytics::{ModelSavings, Savings, span};
 
-use crate::cli::ReportArgs;
-use crate::table::{Table, escaped};
+use crate::commands::table::{Table, escaped};
+use crate::config::cli::ReportArgs;
 
 #[expect(clippy::print_stdout, reason = "the report is this command's output")]
 pub(crate) async fn run(args: ReportArgs) -> Result<()> {

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::doctor::{self, Evidence, SILENT_AFTER};
-use crate::pool::Pool;
+use crate::commands::doctor::{self, Evidence, SILENT_AFTER};
+use crate::commands::pool::Pool;
 use crate::roles::ingestor::ingest_report;
 
 /// The span of the figures that stand for the present, without the step that has begun.

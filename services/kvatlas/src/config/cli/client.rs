@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use common_server::config::host_port;
 
-use crate::administer::EngineAction;
-use crate::doctor::SILENT_AFTER;
+use crate::commands::administer::EngineAction;
+use crate::commands::doctor::SILENT_AFTER;
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]

@@ -301,7 +301,7 @@ fn model(text: &str) -> Result<Value, String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::Cli;
+    use crate::config::cli::Cli;
 
     fn settings_of(line: &str) -> Vec<(String, String)> {
         let matches = Cli::with_flags().try_get_matches_from(line.split(' '));

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::Result;
 use proto_api::v1::EndpointInfo;
 
-use crate::cli::AskArgs;
-use crate::client;
-use crate::progress::Progress;
-use crate::table::{Table, ago};
+use crate::commands::client;
+use crate::commands::progress::Progress;
+use crate::commands::table::{Table, ago};
+use crate::config::cli::AskArgs;
 
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
 pub(crate) async fn run(args: AskArgs) -> Result<()> {

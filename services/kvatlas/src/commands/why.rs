@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 use proto_api::v1::{ConsideredEndpoint, Decision};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::WhyArgs;
-use crate::table::{Table, ago, escaped};
+use crate::commands::table::{Table, ago, escaped};
+use crate::config::cli::WhyArgs;
 
 /// Decisions that the command lists.
 const LISTED_MAX: usize = 20;

@@ -12,7 +12,7 @@ use proto_api::v1::score_request::Input;
 use scorer_server::{Probe, TokenizeError};
 
 use super::{Diagnosis, Level};
-use crate::client::{self, AuthorizedChannel, status_error};
+use crate::commands::client::{self, AuthorizedChannel, status_error};
 
 /// The variable with the engine's API key, where no file is named.
 pub(crate) const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";

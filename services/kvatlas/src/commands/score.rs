@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{PromptExtent, ScoreRequest, ScoreResponse, TokenIds};
 
-use crate::cli::{ScoreArgs, ScoreInput};
-use crate::client::{self, status_error};
-use crate::progress::Progress;
-use crate::table::{Table, escaped};
+use crate::commands::client::{self, status_error};
+use crate::commands::progress::Progress;
+use crate::commands::table::{Table, escaped};
+use crate::config::cli::{ScoreArgs, ScoreInput};
 
 /// The largest request body that is read from a file.
 const BODY_LIMIT: u64 = 64 << 20;

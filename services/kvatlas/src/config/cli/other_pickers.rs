@@ -230,7 +230,7 @@ pub(super) fn hidden(name: &'static str) -> Arg {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::Cli;
+    use crate::config::cli::Cli;
 
     use super::*;
 

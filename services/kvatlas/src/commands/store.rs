@@ -7,11 +7,11 @@ use common_server::config::host_port;
 use indexer_store_raft::{AdminClient, AdminError, ClusterStatus, MemberStatus, NodeStatus};
 use serde_json::{Value, json};
 
-use crate::cli::{AdminArgs, StoreAction};
+use crate::commands::progress::Progress;
+use crate::commands::table::Table;
+use crate::config::cli::{AdminArgs, StoreAction};
+use crate::config::wiring::stores;
 use crate::config::{self, Role};
-use crate::progress::Progress;
-use crate::table::Table;
-use crate::wiring::stores;
 
 #[expect(clippy::print_stdout, reason = "what was done is a command's output")]
 pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Result<ExitCode> {

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::publishers::PublisherContext;
 use super::{Diagnosis, Level};
-use crate::cli::AskArgs;
-use crate::pool::Pool;
+use crate::commands::pool::Pool;
+use crate::config::cli::AskArgs;
 
 /// What `GET /v1/ingest` answers.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::player::Prediction;
-use crate::cli::DemoArgs;
-use crate::table::Table;
+use crate::commands::table::Table;
+use crate::config::cli::DemoArgs;
 
 /// Rows of one recording that are shown unless all are asked for.
 const SHOWN: usize = 12;

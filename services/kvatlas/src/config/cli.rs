@@ -73,7 +73,7 @@ impl Cli {
     pub(crate) fn variables() -> Vec<String> {
         let (all, mut names) = (
             Self::command(),
-            vec![crate::doctor::KEY_VARIABLE.to_owned()],
+            vec![crate::commands::doctor::KEY_VARIABLE.to_owned()],
         );
         let mut commands = vec![&all];
         while let Some(command) = commands.pop() {

@@ -10,8 +10,8 @@ use router_monitor::{Administered, EngineOutcome};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::cli::AskArgs;
-use crate::table::Table;
+use crate::commands::table::Table;
+use crate::config::cli::AskArgs;
 
 const TIMEOUT_S: u32 = 600;
 

@@ -120,7 +120,7 @@ pub(super) fn apply(matches: &ArgMatches, flags: &mut RoleFlags) -> Result<(), c
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::{Cli, other_pickers};
+    use crate::config::cli::{Cli, other_pickers};
 
     fn read(line: &str) -> Result<Cli, String> {
         let args = other_pickers::with_command(line.split(' ').map(Into::into));

@@ -19,10 +19,10 @@ use tempfile::TempDir;
 use self::player::Player;
 use self::recording::Recording;
 use self::report::DemoReport;
-use crate::cli::DemoArgs;
-use crate::progress::Progress;
+use crate::commands::progress::Progress;
+use crate::config::cli::DemoArgs;
 use crate::roles::Process;
-use crate::standalone::{self, FrontEnd};
+use crate::roles::standalone::{self, FrontEnd};
 
 /// Plays all recordings. Fails if any prediction differs.
 #[expect(clippy::print_stdout, reason = "the table is this command's output")]

@@ -21,9 +21,9 @@ use super::Scenario;
 use super::player::Player;
 use super::recording::ADAPTER;
 use super::request::RequestKind;
-use crate::cli::AskArgs;
 use crate::config::Config;
-use crate::standalone::Addresses;
+use crate::config::cli::AskArgs;
+use crate::roles::standalone::Addresses;
 
 /// Between two requests of one engine.
 const PAUSE: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use proto_model::{Lora, Profile};
 
 use super::Scenario;
 use super::recording::{ADAPTER, EngineMeta, Recording};
-use crate::cli::DemoArgs;
+use crate::config::cli::DemoArgs;
 use crate::config::{Config, EngineSection, ModelSection};
 
 /// The model that the recorded servers were started with.

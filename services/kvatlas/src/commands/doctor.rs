@@ -22,11 +22,11 @@ pub(crate) use self::publishers::address_of;
 pub(crate) use self::reports::{
     IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher, not_ready,
 };
-use crate::cli::DoctorArgs;
-use crate::client::{self, status_error};
-use crate::pool::Pool;
-use crate::progress::Progress;
-use crate::table::escaped;
+use crate::commands::client::{self, status_error};
+use crate::commands::pool::Pool;
+use crate::commands::progress::Progress;
+use crate::commands::table::escaped;
+use crate::config::cli::DoctorArgs;
 
 /// Seconds after which a silent publisher is worth a finding.
 pub(crate) const SILENT_AFTER: u64 = 300;

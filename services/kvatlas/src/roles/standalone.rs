@@ -18,13 +18,14 @@ use router_decision::Scorers;
 use tokio::sync::watch;
 
 use crate::config::Config;
+use crate::config::wiring;
 use crate::roles::Process;
 use crate::roles::backend::OpenStore;
 use crate::roles::epp::{EppRole, Pool, follow_announced, picker_settings, prompts_file};
 use crate::roles::gateway::GatewayRole;
 use crate::roles::ingestor::{IngestorRole, follow_engines, wait_for_replays};
 use crate::roles::scorer::ScorerRole;
-use crate::{dashboard, roles, wiring};
+use crate::{dashboard, roles};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);

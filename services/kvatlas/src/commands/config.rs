@@ -11,11 +11,11 @@ use router_gateway::Keys;
 use scorer_prompt::{HubError, LibraryError, ModelLibrary, with_causes};
 use serde_json::{Value, json};
 
-use crate::cli::{ConfigAction, ConfigArgs};
+use crate::commands::progress::Progress;
+use crate::config::cli::{ConfigAction, ConfigArgs};
+use crate::config::wiring;
 use crate::config::{self, Config, Role};
-use crate::progress::Progress;
 use crate::roles::epp::Pool;
-use crate::wiring;
 
 /// Checks or prints. A wrong configuration is an error that lists every mistake.
 #[expect(

@@ -13,9 +13,9 @@ use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 use super::Scenario;
 use super::recording::{ADAPTER, Published};
 use super::request::{RecordedRequest, RequestKind};
-use crate::cli::AskArgs;
-use crate::client::{self, AuthorizedChannel, status_error};
-use crate::standalone::Addresses;
+use crate::commands::client::{self, AuthorizedChannel, status_error};
+use crate::config::cli::AskArgs;
+use crate::roles::standalone::Addresses;
 
 /// How long a subscriber may take to subscribe.
 const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use proto_model::Endpoint;
 use serde_json::json;
 
-use crate::cli::ForgetArgs;
+use crate::config::cli::ForgetArgs;
 
 /// Sends the removal to an ingestor or a standalone. Exits with status 1 if the store does not know
 /// the endpoint.

@@ -17,9 +17,9 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tonic::{Request, Status};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
-use crate::cli::AskArgs;
+use crate::commands::progress::Progress;
 use crate::config::Config;
-use crate::progress::Progress;
+use crate::config::cli::AskArgs;
 
 /// The largest accepted response, sized for the endpoint list of a whole fleet.
 const ANSWER_LIMIT: usize = 64 << 20;

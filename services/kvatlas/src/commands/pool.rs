@@ -9,10 +9,10 @@ use common_engine::EngineKind;
 use common_server::diagnosis::Level;
 use serde::{Deserialize, Serialize};
 
-use crate::administer;
-use crate::cli::{PoolAction, PoolArgs};
-use crate::progress::Progress;
-use crate::table::{Table, escaped};
+use crate::commands::administer;
+use crate::commands::progress::Progress;
+use crate::commands::table::{Table, escaped};
+use crate::config::cli::{PoolAction, PoolArgs};
 
 /// How often `drain --wait` asks.
 const WAIT_INTERVAL: Duration = Duration::from_millis(500);
