@@ -1,12 +1,16 @@
 //! The cost of a request at one endpoint: seconds of delay for the request itself and for the other
 //! requests there.
 
+mod fetch;
+pub(crate) mod peer;
+mod pool_means;
+
 use std::fmt;
 
 use crate::adapters::AdapterState;
 use crate::candidate::{Ask, Candidate, share};
+use crate::cost::pool_means::PoolMeans;
 use crate::policy::Policy;
-use crate::pool::PoolMeans;
 use crate::speed::work;
 
 /// The share of pending prefill that always counts as remaining, however long ago it was sent: the

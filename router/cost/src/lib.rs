@@ -9,15 +9,9 @@
 
 mod adapters;
 mod candidate;
-mod cluster;
-mod conversations;
 mod cost;
-mod fetch;
-mod pick;
 mod policy;
-mod pool;
-mod ranking;
-mod saturation;
+mod select;
 mod sent;
 mod shortlist;
 mod speed;
@@ -25,8 +19,8 @@ mod speed;
 pub use adapters::{AdapterId, AdapterState, Adapters};
 pub use candidate::{Ask, Candidate, InFlight, Load, share_of_others};
 pub use cost::Cost;
-pub use pick::{Pick, PickError, Reason, pick};
 pub use policy::Policy;
+pub use select::{Pick, PickError, Reason, pick};
 pub use sent::{SentId, SentRequest, SentRequests};
 pub use shortlist::{BEST_HOLDERS, COMPARED_WHOLE_MAX, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -1,13 +1,15 @@
 //! What one picker has sent to one endpoint: requests in flight, prompts without a first token, and
 //! conversations that may go on. Engines' metrics lag, and show none of the sizes.
 
+mod conversations;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
 use crate::candidate::{Candidate, InFlight};
-use crate::conversations::{ContextId, Conversations};
 use crate::policy::Policy;
+use crate::sent::conversations::{ContextId, Conversations};
 use crate::speed::{PrefillSpeed, work};
 
 /// Limits of the timestamps. No usable load sample is older.

@@ -1,7 +1,7 @@
 //! Which endpoints of a large pool are compared for one request: the best holders of its prompt, and
 //! a few drawn by chance.
 
-use crate::ranking::Jitter;
+use crate::select::ranking::Jitter;
 
 /// Up to this many endpoints are all compared.
 pub const COMPARED_WHOLE_MAX: usize = 64;

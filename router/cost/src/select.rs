@@ -1,11 +1,13 @@
 //! Ranks the candidates by cost and gives the reason for the first choice.
 
+pub(crate) mod ranking;
+mod saturation;
+
 use crate::candidate::{Ask, Candidate, share};
-use crate::cluster::{keep_near, share_of_others_near};
+use crate::cost::peer::{keep_near, share_of_others_near};
 use crate::cost::{Cost, CostModel, mean};
 use crate::policy::Policy;
-use crate::ranking::{Jitter, RankedCandidate, Ranking};
-use crate::saturation;
+use crate::select::ranking::{Jitter, RankedCandidate, Ranking};
 
 /// How many candidates' costs a pick reports.
 const COSTS_REPORTED: usize = 8;
