@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use router_cost::{Ask, Candidate, InFlight, Load, Policy, pick};
+use router_cost::{Candidate, InFlight, Load, Policy, SelectionRequest, select};
 
 const ROUNDS: u64 = 2_000;
 
@@ -13,8 +13,8 @@ fn now() -> Instant {
     Instant::now()
 }
 
-fn candidate(at: usize, silent: bool) -> Candidate {
-    let n = at as u32;
+fn candidate(index: usize, silent: bool) -> Candidate {
+    let n = index as u32;
     Candidate {
         load: (!silent).then(|| Load {
             waiting: n % 7,
@@ -38,7 +38,7 @@ fn measure(candidates: &[Candidate], choices: usize) -> [Duration; 2] {
     let policy = Policy::default();
     let mut took: Vec<Duration> = (0..ROUNDS)
         .map(|seed| {
-            let ask = Ask {
+            let request = SelectionRequest {
                 prompt_tokens: 7_200,
                 priority: 0,
                 seed,
@@ -46,7 +46,7 @@ fn measure(candidates: &[Candidate], choices: usize) -> [Duration; 2] {
                 others: 0.9,
             };
             let began = now();
-            black_box(pick(&policy, &ask, black_box(candidates)).ok());
+            black_box(select(&policy, &request, black_box(candidates)).ok());
             began.elapsed()
         })
         .collect();
@@ -59,7 +59,7 @@ fn main() -> std::io::Result<()> {
     for endpoints in [8, 64, 1_000, 4_000] {
         for (choices, silent_one_in) in [(1, 0), (3, 10), (endpoints, 0)] {
             let candidates: Vec<Candidate> = (0..endpoints)
-                .map(|at| candidate(at, silent_one_in > 0 && at % silent_one_in == 0))
+                .map(|index| candidate(index, silent_one_in > 0 && index % silent_one_in == 0))
                 .collect();
             let [p50, p99] = measure(&candidates, choices);
             writeln!(

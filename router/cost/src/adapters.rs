@@ -24,7 +24,7 @@ impl AdapterId {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AdapterState {
-    /// It is on the GPU, or the request has none.
+    /// The adapter is on the GPU, or the request has none.
     #[default]
     Ready,
     /// The engine has to load it.
@@ -49,22 +49,26 @@ impl Adapters {
     pub fn note(&mut self, slots: usize, adapters: impl Iterator<Item = AdapterId>, time: f64) {
         self.slots = slots;
         self.reported_at = self.reported_at.max(time);
+
         for adapter in adapters.take(ADAPTERS_MAX) {
-            let later = self.used.partition_point(|(_, used)| *used >= time);
-            if self.used[..later]
-                .iter()
-                .all(|(other, _)| *other != adapter)
-            {
-                self.used.retain(|(other, _)| *other != adapter);
-                self.used.insert(later, (adapter, time));
-                self.used.truncate(ADAPTERS_MAX);
+            let position = self.used.partition_point(|(_, used_at)| *used_at >= time);
+            let used_later = &self.used[..position];
+            if used_later.iter().any(|(other, _)| *other == adapter) {
+                continue;
             }
+
+            self.used.retain(|(other, _)| *other != adapter);
+            self.used.insert(position, (adapter, time));
+            self.used.truncate(ADAPTERS_MAX);
         }
     }
 
+    /// The adapters that had requests in the newest report.
     fn active(&self) -> impl Iterator<Item = AdapterId> {
-        let active = self.used.iter().take_while(|it| it.1 >= self.reported_at);
-        active.map(|(adapter, _)| *adapter)
+        self.used
+            .iter()
+            .take_while(|(_, used_at)| *used_at >= self.reported_at)
+            .map(|(adapter, _)| *adapter)
     }
 }
 
@@ -75,8 +79,10 @@ pub(crate) struct SentAdapters(VecDeque<(AdapterId, u32)>);
 
 impl SentAdapters {
     pub(crate) fn begin(&mut self, adapter: AdapterId) {
-        let known = self.0.iter().position(|(other, _)| *other == adapter);
-        let requests = known.and_then(|at| self.0.remove(at)).map_or(0, |it| it.1);
+        let position = self.0.iter().position(|(other, _)| *other == adapter);
+        let known = position.and_then(|index| self.0.remove(index));
+        let requests = known.map_or(0, |(_, requests)| requests);
+
         self.0.push_front((adapter, requests + 1));
         self.0.truncate(ADAPTERS_MAX);
     }
@@ -87,20 +93,36 @@ impl SentAdapters {
         }
     }
 
-    /// Engines keep the adapters that were used last.
     pub(crate) fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterState {
         let is_reported = |adapter| reported.active().any(|other| other == adapter);
-        let own = self.0.iter().filter(|(_, requests)| *requests > 0);
-        let own = own.map(|it| it.0).filter(|it| !is_reported(*it));
+        let unreported = self
+            .0
+            .iter()
+            .filter(|(other, requests)| *requests > 0 && !is_reported(*other))
+            .map(|(other, _)| *other);
+        if is_reported(adapter) || unreported.clone().any(|other| other == adapter) {
+            return AdapterState::Ready;
+        }
+
+        let busy_slots = unreported.count() + reported.active().count();
+        if reported.slots > 0 && busy_slots >= reported.slots {
+            return AdapterState::NoSlot;
+        }
+
+        // Engines keep the adapters that were used last.
         let is_kept = match reported.slots {
-            0 => self.0.iter().take(SLOTS).any(|it| it.0 == adapter),
-            slots => reported.used.iter().take(slots).any(|it| it.0 == adapter),
+            0 => self
+                .0
+                .iter()
+                .take(SLOTS)
+                .any(|(other, _)| *other == adapter),
+            slots => reported
+                .used
+                .iter()
+                .take(slots)
+                .any(|(other, _)| *other == adapter),
         };
-        if is_reported(adapter) || own.clone().any(|other| other == adapter) {
-            AdapterState::Ready
-        } else if (1..=own.count() + reported.active().count()).contains(&reported.slots) {
-            AdapterState::NoSlot
-        } else if is_kept {
+        if is_kept {
             AdapterState::Ready
         } else {
             AdapterState::Absent

@@ -1,4 +1,4 @@
-//! What is known of a request and of the endpoints that may serve it.
+//! What is known of the endpoints that may serve a request.
 
 use std::time::Duration;
 
@@ -6,22 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::adapters::AdapterState;
 use crate::speed::{DecodeSpeed, PrefillSpeed};
-
-/// One request.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Ask {
-    /// Tokens of the prompt; 0: unknown.
-    pub prompt_tokens: u32,
-    /// Below 0 the request is shed when every endpoint is saturated.
-    pub priority: i32,
-    /// Decides among near-ties. Requests with the same seed break ties the same way.
-    pub seed: u64,
-    /// How many endpoints to rank; 0 counts as 1.
-    pub choices: usize,
-    /// Share of the pool's requests that other pickers have sent: 0 to 1. The larger it is,
-    /// the wider requests are spread: all pickers see the same endpoint idle.
-    pub others: f64,
-}
 
 /// One endpoint that may serve the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -41,7 +25,7 @@ pub struct Candidate {
     /// The time that fetching them takes.
     pub fetch_seconds: f64,
     pub adapter: AdapterState,
-    /// A fixed time before the endpoint has the request, such as the way to another cluster.
+    /// The time that the way to a peer takes. Zero marks an engine of this picker's cluster.
     pub delay: Duration,
 }
 
@@ -76,13 +60,13 @@ impl Candidate {
 /// The load that an engine's metrics report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// Requests that wait until the batch has room.
+    /// Requests that wait to enter the batch.
     pub waiting: u32,
     /// Requests in the batch.
     pub running: u32,
     /// Share of the KV cache that running requests use: 0 to 1.
     pub kv_usage: f64,
-    /// Tokens that the KV cache has room for; 0: unknown.
+    /// The capacity of the KV cache in tokens; 0: unknown.
     pub kv_tokens: u32,
     pub decoding: DecodeSpeed,
     /// The mean length of the engine's replies; 0: unknown.
@@ -134,9 +118,11 @@ pub struct InFlight {
     pub repeated_tokens: f64,
 }
 
-/// The share of the endpoints' requests that this picker has not sent, for [`Ask::others`].
+/// The share of the endpoints' requests that this picker has not sent, for
+/// [`SelectionRequest::others`](crate::SelectionRequest::others).
 pub fn share_of_others(candidates: &[Candidate]) -> f64 {
-    let (mut reported, mut others) = (0, 0);
+    let mut reported = 0;
+    let mut others = 0;
     for candidate in candidates {
         if let Some(load) = &candidate.load {
             reported += load.requests();

@@ -1,5 +1,31 @@
-//! The cost of a request at one endpoint: seconds of delay for the request itself and for the other
-//! requests there.
+//! The cost of a request at one candidate: seconds of delay for the request itself and for the other
+//! requests there. The cost is a sum of terms, each a method of [`Terms`], and [`Terms::sum`] adds
+//! them up.
+//!
+//! # Adding a term
+//!
+//! 1. Write a method of [`Terms`] that returns seconds. The result must be finite and at least 0 for
+//!    any input, because engines report nonsense too: [`share`] clamps a ratio and turns NaN into 0.
+//!    Multiply by `self.pace` if a slower engine takes longer for it.
+//! 2. Add the method to one of the four parts in [`Terms::sum`]. Use `wait` only for a delay of the
+//!    first token, because that part also decides whether a request may leave for a peer. A fifth
+//!    part would change `routes.proto`, `kvatlas why` and the dashboard.
+//! 3. Name the term in the table "The cost" of `docs/picking.md`, and add a case to `tests/rules.rs`.
+//!
+//! That is all, unless the term needs an input that [`Terms`] cannot reach yet:
+//!
+//! | new input | what else to touch |
+//! |---|---|
+//! | a weight that operators set | A field of `Policy` in `policy.rs`, with its default, and its range in `validate` and `in_range`. Then `KVATLAS_WRITE_GOLDEN=1 cargo test -p kvatlas --test architecture` writes it into the docs |
+//! | a fact about the endpoint, such as a label | A field of `Candidate` in `candidate.rs`, whose default costs nothing. Set it in `candidate` of `router/decision/src/history/in_flight.rs` |
+//! | a metric of the engine | A field of `Load` in `candidate.rs`, read in `router/monitor`. Pickers send `Load` to each other in postcard, so raise `FORMAT` in that crate's `sharing.rs` |
+//! | a count of this picker's requests | A field of `InFlight` in `candidate.rs`, kept in `sent.rs`, and divided among a peer's ranks in `cost/peer.rs` |
+//! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
+//! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`CostModel::new`] |
+//!
+//! The fleet study (`docs/benchmarks.md`) shows whether a term helps. It builds its own candidates,
+//! in `loadtest/bench/src/fleet`. Its figures for a seed depend on the order of the floating-point
+//! operations, so add a new term at the end of its sum.
 
 mod fetch;
 pub(crate) mod peer;
@@ -7,17 +33,19 @@ mod pool_means;
 
 use std::fmt;
 
+use self::pool_means::PoolMeans;
 use crate::adapters::AdapterState;
-use crate::candidate::{Ask, Candidate, share};
-use crate::cost::pool_means::PoolMeans;
+use crate::candidate::{Candidate, share};
 use crate::policy::Policy;
+use crate::select::SelectionRequest;
 use crate::speed::work;
 
 /// The share of pending prefill that always counts as remaining, however long ago it was sent: the
 /// prediction may be wrong.
 const PREFILL_LEFT_MIN: f64 = 0.2;
 
-/// A second copy is computed now, and takes room that makes another prefix be computed again.
+/// A second copy of a prefix costs twice: it is computed now, and it evicts another prefix that is
+/// computed again later.
 const COPY_WEIGHT: f64 = 2.0;
 
 /// The weight of a second of decoding, relative to a second before the first token.
@@ -29,19 +57,21 @@ const DELAY_CONTEXT_TOKENS: f64 = 7_000.0;
 /// What a sequence adds to a step beside its context, in tokens of context.
 const SEQUENCE_TOKENS: f64 = 500.0;
 
-/// Above this share of the KV cache a prompt may have to wait for room, because replies grow.
-const FULL: f64 = 0.85;
+/// Above this usage of the KV cache a prompt may have to wait for capacity, because replies grow.
+const FULL_KV_USAGE: f64 = 0.85;
 
-/// Replies' times until a whole cache is free again.
+/// A whole KV cache is free again after this many times the duration of a reply.
 const TURNOVER_REPLIES: f64 = 1.6;
 
-/// The weight of the room that a copy, and that any prompt, takes from other requests.
-const COPY_ROOM: f64 = 1.25;
-const PROMPT_ROOM: f64 = 0.125;
+/// The weight of the KV capacity that a copy of a prefix takes from other requests.
+const COPY_CAPACITY_WEIGHT: f64 = 1.25;
 
-/// The most requests that count as waiting for a copy's room. More would keep a crowded endpoint
-/// from ever giving a prefix away.
-const WAITING_FOR_ROOM_MAX: f64 = 12.0;
+/// The weight of the KV capacity that any prompt takes from other requests.
+const PROMPT_CAPACITY_WEIGHT: f64 = 0.125;
+
+/// The most requests that count as waiting for the capacity of a copy. More would keep a crowded
+/// endpoint from ever giving a prefix away.
+const WAITING_FOR_CAPACITY_MAX: f64 = 12.0;
 
 /// At this multiple of the pool's crowding, every second evicted token is of a live conversation.
 const CROWDED: f64 = 1.5;
@@ -58,14 +88,14 @@ const FULL_TIER_EXPONENT: i32 = 8;
 /// Seconds that a request costs at an endpoint, by their cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Cost {
-    /// Until its prompt is begun: earlier prompts, room in the KV cache, its adapter, the way there,
-    /// the transfer of its prefix.
+    /// The time until the engine begins the prompt: earlier prompts, capacity in the KV cache, the
+    /// adapter, the way to a peer, and the transfer of the prefix.
     pub wait: f64,
-    /// The part of its prompt that the endpoint does not hold, and the replies that stall meanwhile.
+    /// The part of the prompt that the endpoint does not hold, and the replies that stall meanwhile.
     pub compute: f64,
     /// Decoding in a larger batch.
     pub decode: f64,
-    /// The room in the KV cache that it takes from other conversations and requests.
+    /// The KV capacity that the request takes from other conversations and requests.
     pub displace: f64,
 }
 
@@ -89,6 +119,151 @@ impl fmt::Display for Cost {
     }
 }
 
+/// One request at one candidate: everything that a term can read.
+struct Terms<'a> {
+    policy: &'a Policy,
+    pool: &'a PoolMeans,
+    /// What is the same at all candidates, such as the prompt's length.
+    model: &'a CostModel<'a>,
+    candidate: &'a Candidate,
+    /// Tokens of the prompt that the candidate must compute or fetch.
+    missing_tokens: f64,
+    /// The candidate's entry of [`CostModel::copy_seconds`].
+    copy_seconds: f64,
+    fetch_saving: FetchSaving,
+    /// How much slower than the pool's mean the engine is; 1: as fast.
+    pace: f64,
+    /// The requests of all pickers at the candidate.
+    requests: f64,
+    /// The tokens of those requests' contexts.
+    context_tokens: f64,
+}
+
+impl Terms<'_> {
+    fn sum(&self) -> Cost {
+        Cost {
+            wait: self.queue_seconds()
+                + self.kv_capacity_seconds()
+                + self.fixed_seconds()
+                + self.candidate.fetch_seconds
+                + self.loading_seconds(),
+            compute: self.prefill_seconds(),
+            decode: self.decode_seconds(),
+            displace: self.pace * (self.eviction_seconds() + self.crowding_seconds()),
+        }
+    }
+
+    /// The engine computes earlier prompts before this one.
+    fn queue_seconds(&self) -> f64 {
+        let in_flight = &self.candidate.in_flight;
+        let token_seconds = self.pace * self.pool.token_seconds;
+
+        let sent = in_flight.prefill_work as f64 * token_seconds;
+        let own_prompts =
+            (sent - in_flight.prefill_time.as_secs_f64()).max(PREFILL_LEFT_MIN * sent);
+
+        let others_waiting = self.pool.others_waiting_at(self.candidate);
+        own_prompts + others_waiting * self.pool.uncached_tokens * token_seconds
+    }
+
+    /// A prompt that does not fit into the KV cache waits for replies to end.
+    fn kv_capacity_seconds(&self) -> f64 {
+        let capacity = self.pool.kv_tokens(self.candidate);
+        let usage = match self.candidate.load {
+            Some(load) => share(load.kv_usage),
+            None => self.pool.kv_usage,
+        };
+
+        // The sum of the contexts is newer than the sample, but counts shared prefixes repeatedly.
+        let used = (usage * capacity + self.unsampled_tokens()).min(self.context_tokens);
+        let lacking = ((used + self.model.prompt_tokens) / capacity - FULL_KV_USAGE).max(0.0);
+
+        self.pace * (lacking * TURNOVER_REPLIES * self.pool.reply_seconds)
+    }
+
+    /// The tokens that the sampled KV usage lacks: those of the requests that waited at the time,
+    /// and of those that were sent afterwards.
+    fn unsampled_tokens(&self) -> f64 {
+        let load = self.candidate.load.unwrap_or_default();
+        let in_flight = &self.candidate.in_flight;
+
+        let others_waiting = self.candidate.others_waiting();
+        let own_requests =
+            f64::from(load.waiting) - others_waiting + f64::from(in_flight.since_scrape);
+        let own_tokens = share(own_requests / f64::from(in_flight.prefills))
+            * in_flight.prefill_context_tokens as f64;
+
+        (own_tokens + others_waiting * self.pool.context_tokens)
+            .max(in_flight.prefill_tokens as f64)
+    }
+
+    /// The way to a peer and the loading of an adapter do not depend on the prompt.
+    fn fixed_seconds(&self) -> f64 {
+        let load_seconds = f64::from(self.policy.adapter_load_ms) / 1e3;
+        let adapter_seconds = match self.candidate.adapter {
+            AdapterState::Ready => 0.0,
+            AdapterState::Absent => load_seconds,
+            AdapterState::NoSlot => load_seconds + self.pool.reply_seconds / 2.0,
+        };
+
+        self.candidate.delay.as_secs_f64() + adapter_seconds
+    }
+
+    /// Blocks on slower media have to be loaded. Without a P2P source that counts as computing.
+    fn loading_seconds(&self) -> f64 {
+        if !self.model.has_p2p_source {
+            return 0.0;
+        }
+
+        let weighted_tokens = self.model.prompt_tokens * share(self.candidate.prefix);
+        let slower_tokens = (f64::from(self.candidate.reusable_tokens) - weighted_tokens).max(0.0);
+        self.policy.transfer_seconds(slower_tokens)
+    }
+
+    /// The engine computes the tokens that it lacks. It does so in the steps in which it decodes, so
+    /// every reply there stalls meanwhile.
+    fn prefill_seconds(&self) -> f64 {
+        let seconds = self.model.seconds(self.model.new_tokens) + COPY_WEIGHT * self.copy_seconds
+            - self.fetch_saving.compute_seconds;
+        let stalled = 1.0 + self.policy.others_share * self.requests;
+
+        self.pace * seconds * stalled
+    }
+
+    /// Each step reads every context, so one more sequence slows all of them. Two replies overlap
+    /// for half of their length.
+    fn decode_seconds(&self) -> f64 {
+        let read_tokens = (self.context_tokens + self.requests * self.model.prompt_tokens) / 2.0
+            + self.requests * SEQUENCE_TOKENS;
+        let step_delay =
+            read_tokens / DELAY_CONTEXT_TOKENS * f64::from(self.policy.sequence_delay_us) / 1e6;
+        let weight = REPLY_SHARE + self.policy.others_share;
+
+        self.pace * (self.pool.reply_tokens / 2.0 * step_delay * weight)
+    }
+
+    /// New tokens evict the contexts of paused conversations, the more likely the more crowded the
+    /// endpoint is. They stay for as long as they are used again.
+    fn eviction_seconds(&self) -> f64 {
+        let odds = (self.pool.crowding(self.candidate) / CROWDED).powi(3);
+        let chance = share(odds / (1.0 + odds));
+        let seconds = self.model.seconds(self.missing_tokens) - self.fetch_saving.harmless_seconds;
+
+        EVICTION_WEIGHT * self.pool.reuses * chance * seconds
+    }
+
+    /// Where the pool's caches are full of running requests, the capacity that a prompt takes makes
+    /// others wait. Requests share the blocks of a common prefix, so a copy takes more.
+    fn crowding_seconds(&self) -> f64 {
+        let waiting = self.pool.requests.min(WAITING_FOR_CAPACITY_MAX);
+        let copied = COPY_CAPACITY_WEIGHT * (self.missing_tokens - self.model.new_tokens) * waiting;
+        let own = PROMPT_CAPACITY_WEIGHT * self.model.prompt_tokens * self.requests;
+
+        let cache_share = (copied + own) / self.pool.kv_tokens(self.candidate);
+        cache_share * self.pool.kv_usage.powi(4) * self.pool.reply_seconds
+    }
+}
+
 /// What fetching saves of the cost of computing the same tokens.
 #[derive(Default)]
 struct FetchSaving {
@@ -97,62 +272,73 @@ struct FetchSaving {
     harmless_seconds: f64,
 }
 
-/// The costs of one request.
+/// One request at all candidates: the figures that are computed once, before any term.
 pub(crate) struct CostModel<'a> {
     policy: &'a Policy,
     pub(crate) candidates: &'a [Candidate],
     /// If the prompt's length is unknown, the longest match at any endpoint.
     prompt_tokens: f64,
-    /// By candidate: tokens of the prompt that must be computed there.
+    /// By candidate: tokens of the prompt that must be computed or fetched there.
     missing: Vec<f64>,
     /// Some candidate fetches. Slower media then cost a share of a transfer instead of a share of
     /// computing, or a fetch would seem cheaper than the same blocks in the engine's own host memory.
-    has_source: bool,
+    has_p2p_source: bool,
     /// The least of `missing`: tokens that no endpoint holds.
     new_tokens: f64,
     pool: PoolMeans,
 }
 
 impl<'a> CostModel<'a> {
-    pub(crate) fn new(policy: &'a Policy, ask: &Ask, candidates: &'a [Candidate]) -> Self {
-        let held = candidates.iter().map(|c| c.reusable_tokens);
-        let prompt_tokens = f64::from(match ask.prompt_tokens {
+    pub(crate) fn new(
+        policy: &'a Policy,
+        request: &SelectionRequest,
+        candidates: &'a [Candidate],
+    ) -> Self {
+        let held = candidates.iter().map(|candidate| candidate.reusable_tokens);
+        let prompt_tokens = f64::from(match request.prompt_tokens {
             0 => held.max().unwrap_or(0),
             known => known,
         });
-        let has_source = candidates.iter().any(|c| c.fetched_tokens > 0);
-        let missing = |candidate: &Candidate| {
+        let has_p2p_source = candidates
+            .iter()
+            .any(|candidate| candidate.fetched_tokens > 0);
+
+        let missing_at = |candidate: &Candidate| {
             if policy.is_by_load_alone() {
                 prompt_tokens
-            } else if has_source {
+            } else if has_p2p_source {
                 (prompt_tokens - f64::from(candidate.reusable_tokens)).max(0.0)
-            } else if ask.prompt_tokens > 0 {
+            } else if request.prompt_tokens > 0 {
                 prompt_tokens * (1.0 - share(candidate.prefix))
             } else {
                 prompt_tokens - f64::from(candidate.reusable_tokens)
             }
         };
-        let missing: Vec<f64> = candidates.iter().map(missing).collect();
+        let missing: Vec<f64> = candidates.iter().map(missing_at).collect();
+
         Self {
             policy,
             candidates,
             prompt_tokens,
             new_tokens: missing.iter().copied().fold(f64::INFINITY, f64::min),
             missing,
-            has_source,
+            has_p2p_source,
             pool: PoolMeans::of(policy, candidates, prompt_tokens),
         }
     }
 
     /// The cost at each candidate.
     pub(crate) fn costs(&self) -> Vec<Cost> {
-        let copies = self.copy_seconds().into_iter().enumerate();
-        copies.map(|(at, copy)| self.cost(at, copy)).collect()
+        self.copy_seconds()
+            .into_iter()
+            .enumerate()
+            .map(|(index, copy_seconds)| self.terms(index, copy_seconds).sum())
+            .collect()
     }
 
     /// Tokens of the prompt that a candidate must compute or fetch.
-    pub(crate) fn missing(&self, at: usize) -> f64 {
-        self.missing[at]
+    pub(crate) fn missing(&self, index: usize) -> f64 {
+        self.missing[index]
     }
 
     /// Fewer tokens than this make no difference between two endpoints.
@@ -160,149 +346,87 @@ impl<'a> CostModel<'a> {
         self.policy.near_tie * self.prompt_tokens
     }
 
-    /// The time to compute the last `tokens` of the prompt.
+    /// The time that an engine of mean pace takes to compute the last `tokens` of the prompt.
     pub(crate) fn seconds(&self, tokens: f64) -> f64 {
         work(self.prompt_tokens - tokens, self.prompt_tokens) * self.pool.token_seconds
     }
 
-    /// By candidate: the time for the tokens that it lacks and others hold, each divided by its
-    /// number of holders. A prefix that many endpoints hold is popular, so many requests share the
-    /// cost of one more copy.
+    fn terms(&self, index: usize, copy_seconds: f64) -> Terms<'_> {
+        let candidate = &self.candidates[index];
+        let requests = self.pool.requests_at(candidate);
+
+        let others = requests - f64::from(candidate.in_flight.requests);
+        let prompts = candidate.in_flight.context_tokens as f64 + others * self.pool.context_tokens;
+        // Only the cache's usage shows what the replies have grown to.
+        let in_cache = self.pool.kv_tokens(candidate) * candidate.remaining_usage();
+
+        Terms {
+            policy: self.policy,
+            pool: &self.pool,
+            model: self,
+            candidate,
+            missing_tokens: self.missing[index],
+            copy_seconds,
+            fetch_saving: self.fetch_saving(index, copy_seconds),
+            pace: self.pool.pace(self.policy, candidate),
+            requests,
+            context_tokens: prompts.max(in_cache),
+        }
+    }
+
+    /// By candidate: the time for the tokens that it lacks and others hold, each divided by the
+    /// number of endpoints that hold it. A prefix that many endpoints hold is popular, so many
+    /// requests share the cost of one more copy.
     fn copy_seconds(&self) -> Vec<f64> {
         let missing = &self.missing;
         let mut order: Vec<usize> = (0..missing.len()).collect();
         order.sort_unstable_by(|a, b| missing[*a].total_cmp(&missing[*b]));
-        let mut copies = vec![0.0; missing.len()];
-        for (holders, pair) in (1u32..).zip(order.windows(2)) {
-            let more = self.seconds(missing[pair[1]]) - self.seconds(missing[pair[0]]);
-            copies[pair[1]] = copies[pair[0]] + more.max(0.0) / f64::from(holders);
+
+        let mut seconds = vec![0.0; missing.len()];
+        for (copies, pair) in (1u32..).zip(order.windows(2)) {
+            let better = pair[0];
+            let worse = pair[1];
+            let more = self.seconds(missing[worse]) - self.seconds(missing[better]);
+            seconds[worse] = seconds[better] + more.max(0.0) / f64::from(copies);
         }
-        copies
-    }
-
-    fn cost(&self, at: usize, copy_seconds: f64) -> Cost {
-        let (candidate, policy, pool) = (&self.candidates[at], self.policy, &self.pool);
-        let pace = pool.pace(policy, candidate);
-        let requests = pool.requests_at(candidate);
-        let others = requests - f64::from(candidate.in_flight.requests);
-        let contexts = candidate.in_flight.context_tokens as f64 + others * pool.context_tokens;
-        // Only the cache's usage shows what the replies have grown to.
-        let contexts = contexts.max(pool.kv_tokens(candidate) * candidate.remaining_usage());
-
-        // Prompts are computed in the steps in which the engine decodes, so they stall every reply.
-        let compute = self.seconds(self.new_tokens) + COPY_WEIGHT * copy_seconds;
-        let saving = self.fetch_saving(at, copy_seconds);
-        let compute = compute - saving.compute_seconds;
-        let stalled = 1.0 + policy.others_share * requests;
-
-        // Each step reads every context. Two replies overlap for half of their length.
-        let read = (contexts + requests * self.prompt_tokens) / 2.0 + requests * SEQUENCE_TOKENS;
-        let delay = read / DELAY_CONTEXT_TOKENS * f64::from(policy.sequence_delay_us) / 1e6;
-        let decode = pool.reply_tokens / 2.0 * delay * (REPLY_SHARE + policy.others_share);
-        let fixed = candidate.delay.as_secs_f64() + self.adapter_seconds(candidate.adapter);
-        let room = pace * self.room_seconds(candidate, contexts);
-        Cost {
-            wait: self.queue_seconds(candidate, pace)
-                + room
-                + fixed
-                + candidate.fetch_seconds
-                + self.loading_seconds(candidate),
-            compute: pace * compute * stalled,
-            decode: pace * decode,
-            displace: pace * (self.eviction_seconds(at, &saving) + self.crowding_seconds(at)),
-        }
+        seconds
     }
 
     /// A fetched copy is not computed. In a full CPU tier it displaces as much as a computed one.
-    fn fetch_saving(&self, at: usize, copy_seconds: f64) -> FetchSaving {
-        let (candidate, missing) = (&self.candidates[at], self.missing[at]);
-        let tokens = f64::from(candidate.fetched_tokens).min(missing);
-        if tokens == 0.0 {
+    fn fetch_saving(&self, index: usize, copy_seconds: f64) -> FetchSaving {
+        let candidate = &self.candidates[index];
+        let missing = self.missing[index];
+        let fetched = f64::from(candidate.fetched_tokens).min(missing);
+        if fetched == 0.0 {
             return FetchSaving::default();
         }
-        let [all, rest, new] =
-            [missing, missing - tokens, self.new_tokens].map(|it| self.seconds(it));
-        // What only a drained engine holds is new to all candidates.
-        let of_new = (new - rest).max(0.0);
-        let of_copy = copy_seconds * share((all - rest - of_new) / (all - new));
+
+        let without_fetch = self.seconds(missing);
+        let with_fetch = self.seconds(missing - fetched);
+        let new = self.seconds(self.new_tokens);
+
+        // Tokens that only a drained engine holds are new to all candidates.
+        let saved_of_new = (new - with_fetch).max(0.0);
+        let saved_of_copy = copy_seconds
+            * share((without_fetch - with_fetch - saved_of_new) / (without_fetch - new));
+
         let fullness = self
             .pool
             .tier_share(self.policy, candidate, self.prompt_tokens);
         let odds = fullness.powi(FULL_TIER_EXPONENT);
         let harmless = (1.0 - FETCHED_DISPLACES_MIN) * share(1.0 / (1.0 + odds));
+
         FetchSaving {
-            compute_seconds: of_new + of_copy * (1.0 + (COPY_WEIGHT - 1.0) * harmless),
-            harmless_seconds: harmless * (all - rest),
-        }
-    }
-
-    /// Loading from slower media, if that has not been counted as computing.
-    fn loading_seconds(&self, candidate: &Candidate) -> f64 {
-        if !self.has_source {
-            return 0.0;
-        }
-        let weighted = self.prompt_tokens * share(candidate.prefix);
-        let slower = (f64::from(candidate.reusable_tokens) - weighted).max(0.0);
-        self.policy.transfer_seconds(slower)
-    }
-
-    /// The prompts that are computed before this one.
-    fn queue_seconds(&self, candidate: &Candidate, pace: f64) -> f64 {
-        let (own, token_seconds) = (&candidate.in_flight, pace * self.pool.token_seconds);
-        let sent = own.prefill_work as f64 * token_seconds;
-        let left = (sent - own.prefill_time.as_secs_f64()).max(PREFILL_LEFT_MIN * sent);
-        left + self.pool.others_waiting_at(candidate) * self.pool.uncached_tokens * token_seconds
-    }
-
-    /// A prompt that does not fit into the KV cache waits for replies to end.
-    fn room_seconds(&self, candidate: &Candidate, contexts: f64) -> f64 {
-        let load = candidate.load.unwrap_or_default();
-        let usage = candidate
-            .load
-            .map_or(self.pool.kv_usage, |it| share(it.kv_usage));
-        let (own, capacity) = (&candidate.in_flight, self.pool.kv_tokens(candidate));
-        // The sample's usage lacks the requests that wait, and those that were sent after it.
-        let others = candidate.others_waiting();
-        let outside = f64::from(load.waiting) - others + f64::from(own.since_scrape);
-        let outside = share(outside / f64::from(own.prefills)) * own.prefill_context_tokens as f64;
-        let outside = (outside + others * self.pool.context_tokens).max(own.prefill_tokens as f64);
-        // The sum of the contexts is newer than the sample, but counts shared prefixes repeatedly.
-        let used = (usage * capacity + outside).min(contexts);
-        let lacking = ((used + self.prompt_tokens) / capacity - FULL).max(0.0);
-        lacking * TURNOVER_REPLIES * self.pool.reply_seconds
-    }
-
-    /// New tokens evict the contexts of paused conversations, the more likely the more crowded the
-    /// endpoint is. They stay for as long as they are used again.
-    fn eviction_seconds(&self, at: usize, saving: &FetchSaving) -> f64 {
-        let odds = (self.pool.crowding(&self.candidates[at]) / CROWDED).powi(3);
-        let chance = share(odds / (1.0 + odds));
-        let seconds = self.seconds(self.missing[at]) - saving.harmless_seconds;
-        EVICTION_WEIGHT * self.pool.reuses * chance * seconds
-    }
-
-    /// Where the pool's caches are full of running requests, the room that a prompt takes makes
-    /// others wait. Requests share the room of a common prefix, so a copy takes more.
-    fn crowding_seconds(&self, at: usize) -> f64 {
-        let (candidate, pool) = (&self.candidates[at], &self.pool);
-        let waiting = pool.requests.min(WAITING_FOR_ROOM_MAX);
-        let copied = COPY_ROOM * (self.missing[at] - self.new_tokens) * waiting;
-        let own = PROMPT_ROOM * self.prompt_tokens * pool.requests_at(candidate);
-        (copied + own) / pool.kv_tokens(candidate) * pool.kv_usage.powi(4) * pool.reply_seconds
-    }
-
-    fn adapter_seconds(&self, state: AdapterState) -> f64 {
-        let load = f64::from(self.policy.adapter_load_ms) / 1e3;
-        match state {
-            AdapterState::Ready => 0.0,
-            AdapterState::Absent => load,
-            AdapterState::NoSlot => load + self.pool.reply_seconds / 2.0,
+            compute_seconds: saved_of_new + saved_of_copy * (1.0 + (COPY_WEIGHT - 1.0) * harmless),
+            harmless_seconds: harmless * (without_fetch - with_fetch),
         }
     }
 }
 
+/// The arithmetic mean; 0 if there are no values.
 pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
-    let (mut count, mut sum) = (0u32, 0.0);
+    let mut count = 0u32;
+    let mut sum = 0.0;
     for value in values {
         count += 1;
         sum += value;

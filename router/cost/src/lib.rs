@@ -1,15 +1,26 @@
-//! From scores and load to a ranked list of endpoints. Sync and pure: the same
-//! arguments give the same answer, on every picker.
+//! The cost function: from cached prefixes and load to a ranked list of endpoints. The crate is sync
+//! and pure, so the same arguments give the same answer on every picker.
 //!
 //! ```text
 //!  candidates ──▶ saturation ──▶ shed?     priority < 0 and every endpoint is saturated
 //!      └───────▶ cost ────────▶ ranked     least seconds first; near-ties are spread
 //! ```
+//!
+//! | module | what |
+//! |---|---|
+//! | `cost` | The terms of the cost. **Begin there to add one.** |
+//! | `select` | The entry point, [`select()`], which ranks the candidates by their costs |
+//! | `candidate`, `policy` | The inputs: what is known of each endpoint, and the settings |
+//! | `sent`, `speed`, `adapters` | The records from which a caller fills in a [`Candidate`] |
+//! | `shortlist` | Which endpoints of a large pool become candidates |
+//!
 //! `docs/picking.md` explains the rules to operators.
 
 mod adapters;
 mod candidate;
+mod compat;
 mod cost;
+mod jitter;
 mod policy;
 mod select;
 mod sent;
@@ -17,10 +28,13 @@ mod shortlist;
 mod speed;
 
 pub use adapters::{AdapterId, AdapterState, Adapters};
-pub use candidate::{Ask, Candidate, InFlight, Load, share_of_others};
+pub use candidate::{Candidate, InFlight, Load, share_of_others};
 pub use cost::Cost;
 pub use policy::Policy;
-pub use select::{Pick, PickError, Reason, pick};
+pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
 pub use sent::{SentId, SentRequest, SentRequests};
 pub use shortlist::{BEST_HOLDERS, COMPARED_WHOLE_MAX, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};
+
+// The names under which `router/decision` calls the selection.
+pub use select::{SelectionError as PickError, SelectionRequest as Ask, select as pick};

@@ -50,6 +50,8 @@ pub struct Policy {
     pub saturated_waiting: u32,
     /// An endpoint with more of its KV cache in use is saturated.
     pub saturated_kv_usage: f64,
+
+    // The remaining fields belong to `compat`. A new setting goes above this line.
     /// `0`: endpoints are picked by load alone. Other values are accepted, and do nothing. A
     /// warning names every `epp.policy` setting without effect.
     pub prefix_weight: Option<f64>,
@@ -94,33 +96,6 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Whether cached prefixes are ignored.
-    pub(crate) fn is_by_load_alone(&self) -> bool {
-        self.prefix_weight == Some(0.0)
-    }
-
-    /// A note on the settings that are set but have no effect.
-    pub fn without_effect(&self) -> Option<String> {
-        let prefix_weight = self.prefix_weight.filter(|_| !self.is_by_load_alone());
-        let settings = [
-            ("prefix_weight", prefix_weight),
-            ("queue_weight", self.queue_weight),
-            ("running_weight", self.running_weight),
-            ("kv_weight", self.kv_weight),
-            ("saved_factor", self.saved_factor),
-            ("slack_tokens", self.slack_tokens),
-            ("running_tokens", self.running_tokens),
-        ];
-        let set = settings.iter().filter(|(_, value)| value.is_some());
-        let names: Vec<_> = set.map(|(name, _)| format!("epp.policy.{name}")).collect();
-        (!names.is_empty()).then(|| {
-            format!(
-                "without effect, leave out: {}. Endpoints are picked by their cost in seconds",
-                names.join(", ")
-            )
-        })
-    }
-
     /// Calls `wrong` with the key, the value and the range of each number that is out of its range.
     pub fn validate(&self, mut wrong: impl FnMut(&str, f64, &str)) {
         for (key, rate) in [
@@ -131,6 +106,7 @@ impl Policy {
                 wrong(key, 0.0, "tokens per second, at least 1");
             }
         }
+
         for (key, value) in [
             ("others_share", self.others_share),
             ("near_tie", self.near_tie),
@@ -170,30 +146,5 @@ mod tests {
         let policy = policy.in_range();
         assert_eq!((policy.near_tie, policy.others_share), (0.0, 1.0));
         assert_eq!(policy.prefill_rate, 1);
-    }
-
-    #[test]
-    fn old_settings_are_accepted_and_said_to_do_nothing() {
-        assert_eq!(Policy::default().without_effect(), None);
-        let old = Policy {
-            prefix_weight: Some(3.0),
-            slack_tokens: Some(2_048.0),
-            ..Policy::default()
-        };
-        let said = old.without_effect().unwrap();
-        assert!(
-            said.contains("epp.policy.prefix_weight, epp.policy.slack_tokens."),
-            "{said}"
-        );
-        assert!(!old.is_by_load_alone());
-    }
-
-    #[test]
-    fn a_prefix_weight_of_0_still_picks_by_load_alone() {
-        let old = Policy {
-            prefix_weight: Some(0.0),
-            ..Policy::default()
-        };
-        assert!(old.is_by_load_alone() && old.without_effect().is_none());
     }
 }

@@ -1,15 +1,15 @@
 //! Ranks the candidates by cost and gives the reason for the first choice.
 
-pub(crate) mod ranking;
+mod ranking;
 mod saturation;
 
-use crate::candidate::{Ask, Candidate, share};
-use crate::cost::peer::{keep_near, share_of_others_near};
-use crate::cost::{Cost, CostModel, mean};
+use self::ranking::{RankedCandidate, Ranking};
+use crate::candidate::{Candidate, share};
+use crate::cost::{Cost, CostModel, mean, peer};
+use crate::jitter::Jitter;
 use crate::policy::Policy;
-use crate::select::ranking::{Jitter, RankedCandidate, Ranking};
 
-/// How many candidates' costs a pick reports.
+/// How many candidates' costs a selection reports.
 const COSTS_REPORTED: usize = 8;
 
 /// How widely several pickers spread their requests, as a multiple of the cost that load causes.
@@ -18,10 +18,26 @@ const SPREAD: f64 = 2.0;
 /// Caps that cost. Pickers send little between two samples, so larger differences are real.
 const LOAD_SECONDS_MAX: f64 = 0.4;
 
+/// What the selection needs to know of a request.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct SelectionRequest {
+    /// Tokens of the prompt; 0: unknown.
+    pub prompt_tokens: u32,
+    /// Below 0 the request is shed when every endpoint is saturated.
+    pub priority: i32,
+    /// Decides among near-ties. Requests with the same seed break ties the same way.
+    pub seed: u64,
+    /// How many endpoints to rank; 0 counts as 1.
+    pub choices: usize,
+    /// Share of the pool's requests that other pickers have sent: 0 to 1. The larger it is,
+    /// the wider requests are spread, because all pickers see the same endpoint idle.
+    pub others: f64,
+}
+
 /// Where a request should go.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Pick {
-    /// Positions in the candidates, best first, at most [`Ask::choices`].
+pub struct Selection {
+    /// Positions in the candidates, best first, at most [`SelectionRequest::choices`].
     pub ranked: Vec<usize>,
     /// Why the first is the first.
     pub reason: Reason,
@@ -50,10 +66,9 @@ pub enum Reason {
     Only,
 }
 
-/// Why nothing was picked.
+/// Why no endpoint was selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum PickError {
-    /// There was nothing to pick from.
+pub enum SelectionError {
     #[error("no endpoint is ready: wait until the pool has one")]
     NoCandidates,
     /// The request may be shed, and every endpoint is saturated.
@@ -66,41 +81,46 @@ pub enum PickError {
 /// Ranks the candidates for one request.
 ///
 /// Takes O(n log n) time and O(n) memory for n candidates. Any input is safe: NaN counts as 0.
-pub fn pick(policy: &Policy, ask: &Ask, candidates: &[Candidate]) -> Result<Pick, PickError> {
+pub fn select(
+    policy: &Policy,
+    request: &SelectionRequest,
+    candidates: &[Candidate],
+) -> Result<Selection, SelectionError> {
     if candidates.is_empty() {
-        return Err(PickError::NoCandidates);
+        return Err(SelectionError::NoCandidates);
     }
+
     let policy = policy.in_range();
     let saturation = saturation::of_pool(&policy, candidates);
-    if ask.priority < 0 && saturation >= 1.0 {
-        return Err(PickError::Saturated);
+    if request.priority < 0 && saturation >= 1.0 {
+        return Err(SelectionError::Saturated);
     }
-    let model = CostModel::new(&policy, ask, candidates);
+
+    let model = CostModel::new(&policy, request, candidates);
     let mut costs = model.costs();
-    keep_near(&policy, &model, &mut costs);
-    let mut ranked = rank(&model, ask, &costs);
-    let reason = reason(&model, ranked[0], candidates.len());
-    let mut explained: Vec<usize> = ranked.iter().take(COSTS_REPORTED).copied().collect();
-    if let Reason::Spill { from } = reason
-        && !explained.contains(&from)
-    {
-        explained.push(from);
-    }
-    ranked.truncate(ask.choices.max(1));
-    let explained = explained.into_iter();
-    Ok(Pick {
+    peer::prefer_local(&policy, &model, &mut costs);
+
+    let jitter = Jitter::new(request.seed);
+    let mut ranked = cheapest(&model, &costs, request.choices.max(COSTS_REPORTED), &jitter);
+    let first = draw_first(&model, share(request.others), &costs, ranked[0], &jitter);
+    move_to_front(&mut ranked, first);
+
+    let reason = reason(&model, first);
+    let reported = reported_costs(&ranked, reason, &costs);
+    ranked.truncate(request.choices.max(1));
+    Ok(Selection {
         ranked,
         reason,
-        costs: explained.map(|at| (at, costs[at])).collect(),
+        costs: reported,
         saturation,
     })
 }
 
-/// The best candidates, enough for both the choices and the reported costs.
-fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
+/// The positions of the `count` cheapest candidates, best first. The jitter orders near-ties.
+fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter) -> Vec<usize> {
     let near_tie = model.seconds(model.near_tie_tokens());
-    let jitter = Jitter::new(ask.seed);
-    let mut ranking = Ranking::new(ask.choices.max(COSTS_REPORTED), costs.len());
+
+    let mut ranking = Ranking::new(count, costs.len());
     for (index, cost) in costs.iter().enumerate() {
         let drawn = jitter.of(index);
         ranking.offer(RankedCandidate {
@@ -109,14 +129,7 @@ fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
             drawn,
         });
     }
-    let ranked = ranking.finish();
-    let mut ranked: Vec<usize> = ranked.iter().map(|entry| entry.index).collect();
-    let first = draw(model, share(ask.others), costs, ranked[0], &jitter);
-    let before = ranked.iter().position(|at| *at == first);
-    let before = before.unwrap_or(ranked.len() - 1);
-    ranked[..=before].rotate_right(1);
-    ranked[0] = first;
-    ranked
+    ranking.finish().iter().map(|entry| entry.index).collect()
 }
 
 /// Draws the first choice. Until the next load sample, all pickers see the same endpoint as the
@@ -124,60 +137,105 @@ fn rank(model: &CostModel<'_>, ask: &Ask, costs: &[Cost]) -> Vec<usize> {
 /// widely the larger the share of `others`. An endpoint's chance is proportional to how far its
 /// cost is below a limit. A difference in load then evens out in about the time of one reply, not
 /// within the next few requests.
-fn draw(
+fn draw_first(
     model: &CostModel<'_>,
     others: f64,
     costs: &[Cost],
     cheapest: usize,
     jitter: &Jitter,
 ) -> usize {
-    // Chance must not send a request to another cluster.
-    let stays = model.candidates[cheapest].is_near();
-    let near = share_of_others_near(model.candidates).filter(|_| stays);
-    let others = near.unwrap_or(others);
+    // Chance must not send a request to a peer.
+    let stays_local = model.candidates[cheapest].is_local();
+    let others = if stays_local {
+        peer::local_share_of_others(model.candidates).unwrap_or(others)
+    } else {
+        others
+    };
     if others == 0.0 {
         return cheapest;
     }
-    let lacking = model.missing(cheapest) + model.near_tie_tokens();
-    let is_drawn = |at: &usize| !stays || model.candidates[*at].is_near();
-    let alike = || (0..costs.len()).filter(|at| model.missing(*at) <= lacking && is_drawn(at));
-    let unloaded = model.seconds(model.missing(cheapest));
-    let load = mean(alike().map(|at| costs[at].total() - unloaded));
-    let load = load.clamp(0.0, LOAD_SECONDS_MAX);
-    let limit = costs[cheapest].total() + SPREAD * others * load;
-    // An exponential race: each candidate wins with a probability proportional to its rate.
-    let (mut first, mut earliest) = (cheapest, f64::INFINITY);
-    for at in alike() {
-        let (rate, drawn) = (limit - costs[at].total(), jitter.of(at));
+
+    let missing_max = model.missing(cheapest) + model.near_tie_tokens();
+    let alike = (0..costs.len()).filter(|&index| {
+        model.missing(index) <= missing_max && (!stays_local || model.candidates[index].is_local())
+    });
+
+    let idle_seconds = model.seconds(model.missing(cheapest));
+    let load_seconds = mean(
+        alike
+            .clone()
+            .map(|index| costs[index].total() - idle_seconds),
+    );
+    let limit =
+        costs[cheapest].total() + SPREAD * others * load_seconds.clamp(0.0, LOAD_SECONDS_MAX);
+
+    // In an exponential race, each candidate wins with a probability proportional to its rate.
+    let mut winner = cheapest;
+    let mut earliest = f64::INFINITY;
+    for index in alike {
+        let rate = limit - costs[index].total();
+        let drawn = jitter.of(index);
+
         // The time is at least drawn / rate, which spares most logarithms.
         if rate > 0.0 && drawn < earliest * rate {
             let time = -(1.0 - drawn).ln() / rate;
             if time < earliest {
-                (first, earliest) = (at, time);
+                winner = index;
+                earliest = time;
             }
         }
     }
-    first
+    winner
 }
 
-fn reason(model: &CostModel<'_>, first: usize, candidates: usize) -> Reason {
-    if candidates == 1 {
+/// If `first` is not among the ranked candidates, the last of them drops out.
+fn move_to_front(ranked: &mut [usize], first: usize) {
+    let position = ranked.iter().position(|index| *index == first);
+    let position = position.unwrap_or(ranked.len() - 1);
+
+    ranked[..=position].rotate_right(1);
+    ranked[0] = first;
+}
+
+fn reason(model: &CostModel<'_>, first: usize) -> Reason {
+    if model.candidates.len() == 1 {
         return Reason::Only;
     }
+
     let missing = model.missing(first);
-    let (mut least, mut holder, mut most) = (missing, first, missing);
-    for index in 0..candidates {
+    let mut longest_prefix = first;
+    let mut least = missing;
+    let mut most = missing;
+    for index in 0..model.candidates.len() {
         let other = model.missing(index);
         if other < least {
-            (least, holder) = (other, index);
+            least = other;
+            longest_prefix = index;
         }
         most = most.max(other);
     }
+
     if missing - least > model.near_tie_tokens() {
-        Reason::Spill { from: holder }
+        Reason::Spill {
+            from: longest_prefix,
+        }
     } else if most > missing {
         Reason::Prefix
     } else {
         Reason::Load
     }
+}
+
+/// See [`Selection::costs`].
+fn reported_costs(ranked: &[usize], reason: Reason, costs: &[Cost]) -> Vec<(usize, Cost)> {
+    let mut reported: Vec<usize> = ranked.iter().take(COSTS_REPORTED).copied().collect();
+    if let Reason::Spill { from } = reason
+        && !reported.contains(&from)
+    {
+        reported.push(from);
+    }
+    reported
+        .into_iter()
+        .map(|index| (index, costs[index]))
+        .collect()
 }

@@ -100,22 +100,23 @@ impl SentRequests {
     /// What is in flight, for a load that was sampled at `sampled_at`.
     pub fn in_flight(&mut self, sampled_at: Option<Instant>, now: Instant) -> InFlight {
         self.expire(now);
-        let since = self.computes_since.filter(|_| !self.prefills.is_empty());
-        let at_scrape = |at| {
-            let with_ended = self.requests.saturating_add(self.ended.since(at));
-            with_ended.saturating_sub(self.sent.since(at))
-        };
         self.conversations.weigh(now);
+
+        let prefill_time = match self.computes_since {
+            Some(since) if !self.prefills.is_empty() => now.duration_since(since),
+            _ => Duration::ZERO,
+        };
+
         InFlight {
             requests: self.requests,
-            at_scrape: sampled_at.map_or(0, at_scrape),
-            since_scrape: sampled_at.map_or(0, |at| self.sent.since(at)),
+            at_scrape: sampled_at.map_or(0, |moment| self.requests_at(moment)),
+            since_scrape: sampled_at.map_or(0, |moment| self.sent.since(moment)),
             context_tokens: self.context_tokens,
             prefills: self.prefills.len() as u32,
             prefill_tokens: self.prefill_tokens,
             prefill_work: self.prefill_work,
             prefill_context_tokens: self.prefill_context_tokens,
-            prefill_time: since.map_or(Duration::ZERO, |since| now.duration_since(since)),
+            prefill_time,
             speed: self.speed,
             live_tokens: self.conversations.live_tokens,
             recent_tokens: self.conversations.recent_tokens,
@@ -139,40 +140,50 @@ impl SentRequests {
         self.requests == 0 && self.ended.0.back().is_none_or(is_old)
     }
 
+    /// Counts a request from now until [`end`](Self::end).
     pub fn send(&mut self, policy: &Policy, request: &SentRequest, now: Instant) -> SentId {
         self.expire(now);
         if self.prefills.is_empty() {
             self.computes_since = Some(now);
         }
-        let (cached, prompt) = (request.cached_tokens, request.prompt_tokens);
+
+        let prompt_tokens = request.prompt_tokens;
+        let cached_tokens = request.cached_tokens.min(prompt_tokens);
         let prefill = Prefill {
-            tokens: u64::from(prompt.saturating_sub(cached)),
-            work: work(f64::from(cached.min(prompt)), f64::from(prompt)) as u64,
+            tokens: u64::from(prompt_tokens - cached_tokens),
+            work: work(f64::from(cached_tokens), f64::from(prompt_tokens)) as u64,
             sent_at: now,
             fetches: request.fetched_tokens > 0,
         };
         self.prefill_tokens += prefill.tokens;
         self.prefill_work += prefill.work;
-        self.prefill_context_tokens += u64::from(prompt);
-        let seconds = self.prefill_work as f64 * self.speed.token_seconds(policy);
-        let patience = Duration::try_from_secs_f64(PATIENCE * seconds).ok();
-        let deadline = patience.and_then(|patience| now.checked_add(patience));
+        self.prefill_context_tokens += u64::from(prompt_tokens);
+
         self.last_number += 1;
         let number = self.last_number;
-        let begin = |id| self.conversations.begin((id, number), prompt, now);
+        let deadline = if request.is_streamed {
+            None
+        } else {
+            self.prefill_deadline(policy, now)
+        };
+        let context = request.conversation.map(|conversation| {
+            self.conversations
+                .begin((conversation, number), prompt_tokens, now)
+        });
         let id = SentId {
-            deadline: deadline.filter(|_| !request.is_streamed),
+            deadline,
             number,
-            prompt_tokens: prompt,
-            context: request.conversation.map(begin),
+            prompt_tokens,
+            context,
             adapter: request.adapter,
         };
         self.prefills.insert(id, prefill);
+
         self.requests += 1;
-        self.context_tokens += u64::from(prompt);
+        self.context_tokens += u64::from(prompt_tokens);
         self.sent.note(now);
         self.conversations
-            .note_prompt(prompt, request.repeated_tokens);
+            .note_prompt(prompt_tokens, request.repeated_tokens);
         if let Some(adapter) = request.adapter {
             self.adapters.begin(adapter);
         }
@@ -204,6 +215,7 @@ impl SentRequests {
         self.requests -= 1;
         self.context_tokens -= u64::from(id.prompt_tokens);
         self.ended.note(now);
+
         if let Some(context) = id.context {
             self.conversations.pause(context, now);
         }
@@ -220,6 +232,19 @@ impl SentRequests {
         }
     }
 
+    /// The requests that were in flight at a recent moment.
+    fn requests_at(&self, moment: Instant) -> u32 {
+        let with_ended = self.requests.saturating_add(self.ended.since(moment));
+        with_ended.saturating_sub(self.sent.since(moment))
+    }
+
+    /// When the endpoint has surely computed all pending prompts.
+    fn prefill_deadline(&self, policy: &Policy, now: Instant) -> Option<Instant> {
+        let seconds = self.prefill_work as f64 * self.speed.token_seconds(policy);
+        let patience = Duration::try_from_secs_f64(PATIENCE * seconds).ok()?;
+        now.checked_add(patience)
+    }
+
     fn remove_prefill(&mut self, id: SentId, now: Instant) -> Option<Prefill> {
         let prefill = self.prefills.remove(&id)?;
         self.prefill_tokens -= prefill.tokens;
@@ -229,6 +254,7 @@ impl SentRequests {
         Some(prefill)
     }
 
+    /// Ends the prefills whose deadline has passed. Ids sort by deadline, those without one first.
     fn expire(&mut self, now: Instant) {
         let last_due = SentId {
             deadline: Some(now),
@@ -251,8 +277,8 @@ struct Timestamps(VecDeque<Instant>);
 
 impl Timestamps {
     fn note(&mut self, now: Instant) {
-        let old = |at: &Instant| now.duration_since(*at) > TIMESTAMP_TTL;
-        while self.0.len() >= TIMESTAMPS_MAX || self.0.front().is_some_and(old) {
+        let is_old = |time: &Instant| now.duration_since(*time) > TIMESTAMP_TTL;
+        while self.0.len() >= TIMESTAMPS_MAX || self.0.front().is_some_and(is_old) {
             self.0.pop_front();
         }
         self.0.push_back(now);
@@ -260,7 +286,7 @@ impl Timestamps {
 
     fn since(&self, moment: Instant) -> u32 {
         // Loads are sampled several times a second, so few timestamps are newer.
-        let newer = self.0.iter().rev().take_while(|at| **at > moment);
+        let newer = self.0.iter().rev().take_while(|time| **time > moment);
         newer.count() as u32
     }
 }

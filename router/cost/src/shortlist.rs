@@ -1,31 +1,34 @@
-//! Which endpoints of a large pool are compared for one request: the best holders of its prompt, and
-//! a few drawn by chance.
+//! Which endpoints of a large pool are compared for one request: those with the longest prefixes of
+//! its prompt, and a few drawn by chance.
 
-use crate::select::ranking::Jitter;
+use crate::jitter::Jitter;
 
 /// Up to this many endpoints are all compared.
 pub const COMPARED_WHOLE_MAX: usize = 64;
 
-/// How many holders of the prompt are compared in a larger pool.
+/// How many endpoints with a prefix of the prompt are compared in a larger pool.
 pub const BEST_HOLDERS: usize = 16;
 
 const DRAWN: usize = 16;
 
-/// Different positions below `endpoints`, by chance. If any endpoint has room, so has one of them:
-/// a request is shed only if the whole pool is saturated. Further endpoints are visited only if all
-/// drawn ones are saturated.
-pub fn draw(endpoints: usize, seed: u64, has_room: impl Fn(usize) -> bool) -> Vec<usize> {
+/// Different positions below `endpoints`, by chance. If any endpoint has capacity, so has one of
+/// them: a request is shed only if the whole pool is saturated. Further endpoints are visited only if
+/// all drawn ones are saturated.
+pub fn draw(endpoints: usize, seed: u64, has_capacity: impl Fn(usize) -> bool) -> Vec<usize> {
     let jitter = Jitter::new(seed);
+
+    // This is Floyd's algorithm for a sample without repeats.
     let mut drawn = Vec::with_capacity(DRAWN + 1);
-    // Floyd's algorithm.
     for last in endpoints.saturating_sub(DRAWN)..endpoints {
-        let at = (jitter.of(last) * (last + 1) as f64) as usize;
-        drawn.push(if drawn.contains(&at) { last } else { at });
+        let index = (jitter.of(last) * (last + 1) as f64) as usize;
+        drawn.push(if drawn.contains(&index) { last } else { index });
     }
+
     if let Some(&first) = drawn.first()
-        && !drawn.iter().any(|at| has_room(*at))
+        && !drawn.iter().any(|index| has_capacity(*index))
     {
-        drawn.extend((first..endpoints).chain(0..first).find(|at| has_room(*at)));
+        let mut whole_pool = (first..endpoints).chain(0..first);
+        drawn.extend(whole_pool.find(|index| has_capacity(*index)));
     }
     drawn
 }
@@ -44,7 +47,7 @@ mod tests {
             let visited = Cell::new(0);
             let drawn = draw(100, seed, |_| visited.replace(visited.get() + 1) == 0);
             assert_eq!((BTreeSet::from_iter(&drawn).len(), visited.get()), (16, 1));
-            drawn.into_iter().for_each(|at| counts[at] += 1);
+            drawn.into_iter().for_each(|index| counts[index] += 1);
         }
         assert!(counts.iter().all(|n| (250..390).contains(n)), "{counts:?}");
     }
@@ -52,7 +55,7 @@ mod tests {
     #[test]
     fn the_last_endpoint_with_room_is_found() {
         for seed in 0..50 {
-            assert!(draw(1_000, seed, |at| at == 77).contains(&77));
+            assert!(draw(1_000, seed, |index| index == 77).contains(&77));
             assert_eq!(draw(1_000, seed, |_| false).len(), 16);
         }
         assert_eq!(draw(0, 0, |_| false), []);

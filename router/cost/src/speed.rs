@@ -37,6 +37,7 @@ impl PrefillSpeed {
         if work < Self::WORK_MIN || seconds <= 0.0 {
             return self;
         }
+
         let samples = (self.samples + 1.0).min(Self::SAMPLES_MAX);
         let slower = (seconds / work).ln() - self.log_seconds;
         // The first samples may come from caches that the picker did not know of.
@@ -49,7 +50,8 @@ impl PrefillSpeed {
 
     /// The mean of several engines, weighted by their samples.
     pub(crate) fn mean(speeds: impl Iterator<Item = Self>) -> Self {
-        let (mut samples, mut sum) = (0.0, 0.0);
+        let mut samples = 0.0;
+        let mut sum = 0.0;
         for speed in speeds {
             samples += speed.samples;
             sum += speed.samples * speed.log_seconds;
@@ -104,28 +106,26 @@ impl DecodeSpeed {
         if !(tokens >= 1.0 && gap > 0.0 && gap <= Self::GAP_MAX) {
             return self;
         }
-        let all = (self.tokens + tokens).min(Self::TOKENS_MAX);
-        let newer = (tokens / all).min(1.0);
-        let token_seconds = self.token_seconds + newer * (gap - self.token_seconds);
-        let fastest = self.fastest_seconds * (1.0 + Self::FORGETTING * newer);
-        let (fastest_seconds, running) = if self.tokens < Self::SAMPLE_TOKENS {
-            (token_seconds, f64::from(running))
-        } else if gap < fastest {
-            let weight = (tokens / Self::SAMPLE_TOKENS).min(1.0);
-            let between = |old: f64, new: f64| old + weight * (new - old);
-            (
-                between(fastest, gap),
-                between(self.running, f64::from(running)),
-            )
-        } else {
-            (fastest, self.running)
+
+        let window = (self.tokens + tokens).min(Self::TOKENS_MAX);
+        let newer_share = (tokens / window).min(1.0);
+        let mut next = Self {
+            tokens: window,
+            token_seconds: self.token_seconds + newer_share * (gap - self.token_seconds),
+            fastest_seconds: self.fastest_seconds * (1.0 + Self::FORGETTING * newer_share),
+            running: self.running,
         };
-        Self {
-            tokens: all,
-            token_seconds,
-            fastest_seconds,
-            running,
+
+        if self.tokens < Self::SAMPLE_TOKENS {
+            // Too few tokens were seen to tell the shortest latency from the mean.
+            next.fastest_seconds = next.token_seconds;
+            next.running = f64::from(running);
+        } else if gap < next.fastest_seconds {
+            let weight = (tokens / Self::SAMPLE_TOKENS).min(1.0);
+            next.fastest_seconds += weight * (gap - next.fastest_seconds);
+            next.running += weight * (f64::from(running) - next.running);
         }
+        next
     }
 
     /// How long the engine takes for a step without prefill, as a multiple of what the settings say.

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, AdapterState, Adapters, Ask, Candidate, Load, Pick, Policy, Reason, SentId,
-    SentRequest, SentRequests, pick,
+    AdapterId, AdapterState, Adapters, Candidate, Load, Policy, Reason, Selection,
+    SelectionRequest, SentId, SentRequest, SentRequests, select,
 };
 
 /// Tokens that all prompts share, and those of one prompt.
@@ -47,7 +47,7 @@ impl Fleet {
         self.now += Duration::from_secs_f64(seconds);
     }
 
-    fn pick(&mut self, prompt_tokens: u32, seed: u64) -> Pick {
+    fn pick(&mut self, prompt_tokens: u32, seed: u64) -> Selection {
         let candidate = |(sent, held): &mut (SentRequests, u32)| Candidate {
             load: Some(Load::default()),
             in_flight: sent.in_flight(None, self.now),
@@ -56,14 +56,14 @@ impl Fleet {
             ..Candidate::default()
         };
         let candidates: Vec<_> = self.endpoints.iter_mut().map(candidate).collect();
-        let ask = Ask {
+        let request = SelectionRequest {
             prompt_tokens,
             priority: 0,
             seed,
             choices: 1,
             others: 0.0,
         };
-        pick(&Policy::default(), &ask, &candidates).unwrap()
+        select(&Policy::default(), &request, &candidates).unwrap()
     }
 
     fn send(&mut self, at: usize, request: &SentRequest) -> SentId {
@@ -86,7 +86,7 @@ impl Fleet {
     }
 
     /// Picks for a prompt with the shared prefix, and sends it there.
-    fn route(&mut self, seed: u64) -> (Pick, SentId) {
+    fn route(&mut self, seed: u64) -> (Selection, SentId) {
         let picked = self.pick(PROMPT, seed);
         let at = picked.ranked[0];
         let request = SentRequest {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_cost::{
-    Ask, Candidate, DecodeSpeed, InFlight, Load, Pick, PickError, Policy, Reason, pick,
+    Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, Selection, SelectionError,
+    SelectionRequest, select,
 };
 
 fn any_number() -> impl Strategy<Value = f64> {
@@ -114,8 +115,8 @@ fn hostile_policy() -> impl Strategy<Value = Policy> {
         })
 }
 
-fn ask(seed: u64, choices: usize) -> Ask {
-    Ask {
+fn ask(seed: u64, choices: usize) -> SelectionRequest {
+    SelectionRequest {
         prompt_tokens: 7_200,
         priority: 0,
         seed,
@@ -127,11 +128,11 @@ fn ask(seed: u64, choices: usize) -> Ask {
 /// The rank of candidate `of` among all.
 fn rank_of(candidates: &[Candidate], of: usize, seed: u64) -> usize {
     let all = ask(seed, candidates.len());
-    let picked = pick(&Policy::default(), &all, candidates).unwrap();
+    let picked = select(&Policy::default(), &all, candidates).unwrap();
     picked.ranked.iter().position(|at| *at == of).unwrap()
 }
 
-fn well_formed(picked: &Pick, candidates: usize, choices: usize) {
+fn well_formed(picked: &Selection, candidates: usize, choices: usize) {
     assert_eq!(picked.ranked.len(), choices.clamp(1, candidates));
     let mut seen = picked.ranked.clone();
     seen.sort_unstable();
@@ -169,14 +170,14 @@ proptest! {
         choices in 0usize..50,
         others in any_number(),
     ) {
-        let ask = Ask { prompt_tokens, priority, seed, choices, others };
-        match pick(&policy, &ask, &candidates) {
+        let request = SelectionRequest { prompt_tokens, priority, seed, choices, others };
+        match select(&policy, &request, &candidates) {
             Ok(picked) => {
                 well_formed(&picked, candidates.len(), choices);
-                prop_assert_eq!(pick(&policy, &ask, &candidates), Ok(picked));
+                prop_assert_eq!(select(&policy, &request, &candidates), Ok(picked));
             }
             Err(refusal) => {
-                prop_assert_eq!(refusal, PickError::Saturated);
+                prop_assert_eq!(refusal, SelectionError::Saturated);
                 prop_assert!(priority < 0);
             }
         }
@@ -189,8 +190,8 @@ proptest! {
         choices in 1usize..80,
     ) {
         let policy = Policy::default();
-        let all = pick(&policy, &ask(seed, 80), &candidates).unwrap();
-        let some = pick(&policy, &ask(seed, choices), &candidates).unwrap();
+        let all = select(&policy, &ask(seed, 80), &candidates).unwrap();
+        let some = select(&policy, &ask(seed, choices), &candidates).unwrap();
         prop_assert_eq!(&some.ranked[..], &all.ranked[..some.ranked.len()]);
         prop_assert_eq!(some.reason, all.reason);
     }
@@ -215,7 +216,7 @@ proptest! {
             load.kv_usage /= 2.0;
         }
         let pool = [vec![busy, better], others].concat();
-        let picked = pick(&Policy::default(), &ask(seed, 8), &pool).unwrap();
+        let picked = select(&Policy::default(), &ask(seed, 8), &pool).unwrap();
         let cost = |of| picked.costs.iter().find(|(at, _)| *at == of).unwrap().1.total();
         prop_assert!(cost(1) <= cost(0) + 1e-9);
     }
@@ -248,8 +249,8 @@ proptest! {
 #[test]
 fn nothing_to_pick_from_is_refused() {
     assert_eq!(
-        pick(&Policy::default(), &ask(0, 1), &[]),
-        Err(PickError::NoCandidates)
+        select(&Policy::default(), &ask(0, 1), &[]),
+        Err(SelectionError::NoCandidates)
     );
 }
 
@@ -269,13 +270,16 @@ fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
         ..Candidate::default()
     };
     let with_priority = |priority, pool: &[Candidate]| {
-        let ask = Ask {
+        let request = SelectionRequest {
             priority,
             ..ask(1, 1)
         };
-        pick(&Policy::default(), &ask, pool).map(|picked| picked.saturation)
+        select(&Policy::default(), &request, pool).map(|picked| picked.saturation)
     };
-    assert_eq!(with_priority(-1, &[busy, busy]), Err(PickError::Saturated));
+    assert_eq!(
+        with_priority(-1, &[busy, busy]),
+        Err(SelectionError::Saturated)
+    );
     assert_eq!(with_priority(0, &[busy, busy]), Ok(1.0));
     assert_eq!(with_priority(-1, &[busy, free]), Ok(0.5));
 }
@@ -284,7 +288,7 @@ fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
 fn equal_endpoints_get_equal_shares() {
     let mut counts = [0u32; 8];
     for seed in 0..80_000 {
-        let picked = pick(
+        let picked = select(
             &Policy::default(),
             &ask(seed, 1),
             &[Candidate::default(); 8],
@@ -311,7 +315,7 @@ fn near_ties_are_shared_in_favour_of_the_better() {
     };
     let pool = [Candidate::default(), better];
     let worse_won = (0..80_000)
-        .filter(|seed| pick(&policy, &ask(*seed, 1), &pool).unwrap().ranked == [0])
+        .filter(|seed| select(&policy, &ask(*seed, 1), &pool).unwrap().ranked == [0])
         .count();
     assert!(worse_won.abs_diff(10_000) < 500, "{worse_won}");
     // Beyond `near_tie` the better one always wins.
@@ -320,7 +324,7 @@ fn near_ties_are_shared_in_favour_of_the_better() {
         ..better
     };
     assert!((0..1_000).all(|seed| {
-        pick(&policy, &ask(seed, 1), &[Candidate::default(), clear])
+        select(&policy, &ask(seed, 1), &[Candidate::default(), clear])
             .unwrap()
             .ranked
             == [1]
@@ -339,7 +343,7 @@ fn reasons_say_why() {
         ..idle
     };
     let reason =
-        |policy: &Policy, pool: &[Candidate]| pick(policy, &ask(3, 1), pool).unwrap().reason;
+        |policy: &Policy, pool: &[Candidate]| select(policy, &ask(3, 1), pool).unwrap().reason;
     let policy = Policy::default();
     assert_eq!(reason(&policy, &[holder]), Reason::Only);
     assert_eq!(reason(&policy, &[idle, holder]), Reason::Prefix);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use router_cost::{Ask, Candidate, InFlight, Load, Policy, pick, share_of_others};
+use router_cost::{Candidate, InFlight, Load, Policy, SelectionRequest, select, share_of_others};
 
 const ENDPOINTS: usize = 8;
 const REQUESTS: usize = 10_000;
@@ -84,7 +84,7 @@ fn mean_wait(rule: Rule, pickers: usize, tokens: u32, requests_per_second: f64) 
                 let known = endpoints.iter();
                 let known = known.map(|sent| candidate(sent, picker, tokens, now));
                 let candidates: Vec<_> = known.collect();
-                let ask = Ask {
+                let request = SelectionRequest {
                     prompt_tokens: tokens,
                     priority: 0,
                     seed: chance.to_bits(),
@@ -94,7 +94,9 @@ fn mean_wait(rule: Rule, pickers: usize, tokens: u32, requests_per_second: f64) 
                         _ => 0.0,
                     },
                 };
-                pick(&Policy::default(), &ask, &candidates).unwrap().ranked[0]
+                select(&Policy::default(), &request, &candidates)
+                    .unwrap()
+                    .ranked[0]
             }
         };
         let sent = &mut endpoints[at];

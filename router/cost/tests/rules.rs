@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use router_cost::{
-    AdapterState, Ask, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, pick,
+    AdapterState, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, SelectionRequest, select,
     share_of_others,
 };
 
@@ -30,14 +30,14 @@ fn with_prefix(candidate: Candidate, reusable_tokens: u32, prefix: f64) -> Candi
 /// The first choice and its reason, which must not depend on the seed.
 fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, Reason) {
     let with = |seed| {
-        let ask = Ask {
+        let request = SelectionRequest {
             prompt_tokens,
             priority: 0,
             seed,
             choices: 1,
             others: 0.0,
         };
-        let picked = pick(policy, &ask, candidates).unwrap();
+        let picked = select(policy, &request, candidates).unwrap();
         (picked.ranked[0], picked.reason)
     };
     let outcome = with(0);
@@ -202,7 +202,7 @@ fn what_all_hold_is_no_reason_for_any_of_them() {
 
 #[test]
 fn fallbacks_follow_by_cost() {
-    let ask = Ask {
+    let request = SelectionRequest {
         prompt_tokens: 7_200,
         priority: 0,
         seed: 1,
@@ -211,7 +211,7 @@ fn fallbacks_follow_by_cost() {
     };
     let buried = with_prefix(loaded(100, 0), 6_000, 0.8);
     let pool = [buried, loaded(0, 0), loaded(1, 0)];
-    let picked = pick(&Policy::default(), &ask, &pool).unwrap();
+    let picked = select(&Policy::default(), &request, &pool).unwrap();
     assert_eq!(picked.ranked, [1, 2, 0]);
     assert_eq!(picked.reason, Reason::Spill { from: 0 });
     let [(_, chosen), (next, second), (from, _)] = picked.costs[..] else {
@@ -227,14 +227,14 @@ fn pickers_that_see_the_same_do_not_all_choose_the_same() {
     let pool = [loaded(0, 3), loaded(0, 4)];
     let busier = |others| {
         let with = |seed| {
-            let ask = Ask {
+            let request = SelectionRequest {
                 prompt_tokens: 7_200,
                 priority: 0,
                 seed,
                 choices: 1,
                 others,
             };
-            pick(&Policy::default(), &ask, &pool).unwrap().ranked[0]
+            select(&Policy::default(), &request, &pool).unwrap().ranked[0]
         };
         (0..1_000).filter(|seed| with(*seed) == 1).count()
     };

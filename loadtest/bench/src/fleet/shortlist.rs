@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use router_cost::{
-    Ask, BEST_HOLDERS, COMPARED_WHOLE_MAX, Candidate, Policy, draw, pick, share_of_others,
+    BEST_HOLDERS, COMPARED_WHOLE_MAX, Candidate, Policy, SelectionRequest, draw, select,
+    share_of_others,
 };
 
 /// The positions of the candidates that a picker compares. The draw is the product's, and the best
@@ -44,13 +45,13 @@ pub(super) fn pick_among(
 ) -> usize {
     let listed = listed.into_iter().map(|at| (at, candidates[at]));
     let (positions, candidates): (Vec<_>, Vec<_>) = listed.unzip();
-    let ask = Ask {
+    let request = SelectionRequest {
         prompt_tokens,
         priority: 0,
         seed,
         choices: 1,
         others: share_of_others(&candidates),
     };
-    let picked = pick(policy, &ask, &candidates);
+    let picked = select(policy, &request, &candidates);
     positions[picked.expect("nothing is shed").ranked[0]]
 }

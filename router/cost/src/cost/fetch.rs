@@ -5,7 +5,7 @@ use crate::policy::Policy;
 use crate::speed::work;
 
 /// vLLM handles the messages of a fetch between two steps. So a fetch waits for three steps of its
-/// source, and for one of the engine that fetches.
+/// P2P source, and for one step of the engine that fetches.
 const SOURCE_STEPS: f64 = 3.0;
 
 /// The tokens of a prompt that one step computes.
@@ -17,20 +17,27 @@ impl Candidate {
     /// call it when `reusable_tokens` and `in_flight` are known.
     pub fn offer_source(&mut self, policy: &Policy, source_tokens: u32, source_work: u64) {
         let tokens = source_tokens.saturating_sub(self.reusable_tokens);
-        let (from, to) = (f64::from(self.reusable_tokens), f64::from(source_tokens));
+        let from = f64::from(self.reusable_tokens);
+        let to = f64::from(source_tokens);
         let token_seconds = self.in_flight.speed.token_seconds(policy);
+
         // Computing also stalls the replies there.
         let stalled = 1.0 + policy.others_share * self.requests();
         let computing = work(from, from + f64::from(tokens)) * token_seconds * stalled;
-        let ahead = (source_work as f64).min(SOURCE_STEPS * work(to, to + STEP_TOKENS));
+
+        // The P2P source's steps are longer while it computes prompts.
+        let work_ahead = (source_work as f64).min(SOURCE_STEPS * work(to, to + STEP_TOKENS));
         let fetching = (SOURCE_STEPS + 1.0) * f64::from(policy.step_us) / 1e6
-            + ahead * token_seconds
+            + work_ahead * token_seconds
             + policy.transfer_seconds(tokens.into());
-        (self.fetched_tokens, self.fetch_seconds) =
-            match fetching < computing && !policy.is_by_load_alone() {
-                true => (tokens, fetching),
-                false => (0, 0.0),
-            };
+
+        if fetching < computing && !policy.is_by_load_alone() {
+            self.fetched_tokens = tokens;
+            self.fetch_seconds = fetching;
+        } else {
+            self.fetched_tokens = 0;
+            self.fetch_seconds = 0.0;
+        }
     }
 
     /// Tokens of the prompt that are held or fetched there.
@@ -49,7 +56,7 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Ask, InFlight, Reason, SentRequest, pick};
+    use crate::{InFlight, Reason, SelectionRequest, SentRequest, select};
 
     const PROMPT: u32 = 20_000;
     const HELD: u32 = 19_000;
@@ -75,14 +82,14 @@ mod tests {
     }
 
     fn reason_with(policy: &Policy, pool: &[Candidate]) -> Reason {
-        let ask = Ask {
+        let request = SelectionRequest {
             prompt_tokens: PROMPT,
             priority: 0,
             seed: 1,
             choices: 1,
             others: 0.0,
         };
-        pick(policy, &ask, pool).unwrap().reason
+        select(policy, &request, pool).unwrap().reason
     }
 
     #[test]
@@ -95,8 +102,10 @@ mod tests {
     #[test]
     fn a_conversation_moves_only_while_the_tier_has_room_for_its_copy() {
         let mut pool = pool(40_000, 1.0, HELD);
-        for own in pool.iter_mut().map(|it| &mut it.in_flight) {
-            (own.live_tokens, own.recent_tokens, own.repeated_tokens) = (300e3, 100.0, 95.0);
+        for candidate in &mut pool {
+            candidate.in_flight.live_tokens = 300e3;
+            candidate.in_flight.recent_tokens = 100.0;
+            candidate.in_flight.repeated_tokens = 95.0;
         }
         let with_tier = |tier_tokens| Policy {
             tier_tokens,

@@ -1,4 +1,5 @@
-//! Another cluster as one candidate. It costs what its mean engine costs, plus the way there.
+//! A peer, which is another cluster, as one candidate. A peer costs what its mean engine costs, plus
+//! the way there.
 
 use std::time::Duration;
 
@@ -7,15 +8,17 @@ use crate::cost::{Cost, CostModel, mean};
 use crate::policy::Policy;
 
 /// What leaving the cluster costs beside the round trip: a second decision, a longer upload, and a
-/// load that is older and only a mean. It keeps requests near where the difference is small.
+/// load that is older and only a mean. It keeps requests local where the difference is small.
 const CROSSING: Duration = Duration::from_millis(50);
 
 impl Candidate {
     /// Turns the candidate of a cluster of `ranks` into that of its mean rank. `load` must be the
     /// mean already. `own` are the candidates of this picker's cluster.
     pub fn spread_over(&mut self, ranks: u32, round_trip: Duration, own: &[Candidate]) {
-        let (sent, ranks) = (self.in_flight, ranks.max(1));
+        let sent = self.in_flight;
+        let ranks = ranks.max(1);
         let each = |tokens: u64| tokens / u64::from(ranks);
+
         self.delay = round_trip + CROSSING;
         self.in_flight = InFlight {
             requests: sent.requests / ranks,
@@ -26,54 +29,65 @@ impl Candidate {
             prefill_context_tokens: each(sent.prefill_context_tokens),
             prefill_tokens: each(sent.prefill_tokens),
             prefill_work: each(sent.prefill_work),
-            // Its own clients' conversations are unknown here, and its caches would seem empty.
-            live_tokens: mean(own.iter().map(|it| it.in_flight.live_tokens)),
+            // The conversations of the peer's own clients are unknown, so its caches would seem empty.
+            live_tokens: mean(own.iter().map(|engine| engine.in_flight.live_tokens)),
             // Times to the first token there include its queues and the way.
             speed: Default::default(),
             ..sent
         };
     }
 
-    /// Whether it is an engine of this picker's cluster.
-    pub(crate) fn is_near(&self) -> bool {
+    /// Whether the candidate is an engine of this picker's cluster.
+    pub(crate) fn is_local(&self) -> bool {
         self.delay.is_zero()
     }
 }
 
-/// Lets a request leave only for an earlier first token, not for a smaller batch. A cluster that is
-/// no sooner than an unsaturated engine here costs at least what the cheapest of those costs, plus
-/// the way.
-pub(crate) fn keep_near(policy: &Policy, model: &CostModel<'_>, costs: &mut [Cost]) {
+/// Lets a request leave only for an earlier first token, not for a smaller batch. A peer that is no
+/// sooner than an unsaturated local engine costs at least what the cheapest of those costs, plus the
+/// way.
+pub(crate) fn prefer_local(policy: &Policy, model: &CostModel<'_>, costs: &mut [Cost]) {
     let candidates = model.candidates;
-    if candidates.iter().all(Candidate::is_near) {
+    if candidates.iter().all(Candidate::is_local) {
         return;
     }
-    let first_token = |at: usize, cost: &Cost| cost.wait + model.seconds(model.missing(at));
-    let (mut soonest, mut cheapest) = (f64::INFINITY, f64::INFINITY);
-    for (at, (own, cost)) in candidates.iter().zip(&*costs).enumerate() {
-        if own.is_near() && own.load.is_none_or(|load| !policy.is_saturated(&load)) {
-            soonest = soonest.min(first_token(at, cost));
+    let ttft = |index: usize, cost: &Cost| cost.wait + model.seconds(model.missing(index));
+
+    let mut soonest = f64::INFINITY;
+    let mut cheapest = f64::INFINITY;
+    for (index, (candidate, cost)) in candidates.iter().zip(&*costs).enumerate() {
+        if candidate.is_local()
+            && candidate
+                .load
+                .is_none_or(|load| !policy.is_saturated(&load))
+        {
+            soonest = soonest.min(ttft(index, cost));
             cheapest = cheapest.min(cost.total());
         }
     }
-    for (at, (peer, cost)) in candidates.iter().zip(costs).enumerate() {
-        if !peer.is_near() && first_token(at, cost) >= soonest {
-            cost.wait += (cheapest + peer.delay.as_secs_f64() - cost.total()).max(0.0);
+
+    for (index, (candidate, cost)) in candidates.iter().zip(costs).enumerate() {
+        if !candidate.is_local() && ttft(index, cost) >= soonest {
+            cost.wait += (cheapest + candidate.delay.as_secs_f64() - cost.total()).max(0.0);
         }
     }
 }
 
 /// [`share_of_others`] in this cluster alone; `None` without peers. Nearly all requests of a peer
 /// are others', which says nothing about the pickers here.
-pub(crate) fn share_of_others_near(candidates: &[Candidate]) -> Option<f64> {
-    let own = || Vec::from_iter(candidates.iter().copied().filter(Candidate::is_near));
-    (!candidates.iter().all(Candidate::is_near)).then(|| share_of_others(&own()))
+pub(crate) fn local_share_of_others(candidates: &[Candidate]) -> Option<f64> {
+    if candidates.iter().all(Candidate::is_local) {
+        return None;
+    }
+
+    let local = Vec::from_iter(candidates.iter().copied().filter(Candidate::is_local));
+    Some(share_of_others(&local))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Ask, Load, pick};
+    use crate::{Load, SelectionRequest, select};
 
     /// Whether a prompt of 4,000 tokens leaves an engine for a cluster that has been sent 50 such.
     fn leaves(waiting: u32, ranks: u32, prefix: f64) -> bool {
@@ -95,14 +109,17 @@ mod tests {
             ..Candidate::default()
         };
         far.spread_over(ranks, Duration::from_millis(40), &[own]);
-        let ask = Ask {
+        let request = SelectionRequest {
             prompt_tokens: 4_000,
             priority: 0,
             seed: 1,
             choices: 1,
             others: 0.0,
         };
-        pick(&Policy::default(), &ask, &[own, far]).unwrap().ranked == [1]
+        select(&Policy::default(), &request, &[own, far])
+            .unwrap()
+            .ranked
+            == [1]
     }
 
     #[test]
@@ -129,14 +146,14 @@ mod tests {
         }
         all[0] = with(waiting, running, kv_usage);
         let crosses = |seed: &u64| {
-            let ask = Ask {
+            let request = SelectionRequest {
                 prompt_tokens: 4_000,
                 priority: 0,
                 seed: *seed,
                 choices: 1,
                 others: share_of_others(&all),
             };
-            pick(&Policy::default(), &ask, &all).unwrap().ranked != [0]
+            select(&Policy::default(), &request, &all).unwrap().ranked != [0]
         };
         (0..100).filter(crosses).count()
     }

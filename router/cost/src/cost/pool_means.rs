@@ -1,7 +1,7 @@
 //! What the cost needs to know of the pool as a whole. All of it is means over the candidates, so a
 //! sample of a large pool gives about the same.
 
-use crate::candidate::{Candidate, share};
+use crate::candidate::{Candidate, Load, share};
 use crate::cost::mean;
 use crate::policy::Policy;
 use crate::speed::{DecodeSpeed, PrefillSpeed};
@@ -15,7 +15,7 @@ const REPLY_TOKENS_MAX: f64 = 1e6;
 /// Caps the hit rate from which the uses of a token are predicted.
 const HIT_RATE_MAX: f64 = 0.95;
 
-/// Below this share of live contexts, caches have room to spare.
+/// Below this share of live contexts, caches have capacity to spare.
 const LIVE_SHARE_MIN: f64 = 0.5;
 
 /// Engines whose speeds differ from the mean by less than this factor count as equal.
@@ -29,16 +29,18 @@ pub(crate) struct PoolMeans {
     pub(crate) token_seconds: f64,
     pub(crate) reply_tokens: f64,
     pub(crate) reply_seconds: f64,
-    /// The prompt of a request in flight, and the part of it that has to be computed.
+    /// The prompt of a request in flight.
     pub(crate) context_tokens: f64,
+    /// The part of such a prompt that has to be computed.
     pub(crate) uncached_tokens: f64,
     /// Requests at an endpoint whose load is known.
     pub(crate) requests: f64,
     pub(crate) kv_usage: f64,
     /// How often a computed token is used again.
     pub(crate) reuses: f64,
-    /// Other pickers' requests at such an endpoint, and those of them that wait.
+    /// Other pickers' requests at an endpoint whose load is known.
     others: f64,
+    /// Those of them that wait.
     others_waiting: f64,
     kv_tokens: f64,
     /// Live contexts as a share of a KV cache.
@@ -49,44 +51,49 @@ pub(crate) struct PoolMeans {
 
 impl PoolMeans {
     pub(crate) fn of(policy: &Policy, candidates: &[Candidate], prompt_tokens: f64) -> Self {
-        let loads = || candidates.iter().filter_map(|c| c.load.as_ref());
-        let (mut requests, mut contexts, mut recent, mut repeated) = (1.0, prompt_tokens, 0.0, 0.0);
-        for own in candidates.iter().map(|c| &c.in_flight) {
-            requests += f64::from(own.requests);
-            contexts += own.context_tokens as f64;
-            recent += own.recent_tokens;
-            repeated += own.repeated_tokens;
-        }
-        let (mut tokens, mut gaps, mut slowness) = (0.0, 0.0, 0.0);
-        for speed in loads().map(|load| &load.decoding) {
-            tokens += speed.tokens;
-            gaps += speed.tokens * speed.token_seconds;
-            slowness += speed.tokens * speed.slowness(policy);
-        }
-        let replies = loads().map(|load| load.reply_tokens);
-        let replies = replies.filter(|tokens| (1.0..=REPLY_TOKENS_MAX).contains(tokens));
-        let reply_tokens = known_or(mean(replies), f64::from(policy.reply_tokens));
-        let sizes = loads().map(|load| f64::from(load.kv_tokens));
-        let speed = PrefillSpeed::mean(candidates.iter().map(|c| c.in_flight.speed));
-        let (context_tokens, hit_rate) = (contexts / requests, share(repeated / recent));
-        let uncached = context_tokens * share((recent - repeated) / recent);
-        let sampled = candidates.iter().filter(|c| c.load.is_some());
-        let mut pool = Self {
-            token_seconds: speed.token_seconds(policy),
-            reply_tokens,
-            reply_seconds: reply_tokens * known_or(gaps / tokens, f64::from(policy.step_us) / 1e6),
-            context_tokens,
-            uncached_tokens: uncached.max(f64::from(policy.waiting_tokens)),
-            requests: mean(sampled.clone().map(Candidate::requests)),
-            others: mean(sampled.clone().map(|c| c.others() as f64)),
-            others_waiting: mean(sampled.map(Candidate::others_waiting)),
-            kv_usage: mean(loads().map(|load| share(load.kv_usage))),
-            reuses: 1.0 / (1.0 - hit_rate.min(HIT_RATE_MAX)) - 1.0,
-            kv_tokens: known_or(mean(sizes.filter(|tokens| *tokens > 0.0)), KV_TOKENS),
-            live_share: 0.0,
-            slowness: known_or(slowness / tokens, 0.0),
+        let sampled = || {
+            candidates
+                .iter()
+                .filter(|candidate| candidate.load.is_some())
         };
-        pool.live_share = mean(candidates.iter().map(|c| pool.live_share_at(c)));
+        let loads = || {
+            candidates
+                .iter()
+                .filter_map(|candidate| candidate.load.as_ref())
+        };
+
+        let prompts = PromptMeans::of(candidates, prompt_tokens);
+        let replies = ReplyMeans::of(policy, loads());
+        let prefill_speed =
+            PrefillSpeed::mean(candidates.iter().map(|candidate| candidate.in_flight.speed));
+        let cache_sizes = loads()
+            .map(|load| f64::from(load.kv_tokens))
+            .filter(|tokens| *tokens > 0.0);
+
+        let mut pool = Self {
+            token_seconds: prefill_speed.token_seconds(policy),
+            reply_tokens: replies.tokens,
+            reply_seconds: replies.seconds,
+            context_tokens: prompts.tokens,
+            uncached_tokens: prompts
+                .uncached_tokens
+                .max(f64::from(policy.waiting_tokens)),
+            requests: mean(sampled().map(Candidate::requests)),
+            others: mean(sampled().map(|candidate| candidate.others() as f64)),
+            others_waiting: mean(sampled().map(Candidate::others_waiting)),
+            kv_usage: mean(loads().map(|load| share(load.kv_usage))),
+            reuses: 1.0 / (1.0 - prompts.hit_rate.min(HIT_RATE_MAX)) - 1.0,
+            kv_tokens: known_or(mean(cache_sizes), KV_TOKENS),
+            live_share: 0.0,
+            slowness: replies.slowness,
+        };
+
+        // This mean needs `kv_tokens`, for the engines that report no size.
+        pool.live_share = mean(
+            candidates
+                .iter()
+                .map(|candidate| pool.live_share_at(candidate)),
+        );
         pool
     }
 
@@ -96,8 +103,11 @@ impl PoolMeans {
     }
 
     pub(crate) fn others_waiting_at(&self, candidate: &Candidate) -> f64 {
-        let sampled = candidate.load.map(|_| candidate.others_waiting());
-        sampled.unwrap_or(self.others_waiting)
+        if candidate.load.is_some() {
+            candidate.others_waiting()
+        } else {
+            self.others_waiting
+        }
     }
 
     pub(crate) fn kv_tokens(&self, candidate: &Candidate) -> f64 {
@@ -126,15 +136,82 @@ impl PoolMeans {
         if speed.tokens == 0.0 || self.slowness == 0.0 {
             return 1.0;
         }
+
         let relative = (speed.slowness(policy) / self.slowness).clamp(1.0 / PACE_MAX, PACE_MAX);
         let beyond_noise = relative / relative.clamp(1.0 / PACE_NOISE, PACE_NOISE);
         1.0 + speed.tokens / DecodeSpeed::TOKENS_MAX * (beyond_noise - 1.0)
     }
 }
 
+/// The mean prompt, by this picker's own requests.
+struct PromptMeans {
+    tokens: f64,
+    uncached_tokens: f64,
+    hit_rate: f64,
+}
+
+impl PromptMeans {
+    fn of(candidates: &[Candidate], prompt_tokens: f64) -> Self {
+        // The request that is being routed counts too, so an idle pool has a mean.
+        let mut requests = 1.0;
+        let mut context_tokens = prompt_tokens;
+        let mut recent = 0.0;
+        let mut repeated = 0.0;
+        for Candidate { in_flight, .. } in candidates {
+            requests += f64::from(in_flight.requests);
+            context_tokens += in_flight.context_tokens as f64;
+            recent += in_flight.recent_tokens;
+            repeated += in_flight.repeated_tokens;
+        }
+
+        let tokens = context_tokens / requests;
+        Self {
+            tokens,
+            uncached_tokens: tokens * share((recent - repeated) / recent),
+            hit_rate: share(repeated / recent),
+        }
+    }
+}
+
+/// The mean reply, by the engines' metrics. The settings stand in where no engine reports a figure.
+struct ReplyMeans {
+    tokens: f64,
+    seconds: f64,
+    slowness: f64,
+}
+
+impl ReplyMeans {
+    fn of<'a>(policy: &Policy, loads: impl Iterator<Item = &'a Load> + Clone) -> Self {
+        // Each engine's speed is weighted by the tokens that were observed there.
+        let mut observed_tokens = 0.0;
+        let mut observed_seconds = 0.0;
+        let mut slowness = 0.0;
+        for Load { decoding, .. } in loads.clone() {
+            observed_tokens += decoding.tokens;
+            observed_seconds += decoding.tokens * decoding.token_seconds;
+            slowness += decoding.tokens * decoding.slowness(policy);
+        }
+        let step_seconds = f64::from(policy.step_us) / 1e6;
+        let token_seconds = known_or(observed_seconds / observed_tokens, step_seconds);
+
+        let lengths = loads
+            .map(|load| load.reply_tokens)
+            .filter(|tokens| (1.0..=REPLY_TOKENS_MAX).contains(tokens));
+        let tokens = known_or(mean(lengths), f64::from(policy.reply_tokens));
+
+        Self {
+            tokens,
+            seconds: tokens * token_seconds,
+            slowness: known_or(slowness / observed_tokens, 0.0),
+        }
+    }
+}
+
+/// A figure is known if it is positive and finite.
 fn known_or(value: f64, otherwise: f64) -> f64 {
-    match value > 0.0 && value.is_finite() {
-        true => value,
-        false => otherwise,
+    if value > 0.0 && value.is_finite() {
+        value
+    } else {
+        otherwise
     }
 }

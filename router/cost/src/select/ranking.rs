@@ -1,14 +1,14 @@
-//! Top-k selection, and the jitter that spreads near-ties.
+//! Keeps the cheapest candidates in order (top-k).
 
 use std::cmp::Ordering;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RankedCandidate {
-    pub(crate) index: usize,
+pub(super) struct RankedCandidate {
+    pub(super) index: usize,
     /// The cost plus jitter, in seconds.
-    pub(crate) key: f64,
+    pub(super) key: f64,
     /// The random draw, which decides between equal keys.
-    pub(crate) drawn: f64,
+    pub(super) drawn: f64,
 }
 
 impl RankedCandidate {
@@ -25,13 +25,13 @@ impl RankedCandidate {
 const SORTED_INSERT_MAX: usize = 32;
 
 /// Keeps the best `limit` entries.
-pub(crate) struct Ranking {
+pub(super) struct Ranking {
     best: Vec<RankedCandidate>,
     limit: usize,
 }
 
 impl Ranking {
-    pub(crate) fn new(limit: usize, candidates: usize) -> Self {
+    pub(super) fn new(limit: usize, candidates: usize) -> Self {
         let limit = limit.clamp(1, candidates.max(1));
         let capacity = if limit <= SORTED_INSERT_MAX {
             limit
@@ -44,62 +44,38 @@ impl Ranking {
         }
     }
 
-    pub(crate) fn offer(&mut self, entry: RankedCandidate) {
+    pub(super) fn offer(&mut self, entry: RankedCandidate) {
         if self.limit > SORTED_INSERT_MAX {
             self.best.push(entry);
             return;
         }
+
         // Most candidates end here.
-        if self
-            .best
-            .get(self.limit - 1)
-            .is_some_and(|last| last.key < entry.key)
-        {
+        let worst_kept = self.best.get(self.limit - 1);
+        if worst_kept.is_some_and(|worst| worst.key < entry.key) {
             return;
         }
+
         let position = self
             .best
             .partition_point(|held| held.order(&entry) == Ordering::Less);
         if position == self.limit {
             return;
         }
+
         if self.best.len() == self.limit {
             self.best.pop();
         }
         self.best.insert(position, entry);
     }
 
-    pub(crate) fn finish(mut self) -> Vec<RankedCandidate> {
+    pub(super) fn finish(mut self) -> Vec<RankedCandidate> {
         if self.limit > SORTED_INSERT_MAX {
             self.best.sort_unstable_by(RankedCandidate::order);
             self.best.truncate(self.limit);
         }
         self.best
     }
-}
-
-/// A pseudo-random number for each request and endpoint.
-pub(crate) struct Jitter(u64);
-
-impl Jitter {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(mix(seed))
-    }
-
-    /// Uniform in [0, 1), and independent for every candidate and seed.
-    pub(crate) fn of(&self, index: usize) -> f64 {
-        const STEP: f64 = 1.0 / (1u64 << 53) as f64;
-        let drawn = mix(self.0.wrapping_add(index as u64)) >> 11;
-        drawn as f64 * STEP
-    }
-}
-
-/// The finaliser of splitmix64 (Steele, Lea, Flood 2014).
-fn mix(value: u64) -> u64 {
-    let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 #[cfg(test)]

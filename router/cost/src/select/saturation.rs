@@ -1,6 +1,7 @@
-//! Whether there is room for requests that may be shed.
+//! Whether the pool has capacity for requests that may be shed.
 
 use crate::candidate::{Candidate, Load, share};
+use crate::cost::mean;
 use crate::policy::Policy;
 
 impl Policy {
@@ -12,28 +13,26 @@ impl Policy {
 
 /// The mean saturation, 0 to 1, of the endpoints whose load is known; 0 if none
 /// is. It is 1 exactly when each of them is saturated: one endpoint with a long
-/// queue cannot stand for others that have room.
+/// queue cannot stand for others that have capacity.
 pub(crate) fn of_pool(limits: &Policy, candidates: &[Candidate]) -> f64 {
-    let mut known = 0u64;
-    let mut sum = 0.0;
-    for load in candidates.iter().filter_map(|c| c.load.as_ref()) {
-        known += 1;
-        sum += of_one(limits, load);
-    }
-    if known == 0 { 0.0 } else { sum / known as f64 }
+    let loads = candidates
+        .iter()
+        .filter_map(|candidate| candidate.load.as_ref());
+    mean(loads.map(|load| of_one(limits, load)))
 }
 
 /// How near an endpoint is to its limits; 1: it is beyond one of them.
 fn of_one(limits: &Policy, load: &Load) -> f64 {
     // An endpoint exactly at a limit is not saturated yet.
     const NEARLY: f64 = 1.0 - f64::EPSILON;
-    let kv_usage = share(load.kv_usage);
+
     if limits.is_saturated(load) {
         return 1.0;
     }
+
     let waiting = f64::from(load.waiting) / (f64::from(limits.saturated_waiting) + 1.0);
     let kv = if limits.saturated_kv_usage > 0.0 {
-        kv_usage / limits.saturated_kv_usage
+        share(load.kv_usage) / limits.saturated_kv_usage
     } else {
         0.0
     };

@@ -79,18 +79,22 @@ impl Conversations {
         let contexts = self
             .contexts
             .range((conversation, 0)..=(conversation, u64::MAX));
-        let is_running = contexts.clone().any(|(_, it)| !it.is_paused);
+        let is_running = contexts.clone().any(|(_, context)| !context.is_paused);
+
         // A much shorter prompt is a side request, such as for a title.
-        let replaced = contexts.filter(|(_, it)| it.is_paused && it.tokens <= 2.0 * tokens);
-        let replaced = replaced.min_by_key(|(_, it)| (it.tokens - tokens).abs() as u64);
-        if let Some((id, paused_at)) = replaced.map(|(id, it)| (*id, it.seen_at)) {
-            self.remove(id);
-            if !is_running {
-                let pause = now.duration_since(paused_at).as_secs_f64();
-                self.pauses = (self.pauses + 1.0).min(WINDOW);
-                self.pause_seconds += (pause - self.pause_seconds) / self.pauses;
-            }
+        let replaced = contexts
+            .filter(|(_, context)| context.is_paused && context.tokens <= 2.0 * tokens)
+            .min_by_key(|(_, context)| (context.tokens - tokens).abs() as u64);
+        let Some((&id, context)) = replaced else {
+            return is_running;
+        };
+
+        if !is_running {
+            let pause = now.duration_since(context.seen_at).as_secs_f64();
+            self.pauses = (self.pauses + 1.0).min(WINDOW);
+            self.pause_seconds += (pause - self.pause_seconds) / self.pauses;
         }
+        self.remove(id);
         is_running
     }
 
@@ -102,11 +106,15 @@ impl Conversations {
 
     pub(crate) fn begin(&mut self, id: ContextId, tokens: u32, now: Instant) -> ContextId {
         if self.contexts.len() >= CONVERSATIONS_MAX {
-            let oldest = self.contexts.iter().min_by_key(|(_, it)| it.seen_at);
-            if let Some(oldest) = oldest.map(|(id, _)| *id) {
+            let oldest = self
+                .contexts
+                .iter()
+                .min_by_key(|(_, context)| context.seen_at);
+            if let Some((&oldest, _)) = oldest {
                 self.remove(oldest);
             }
         }
+
         let tokens = f64::from(tokens);
         let context = Context {
             tokens,
@@ -121,38 +129,46 @@ impl Conversations {
 
     pub(crate) fn pause(&mut self, id: ContextId, now: Instant) {
         if let Some(context) = self.contexts.get_mut(&id) {
-            (context.seen_at, context.is_paused) = (now, true);
+            context.seen_at = now;
+            context.is_paused = true;
         }
     }
 
     pub(crate) fn remove(&mut self, id: ContextId) {
-        let tokens = self.contexts.remove(&id).map_or(0.0, |it| it.live_tokens);
+        let removed = self.contexts.remove(&id);
+        let tokens = removed.map_or(0.0, |context| context.live_tokens);
         self.live_tokens = (self.live_tokens - tokens).max(0.0);
     }
 
     /// Contexts that are more likely to be used again than not.
     pub(crate) fn likely(&self) -> u32 {
-        let is_likely = |it: &&Context| 2.0 * it.live_tokens > it.tokens;
+        let is_likely = |context: &&Context| 2.0 * context.live_tokens > context.tokens;
         self.contexts.values().filter(is_likely).count() as u32
     }
 
     /// Brings `live_tokens` up to date.
     pub(crate) fn weigh(&mut self, now: Instant) {
-        let is_recent = |at: Instant| now.duration_since(at) < WEIGHING_INTERVAL;
+        let is_recent = |weighed_at: Instant| now.duration_since(weighed_at) < WEIGHING_INTERVAL;
         if self.weighed_at.is_some_and(is_recent) {
             return;
         }
+        self.weighed_at = Some(now);
+
         let alive_seconds = PAUSES_ALIVE * self.pause_seconds.max(PAUSE_SECONDS_MIN);
-        (self.weighed_at, self.live_tokens) = (Some(now), 0.0);
+        self.live_tokens = 0.0;
         self.contexts.retain(|_, context| {
-            let age = match context.is_paused {
-                true => now.duration_since(context.seen_at).as_secs_f64() / alive_seconds,
-                false => 0.0,
+            let age = if context.is_paused {
+                now.duration_since(context.seen_at).as_secs_f64() / alive_seconds
+            } else {
+                0.0
             };
-            let is_kept = age < FORGOTTEN_AFTER;
+            if age >= FORGOTTEN_AFTER {
+                return false;
+            }
+
             context.live_tokens = context.tokens / (1.0 + age.powi(4));
-            self.live_tokens += if is_kept { context.live_tokens } else { 0.0 };
-            is_kept
+            self.live_tokens += context.live_tokens;
+            true
         });
     }
 }
