@@ -1,27 +1,34 @@
-//! What clients and engines say to each other over HTTP: paths, headers, bodies, usage and errors.
+//! What clients and engines say to each other over HTTP: OpenAI's API, and its relatives of
+//! Anthropic, Ollama, vLLM and SGLang. The crate knows nothing of endpoints or decisions.
+//!
+//! In the order in which a request meets them:
+//!
+//! | step | types | module |
+//! |---|---|---|
+//! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request` |
+//! | decompress the body | [`BodyDecoder`] | `encoding` |
+//! | check what the client tells an engine | [`Steering`] | `request` |
+//! | read the fields for the decision | [`BodyFields`] | `request` |
+//! | refuse the request | [`Refused`], [`Immediate`] | `refusal` |
+//! | rewrite the body for a KV transfer | [`TransferBodies`] | `transfer_bodies` |
+//! | follow the response | [`UsageTap`], [`Progress`], [`ModelNameRestorer`] | `response` |
 
-mod body;
 mod encoding;
-mod headers;
-mod model_name;
-mod multimodal;
-mod path;
 mod refusal;
-mod sse;
-mod steering;
+mod request;
+mod response;
 mod text;
 mod transfer_bodies;
-mod usage;
 
-pub use body::{BodyError, BodyFields, Member, Turn};
 pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
-pub use headers::{CLIENT_HEADER, Headers};
-pub use model_name::ModelNameRestorer;
-pub use multimodal::{MEDIA_BYTES, text_bytes, with_hashed_media};
-pub use path::{ApiPath, names_model, plain_path};
 pub use refusal::{Immediate, RESERVE, Refused, RefusedKind};
-pub use sse::Progress;
-pub use steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
+pub use request::body::{BodyError, BodyFields, Member, Turn};
+pub use request::headers::{CLIENT_HEADER, Headers};
+pub use request::multimodal::{MEDIA_BYTES, text_bytes, with_hashed_media};
+pub use request::path::{ApiPath, names_model, plain_path};
+pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
+pub use response::model_name::ModelNameRestorer;
+pub use response::sse::Progress;
+pub use response::usage::{Usage, UsageTap};
 pub use text::{truncated, truncated_to};
 pub use transfer_bodies::{Bootstrap, TransferBodies};
-pub use usage::{Usage, UsageTap};

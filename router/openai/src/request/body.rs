@@ -80,7 +80,7 @@ pub struct BodyFields {
     values: Values,
     /// Behind the opening brace.
     members_start: usize,
-    /// Strings that are [media](crate::multimodal), without their quotes.
+    /// Strings that are [media](crate::request::multimodal), without their quotes.
     pub media: Vec<Range<usize>>,
     /// What prompts are compared without, in order: all but the end of each media string, and what
     /// clients change in every turn without effect on the tokens.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use memchr::{memchr, memchr2, memmem};
 
 use super::{BodyError, DEPTH_MAX};
-use crate::multimodal::{MEDIA_BYTES, is_media};
+use crate::request::multimodal::{MEDIA_BYTES, is_media};
 
 const NUMBER_BYTES_MAX: usize = 512;
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use memchr::memchr;
 
-use crate::usage::media_type;
+use crate::response::usage::media_type;
 
 /// Replaces the engine's name wherever it is the value of a key `model`. Generated text stays as it
 /// is: quotes within a JSON string are escaped.

@@ -4,7 +4,7 @@ use memchr::memmem;
 use serde::Deserialize;
 
 use crate::encoding::{Coding, Inflater};
-use crate::sse::{Lines, Opening, Progress};
+use crate::response::sse::{Lines, Opening, Progress};
 
 /// Token counts from the response's `usage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

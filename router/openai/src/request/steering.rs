@@ -6,8 +6,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use crate::body::string_end;
 use crate::encoding::{BodyDecoder, Coding, is_encoded, parse_body};
+use crate::request::body::string_end;
 use crate::{CLIENT_HEADER, Headers, Refused, RefusedKind};
 
 /// The headers that name tenant, priority and model. A key with attributes overrules them.

@@ -1,0 +1,7 @@
+//! What a client sends: the path, the headers and the body.
+
+pub(crate) mod body;
+pub(crate) mod headers;
+pub(crate) mod multimodal;
+pub(crate) mod path;
+pub(crate) mod steering;
