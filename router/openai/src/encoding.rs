@@ -23,10 +23,11 @@ const INLINE_BYTES_MAX: usize = 1 << 20;
 /// Decoded copies of bodies that may be in memory at a time.
 const DECODED_BODIES_MAX: usize = 16;
 
-/// Limits the number of decoded bodies in memory.
+/// Turns requests' bodies into UTF-8 text, and limits how many decoded bodies are in memory.
 #[derive(Debug)]
 pub struct BodyDecoder(Semaphore);
 
+/// A body as text. A decoded one holds a permit of its [`BodyDecoder`] until it is dropped.
 pub struct BodyText<'a> {
     pub bytes: Bytes,
     /// The text differs from the body as it was received.
@@ -48,6 +49,7 @@ pub async fn parse_body<T: Send + 'static>(
     if body.len() <= INLINE_BYTES_MAX {
         return parse(body);
     }
+
     let body = body.clone();
     let parsed = tokio::task::spawn_blocking(move || parse(&body)).await;
     match parsed.map_err(JoinError::try_into_panic) {
@@ -67,15 +69,22 @@ impl BodyDecoder {
             decoded: false,
             _permit: None,
         };
-        let encoded = is_encoded(headers);
-        let coding = Coding::of(body).filter(|_| encoded);
-        let is_utf8 = matches!(body.get(..2), None | Some([1..0x80, 1..=255]));
-        if coding.is_none() && (encoded || is_utf8) {
+
+        let coding = if is_encoded(headers) {
+            let Some(coding) = Coding::of(body) else {
+                return unchanged();
+            };
+            Some(coding)
+        } else if begins_as_utf8(body) {
             return unchanged();
-        }
+        } else {
+            None
+        };
+
         let Ok(Ok(permit)) = timeout_at(until.into(), self.0.acquire()).await else {
             return unchanged();
         };
+
         let raw = body.clone();
         // Long bodies take milliseconds, which would block other requests.
         let text = tokio::task::spawn_blocking(move || {
@@ -96,7 +105,12 @@ impl BodyDecoder {
     }
 }
 
-/// Any encoding but `identity`, in any of the header's values.
+/// JSON begins with an ASCII character. UTF-16 and byte order marks have a zero or a high byte there.
+fn begins_as_utf8(body: &[u8]) -> bool {
+    matches!(body.get(..2), None | Some([1..0x80, 1..=255]))
+}
+
+/// Whether any value of `content-encoding` names another coding than `identity`.
 pub fn is_encoded(headers: &Headers) -> bool {
     let values = headers.get_all("content-encoding");
     let mut codings = values.flat_map(|value| value.split(|byte| *byte == b','));

@@ -1,11 +1,11 @@
 //! Refused requests and their error responses. All statuses are decided here.
 //!
-//! For both front ends, refuse in `decider.rs` at the first step that knows the fact, and in
-//! `Decider::admit` if it is known before a request waits. A reason that depends on load begins as a
-//! `PickError`. Mind that:
+//! A refusal is raised in the step of `router/decision` that first knows the fact: `admit`, `filter`
+//! or `choose`. It then holds for every front end. A reason that depends on the candidates' load
+//! begins as a `SelectionError` of `router/cost`. Mind that:
 //!
 //! - a prompt's tokens are an estimate unless an endpoint holds all of them (`held_prefix_only`);
-//! - our gateway passes on only `deciding_headers`, and its `attempts.rs` decides on another try;
+//! - our gateway passes on only `deciding_headers`, and decides by itself on another try;
 //! - bodies of other paths or in an unknown encoding pass unread, and only our gateway finds a model
 //!   in a form or a query;
 //! - a scorer's errors refuse no request, because the picker then decides without scores.
@@ -38,10 +38,13 @@ impl Refused {
     }
 }
 
+/// The reason for a refusal, which decides its status. A new kind also goes into [`Self::ALL`], and
+/// into the table of refusals in `docs/gateway.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusedKind {
     /// The request can never be routed as it is.
     BadRequest,
+    /// The body is longer than is allowed.
     TooLarge,
     /// Everything is busy and the request may be shed.
     Saturated,
@@ -49,7 +52,7 @@ pub enum RefusedKind {
     NoEndpoint,
     /// This picker is stopping.
     Unavailable,
-    /// It took longer than the request's deadline.
+    /// The request's deadline has passed.
     Deadline,
     /// A bug in the picker.
     Internal,
@@ -147,8 +150,9 @@ impl RefusedKind {
 pub struct Immediate {
     pub status: u16,
     pub headers: Vec<(&'static str, String)>,
+    /// JSON, or empty for a reservation.
     pub body: Vec<u8>,
-    /// For the gateway's access log, as its response code details.
+    /// For Envoy's access log, as its response code details.
     pub details: String,
 }
 
@@ -173,18 +177,22 @@ impl Immediate {
                 details,
             };
         }
+
         let mut headers = vec![("content-type", "application/json".to_owned())];
         if refused.kind.is_transient() {
             headers.push(("retry-after", RETRY_AFTER.to_owned()));
         }
         headers.extend(drop_reason.map(|reason| (DROP_REASON, reason.to_owned())));
+
         let message = &refused.message;
-        let error = if path.ends_with("/messages") || path.contains("/messages/") {
+        let is_anthropic = path.ends_with("/messages") || path.contains("/messages/");
+        let error = if is_anthropic {
             let error = json!({"type": anthropic_type(status), "message": message});
             json!({"type": "error", "error": error})
         } else {
             json!({"error": {"message": message, "type": error_type, "code": label}})
         };
+
         Self {
             status,
             headers,

@@ -1,4 +1,5 @@
-//! The bodies by which one engine gets KV cache from another, as vLLM 0.32 and SGLang 1.0 read them.
+//! The bodies of KV transfers, as vLLM 0.32 and SGLang 1.0 read them: for disaggregated prefill, and
+//! for fetching a prefix from a P2P source.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,12 +39,14 @@ pub struct TransferBodies {
 #[derive(Debug, Clone, Copy)]
 pub struct Bootstrap {
     pub host: IpAddr,
+    /// The bootstrap port, which is not the one for HTTP.
     pub port: u16,
     /// The data-parallel rank that the request names.
     pub rank: Option<u32>,
 }
 
 impl TransferBodies {
+    /// `None` if the body is not a JSON object.
     pub fn read(body: &[u8], path: ApiPath) -> Option<Self> {
         let members = serde_json::from_slice(body).ok()?;
         Some(Self { members, path })
@@ -52,33 +55,57 @@ impl TransferBodies {
     /// Whether vLLM makes one sequence of the request, and the same one on every engine.
     #[must_use]
     pub fn suit_vllm(&self) -> bool {
+        // vLLM's own route has the options in an inner object.
         let sampling = self.value("sampling_params");
         let values = |name: &str| [self.value(name), sampling[name].clone()];
-        let is_given = |value: Value| !value.is_null() && value != false;
-        let is_several = |count: Value| !count.is_null() && count != 1;
-        let prompt = self.members.get("prompt").map_or("", |it| it.get());
-        let first = prompt.strip_prefix('[').map(str::trim_ascii_start);
-        let is_batch = first.is_some_and(|first| first.starts_with(['[', '"']))
-            && serde_json::from_str::<[&RawValue; 1]>(prompt).is_err();
-        let tools = (self.path == ApiPath::Responses).then(|| self.value("tools"));
-        let mut tools = tools.iter().filter_map(Value::as_array).flatten();
-        !(is_batch
-            || ["n", "best_of"]
-                .into_iter()
-                .flat_map(values)
-                .any(is_several)
-            || NEED_ONE_ENGINE.into_iter().flat_map(values).any(is_given)
-            || self.value("truncation") == "auto"
-            || tools.any(|tool| SERVER_TOOLS.iter().any(|kind| tool["type"] == *kind)))
+
+        let asks_for_several = ["n", "best_of"]
+            .into_iter()
+            .flat_map(values)
+            .any(|count| !count.is_null() && count != 1);
+        if asks_for_several || self.has_several_prompts() {
+            return false;
+        }
+
+        let needs_one_engine = NEED_ONE_ENGINE
+            .into_iter()
+            .flat_map(values)
+            .any(|value| !value.is_null() && value != false);
+        !needs_one_engine && self.value("truncation") != "auto" && !self.has_server_tool()
     }
 
-    /// For a vLLM that fetches a prefix and answers the client.
+    /// A list of numbers is one prompt of token ids. A list of texts or of lists is a batch.
+    fn has_several_prompts(&self) -> bool {
+        let prompt = self.members.get("prompt").map_or("", |prompt| prompt.get());
+        let Some(elements) = prompt.strip_prefix('[') else {
+            return false;
+        };
+
+        let is_batch = elements.trim_ascii_start().starts_with(['[', '"']);
+        is_batch && serde_json::from_str::<[&RawValue; 1]>(prompt).is_err()
+    }
+
+    fn has_server_tool(&self) -> bool {
+        if self.path != ApiPath::Responses {
+            return false;
+        }
+
+        let Value::Array(tools) = self.value("tools") else {
+            return false;
+        };
+        tools
+            .iter()
+            .any(|tool| SERVER_TOOLS.iter().any(|kind| tool["type"] == *kind))
+    }
+
+    /// For a vLLM that fetches a prefix from the P2P source `source`, and answers the client.
     #[must_use]
     pub fn fetching(&self, source: Value) -> Bytes {
         self.with(json!({PARAMS: {"remote_kv_source": source}}))
     }
 
-    /// For vLLM's prefill engine, whose answer has the hand-over.
+    /// For vLLM's prefill engine, which generates one token and answers with the parameters of the KV
+    /// transfer. With a P2P source, it fetches a prefix first.
     #[must_use]
     pub fn prefill(&self, source: Option<Value>) -> Bytes {
         let mut changes = match self.path {
@@ -92,6 +119,7 @@ impl TransferBodies {
             }
             _ => json!({"max_tokens": 1, "max_completion_tokens": null, "min_tokens": null}),
         };
+
         changes[PARAMS] = json!({"do_remote_decode": true, "do_remote_prefill": false});
         if let Some(source) = source {
             changes[PARAMS]["remote_kv_source"] = source;
@@ -99,16 +127,18 @@ impl TransferBodies {
         self.with(unstreamed(changes))
     }
 
-    /// For vLLM's decode engine. `None` if the prefill engine's answer has no hand-over.
+    /// For vLLM's decode engine. `None` if the prefill engine's answer has no `kv_transfer_params`.
     #[must_use]
     pub fn decode(&self, prefill_answer: &[u8]) -> Option<Bytes> {
-        let handed = Self::read(prefill_answer, self.path)?.value(PARAMS);
-        handed
-            .is_object()
-            .then(|| self.with(json!({PARAMS: handed})))
+        let params = Self::read(prefill_answer, self.path)?.value(PARAMS);
+        if !params.is_object() {
+            return None;
+        }
+        Some(self.with(json!({PARAMS: params})))
     }
 
-    /// For SGLang's prefill and decode engine, which find each other by a new random number.
+    /// For SGLang's prefill and decode engine, in that order. They find each other by a new random
+    /// number, which SGLang calls the bootstrap room.
     #[must_use]
     pub fn in_room(&self, prefill: Bootstrap, decode_rank: Option<u32>) -> [Bytes; 2] {
         let room = rand::random_range(1..1_u64 << 62);
@@ -122,19 +152,28 @@ impl TransferBodies {
                 "disagg_prefill_dp_rank": prefill.rank,
             })
         };
-        [unstreamed(changes(prefill.rank)), changes(decode_rank)].map(|it| self.with(it))
+
+        [
+            self.with(unstreamed(changes(prefill.rank))),
+            self.with(changes(decode_rank)),
+        ]
     }
 
+    /// Null if the member is missing or cannot be parsed.
     fn value(&self, name: &str) -> Value {
-        let value = self.members.get(name);
-        value.map_or(Value::Null, |it| it.get().parse().unwrap_or_default())
+        let raw = self.members.get(name);
+        raw.map_or(Value::Null, |raw| raw.get().parse().unwrap_or_default())
     }
 
     /// The body with the members of the object `changes`. Null removes a member.
     fn with(&self, changes: Value) -> Bytes {
-        let changes = changes.as_object().into_iter().flat_map(Map::iter);
-        let changes = changes.filter_map(|(name, value)| Some((name, to_raw_value(value).ok()?)));
-        let changes = Vec::from_iter(changes);
+        let changes: Vec<_> = changes
+            .as_object()
+            .into_iter()
+            .flat_map(Map::iter)
+            .filter_map(|(name, value)| Some((name, to_raw_value(value).ok()?)))
+            .collect();
+
         let mut members = BTreeMap::from_iter(&self.members);
         for (name, value) in &changes {
             match value.get() {
@@ -142,14 +181,16 @@ impl TransferBodies {
                 _ => members.insert(*name, value),
             };
         }
-        // Cannot fail: the names are strings, and the values are JSON.
+
+        // This cannot fail, because the names are strings and the values are JSON.
         serde_json::to_vec(&members).unwrap_or_default().into()
     }
 }
 
 /// Without a stream, an engine's refusal has a status.
 fn unstreamed(mut changes: Value) -> Value {
-    (changes["stream"], changes["stream_options"]) = (false.into(), Value::Null);
+    changes["stream"] = false.into();
+    changes["stream_options"] = Value::Null;
     changes
 }
 
@@ -193,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_decode_engine_gets_the_clients_own_bytes_and_the_hand_over() {
+    fn the_decode_engine_gets_the_clients_own_bytes_and_the_transfer_params() {
         let members = r#""messages":[{"z":1.50, "a":"\ud800"}],"seed":18446744073709551616"#;
         let bodies = bodies("/v1/chat/completions", &format!("{{{members}}}"));
         let sent = bodies.decode(br#"{"id":1,"kv_transfer_params":{"new":[[1]]}}"#);

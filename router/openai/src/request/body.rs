@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 pub use scan::Turn;
-pub(crate) use scan::string_end;
+pub(super) use scan::{string_end, value_after_key};
 
 /// The deepest nesting of objects and arrays that most JSON parsers allow.
 const DEPTH_MAX: usize = 128;
@@ -37,10 +37,13 @@ pub enum Member {
     Tools,
     System,
     Instructions,
+    /// SGLang's `lora_path`.
     Adapter,
+    /// `cache_salt`.
     Salt,
     /// SGLang's second salt.
     ExtraKey,
+    /// vLLM's `kv_transfer_params`.
     TransferParams,
     /// A conversation's id.
     CacheKey,
@@ -70,25 +73,35 @@ impl Member {
     }
 }
 
-/// Where the value of each [`Member`] is, and whether it is other than null or empty. Of a name that
-/// stands twice the last counts, as in engines.
-type Values = [Option<(Range<usize>, bool)>; Member::CacheKey as usize + 1];
+/// Where a member's value is in the body.
+#[derive(Clone)]
+struct ValueSpan {
+    range: Range<usize>,
+    /// The value is other than null or empty.
+    is_given: bool,
+}
 
+/// The value of each [`Member`]. Of a name that stands twice the last counts, as in engines. The
+/// length must name the enum's last variant.
+type Values = [Option<ValueSpan>; Member::CacheKey as usize + 1];
+
+/// What one pass over a JSON body has found. All ranges and positions are byte offsets in that body.
 pub struct BodyFields {
     /// `None` where it is missing, null or empty.
     pub model: Option<String>,
     values: Values,
-    /// Behind the opening brace.
+    /// The position behind the opening brace.
     members_start: usize,
     /// Strings that are [media](crate::request::multimodal), without their quotes.
     pub media: Vec<Range<usize>>,
-    /// What prompts are compared without, in order: all but the end of each media string, and what
-    /// clients change in every turn without effect on the tokens.
+    /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
+    /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
-    /// The first ones.
+    /// The first turns of the conversation.
     pub turns: Vec<Turn>,
     /// Where the objects and lists within the members end, such as tools and messages.
     pub item_ends: Vec<usize>,
+    /// The parsed body, for a scorer of this process. Empty if it was not asked for or is too long.
     pub document: Document,
 }
 
@@ -129,8 +142,9 @@ impl<'a> Members<'a> {
             text,
             document: keeps_document.then(Map::new),
             ..Self::default()
-        });
-        members.and_then(|members| json.end().map(|()| members))
+        })?;
+        json.end()?;
+        Ok(members)
     }
 }
 
@@ -149,13 +163,18 @@ impl<'de> Visitor<'de> for Members<'de> {
                 Some(_) => members.next_value()?,
                 None => members.next_value().map(|IgnoredAny| Value::Null)?,
             };
+
+            // The next key shows where this value ends.
             next = members.next_key()?;
             if let Some(member) = Member::named(&name) {
-                let at = value_between(self.text, key, next);
-                let is_given = !matches!(&self.text[at.clone()], "null" | "\"\"" | "[]");
-                self.values[member as usize] = Some((at, is_given));
-                self.models += usize::from(member == Member::Model);
+                let range = value_between(self.text, key, next);
+                let is_given = !matches!(&self.text[range.clone()], "null" | "\"\"" | "[]");
+                self.values[member as usize] = Some(ValueSpan { range, is_given });
+                if member == Member::Model {
+                    self.models += 1;
+                }
             }
+
             if let Some(document) = &mut self.document {
                 document.insert(name, value);
             }
@@ -168,15 +187,18 @@ impl<'de> Visitor<'de> for Members<'de> {
 /// must be slices of `text`.
 fn value_between(text: &str, key: &RawValue, next: Option<&RawValue>) -> Range<usize> {
     let offset = |part: &str| part.as_ptr().addr() - text.as_ptr().addr();
+    let start = offset(key.get()) + key.get().len();
     let end = next.map_or(text.len(), |next| offset(next.get()));
-    let value = text[offset(key.get()) + key.get().len()..end].trim_ascii();
+
+    let value = text[start..end].trim_ascii();
     let value = value.strip_prefix(':').unwrap_or(value);
     let value = value.strip_suffix([',', '}']).unwrap_or(value).trim_ascii();
     offset(value)..offset(value) + value.len()
 }
 
 impl BodyFields {
-    /// Reads a body to its end: what follows the model must be JSON too.
+    /// Reads a body to its end, so the bytes after the model must be JSON too. `keeps_document` asks
+    /// for [`document`](Self::document).
     pub fn read(bytes: &[u8], keeps_document: bool) -> Result<Self, BodyError> {
         let text =
             str::from_utf8(bytes).map_err(|error| BodyError::NotUtf8(error.valid_up_to()))?;
@@ -184,18 +206,24 @@ impl BodyFields {
         if bytes.get(before_object).is_some_and(|first| *first != b'{') {
             return Err(BodyError::NotAnObject);
         }
+
         let scanned = scan::scan(bytes)?;
-        let members = match keeps_document && text.len() <= DOCUMENT_BYTES_MAX {
+        let members = if keeps_document && text.len() <= DOCUMENT_BYTES_MAX {
             // A lone surrogate is valid JSON, but fits no document.
-            true => Members::of(text, true).or_else(|_| Members::of(text, false)),
-            false => Members::of(text, false),
+            Members::of(text, true).or_else(|_| Members::of(text, false))
+        } else {
+            Members::of(text, false)
         };
         let members = members.map_err(|error| BodyError::NotJson(error.to_string()))?;
+
+        if members.models > 1 {
+            return Err(BodyError::ModelTwice);
+        }
         let model = match &members.values[Member::Model as usize] {
-            _ if members.models > 1 => return Err(BodyError::ModelTwice),
-            Some((at, _)) => model_name(&text[at.clone()])?,
+            Some(value) => model_name(&text[value.range.clone()])?,
             None => None,
         };
+
         Ok(Self {
             model,
             values: members.values,
@@ -208,28 +236,44 @@ impl BodyFields {
         })
     }
 
-    /// A member's value; `None` where it is missing, null or empty.
+    /// Where a member's value is; `None` if it is missing, null or empty.
     pub fn at(&self, member: Member) -> Option<Range<usize>> {
-        let (at, is_given) = self.values[member as usize].clone()?;
-        is_given.then_some(at)
+        let value = self.values[member as usize].clone()?;
+        value.is_given.then_some(value.range)
     }
 
-    /// The body with these members set, and every other byte as it was.
+    /// The body with these members set, and every other byte as it was. `bytes` must be the body
+    /// that was read. Only the name of a [`Member`] replaces an old value; any other is inserted.
     pub fn with(&self, bytes: &[u8], members: Vec<(&str, Value)>) -> Vec<u8> {
-        let old = |name| Some(self.values[Member::named(name)? as usize].clone()?.0);
-        let mut edits = Vec::from_iter(members.into_iter().map(|it| (old(it.0), it)));
-        // From the end, so that no edit moves the next one.
-        edits.sort_by_key(|(old, _)| Reverse(old.as_ref().map(|at| at.start)));
-        let (mut body, start) = (bytes.to_vec(), self.members_start);
-        for (old, (name, value)) in edits {
-            let (at, text) = match (old, body[start..].trim_ascii_start().starts_with(b"}")) {
-                (Some(old), _) => (old, value.to_string()),
-                (None, true) => (start..start, format!("\"{name}\":{value}")),
-                (None, false) => (start..start, format!("\"{name}\":{value},")),
-            };
-            body.splice(at, text.into_bytes());
+        let mut edits: Vec<_> = members
+            .into_iter()
+            .map(|(name, value)| (self.range_of(name), name, value))
+            .collect();
+        // The edits go from the end to the start, so that no edit moves the next one.
+        edits.sort_by_key(|(old, ..)| Reverse(old.as_ref().map(|range| range.start)));
+
+        let start = self.members_start;
+        let mut body = bytes.to_vec();
+        for (old, name, value) in edits {
+            if let Some(old) = old {
+                body.splice(old, value.to_string().into_bytes());
+                continue;
+            }
+
+            let is_empty = body[start..].trim_ascii_start().starts_with(b"}");
+            let comma = if is_empty { "" } else { "," };
+            body.splice(
+                start..start,
+                format!("\"{name}\":{value}{comma}").into_bytes(),
+            );
         }
         body
+    }
+
+    /// Unlike [`at`](Self::at), also finds a value that is null or empty.
+    fn range_of(&self, name: &str) -> Option<Range<usize>> {
+        let value = self.values[Member::named(name)? as usize].as_ref()?;
+        Some(value.range.clone())
     }
 }
 
@@ -239,6 +283,7 @@ fn model_name(value: &str) -> Result<Option<String>, BodyError> {
     if value.len() > 6 * MODEL_BYTES_MAX + 2 {
         return Err(BodyError::ModelTooLong(value.len() - 2));
     }
+
     // A lone surrogate is valid JSON, but not a valid string.
     let model: Option<String> = serde_json::from_str(value).map_err(|_| BodyError::ModelNotText)?;
     match model.as_ref().map_or(0, String::len) {

@@ -11,6 +11,7 @@ pub const CLIENT_HEADER: &str = "x-kvatlas-client";
 pub struct Headers(Vec<(String, Bytes)>);
 
 impl Headers {
+    /// Names may be in any case. The other methods expect them in lower case.
     pub fn new<V: Into<Bytes>>(pairs: impl IntoIterator<Item = (String, V)>) -> Self {
         let pairs = pairs.into_iter().map(|(mut name, value)| {
             name.make_ascii_lowercase();
@@ -22,8 +23,8 @@ impl Headers {
     /// Size in memory: names, values, and 64 bytes for each header.
     pub fn bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 64;
-        let entries = self.0.iter();
-        entries
+        self.0
+            .iter()
             .map(|(name, value)| name.len() + value.len() + ENTRY_BYTES)
             .sum()
     }
@@ -42,12 +43,14 @@ impl Headers {
 
     /// Whether a `Prefer` header (RFC 7240) has this preference.
     pub fn prefers(&self, wanted: &str) -> bool {
-        let values = self.get_all("prefer").flat_map(std::str::from_utf8);
-        let preferences = values.flat_map(|value| value.split(','));
-        let mut names = preferences.filter_map(|it| it.split([';', '=']).next());
-        names.any(|name| name.trim().eq_ignore_ascii_case(wanted))
+        self.get_all("prefer")
+            .flat_map(std::str::from_utf8)
+            .flat_map(|value| value.split(','))
+            .filter_map(|preference| preference.split([';', '=']).next())
+            .any(|name| name.trim().eq_ignore_ascii_case(wanted))
     }
 
+    /// Every value of a header, in order.
     pub fn get_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let values = self.0.iter().filter(move |(known, _)| known == name);
         values.map(|(_, value)| &value[..])

@@ -17,16 +17,16 @@ const HEAD_BYTES: usize = 1024;
 /// [`HEAD_BYTES`].
 pub(crate) fn is_media(text: &[u8]) -> bool {
     // Some encoders write `/` as `\/`.
-    let base64 = |at: usize| match text[at] {
-        b'\\' => text[at + 1] == b'/',
+    let is_base64 = |index: usize| match text[index] {
+        b'\\' => text[index + 1] == b'/',
         byte => byte.is_ascii_alphanumeric() || b"+/=-_".contains(&byte),
     };
-    text.len() > MEDIA_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(base64))
+    text.len() > MEDIA_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(is_base64))
 }
 
 /// Bytes of a body that count as text.
 pub fn text_bytes(body: &[u8], media: &[Range<usize>]) -> usize {
-    let beyond: usize = media.iter().map(|at| at.len() - MEDIA_BYTES).sum();
+    let beyond: usize = media.iter().map(|range| range.len() - MEDIA_BYTES).sum();
     body.len() - beyond
 }
 
@@ -34,13 +34,14 @@ pub fn text_bytes(body: &[u8], media: &[Range<usize>]) -> usize {
 pub fn with_hashed_media(body: &[u8], media: &[Range<usize>]) -> Vec<u8> {
     let mut short = Vec::with_capacity(text_bytes(body, media));
     let mut copied_to = 0;
-    for at in media {
-        short.extend_from_slice(&body[copied_to..at.start]);
-        for byte in Sha256::digest(&body[at.clone()]) {
+    for range in media {
+        short.extend_from_slice(&body[copied_to..range.start]);
+        for byte in Sha256::digest(&body[range.clone()]) {
             short.extend_from_slice(format!("{byte:02x}").as_bytes());
         }
-        copied_to = at.end;
+        copied_to = range.end;
     }
+
     short.extend_from_slice(&body[copied_to..]);
     short
 }

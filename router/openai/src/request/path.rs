@@ -92,6 +92,7 @@ pub fn plain_path(path: &str) -> Cow<'_, str> {
     if is_plain && !["%", "//", "/."].iter().any(|part| path.contains(part)) {
         return Cow::Borrowed(path);
     }
+
     let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let mut segments = Vec::new();
     for segment in decoded.split('/') {

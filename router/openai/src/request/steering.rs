@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use crate::encoding::{BodyDecoder, Coding, is_encoded, parse_body};
-use crate::request::body::string_end;
+use crate::request::body::{string_end, value_after_key};
 use crate::{CLIENT_HEADER, Headers, Refused, RefusedKind};
 
 /// The headers that name tenant, priority and model. A key with attributes overrules them.
@@ -56,7 +56,9 @@ const CONNECTING_FIELDS: [&str; 5] = [
 /// Fields beside `model` that select an adapter.
 const ADAPTER_FIELDS: [&str; 2] = ["lora_path", "lora_request"];
 
+/// The most models and adapters that one body may name.
 const MODELS_MAX: usize = 16;
+
 /// The longest name of a field above, with every letter escaped.
 const FIELD_BYTES_MAX: usize = 128;
 
@@ -80,9 +82,9 @@ pub fn steering_in(headers: &Headers) -> impl Iterator<Item = &'static str> {
 /// What a JSON body asks of an engine, by the most lenient reading that any engine has.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Steering {
-    /// Every model and adapter that it names.
+    /// Every model and adapter that the body names.
     pub models: Vec<String>,
-    /// It is an object without `model`, so engines choose their own, whatever else it names.
+    /// The body is an object without `model`, so engines choose their own, whatever else it names.
     pub lacks_model: bool,
     /// A field that makes the engine connect somewhere.
     connecting: Option<&'static str>,
@@ -106,6 +108,7 @@ impl Steering {
     /// Scans for names instead of parsing, because Python also accepts `NaN` and lone surrogates.
     fn of(json: &[u8]) -> Result<Self, Refused> {
         let mut found = Self::default();
+
         // UTF-32, which Python reads, has zeros and a byte order mark before its first brace.
         let is_leading = |byte: &&u8| matches!(byte, 0..=b' ' | 0xef | 0xbb | 0xbf | 0xfe | 0xff);
         if json.iter().find(|byte| !is_leading(byte)) != Some(&b'{') {
@@ -114,25 +117,26 @@ impl Steering {
         if json.iter().take(4).any(|byte| *byte == 0) {
             return Err(unchecked("it is not in UTF-8 or UTF-16"));
         }
+
         found.lacks_model = true;
-        let (mut depth, mut at) = (0_usize, 0);
-        while let Some(byte) = json.get(at) {
+        let mut depth = 0_usize;
+        let mut position = 0;
+        while let Some(byte) = json.get(position) {
             match byte {
                 b'{' | b'[' => depth += 1,
                 b'}' | b']' => depth = depth.saturating_sub(1),
                 b'"' => {
-                    let start = at;
-                    at = string_end(json, at + 1);
-                    let after = json.get(at + 1..).unwrap_or_default().trim_ascii_start();
-                    if let (Some(value), true) =
-                        (after.strip_prefix(b":"), at - start < FIELD_BYTES_MAX)
+                    let start = position;
+                    position = string_end(json, start + 1);
+                    if position - start < FIELD_BYTES_MAX
+                        && let Some(value) = value_after_key(json, position)
                     {
-                        found.note(&json[start..=at], value.trim_ascii_start(), depth)?;
+                        found.note(&json[start..=position], value, depth)?;
                     }
                 }
                 _ => {}
             }
-            at += 1;
+            position += 1;
         }
         Ok(found)
     }
@@ -143,27 +147,35 @@ impl Steering {
             return Ok(());
         }
         let name: Cow<'_, str> = serde_json::from_slice(name).unwrap_or_default();
-        let connecting = CONNECTING_FIELDS.into_iter().find(|field| *field == name);
-        self.connecting = self.connecting.or(connecting);
-        self.lacks_model &= !(depth == 1 && name == "model");
+
+        if self.connecting.is_none() {
+            self.connecting = CONNECTING_FIELDS.into_iter().find(|field| *field == name);
+        }
+        if depth == 1 && name == "model" {
+            self.lacks_model = false;
+        }
+
         // Ollama ignores the case of names.
         if (depth == 1 && name.eq_ignore_ascii_case("model")) || ADAPTER_FIELDS.contains(&&*name) {
-            let model = String::deserialize(&mut serde_json::Deserializer::from_slice(value));
-            let model = model.ok().filter(|_| self.models.len() < MODELS_MAX);
-            let unread = || unchecked(&format!("`{name}` is not the name of one model"));
-            self.models.push(model.ok_or_else(unread)?);
+            match String::deserialize(&mut serde_json::Deserializer::from_slice(value)) {
+                Ok(model) if self.models.len() < MODELS_MAX => self.models.push(model),
+                _ => return Err(unchecked(&format!("`{name}` is not the name of one model"))),
+            }
         }
         Ok(())
     }
 
+    /// Refuses a body with a field that makes an engine connect to another host.
     pub fn refuse_connecting(&self) -> Result<(), Refused> {
-        self.connecting.map_or(Ok(()), |field| {
-            let message = format!(
-                "the field `{field}` makes an engine connect to another host, which \
-                 `epp.refuse_connecting_fields` forbids: leave it out"
-            );
-            Err(Refused::new(RefusedKind::Forbidden, message))
-        })
+        let Some(field) = self.connecting else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "the field `{field}` makes an engine connect to another host, which \
+             `epp.refuse_connecting_fields` forbids: leave it out"
+        );
+        Err(Refused::new(RefusedKind::Forbidden, message))
     }
 }
 

@@ -9,13 +9,15 @@ use crate::response::usage::media_type;
 /// Replaces the engine's name wherever it is the value of a key `model`. Generated text stays as it
 /// is: quotes within a JSON string are escaped.
 pub struct ModelNameRestorer {
-    /// Key and value as the engine writes them, and what the client gets.
+    /// Pairs of the field as the engine writes it and as the client gets it: one without a blank
+    /// after the colon, and one with.
     fields: [(Vec<u8>, Vec<u8>); 2],
     /// The end of the last part, if it may be the start of such a field.
     held: Vec<u8>,
 }
 
 impl ModelNameRestorer {
+    /// `served` is the engine's name for the model, and `requested` is the client's.
     #[must_use]
     pub fn new(served: &str, requested: &str) -> Self {
         let field = |blank: &str, name: &str| {
@@ -35,6 +37,7 @@ impl ModelNameRestorer {
         let is_read = ["application/json", "text/event-stream"]
             .iter()
             .any(|known| kind.eq_ignore_ascii_case(known));
+
         let encoding = header("content-encoding").unwrap_or("identity");
         let is_plain = encoding.trim().eq_ignore_ascii_case("identity");
         (is_read && is_plain).then_some(self)
@@ -45,11 +48,13 @@ impl ModelNameRestorer {
     pub fn restore(&mut self, part: &[u8], is_last: bool) -> Bytes {
         let mut bytes = std::mem::take(&mut self.held);
         bytes.extend_from_slice(part);
+
         let mut restored = Vec::with_capacity(bytes.len());
         let mut rest = &bytes[..];
-        while let Some(at) = memchr(b'"', rest) {
-            let (before, quoted) = rest.split_at(at);
+        while let Some(quote) = memchr(b'"', rest) {
+            let (before, quoted) = rest.split_at(quote);
             restored.extend_from_slice(before);
+
             let mut fields = self.fields.iter();
             if let Some((served, requested)) = fields.find(|(known, _)| quoted.starts_with(known)) {
                 restored.extend_from_slice(requested);
@@ -62,6 +67,7 @@ impl ModelNameRestorer {
                 rest = &quoted[1..];
             }
         }
+
         restored.extend_from_slice(rest);
         restored.into()
     }
@@ -75,6 +81,7 @@ impl ModelNameRestorer {
         std::mem::take(&mut self.held).into()
     }
 
+    /// Whether [`finish`](Self::finish) would return any bytes.
     #[must_use]
     pub fn is_holding(&self) -> bool {
         !self.held.is_empty()

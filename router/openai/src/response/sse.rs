@@ -7,6 +7,7 @@ use memchr::{memchr2, memmem};
 pub enum Progress {
     /// Nothing but what engines send before they compute.
     None,
+    /// The engine has generated something.
     Token,
     /// A stream has begun with status 200, and its first event is an error with this status.
     Error(u16),
@@ -15,17 +16,13 @@ pub enum Progress {
 impl Progress {
     /// Judges a piece of an event stream that has had no token yet.
     pub fn of_opening(piece: &[u8]) -> Self {
-        let has = |line: &[u8], part: &str| memmem::find(line, part.as_bytes()).is_some();
-        let opens =
-            |line: &[u8]| has(line, "response.created") || has(line, "response.in_progress");
         let mut is_opening_event = false;
         for line in piece.split(|byte| matches!(byte, b'\n' | b'\r')) {
             if line.starts_with(b"event:") {
-                is_opening_event = opens(line);
+                is_opening_event = names_opening_event(line);
             } else if let Some(data) = line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
-                let head = &data[..data.len().min(40)];
-                if !is_opening_event && !opens(head) {
-                    return Self::of_event(data, has(head, "\"error\""));
+                if !is_opening_event && !names_opening_event(head(data)) {
+                    return error_status(data).map_or(Self::Token, Self::Error);
                 }
             } else if !line.is_empty() && !line.starts_with(b":") {
                 return Self::Token;
@@ -33,44 +30,64 @@ impl Progress {
         }
         Self::None
     }
+}
 
-    fn of_event(data: &[u8], may_be_error: bool) -> Self {
-        let event = may_be_error.then(|| serde_json::from_slice::<serde_json::Value>(data).ok());
-        let Some(event) = event.flatten().filter(|event| !event["error"].is_null()) else {
-            return Self::Token;
-        };
-        let status = event["error"]["code"].as_u64();
-        let status = status.filter(|status| (400..600).contains(status));
-        Self::Error(status.map_or(500, |status| status as u16))
+/// `/v1/responses` sends these events before the engine computes anything.
+fn names_opening_event(text: &[u8]) -> bool {
+    memmem::find(text, b"response.created").is_some()
+        || memmem::find(text, b"response.in_progress").is_some()
+}
+
+/// The start of an event's data, which shows its type.
+fn head(data: &[u8]) -> &[u8] {
+    const HEAD_BYTES: usize = 40;
+    &data[..data.len().min(HEAD_BYTES)]
+}
+
+/// `None` unless the event is an error. Only an event that begins like one is parsed.
+fn error_status(data: &[u8]) -> Option<u16> {
+    memmem::find(head(data), b"\"error\"")?;
+
+    let event: serde_json::Value = serde_json::from_slice(data).ok()?;
+    if event["error"].is_null() {
+        return None;
+    }
+
+    match event["error"]["code"].as_u64() {
+        Some(status @ 400..600) => Some(status as u16),
+        _ => Some(500),
     }
 }
 
 /// The unfinished event of a stream that has had no token yet. `response.created` repeats the
 /// request's instructions and tools, so it often comes in several pieces.
 #[derive(Default)]
-pub(crate) struct Opening(Vec<u8>);
+pub(super) struct Opening(Vec<u8>);
 
 impl Opening {
-    pub(crate) fn feed(&mut self, piece: &[u8]) -> Progress {
+    pub(super) fn feed(&mut self, piece: &[u8]) -> Progress {
         if self.0.len() > LINE_BYTES_MAX {
             return Progress::Token;
         }
+
         self.0.extend_from_slice(piece);
         let progress = Progress::of_opening(&self.0);
+
+        // Only the unfinished event is kept for the next piece.
         let ends = ["\n\n", "\n\r\n"].map(|end| memmem::rfind(&self.0, end.as_bytes()));
-        self.0
-            .drain(..ends.into_iter().flatten().max().unwrap_or(0));
+        let last_end = ends.into_iter().flatten().max().unwrap_or(0);
+        self.0.drain(..last_end);
         progress
     }
 }
 
 /// A line that is longer is skipped, not kept.
-pub(crate) const LINE_BYTES_MAX: usize = 256 * 1024;
+const LINE_BYTES_MAX: usize = 256 * 1024;
 
 /// Puts lines together that are split across messages. Which lines come out does
 /// not depend on where the pieces were cut.
 #[derive(Default)]
-pub(crate) struct Lines {
+pub(super) struct Lines {
     unfinished: Vec<u8>,
     /// The unfinished line is too long already.
     skipping: bool,
@@ -79,25 +96,24 @@ pub(crate) struct Lines {
 impl Lines {
     /// Calls `on_line` with every line that ends in `bytes`. A line ends with CR
     /// or LF; of CR LF, the second ends an empty line.
-    pub(crate) fn feed(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
+    pub(super) fn feed(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
         let mut rest = bytes;
-        while let Some(at) = memchr2(b'\n', b'\r', rest) {
-            let (line, after) = (&rest[..at], &rest[at + 1..]);
-            rest = after;
-            if self.unfinished.is_empty() && !self.skipping {
-                if line.len() <= LINE_BYTES_MAX {
-                    on_line(line);
-                }
-                continue;
+        while let Some(end) = memchr2(b'\n', b'\r', rest) {
+            let line = &rest[..end];
+            rest = &rest[end + 1..];
+
+            if !self.unfinished.is_empty() || self.skipping {
+                self.keep(line);
+                self.take(&mut on_line);
+            } else if line.len() <= LINE_BYTES_MAX {
+                on_line(line);
             }
-            self.keep(line);
-            self.take(&mut on_line);
         }
         self.keep(rest);
     }
 
     /// Emits the last line at the end of the stream.
-    pub(crate) fn finish(&mut self, mut on_line: impl FnMut(&[u8])) {
+    pub(super) fn finish(&mut self, mut on_line: impl FnMut(&[u8])) {
         self.take(&mut on_line);
     }
 

@@ -9,6 +9,7 @@ use crate::response::sse::{Lines, Opening, Progress};
 /// Token counts from the response's `usage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
+    /// All tokens of the prompt, including the cached ones.
     pub prompt_tokens: u64,
     /// Prompt tokens served from the cache; `None` if not reported.
     pub cached_tokens: Option<u64>,
@@ -44,6 +45,7 @@ enum AnswerFormat {
 }
 
 impl UsageTap {
+    /// A tap that finds no usage, and takes any piece for a token.
     pub fn off() -> Self {
         Self {
             format: AnswerFormat::Off,
@@ -60,6 +62,7 @@ impl UsageTap {
         if coding.is_none() && !encoding.trim().eq_ignore_ascii_case("identity") {
             return Self::off();
         }
+
         let kind = media_type(header("content-type"));
         let format = if kind.eq_ignore_ascii_case("text/event-stream") {
             AnswerFormat::Sse(Lines::default())
@@ -68,6 +71,7 @@ impl UsageTap {
         } else {
             AnswerFormat::Off
         };
+
         Self {
             format,
             compressed: coding
@@ -78,19 +82,30 @@ impl UsageTap {
         }
     }
 
+    /// Reads the next piece of the body, and says whether the engine has begun to generate.
     pub fn feed(&mut self, bytes: &[u8]) -> Progress {
-        let is_events = matches!(self.format, AnswerFormat::Sse(_)) && self.compressed.is_none();
-        let opening = self.opening.as_mut().filter(|_| is_events);
-        let progress = opening.map_or(Progress::Token, |opening| opening.feed(bytes));
-        self.opening.take_if(|_| progress != Progress::None);
-        match self
-            .compressed
-            .as_mut()
-            .map(|inflater| inflater.push(bytes))
-        {
+        let progress = self.progress(bytes);
+
+        match &mut self.compressed {
             None => self.read(bytes),
-            Some(Ok(text)) => self.read(&text),
-            Some(Err(_)) => *self = Self::off(),
+            Some(inflater) => match inflater.push(bytes) {
+                Ok(text) => self.read(&text),
+                Err(_) => *self = Self::off(),
+            },
+        }
+        progress
+    }
+
+    /// Only a plain event stream can show that a piece is no token.
+    fn progress(&mut self, bytes: &[u8]) -> Progress {
+        let is_events = matches!(self.format, AnswerFormat::Sse(_)) && self.compressed.is_none();
+        let progress = match &mut self.opening {
+            Some(opening) if is_events => opening.feed(bytes),
+            _ => Progress::Token,
+        };
+
+        if progress != Progress::None {
+            self.opening = None;
         }
         progress
     }
@@ -118,7 +133,7 @@ impl UsageTap {
 }
 
 /// A value of `content-type` without its parameters.
-pub(crate) fn media_type(kind: Option<&str>) -> &str {
+pub(super) fn media_type(kind: Option<&str>) -> &str {
     let kind = kind.and_then(|kind| kind.split(';').next());
     kind.unwrap_or_default().trim()
 }
@@ -136,6 +151,7 @@ impl Tail {
         let kept = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
         let total = self.bytes.len() + kept.len();
         self.is_truncated |= kept.len() < bytes.len();
+
         // Moving the rest down once per TAIL_BYTES keeps small pieces cheap.
         if total > 2 * TAIL_BYTES {
             self.bytes.drain(..total - TAIL_BYTES);
@@ -148,17 +164,18 @@ impl Tail {
         if !self.is_truncated {
             return in_json(&self.bytes)?.usage();
         }
+
         // Quotes inside JSON strings are escaped, so the needle is a whole string. If a colon
         // follows, it is a key.
         let mut end = self.bytes.len();
         for _ in 0..TRIES_MAX {
-            let at = memmem::rfind(&self.bytes[..end], NEEDLE)?;
-            let after = self.bytes[at + NEEDLE.len()..].trim_ascii_start();
+            let start = memmem::rfind(&self.bytes[..end], NEEDLE)?;
+            let after = self.bytes[start + NEEDLE.len()..].trim_ascii_start();
             let value = after.strip_prefix(b":").and_then(first_value);
             if let Some(usage) = value.and_then(TokenCounts::usage) {
                 return Some(usage);
             }
-            end = at;
+            end = start;
         }
         None
     }
@@ -174,18 +191,22 @@ fn first_value(text: &[u8]) -> Option<TokenCounts> {
 /// Updates `known` from one line. Anthropic's last event may count only the output tokens. The
 /// prompt's tokens are in its first event.
 fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
-    let data = line.strip_prefix(b"data:");
-    let data = data.filter(|data| memmem::find(data, NEEDLE).is_some());
-    let Some(counts) = data.and_then(in_json) else {
+    let counts = line
+        .strip_prefix(b"data:")
+        .filter(|data| memmem::find(data, NEEDLE).is_some())
+        .and_then(in_json);
+    let Some(counts) = counts else {
         return known;
     };
+
     let generated = counts.generated();
-    counts.usage().or_else(|| {
-        known.map(|known| Usage {
-            completion_tokens: generated.unwrap_or(known.completion_tokens),
-            ..known
-        })
-    })
+    if let Some(usage) = counts.usage() {
+        return Some(usage);
+    }
+
+    let mut usage = known?;
+    usage.completion_tokens = generated.unwrap_or(usage.completion_tokens);
+    Some(usage)
 }
 
 /// From a chat completion, a completion, an embedding, a response of the Responses
@@ -232,24 +253,19 @@ impl TokenCounts {
     }
 
     fn usage(self) -> Option<Usage> {
-        let cache_tokens = [
-            self.cache_read_input_tokens,
-            self.cache_creation_input_tokens,
-        ];
-        let cache_tokens = cache_tokens
-            .into_iter()
-            .flatten()
-            .fold(0, u64::saturating_add);
-        let generated = self.generated();
+        let prompt_tokens = self
+            .prompt_tokens
+            .or(self.input_tokens)?
+            .saturating_add(self.cache_read_input_tokens.unwrap_or(0))
+            .saturating_add(self.cache_creation_input_tokens.unwrap_or(0));
+        let completion_tokens = self.generated().unwrap_or(0);
+
         let details = self.prompt_tokens_details.or(self.input_tokens_details);
         let cached = details.and_then(|details| details.cached_tokens);
         Some(Usage {
-            prompt_tokens: self
-                .prompt_tokens
-                .or(self.input_tokens)?
-                .saturating_add(cache_tokens),
+            prompt_tokens,
             cached_tokens: cached.or(self.cache_read_input_tokens),
-            completion_tokens: generated.unwrap_or(0),
+            completion_tokens,
         })
     }
 }

@@ -35,98 +35,101 @@ pub(super) struct Scanned {
 
 /// A message of the user or the model.
 pub struct Turn {
+    /// The message's object in the body, with its braces.
     pub at: Range<usize>,
+    /// The message is the user's, not the model's.
     pub is_question: bool,
 }
 
+/// The object or list that is open at [`MESSAGE_DEPTH`], such as a message or a tool.
+#[derive(Default)]
+struct Item {
+    start: usize,
+    /// `None` until a string has shown whose message it is.
+    is_from_user: Option<bool>,
+}
+
 pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
-    let (mut found, mut depth, mut at) = (Scanned::default(), 0_usize, 0);
-    let (mut message_start, mut is_question) = (0, None);
-    while let Some(byte) = json.get(at) {
+    let mut found = Scanned::default();
+    let mut item = Item::default();
+    let mut depth = 0_usize;
+    let mut position = 0;
+
+    while let Some(byte) = json.get(position) {
         match byte {
             b'"' => {
-                let string = at + 1..string_end(json, at + 1);
-                at = string.end;
+                let string = position + 1..string_end(json, position + 1);
+                position = string.end;
                 match &json[string.clone()] {
-                    b"user" if depth == MESSAGE_DEPTH => _ = is_question.get_or_insert(true),
+                    b"user" if depth == MESSAGE_DEPTH => {
+                        item.is_from_user.get_or_insert(true);
+                    }
                     // The answers of `/v1/responses` have a type, and some have no role.
                     b"assistant" | b"reasoning" | b"function_call" | b"custom_tool_call"
                         if depth == MESSAGE_DEPTH =>
                     {
-                        is_question = Some(false)
+                        item.is_from_user = Some(false);
                     }
-                    _ => found.note(json, string),
+                    _ => found.note_string(json, string),
                 }
             }
             b'{' | b'[' => {
                 depth += 1;
                 if depth == MESSAGE_DEPTH {
-                    (message_start, is_question) = (at, None);
+                    item = Item {
+                        start: position,
+                        is_from_user: None,
+                    };
                 } else if depth > DEPTH_MAX {
-                    return Err(BodyError::TooDeep(at));
+                    return Err(BodyError::TooDeep(position));
                 }
             }
             b'}' | b']' => {
-                if let (MESSAGE_DEPTH, Some(is_question), ..TURNS_MAX) =
-                    (depth, is_question, found.turns.len())
-                {
-                    let at = message_start..at + 1;
-                    found.turns.push(Turn { at, is_question });
-                }
                 if depth == MESSAGE_DEPTH {
-                    found.item_ends.truncate(ITEMS_MAX - 1);
-                    found.item_ends.push(at + 1);
+                    found.note_item(&item, position + 1);
                 }
                 depth = depth.saturating_sub(1);
             }
             b'0'..=b'9' => {
-                let is_in_number =
-                    |byte: &&u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
-                let length = json[at..].iter().take_while(is_in_number).count();
-                let number = &json[at..at + length];
+                let number = leading_number(&json[position..]);
                 if !is_finite(number) {
-                    return Err(BodyError::NumberTooLarge(at));
+                    return Err(BodyError::NumberTooLarge(position));
                 }
-                at += length - 1;
+                position += number.len() - 1;
             }
             _ => {}
         }
-        at += 1;
+        position += 1;
     }
     Ok(found)
 }
 
 impl Scanned {
+    fn note_item(&mut self, item: &Item, end: usize) {
+        if let Some(is_from_user) = item.is_from_user
+            && self.turns.len() < TURNS_MAX
+        {
+            self.turns.push(Turn {
+                at: item.start..end,
+                is_question: is_from_user,
+            });
+        }
+
+        self.item_ends.truncate(ITEMS_MAX - 1);
+        self.item_ends.push(end);
+    }
+
     /// `string` is without its quotes.
-    fn note(&mut self, json: &[u8], string: Range<usize>) {
+    fn note_string(&mut self, json: &[u8], string: Range<usize>) {
         let text = &json[string.clone()];
-        let after = json.get(string.end + 1..).unwrap_or_default();
-        let value = || {
-            Some(
-                after
-                    .trim_ascii_start()
-                    .strip_prefix(b":")?
-                    .trim_ascii_start(),
-            )
-        };
+        let value = || value_after_key(json, string.end);
+
         if text.starts_with(BILLING) {
             let line = memmem::find(text, br"\n").unwrap_or(text.len());
             self.ignored.push(string.start..string.start + line);
-        } else if text == b"cache_control" && value().is_some_and(|it| it.starts_with(b"{")) {
+        } else if text == b"cache_control" && value().is_some_and(|value| value.starts_with(b"{")) {
             // Clients move this member to the newest message.
-            let after = &after[..after.len().min(CACHE_CONTROL_BYTES)];
-            let Some(length) = memchr(b'}', after).map(|brace| brace + 1) else {
-                return;
-            };
-            let end = string.end + 1 + length;
-            let before = json[..string.start - 1].trim_ascii_end().strip_suffix(b",");
-            let behind = json[end..].trim_ascii_start().strip_prefix(b",");
-            // With one of its commas.
-            self.ignored.push(match (before, behind) {
-                (Some(before), _) => before.len()..end,
-                (None, Some(rest)) => string.start - 1..json.len() - rest.trim_ascii_start().len(),
-                (None, None) => string.start - 1..end,
-            });
+            self.ignored.extend(cache_control_member(json, string));
         } else if is_media(text) && value().is_none() {
             self.ignored.push(string.start..string.end - MEDIA_BYTES);
             self.media.push(string);
@@ -134,16 +137,44 @@ impl Scanned {
     }
 }
 
+/// The whole member whose key is at `key`, with one of its commas. `None` if it is too long.
+fn cache_control_member(json: &[u8], key: Range<usize>) -> Option<Range<usize>> {
+    let start = key.start - 1;
+    let after_key = &json[key.end + 1..];
+    let brace = memchr(b'}', &after_key[..after_key.len().min(CACHE_CONTROL_BYTES)])?;
+    let end = key.end + 1 + brace + 1;
+
+    if let Some(before_comma) = json[..start].trim_ascii_end().strip_suffix(b",") {
+        return Some(before_comma.len()..end);
+    }
+    if let Some(after_comma) = json[end..].trim_ascii_start().strip_prefix(b",") {
+        return Some(start..json.len() - after_comma.trim_ascii_start().len());
+    }
+    Some(start..end)
+}
+
+/// If the string that ends at `closing_quote` is a key: its value, and the rest of the body.
+pub(crate) fn value_after_key(json: &[u8], closing_quote: usize) -> Option<&[u8]> {
+    let after = json.get(closing_quote + 1..)?.trim_ascii_start();
+    Some(after.strip_prefix(b":")?.trim_ascii_start())
+}
+
 /// The position of a string's closing quote.
-pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
-    while let Some(next) = memchr2(b'"', b'\\', json.get(at..).unwrap_or_default()) {
-        at += next;
-        if json[at] == b'"' {
-            return at;
+pub(crate) fn string_end(json: &[u8], mut position: usize) -> usize {
+    while let Some(next) = memchr2(b'"', b'\\', json.get(position..).unwrap_or_default()) {
+        position += next;
+        if json[position] == b'"' {
+            return position;
         }
-        at += 2;
+        position += 2;
     }
     json.len()
+}
+
+fn leading_number(text: &[u8]) -> &[u8] {
+    let is_in_number = |byte: &&u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
+    let length = text.iter().take_while(is_in_number).count();
+    &text[..length]
 }
 
 fn is_finite(number: &[u8]) -> bool {
@@ -151,6 +182,7 @@ fn is_finite(number: &[u8]) -> bool {
     if number.len() < 300 && !number.iter().any(|byte| matches!(byte, b'e' | b'E')) {
         return true;
     }
+
     let text = str::from_utf8(number).unwrap_or_default();
     text.len() <= NUMBER_BYTES_MAX && text.parse::<f64>().is_ok_and(f64::is_finite)
 }
