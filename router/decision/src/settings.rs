@@ -1,7 +1,7 @@
 //! Section `epp` of the configuration: pickers of both front ends. Users cannot set the fields that
 //! serde skips.
 
-mod apart;
+mod disaggregated_prefill;
 mod fetch;
 mod flow_control;
 mod serve;
