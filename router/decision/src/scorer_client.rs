@@ -3,6 +3,9 @@
 //! A circuit breaker leaves out a scorer that fails or times out, and probes it in the background
 //! so that requests do not pay for the check. Requests go to the least busy scorer that is not
 //! stale. A bounded share of slow requests is hedged to a second scorer.
+//!
+//! A query goes through `call`, which takes a `node` from the `pool` and sends it over the `api`.
+//! `recorder`, `reporter` and `readings` send in the background, so no request waits for them.
 
 mod api;
 mod call;
@@ -67,7 +70,7 @@ struct ScorerClient {
 struct IndexStart {
     /// The highest revision seen.
     revision: u64,
-    at: Instant,
+    started_at: Instant,
 }
 
 impl IndexStart {
@@ -78,7 +81,7 @@ impl IndexStart {
     /// Scorers lag one another slightly. A revision far ahead means that the index was recreated.
     fn note(&mut self, revision: u64, now: Instant) {
         if revision.saturating_sub(self.revision) > Self::REVISION_JUMP {
-            self.at = now;
+            self.started_at = now;
         }
         self.revision = self.revision.max(revision);
     }
@@ -89,8 +92,10 @@ impl Scorers {
     #[must_use]
     pub fn start(settings: PickerSettings) -> Self {
         let scorers = Self::of(ScorerPool::new(&settings), &settings);
-        let (resolver, until) = (Arc::clone(&scorers.shared), scorers.stop.clone());
-        let resolve = async move { resolver.pool.resolve(&settings.scorers, until).await };
+
+        let client = Arc::clone(&scorers.shared);
+        let stop = scorers.stop.clone();
+        let resolve = async move { client.pool.resolve(&settings.scorers, stop).await };
         scorers.tasks.spawn(resolve);
         scorers
     }
@@ -104,7 +109,6 @@ impl Scorers {
     }
 
     fn of(pool: ScorerPool, settings: &PickerSettings) -> Self {
-        let stop = CancellationToken::new();
         let shared = Arc::new(ScorerClient {
             pool,
             hedging: Hedging::new(settings.hedge_share),
@@ -114,17 +118,23 @@ impl Scorers {
             max_age: settings.scorer_age_max,
             index_start: Mutex::new(IndexStart {
                 revision: 0,
-                at: Instant::now(),
+                started_at: Instant::now(),
             }),
             reports: Reports::new(settings.name.clone()),
             stats: ScorerStats::default(),
         });
+
+        let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let (queue, waiting) = mpsc::channel(recorder::QUEUE_MAX);
         tasks.spawn(recorder::run(Arc::clone(&shared), waiting, stop.clone()));
         tasks.spawn(reporter::run(Arc::clone(&shared), stop.clone()));
-        let (prober, until) = (Arc::clone(&shared), stop.clone());
-        tasks.spawn(async move { prober.pool.probe(until).await });
+        tasks.spawn({
+            let shared = Arc::clone(&shared);
+            let stop = stop.clone();
+            async move { shared.pool.probe(stop).await }
+        });
+
         Self {
             own: None,
             shared,
@@ -141,14 +151,15 @@ impl Scorers {
     /// [`ScoreError`]; the caller goes on without scores.
     pub async fn score(
         &self,
-        question: &ScorerRequest,
+        query: &ScorerRequest,
         bytes: usize,
         deadline: Instant,
     ) -> Result<v1::ScoreResponse, ScoreError> {
         let Ok(_permit) = self.shared.in_flight.try_acquire() else {
             return Err(ScoreError::Busy(self.shared.in_flight_max));
         };
-        let call = Call::new(&self.shared, question, bytes, deadline);
+
+        let call = Call::new(&self.shared, query, bytes, deadline);
         let response = call.answer().await?;
         self.index_start().note(response.revision, Instant::now());
         Ok(response)
@@ -160,7 +171,7 @@ impl Scorers {
 
     /// How long the index has received events. At most the age of this picker.
     pub(crate) fn index_age(&self) -> Duration {
-        self.index_start().at.elapsed()
+        self.index_start().started_at.elapsed()
     }
 
     fn index_start(&self) -> MutexGuard<'_, IndexStart> {
@@ -217,6 +228,7 @@ impl Scorers {
                 let Err(failure) = node.remove_endpoint(request.clone(), timeout).await else {
                     return Ok(());
                 };
+
                 last = ScoreError::Failed {
                     scorer: node.name.clone(),
                     failure,
@@ -239,10 +251,8 @@ impl Scorers {
     #[must_use]
     pub fn known_and_asked(&self) -> (usize, usize) {
         let nodes = self.shared.pool.nodes();
-        (
-            nodes.len(),
-            nodes.iter().filter(|node| node.is_available()).count(),
-        )
+        let available = nodes.iter().filter(|node| node.is_available()).count();
+        (nodes.len(), available)
     }
 
     /// Ends everything that runs in the background. Routes that still wait are lost.
@@ -321,6 +331,7 @@ impl ScoreError {
     }
 }
 
+/// The [`ScoreError::reason`] of a scorer's failure.
 pub(crate) fn reason_of(failure: &Failure) -> &'static str {
     match failure.kind {
         FailureKind::InvalidArgument => "refused",
@@ -340,19 +351,19 @@ mod tests {
 
     #[test]
     fn an_index_that_begins_anew_is_young() {
-        let at = Instant::now();
-        let later = at + Duration::from_secs(1);
+        let started_at = Instant::now();
+        let later = started_at + Duration::from_secs(1);
         let first = 1_841_318_802_230_272;
         let mut start = IndexStart {
             revision: first,
-            at,
+            started_at,
         };
         for revision in [0, 100, 90, 101] {
             start.note(first + revision, later);
-            assert_eq!(start.at, at, "{revision}");
+            assert_eq!(start.started_at, started_at, "{revision}");
         }
         let ten_minutes_on = first + 600_000 * 1_024;
         start.note(ten_minutes_on, later);
-        assert_eq!((start.revision, start.at), (ten_minutes_on, later));
+        assert_eq!((start.revision, start.started_at), (ten_minutes_on, later));
     }
 }

@@ -1,4 +1,4 @@
-//! Section `epp` of the configuration: pickers of both front ends. Users cannot set the fields that
+//! Section `epp` of the configuration, for every front end. Users cannot set the fields that
 //! serde skips.
 
 mod disaggregated_prefill;
@@ -252,18 +252,19 @@ impl PickerSettings {
 
     /// Parses the entries of `endpoints` other than `announced` and `candidates`.
     pub fn named_endpoints(&self) -> impl Iterator<Item = Result<NamedEndpoint, EndpointError>> {
-        let named = self
-            .typed_endpoints()
-            .filter(|text| ![ANNOUNCED, CANDIDATES].contains(text));
-        named.map(str::parse)
+        self.typed_endpoints()
+            .filter(|text| ![ANNOUNCED, CANDIDATES].contains(text))
+            .map(str::parse)
     }
 
+    /// The entries of `endpoints`. One text of the setting may hold several.
     fn typed_endpoints(&self) -> impl Iterator<Item = &str> {
         self.endpoints
             .iter()
             .flat_map(|text| host_port::split(text))
     }
 
+    /// Whether manifests or lists in the settings name the endpoints.
     fn is_listed(&self) -> bool {
         let lists = [
             &self.endpoints,
@@ -284,8 +285,9 @@ impl PickerSettings {
             );
         }
         self.check_pool(mistakes);
-        self.check_apart(mistakes);
+        self.check_disaggregated_prefill(mistakes);
         PeerSettings::validate(&self.peers, self.region.as_deref(), mistakes);
+
         for (index, scorer) in self.scorers.iter().enumerate() {
             host_port::check_url(format!("scorers.{index}"), scorer, mistakes);
         }
@@ -294,11 +296,13 @@ impl PickerSettings {
                 "an address, a URL, `announced` or `candidates`; a file goes into epp.manifests";
             mistakes.push("endpoints", error, want);
         }
+
         if !(1..=CHOICES_MAX).contains(&self.choices) {
             mistakes.push("choices", self.choices, "a number from 1 to 16");
         }
         mistakes.shares(&[("hedge_share", self.hedge_share)]);
         self.check_times(mistakes);
+
         self.policy
             .validate(|key, saw, want| mistakes.push(format!("policy.{key}"), saw, want));
         mistakes.below("flow_control", |mistakes| {
@@ -309,11 +313,14 @@ impl PickerSettings {
     }
 
     fn check_pool(&self, mistakes: &mut Mistakes) {
-        let (has_selector, ports) = (!self.pool.selector.is_empty(), &self.pool.ports);
-        if ports.contains(&0) || !(has_selector || ports.is_empty()) {
+        let has_selector = !self.pool.selector.is_empty();
+        let ports = &self.pool.ports;
+
+        if ports.contains(&0) || (!ports.is_empty() && !has_selector) {
             let want = "ports above 0, beside epp.pool.selector";
             mistakes.push("pool.ports", format!("{ports:?}"), want);
         }
+
         if has_selector && !self.manifests.is_empty() {
             mistakes.push(
                 "pool.selector",
@@ -321,19 +328,23 @@ impl PickerSettings {
                 "one of the two",
             );
         }
+
         if self.kubernetes && self.pool.name.is_none() && !has_selector {
             let want = "the InferencePool's name (--pool-name)";
             mistakes.push("pool.name", "none, with epp.kubernetes", want);
         }
+
         if let Some(further) = self.pools.keys().next() {
-            let has_source = self.is_in_kubernetes() || !self.manifests.is_empty();
+            let reads_pools = self.is_in_kubernetes() || !self.manifests.is_empty();
             let first = self.pool.name.as_ref();
-            if has_selector || !has_source || first.is_none_or(|it| self.pools.contains_key(it)) {
+            let has_distinct_first = first.is_some_and(|name| !self.pools.contains_key(name));
+            if has_selector || !reads_pools || !has_distinct_first {
                 let want = "InferencePools of Kubernetes or of manifests, and another one in \
                             epp.pool.name, without epp.pool.selector";
                 mistakes.push("pools", further, want);
             }
         }
+
         if self.kubernetes && self.is_listed() {
             let want = "either Kubernetes, or manifests and endpoints";
             mistakes.push("kubernetes", "true, beside manifests or endpoints", want);
@@ -355,10 +366,15 @@ impl PickerSettings {
 
     /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
     pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
-        let queue = Some(&self.flow_control).filter(|queue| queue.enabled);
+        let queue_timeout = if self.flow_control.enabled {
+            self.flow_control.timeout
+        } else {
+            Duration::ZERO
+        };
+
         ServeSettings {
             destinations_max: self.choices,
-            queue_timeout: queue.map_or(Duration::ZERO, |queue| queue.timeout),
+            queue_timeout,
             drain_delay: self.serve.drain_delay.min(drain_timeout),
             drain_timeout,
             ..self.serve.clone()
@@ -367,13 +383,18 @@ impl PickerSettings {
 
     /// `engine_key` is `gateway.engine_key`. Each of the two key files stands in for the other.
     pub fn monitor(&self, engine_key: Option<PathBuf>) -> MonitorSettings {
-        let key = EngineKey::from_file;
-        let own = self.scrape.key_file.clone();
-        let own = own.map(|path| key("epp.scrape.key_file", Some(path)));
-        let other = engine_key.map(|path| key("gateway.engine_key", Some(path)));
+        let scrape_file = self.scrape.key_file.clone();
+        let scrape_key =
+            scrape_file.map(|path| EngineKey::from_file("epp.scrape.key_file", Some(path)));
+        let gateway_key =
+            engine_key.map(|path| EngineKey::from_file("gateway.engine_key", Some(path)));
+
         MonitorSettings {
-            key: other.clone().or_else(|| own.clone()).unwrap_or_default(),
-            metrics_key: own.or(other).unwrap_or_default(),
+            key: gateway_key
+                .clone()
+                .or_else(|| scrape_key.clone())
+                .unwrap_or_default(),
+            metrics_key: scrape_key.or(gateway_key).unwrap_or_default(),
             kind: self.engine_kind,
             region: self.region.clone(),
             ..self.scrape.clone()

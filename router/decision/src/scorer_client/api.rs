@@ -40,7 +40,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 /// A score request, with the parts that a scorer in this process need not parse again.
 #[derive(Default)]
 pub struct ScorerRequest {
-    /// Without candidates.
+    /// Its own list of candidates is empty. Only a gRPC call fills it, from `candidates`.
     pub request: v1::ScoreRequest,
     pub candidates: Vec<Candidate>,
     pub document: Document,
@@ -51,7 +51,7 @@ pub struct ScorerRequest {
 pub trait ScorerApi: Send + Sync + 'static {
     async fn score(
         &self,
-        question: &ScorerRequest,
+        query: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure>;
 
@@ -91,7 +91,7 @@ pub trait ScorerApi: Send + Sync + 'static {
         false
     }
 
-    /// Whether it can score. Asked before a scorer that failed gets requests again.
+    /// Whether the scorer can score. A scorer that failed is asked this before it gets requests again.
     async fn is_serving(&self) -> bool;
 }
 
@@ -125,6 +125,7 @@ impl GrpcScorer {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
+
         let channel = match tls {
             None => endpoint.connect_lazy(),
             Some((tls, host)) => TlsClient::new(tls.clone()).connect_lazy(&endpoint, host),
@@ -143,6 +144,7 @@ impl GrpcScorer {
     fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
+
         let headers: &mut HeaderMap = request.metadata_mut().as_mut();
         inject_current(headers);
         let token = self.token.as_ref().and_then(|token| token.header());
@@ -164,7 +166,7 @@ impl GrpcScorer {
     }
 
     /// Calls that this side abandons are dropped and get no status. `Cancelled` therefore means an
-    /// expired deadline, which tonic 0.14 reports that way on both sides, or a peer that aborted
+    /// expired deadline, which tonic 0.14 reports that way on both sides, or a scorer that aborted
     /// the call. Both count as a timeout.
     fn failure(&self, status: &Status) -> Failure {
         match status.code() {
@@ -188,24 +190,21 @@ impl GrpcScorer {
 impl ScorerApi for GrpcScorer {
     async fn score(
         &self,
-        question: &ScorerRequest,
+        query: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         let request = v1::ScoreRequest {
-            candidates: question
-                .candidates
-                .iter()
-                .map(Candidate::to_string)
-                .collect(),
-            ..question.request.clone()
+            candidates: query.candidates.iter().map(Candidate::to_string).collect(),
+            ..query.request.clone()
         };
+
         let mut client =
             ScorerClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.score(self.request(request, timeout)).await;
-        answer
-            .inspect(|_| self.not_connected.clear())
-            .map(tonic::Response::into_inner)
-            .map_err(|status| self.failure(&status))
+        let response = answer.map_err(|status| self.failure(&status))?;
+
+        self.not_connected.clear();
+        Ok(response.into_inner())
     }
 
     async fn record(
@@ -241,8 +240,8 @@ impl ScorerApi for GrpcScorer {
     }
 
     async fn sample_keys(&self, after: u64, timeout: Duration) -> Result<v1::KeySample, Failure> {
-        let client = IndexClient::new(self.channel.clone());
-        let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client =
+            IndexClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let request = self.request(v1::SampleKeysRequest { after }, timeout);
         let answer = client.sample_keys(request).await;
         Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
@@ -256,20 +255,24 @@ impl ScorerApi for GrpcScorer {
         let mut client =
             RoutesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.share_readings(self.request(request, timeout)).await;
-        let answer = answer.map(tonic::Response::into_inner);
-        answer.map_err(|status| self.failure(&status))
+        Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
     }
 
     async fn is_serving(&self) -> bool {
         let service = "kvatlas.v1.Scorer".to_owned();
         let mut client = HealthClient::new(self.channel.clone());
         let answer = client.check(HealthCheckRequest { service }).await;
+
+        // A scorer that shuts down also closes the connection, but only once. So only the second
+        // failure in a row is reported.
         let failure = answer.as_ref().err().and_then(|status| status.source());
-        let found = failure.and_then(|failure| self.diagnosis(failure));
-        // A scorer that shuts down also closes the connection, but only once.
-        let had_failed = self.had_failed.swap(found.is_some(), Ordering::Relaxed);
-        let found = found.filter(|_| had_failed);
-        self.not_connected.set(found.into_iter().collect());
+        let diagnosis = failure.and_then(|failure| self.diagnosis(failure));
+        let had_failed = self.had_failed.swap(diagnosis.is_some(), Ordering::Relaxed);
+        self.not_connected.set(match diagnosis {
+            Some(diagnosis) if had_failed => vec![diagnosis],
+            _ => Vec::new(),
+        });
+
         match answer {
             Ok(answer) => answer.into_inner().status == i32::from(ServingStatus::Serving),
             // The server answers but has no health service.

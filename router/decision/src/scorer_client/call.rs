@@ -26,7 +26,7 @@ const HEDGE_AFTER_MIN: Duration = Duration::from_millis(2);
 
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
-    question: &'a ScorerRequest,
+    query: &'a ScorerRequest,
     /// The prompt's size, which selects the latency class.
     bytes: usize,
     began: Instant,
@@ -43,8 +43,10 @@ pub(super) struct Call<'a> {
 type AttemptResult = (usize, Result<v1::ScoreResponse, Failure>);
 
 /// What happens when the timer fires before an answer.
+#[derive(Clone, Copy)]
 enum Next {
-    Hedge,
+    /// This long after the query began.
+    Hedge(Duration),
     FailOver,
     GiveUp,
 }
@@ -52,13 +54,13 @@ enum Next {
 impl<'a> Call<'a> {
     pub(super) fn new(
         shared: &'a ScorerClient,
-        question: &'a ScorerRequest,
+        query: &'a ScorerRequest,
         bytes: usize,
         deadline: Instant,
     ) -> Self {
         Self {
             shared,
-            question,
+            query,
             bytes,
             began: Instant::now(),
             deadline,
@@ -78,14 +80,10 @@ impl<'a> Call<'a> {
             });
         }
         self.shared.hedging.sent();
-        let half = self.began + self.half();
-        let slow = self.shared.latency.p95(self.bytes);
-        let slow = slow.map(|p95| self.began + p95.max(HEDGE_AFTER_MIN));
-        let (mut next, mut at) = match slow {
-            Some(slow) if slow < half => (Next::Hedge, slow),
-            _ => (Next::FailOver, half),
-        };
+
+        let mut next = self.first_timer();
         loop {
+            let due_at = self.due_at(next);
             tokio::select! {
                 biased;
                 Some(ended) = self.running.next() => {
@@ -93,23 +91,23 @@ impl<'a> Call<'a> {
                         Ok(response) => return Ok(response),
                         Err(error) => error,
                     };
-                    let failed_over = should_fail_over(&error) && self.ask_another();
-                    if failed_over {
-                        self.shared.stats.failovers.inc();
-                    } else if self.running.is_empty() || !should_fail_over(&error) {
+                    if !should_fail_over(&error) {
+                        return Err(error);
+                    }
+
+                    self.fail_over();
+                    if self.running.is_empty() {
                         return Err(error);
                     }
                 }
-                () = tokio::time::sleep_until(at.into()) => match next {
-                    Next::Hedge => {
+                () = tokio::time::sleep_until(due_at.into()) => match next {
+                    Next::Hedge(_) => {
                         self.send_hedge();
-                        (next, at) = (Next::FailOver, half);
+                        next = Next::FailOver;
                     }
                     Next::FailOver => {
-                        if self.ask_another() {
-                            self.shared.stats.failovers.inc();
-                        }
-                        (next, at) = (Next::GiveUp, self.deadline);
+                        self.fail_over();
+                        next = Next::GiveUp;
                     }
                     Next::GiveUp => return Err(self.late()),
                 }
@@ -117,6 +115,30 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// A query is hedged only if its usual latency is known, and is shorter than half of its time.
+    fn first_timer(&self) -> Next {
+        let p95 = self.shared.latency.p95(self.bytes);
+        match p95.map(|p95| p95.max(HEDGE_AFTER_MIN)) {
+            Some(after) if after < self.half() => Next::Hedge(after),
+            _ => Next::FailOver,
+        }
+    }
+
+    fn due_at(&self, next: Next) -> Instant {
+        match next {
+            Next::Hedge(after) => self.began + after,
+            Next::FailOver => self.began + self.half(),
+            Next::GiveUp => self.deadline,
+        }
+    }
+
+    fn fail_over(&mut self) {
+        if self.ask_another() {
+            self.shared.stats.failovers.inc();
+        }
+    }
+
+    /// Half of the time that the query has.
     fn half(&self) -> Duration {
         self.deadline.saturating_duration_since(self.began) / 2
     }
@@ -140,14 +162,16 @@ impl<'a> Call<'a> {
         let Some(node) = self.shared.pool.choose(&self.asked) else {
             return false;
         };
+
         let now = Instant::now();
         self.asked.push(Arc::clone(&node));
         self.asked_at.push(now);
         self.shared.stats.requests.inc();
+
         let timeout = self.deadline.saturating_duration_since(now);
-        let question = self.question;
+        let query = self.query;
         self.running.push(Box::pin(async move {
-            (position, node.score(question, timeout).await)
+            (position, node.score(query, timeout).await)
         }));
         true
     }
@@ -158,34 +182,38 @@ impl<'a> Call<'a> {
         (position, result): AttemptResult,
     ) -> Result<v1::ScoreResponse, ScoreError> {
         let node = &self.asked[position];
-        let scorer = || node.name.clone();
-        let mut response = result.map_err(|failure| {
-            self.note_failure(node, &failure);
-            let scorer = scorer();
-            ScoreError::Failed { scorer, failure }
-        })?;
+        let mut response = match result {
+            Ok(response) => response,
+            Err(failure) => {
+                self.note_failure(node, &failure);
+                let scorer = node.name.clone();
+                return Err(ScoreError::Failed { scorer, failure });
+            }
+        };
+
         node.answered();
         let took = self.asked_at[position].elapsed();
         self.shared.latency.note(self.bytes, took);
+
         let bound = self.shared.max_age;
         if let Some(age) = remove_stale(&mut response, bound) {
-            let scorer = scorer();
+            let scorer = node.name.clone();
             return Err(ScoreError::TooOld { scorer, age, bound });
         }
+
         self.note_losers(position);
         Ok(response)
     }
 
     fn note_failure(&self, node: &ScorerNode, failure: &Failure) {
-        let trouble = match failure.kind {
-            FailureKind::Unavailable => ScorerFailure::Away,
+        match failure.kind {
+            FailureKind::Unavailable => self.penalise(node, ScorerFailure::Away),
             FailureKind::DeadlineExceeded | FailureKind::Cancelled | FailureKind::Internal => {
-                ScorerFailure::Silent
+                self.penalise(node, ScorerFailure::Silent);
             }
             // The scorer works and has rejected the request.
-            _ => return node.answered(),
-        };
-        self.penalise(node, trouble);
+            _ => node.answered(),
+        }
     }
 
     /// Penalises the scorers that were asked before the winner.
@@ -193,15 +221,19 @@ impl<'a> Call<'a> {
         if let Some(hedge) = self.hedge {
             let won = hedge == winner;
             self.shared.hedging.ended(won);
-            self.shared.stats.hedges_won.inc_by(u64::from(won));
+            if won {
+                self.shared.stats.hedges_won.inc();
+            }
         }
+
         let earlier = self.asked.iter().zip(&self.asked_at).take(winner);
-        for (node, at) in earlier {
-            let trouble = match at.elapsed() >= self.half() {
-                true => ScorerFailure::Silent,
-                false => ScorerFailure::Outrun,
+        for (node, asked_at) in earlier {
+            let failure = if asked_at.elapsed() >= self.half() {
+                ScorerFailure::Silent
+            } else {
+                ScorerFailure::Outrun
             };
-            self.penalise(node, trouble);
+            self.penalise(node, failure);
         }
     }
 
@@ -212,8 +244,8 @@ impl<'a> Call<'a> {
         ScoreError::Late(self.began.elapsed())
     }
 
-    fn penalise(&self, node: &ScorerNode, trouble: ScorerFailure) {
-        if node.failed(trouble) {
+    fn penalise(&self, node: &ScorerNode, failure: ScorerFailure) {
+        if node.failed(failure) {
             self.shared.stats.left_out.inc();
         }
     }
@@ -224,18 +256,23 @@ impl<'a> Call<'a> {
 /// that old.
 fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Duration> {
     let is_old = |age_ms| Duration::from_millis(age_ms) > bound;
-    let (stores, longest) = (&response.stores, response.age_ms);
-    let least = stores.iter().map(|store| store.age_ms).min();
-    let least = least.unwrap_or(longest);
-    if is_old(least) {
-        return Some(Duration::from_millis(least));
+    let stores = &response.stores;
+    let oldest_ms = response.age_ms;
+
+    let ages = stores.iter().map(|store| store.age_ms);
+    let newest_ms = ages.min().unwrap_or(oldest_ms);
+    if is_old(newest_ms) {
+        return Some(Duration::from_millis(newest_ms));
     }
-    if is_old(longest) {
+
+    if is_old(oldest_ms) {
         response.endpoints.retain(|row| {
             let store = stores.iter().find(|store| store.cluster == row.cluster);
-            !is_old(store.map_or(longest, |store| store.age_ms))
+            !is_old(store.map_or(oldest_ms, |store| store.age_ms))
         });
     }
+
+    // A prompt with media has a second answer, which matches its text.
     remove_stale(response.by_text.as_mut()?, bound)
 }
 

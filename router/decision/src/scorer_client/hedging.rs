@@ -56,8 +56,9 @@ impl Hedging {
 
     /// `won`: the hedge answered first.
     pub(super) fn ended(&self, won: bool) {
+        let outcome = if won { 1.0 } else { 0.0 };
         let mut state = self.state();
-        state.wins += WEIGHT * (f64::from(u8::from(won)) - state.wins);
+        state.wins += WEIGHT * (outcome - state.wins);
     }
 
     fn state(&self) -> MutexGuard<'_, HedgeBudget> {
@@ -80,7 +81,7 @@ pub(super) struct Latency {
     classes: [Mutex<Window>; CLASSES.len() + 1],
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Window {
     micros: [u32; WINDOW],
     seen: usize,
@@ -105,14 +106,14 @@ impl Latency {
 
     /// `None` if there are too few samples.
     pub(super) fn p95(&self, bytes: usize) -> Option<Duration> {
-        let (mut micros, seen) = {
-            let window = self.window(bytes);
-            (window.micros, window.seen.min(WINDOW))
-        };
+        // The window is copied, so that the lock is not held during the selection.
+        let mut window = self.window(bytes).clone();
+        let seen = window.seen.min(WINDOW);
         if seen < SAMPLES_MIN {
             return None;
         }
-        let known = &mut micros[..seen];
+
+        let known = &mut window.micros[..seen];
         let (_, p95, _) = known.select_nth_unstable(seen * 19 / 20);
         Some(Duration::from_micros(u64::from(*p95)))
     }

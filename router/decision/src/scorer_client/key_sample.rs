@@ -15,8 +15,8 @@ impl Scorers {
         let nodes = self.shared.pool.nodes();
         let mut last = ScoreError::NoScorer;
         for node in nodes.iter().filter(|node| node.is_available()) {
-            let asked = tokio::time::timeout(TIMEOUT, node.api.sample_keys(after, TIMEOUT));
-            last = match asked.await {
+            let call = node.api.sample_keys(after, TIMEOUT);
+            last = match tokio::time::timeout(TIMEOUT, call).await {
                 Ok(Ok(sample)) => return Ok(sample.encoded()),
                 Ok(Err(failure)) => ScoreError::Failed {
                     scorer: node.name.clone(),

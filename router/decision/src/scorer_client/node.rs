@@ -66,20 +66,21 @@ impl ScorerNode {
     /// The caller enforces `timeout`. It is only a hint to the scorer.
     pub(super) async fn score(
         &self,
-        question: &ScorerRequest,
+        query: &ScorerRequest,
         timeout: Duration,
     ) -> Result<v1::ScoreResponse, Failure> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         let _in_flight = InFlightCall(&self.in_flight);
+
         // A panic of an in-process scorer counts as a failure.
-        let answer = AssertUnwindSafe(self.api.score(question, timeout)).catch_unwind();
-        let answer = answer
-            .await
-            .unwrap_or_else(|_| Err(Failure::new(FailureKind::Internal, "the scorer panicked")))?;
-        self.stale.store(
-            answer.state == i32::from(v1::ReplicaState::Stale),
-            Ordering::Relaxed,
-        );
+        let call = AssertUnwindSafe(self.api.score(query, timeout));
+        let Ok(result) = call.catch_unwind().await else {
+            return Err(Failure::new(FailureKind::Internal, "the scorer panicked"));
+        };
+        let answer = result?;
+
+        let is_stale = answer.state == i32::from(v1::ReplicaState::Stale);
+        self.stale.store(is_stale, Ordering::Relaxed);
         Ok(answer)
     }
 
@@ -130,12 +131,12 @@ impl ScorerNode {
     }
 
     /// Returns whether this failure opened the breaker.
-    pub(super) fn failed(&self, trouble: ScorerFailure) -> bool {
+    pub(super) fn failed(&self, failure: ScorerFailure) -> bool {
         let left_out = self
             .breaker()
-            .failed(trouble, Instant::now(), rand::rng().random());
+            .failed(failure, Instant::now(), rand::rng().random());
         if left_out {
-            tracing::warn!(scorer = %self.name, ?trouble, "scorer is left out for a moment");
+            tracing::warn!(scorer = %self.name, trouble = ?failure, "scorer is left out for a moment");
         }
         left_out
     }
@@ -148,6 +149,7 @@ impl ScorerNode {
     pub(super) async fn probe(&self) {
         let asked = tokio::time::timeout(PROBE_TIMEOUT, self.api.is_serving()).await;
         let is_healthy = asked.unwrap_or(false);
+
         self.breaker()
             .probed(is_healthy, Instant::now(), rand::rng().random());
         if is_healthy {
@@ -207,10 +209,12 @@ impl Breaker {
         if self.open_until.is_some() {
             return false;
         }
+
         self.points = self.points.saturating_add(failure.points());
         if self.points < POINTS_MAX {
             return false;
         }
+
         self.leave_out(now, jitter);
         true
     }
@@ -218,7 +222,9 @@ impl Breaker {
     /// Whether a probe is due. True once per pause.
     fn wants_probe(&mut self, now: Instant) -> bool {
         let due = !self.probing && self.open_until.is_some_and(|until| now >= until);
-        self.probing |= due;
+        if due {
+            self.probing = true;
+        }
         due
     }
 
@@ -228,6 +234,7 @@ impl Breaker {
         if self.open_until.is_none() {
             return;
         }
+
         if is_healthy {
             self.open_until = None;
             self.points = 0;

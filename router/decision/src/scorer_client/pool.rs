@@ -63,6 +63,7 @@ impl ScorerPool {
                 .clone()
                 .map(|path| Arc::new(TokenFile::new("access.token_file", path))),
         };
+
         let known = settings.scorers.iter().filter_map(|text| {
             let (address, host) = split(text);
             Some((address.parse().ok()?, host.map(str::to_owned)))
@@ -80,9 +81,10 @@ impl ScorerPool {
     pub(super) fn choose(&self, tried: &[Arc<ScorerNode>]) -> Option<Arc<ScorerNode>> {
         let nodes = self.nodes.load();
         let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let rotated = (0..nodes.len()).map(|step| &nodes[first.wrapping_add(step) % nodes.len()]);
         let is_tried = |node: &Arc<ScorerNode>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));
-        rotated
+
+        (0..nodes.len())
+            .map(|step| &nodes[first.wrapping_add(step) % nodes.len()])
             .filter(|node| node.is_available() && !is_tried(node))
             .take(2)
             .min_by_key(|node| node.burden())
@@ -94,6 +96,7 @@ impl ScorerPool {
         let mut known: Vec<Vec<SocketAddr>> = vec![Vec::new(); names.len()];
         let mut tick = tokio::time::interval(LOOKUP_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             let found = join_all(names.iter().map(|text| look_up(split(text).0))).await;
             for (known, found) in known.iter_mut().zip(found) {
@@ -101,14 +104,15 @@ impl ScorerPool {
                     *known = found;
                 }
             }
-            let hosts = names.iter().map(|text| split(text).1);
-            let addresses = known.iter().zip(hosts).flat_map(|(addresses, host)| {
-                let host = host.map(str::to_owned);
-                addresses
-                    .iter()
-                    .map(move |address| (*address, host.clone()))
-            });
-            self.replace(&addresses.collect());
+
+            let mut addresses = Addresses::new();
+            for (name, resolved) in names.iter().zip(&known) {
+                let (_, tls_host) = split(name);
+                for address in resolved {
+                    addresses.insert(*address, tls_host.map(str::to_owned));
+                }
+            }
+            self.replace(&addresses);
         }
     }
 
@@ -117,12 +121,14 @@ impl ScorerPool {
         let probes = TaskTracker::new();
         let mut tick = tokio::time::interval(PROBE_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             for node in self.nodes.load().iter().filter(|node| node.wants_probe()) {
                 let node = Arc::clone(node);
                 probes.spawn(async move { node.probe().await });
             }
         }
+
         probes.close();
         probes.wait().await;
     }
@@ -130,30 +136,33 @@ impl ScorerPool {
     /// Keeps the nodes whose addresses stay.
     fn replace(&self, addresses: &Addresses) {
         let old = self.nodes.load();
-        let addresses = addresses.iter().take(NODES_MAX);
-        let nodes = addresses.filter_map(|(address, host)| {
+        let mut nodes = Vec::new();
+        for (address, host) in addresses.iter().take(NODES_MAX) {
             let name = address.to_string();
-            let kept = old.iter().find(|node| node.name == name);
-            kept.map_or_else(
-                || self.connect(*address, host.as_deref()),
-                |node| Some(Arc::clone(node)),
-            )
-        });
-        let nodes: Vec<_> = nodes.collect();
+            match old.iter().find(|node| node.name == name) {
+                Some(kept) => nodes.push(Arc::clone(kept)),
+                None => nodes.extend(self.connect(*address, host.as_deref())),
+            }
+        }
+
         let mut pairs = nodes.iter().zip(old.iter());
         if nodes.len() == old.len() && pairs.all(|(new, old)| Arc::ptr_eq(new, old)) {
             return;
         }
+
         tracing::info!(scorers = nodes.len(), "scorers known");
         self.nodes.store(Arc::new(nodes));
     }
 
     fn connect(&self, address: SocketAddr, host: Option<&str>) -> Option<Arc<ScorerNode>> {
         let tls = host.map(|host| (&self.tls, host));
-        GrpcScorer::new(address, tls, self.token.clone())
-            .inspect_err(|error| tracing::error!(scorer = %address, error, "unusable address"))
-            .map(|scorer| ScorerNode::new(address.to_string(), Arc::new(scorer)))
-            .ok()
+        match GrpcScorer::new(address, tls, self.token.clone()) {
+            Ok(scorer) => Some(ScorerNode::new(address.to_string(), Arc::new(scorer))),
+            Err(error) => {
+                tracing::error!(scorer = %address, error, "unusable address");
+                None
+            }
+        }
     }
 }
 

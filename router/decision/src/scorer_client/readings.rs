@@ -1,4 +1,4 @@
-//! Exchanges readings of engines with the other pickers of the pool, through one scorer.
+//! Exchanges engines' metrics samples with the other pickers of the pool, through one scorer.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,17 +13,18 @@ use super::{ScorerClient, Scorers};
 use crate::PickerSettings;
 use crate::stable_hash;
 
-/// A reading waits for two exchanges at most, which is half an interval.
+/// A metrics sample waits for two exchanges at most, which is half an interval.
 const EXCHANGES_PER_INTERVAL: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
-/// A picker without company only looks for others, this often.
+/// A picker that has not heard of other pickers sends no samples, and looks for others this often.
 const PAUSE_ALONE: Duration = Duration::from_secs(1);
 const ALONE_AFTER: Duration = Duration::from_secs(3);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a scorer is passed over after failures. An older one always fails.
+/// How long a scorer is passed over after failures. Scorers up to release 3e1403b lack the call, and
+/// so always fail.
 const PASSED_OVER: Backoff = Backoff {
     min: Duration::from_millis(250),
     max: Duration::from_secs(30),
@@ -37,8 +38,20 @@ struct Relay {
     retry_at: Option<Instant>,
 }
 
+impl Relay {
+    fn is_due(&self) -> bool {
+        self.retry_at
+            .is_none_or(|retry_at| retry_at <= Instant::now())
+    }
+
+    fn failed(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+        self.retry_at = Some(Instant::now() + PASSED_OVER.longest(self.failures));
+    }
+}
+
 impl Scorers {
-    /// Shares the readings of `engines` until [`stop`](Self::stop).
+    /// Shares the metrics samples of `engines` until [`stop`](Self::stop).
     pub fn share_readings(&self, engines: Arc<Engines>, settings: &PickerSettings) {
         let run = run(Arc::clone(&self.shared), engines, settings.clone());
         let run = self.stop.clone().run_until_cancelled_owned(Box::pin(run));
@@ -51,42 +64,49 @@ async fn run(client: Arc<ScorerClient>, engines: Arc<Engines>, settings: PickerS
     let mut exchange = ReadingExchange::new(Arc::clone(&engines), picker, settings.name);
     let pause = (settings.scrape.interval / EXCHANGES_PER_INTERVAL).clamp(PAUSE_MIN, PAUSE_ALONE);
     let mut relays = HashMap::<String, Relay>::new();
-    let mut company_at = Instant::now();
+    let mut others_seen_at = Instant::now();
+
     loop {
-        let is_alone = company_at.elapsed() > ALONE_AFTER;
+        let is_alone = others_seen_at.elapsed() > ALONE_AFTER;
         sleep(if is_alone { PAUSE_ALONE } else { pause }).await;
+
         let pool = &engines.current().view.pool;
         let group = stable_hash(&(ReadingExchange::FORMAT, &settings.cluster, pool));
         let nodes = client.pool.nodes();
         relays.retain(|name, _| nodes.iter().any(|node| node.name == *name));
-        let is_due = |relay: &Relay| relay.retry_at.is_none_or(|at| at <= Instant::now());
-        let usable = nodes.iter().filter(|node| node.is_available());
-        let usable = usable.filter(|node| relays.get(&node.name).is_none_or(is_due));
+
         // All pickers of a group choose the same scorer.
-        let Some(node) = usable.min_by_key(|node| stable_hash(&(group, &node.name))) else {
+        let chosen = nodes
+            .iter()
+            .filter(|node| node.is_available() && relays.get(&node.name).is_none_or(Relay::is_due))
+            .min_by_key(|node| stable_hash(&(group, &node.name)));
+        let Some(node) = chosen else {
             continue;
         };
+
         let relay = relays.entry(node.name.clone()).or_default();
         let request = v1::ShareReadingsRequest {
             group,
             picker,
             cursor: relay.cursor,
-            readings: match is_alone {
-                true => Vec::new(),
-                false => exchange.outgoing(),
+            readings: if is_alone {
+                Vec::new()
+            } else {
+                exchange.outgoing()
             },
         };
         let asked_at = Instant::now();
         let call = node.api.share_readings(request, EXCHANGE_TIMEOUT);
         let Ok(Ok(answer)) = timeout(EXCHANGE_TIMEOUT, call).await else {
             tracing::debug!(scorer = %node.name, "readings were not shared");
-            relay.failures = relay.failures.saturating_add(1);
-            relay.retry_at = Some(Instant::now() + PASSED_OVER.longest(relay.failures));
+            relay.failed();
             continue;
         };
-        (relay.cursor, relay.failures) = (answer.cursor, 0);
+
+        relay.cursor = answer.cursor;
+        relay.failures = 0;
         for batch in answer.others {
-            company_at = asked_at;
+            others_seen_at = asked_at;
             if let Some(sent_at) = asked_at.checked_sub(Duration::from_micros(batch.age_us)) {
                 exchange.incoming(batch.picker, &batch.readings, sent_at);
             }

@@ -43,26 +43,36 @@ pub(super) async fn run(
     queue: mpsc::Receiver<QueuedRecord>,
     stop: CancellationToken,
 ) {
-    let gathered = stream::unfold(queue, |mut queue| async move {
-        let mut gathered = vec![queue.recv().await?];
-        sleep(BATCH_DELAY).await;
-        while let Ok(waiting) = queue.try_recv() {
-            gathered.push(waiting);
-        }
-        Some((stream::iter(gathered), queue))
+    let batches = stream::unfold(queue, |mut queue| async move {
+        let batch = next_batch(&mut queue).await?;
+        Some((stream::iter(batch), queue))
     });
-    let recording = gathered
+
+    let recording = batches
         .flatten()
         .for_each_concurrent(IN_FLIGHT_MAX, |waiting| {
-            let shared = Arc::clone(&shared);
-            async move {
-                match record(&shared, waiting).await {
-                    true => shared.stats.recorded.inc(),
-                    false => shared.stats.records_lost.inc(),
-                };
-            }
+            record_and_count(Arc::clone(&shared), waiting)
         });
     let _ = stop.run_until_cancelled(recording).await;
+}
+
+/// Waits for one record, and adds those that follow within [`BATCH_DELAY`].
+async fn next_batch(queue: &mut mpsc::Receiver<QueuedRecord>) -> Option<Vec<QueuedRecord>> {
+    let mut batch = vec![queue.recv().await?];
+    sleep(BATCH_DELAY).await;
+
+    while let Ok(waiting) = queue.try_recv() {
+        batch.push(waiting);
+    }
+    Some(batch)
+}
+
+async fn record_and_count(shared: Arc<ScorerClient>, waiting: QueuedRecord) {
+    if record(&shared, waiting).await {
+        shared.stats.recorded.inc();
+    } else {
+        shared.stats.records_lost.inc();
+    }
 }
 
 /// Whether a scorer accepted the record within its lifetime.
@@ -72,6 +82,7 @@ async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
         millis => Duration::from_millis(u64::from(millis)),
     };
     let until = waiting.since + lifetime;
+
     let mut failures = 0;
     let mut failed = None;
     loop {
@@ -79,6 +90,7 @@ async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
         if left.is_zero() {
             return false;
         }
+
         // Prefer another scorer: the last one may hang, which makes each attempt slow.
         let other = shared.pool.choose(failed.as_slice());
         if let Some(node) = other.or_else(|| shared.pool.choose(&[])) {
@@ -92,6 +104,7 @@ async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
                 }
             }
         }
+
         failures += 1;
         sleep(RETRY.delay(failures).min(left)).await;
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use proto_api::{DecisionCounter, v1};
 use tokio::time::MissedTickBehavior;
@@ -48,6 +49,15 @@ impl DecisionReport {
     fn decision(&self) -> MutexGuard<'_, v1::Decision> {
         self.decision.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Also marks the decision as sent, so that a scorer does not count its second report as a
+    /// second request.
+    fn encode_for_sending(&self) -> Bytes {
+        let mut decision = self.decision();
+        let encoded = decision.encoded();
+        decision.reported_before = true;
+        encoded
+    }
 }
 
 impl Reports {
@@ -65,6 +75,7 @@ impl Reports {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         decision.number = number;
         decision.picker.clone_from(&self.picker);
+
         let decision = Mutex::new(decision);
         let report = Arc::new(DecisionReport { number, decision });
         self.add(&report, true);
@@ -80,6 +91,7 @@ impl Reports {
         if let Some(counter) = self.counter.get() {
             counter.count(&report.decision(), is_new);
         }
+
         let mut waiting = self.waiting();
         waiting.insert(report.number, Arc::clone(report));
         if waiting.len() > WAITING_MAX {
@@ -98,7 +110,8 @@ pub(super) async fn run(shared: Arc<ScorerClient>, stop: CancellationToken) {
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         send(&shared).await;
     }
-    // The last requests of a picker that drains.
+
+    // A picker that stops still reports its last requests.
     let _ = tokio::time::timeout(REPORT_TIMEOUT, send(&shared)).await;
 }
 
@@ -108,14 +121,13 @@ async fn send(shared: &ScorerClient) {
     if reached.is_empty() {
         return;
     }
+
     let waiting = std::mem::take(&mut *shared.reports.waiting());
-    let decisions = waiting.values().map(|report| {
-        let mut decision = report.decision();
-        let encoded = decision.encoded();
-        decision.reported_before = true;
-        encoded
-    });
-    let decisions: Vec<_> = decisions.collect();
+    let decisions: Vec<_> = waiting
+        .values()
+        .map(|report| report.encode_for_sending())
+        .collect();
+
     for batch in decisions.chunks(BATCH_MAX) {
         let report = v1::ReportDecisionsRequest {
             decisions: batch.to_vec(),

@@ -1,4 +1,4 @@
-//! The endpoints of `epp.prefill_endpoints` and `epp.decode_endpoints`.
+//! The endpoints of disaggregated prefill: `epp.prefill_endpoints` and `epp.decode_endpoints`.
 
 use std::num::NonZeroU16;
 
@@ -10,27 +10,34 @@ use super::PickerSettings;
 impl PickerSettings {
     /// The decode and prefill endpoints, with their roles.
     pub fn endpoints_apart(&self) -> Result<Vec<NamedEndpoint>, EndpointError> {
-        let decode = words(&self.decode_endpoints).map(str::parse::<NamedEndpoint>);
-        let decode = decode.collect::<Result<Vec<_>, _>>()?;
-        let mut all = Vec::from_iter(decode.iter().map(|it| it.clone().with_role("decode", None)));
+        let decode: Vec<NamedEndpoint> = words(&self.decode_endpoints)
+            .map(str::parse)
+            .collect::<Result<_, _>>()?;
+        let mut all: Vec<_> = decode
+            .iter()
+            .map(|endpoint| endpoint.clone().with_role("decode", None))
+            .collect();
+
         let mut words = words(&self.prefill_endpoints).peekable();
-        let port = |word: &str| word.parse::<NonZeroU16>().ok();
-        while let Some(word) = words.next() {
-            // A port alone is an address on this machine, so `8000 8001` are two endpoints.
-            let is_port = |next: &&str| {
-                (port(next).is_some() && port(word).is_none()) || next.eq_ignore_ascii_case("none")
+        while let Some(address) = words.next() {
+            let endpoint: NamedEndpoint = address.parse()?;
+            let bootstrap_port = words
+                .next_if(|next| is_bootstrap_port(address, next))
+                .and_then(port);
+
+            let also_decodes = decode.iter().any(|other| other.url() == endpoint.url());
+            let role = if also_decodes {
+                "prefill-decode"
+            } else {
+                "prefill"
             };
-            let bootstrap_port = words.next_if(is_port).and_then(port);
-            let endpoint: NamedEndpoint = word.parse()?;
-            let answers = decode.iter().any(|it| it.url() == endpoint.url());
-            let role = if answers { "prefill-decode" } else { "prefill" };
-            all.retain(|it| it.url() != endpoint.url());
-            all.push(endpoint.with_role(role, bootstrap_port.map(u16::from)));
+            all.retain(|other| other.url() != endpoint.url());
+            all.push(endpoint.with_role(role, bootstrap_port));
         }
         Ok(all)
     }
 
-    pub(super) fn check_apart(&self, mistakes: &mut Mistakes) {
+    pub(super) fn check_disaggregated_prefill(&self, mistakes: &mut Mistakes) {
         if let Err(error) = self.endpoints_apart() {
             let want = "addresses here and in epp.decode_endpoints";
             mistakes.push("prefill_endpoints", error, want);
@@ -39,8 +46,20 @@ impl PickerSettings {
 }
 
 fn words(texts: &[String]) -> impl Iterator<Item = &str> {
-    let words = texts.iter().flat_map(|it| it.split([',', ' ', '\t', '\n']));
-    words.filter(|word| !word.is_empty())
+    texts
+        .iter()
+        .flat_map(|text| text.split([',', ' ', '\t', '\n']))
+        .filter(|word| !word.is_empty())
+}
+
+/// Whether the word after an address is that engine's bootstrap port, or `none` in its place. A port
+/// alone is an address on this machine, so `8000 8001` are two endpoints.
+fn is_bootstrap_port(address: &str, next: &str) -> bool {
+    (port(next).is_some() && port(address).is_none()) || next.eq_ignore_ascii_case("none")
+}
+
+fn port(word: &str) -> Option<u16> {
+    word.parse().ok().map(NonZeroU16::get)
 }
 
 #[cfg(test)]
@@ -50,7 +69,7 @@ mod tests {
     #[test]
     fn a_bootstrap_port_follows_its_address() {
         let settings = |prefill: &[&str]| PickerSettings {
-            prefill_endpoints: prefill.iter().map(|it| (*it).to_owned()).collect(),
+            prefill_endpoints: prefill.iter().map(|text| (*text).to_owned()).collect(),
             decode_endpoints: vec!["d:1,b:1".to_owned()],
             ..PickerSettings::default()
         };
@@ -63,8 +82,12 @@ mod tests {
             ("8000", "prefill", None),
             ("8001", "prefill", None),
         ];
-        let expected = expected
-            .map(|(at, role, port)| at.parse::<NamedEndpoint>().unwrap().with_role(role, port));
+        let expected = expected.map(|(address, role, port)| {
+            address
+                .parse::<NamedEndpoint>()
+                .unwrap()
+                .with_role(role, port)
+        });
         assert_eq!(read.endpoints_apart().unwrap(), expected);
         assert!(settings(&["a:1 99999"]).endpoints_apart().is_err());
     }

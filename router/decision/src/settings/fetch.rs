@@ -1,4 +1,4 @@
-//! Section `epp.fetch`: engines that take a prefix from each other.
+//! Section `epp.fetch`: engines that fetch a prefix from a P2P source.
 
 use std::time::Duration;
 

@@ -37,10 +37,13 @@ impl Default for FlowControlSettings {
 
 impl FlowControlSettings {
     pub fn validate(&self, mistakes: &mut Mistakes) {
-        if let (Some(limit), false) = (self.tenant_requests, self.enabled) {
+        if let Some(limit) = self.tenant_requests
+            && !self.enabled
+        {
             let want = "epp.flow_control.enabled: true beside it";
             mistakes.push("tenant_requests", limit, want);
         }
+
         mistakes.at_least_one(&[("requests", self.requests)]);
         if self.bytes == 0 {
             let want = "more than 0";

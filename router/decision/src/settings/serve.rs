@@ -110,6 +110,7 @@ impl ServeSettings {
             mistakes.push("buffered_bytes", all, want);
         }
         mistakes.at_least_one(&[("streams", self.streams_max)]);
+
         mistakes.some_time(&[
             ("decision_timeout", self.decision_timeout),
             ("body_idle_timeout", self.body_idle_timeout),
@@ -119,6 +120,7 @@ impl ServeSettings {
             let want = "at least epp.serve.body_idle_timeout";
             mistakes.push("body_timeout", whole, want);
         }
+
         if self.certificates.is_some() && !self.tls {
             let want = "no folder, or epp.serve.tls: true";
             let folder = "a folder, without TLS";
@@ -127,8 +129,10 @@ impl ServeSettings {
     }
 
     pub fn tls_source(&self) -> TlsSource {
+        if !self.tls {
+            return TlsSource::Plaintext;
+        }
         match &self.certificates {
-            _ if !self.tls => TlsSource::Plaintext,
             None => TlsSource::SelfSigned,
             Some(folder) => TlsSource::directory(folder),
         }
