@@ -6,7 +6,7 @@
 //!  PickReport ────────────────────────────────┘
 //! ```
 
-mod named;
+mod candidates;
 mod prompt;
 mod tickets;
 
@@ -20,7 +20,7 @@ use proto_api::{Failure, FailureKind, limits, v1};
 use router_discovery::{PoolControl, Strangers};
 use tokio::time::{Instant, timeout_at};
 
-use crate::named::{NamedCandidates, Resolved};
+use crate::candidates::{NamedCandidates, Resolved};
 use crate::prompt::Prompt;
 use crate::tickets::{Ticket, Tickets};
 use router_decision::RANK_HEADER;
