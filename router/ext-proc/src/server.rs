@@ -8,6 +8,7 @@
 //! ```
 
 mod driver;
+mod health;
 mod limits;
 mod messages;
 mod service;
@@ -26,10 +27,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
-use tonic_health::ServingStatus;
-use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
 
+use health::Health;
 use limits::StreamContext;
 use service::Processor;
 
@@ -89,30 +88,37 @@ pub async fn serve(
     stats: Arc<StreamStats>,
     lifecycle: Lifecycle,
 ) -> Result<(), ServeError> {
-    let (tls, reload_interval) = (settings.tls_source(), settings.cert_reload_interval);
     let Lifecycle {
         readiness,
         shutdown,
     } = lifecycle;
-    let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
+    // In a shutdown, `closing` first refuses new streams, and `stop` later aborts the open ones.
+    let closing = CancellationToken::new();
+    let stop = CancellationToken::new();
+
     let health = Health::new().await;
+    let tls = settings.tls_source();
     let connections = ListenerSettings {
         connections_max: settings.connections_max,
         ..Default::default()
     };
+
     let mut pools = listeners.pools;
     pools.push((listeners.ext_proc, decide));
     let mut ports = Vec::new();
     for (listener, decide) in pools {
+        let certificates = Certificates::load(&tls, &["h2"], settings.cert_reload_interval).await?;
+        let incoming = Listener::new(listener, connections, closing.clone())
+            .with_certificates(certificates)
+            .grpc(settings.drain_timeout + CLOSE_GRACE);
+
         let context =
             StreamContext::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
-        let incoming = Listener::new(listener, connections, closing.clone())
-            .with_certificates(Certificates::load(&tls, &["h2"], reload_interval).await?)
-            .grpc(settings.drain_timeout + CLOSE_GRACE);
         let router = ext_proc_router(Arc::new(context), &settings, &health);
-        ports
-            .push(router.serve_with_incoming_shutdown(incoming, closing.clone().cancelled_owned()));
+        let closed = closing.clone().cancelled_owned();
+        ports.push(router.serve_with_incoming_shutdown(incoming, closed));
     }
+
     tokio::select! {
         served = try_join_all(ports) => served.map(drop).map_err(ServeError::ExtProc),
         served = serve_health(listeners.health, connections, &health) => served,
@@ -130,6 +136,7 @@ async fn serve_health(
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
+
     let listener = Listener::new(listener, connections, CancellationToken::new());
     Server::builder()
         .add_service(health.service())
@@ -147,10 +154,13 @@ async fn drain(
 ) {
     shutdown.cancelled().await;
     tracing::info!(delay = ?settings.drain_delay, timeout = ?settings.drain_timeout, "draining");
+
     sleep(settings.drain_delay).await;
     closing.cancel();
+
     sleep(settings.drain_timeout.saturating_sub(settings.drain_delay)).await;
     stop.cancel();
+
     sleep(CLOSE_GRACE).await;
 }
 
@@ -161,6 +171,7 @@ async fn drain(
 fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &Health) -> Router {
     const STREAM_WINDOW_BYTES: u32 = 256 << 10;
     const CONNECTION_WINDOW_BYTES: u32 = 1 << 28;
+
     let health = settings.health_on_ext_proc.then(|| health.service());
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -175,65 +186,4 @@ fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &He
         .http2_max_pending_accept_reset_streams(Some(settings.streams_max))
         .add_service(Processor::new(context))
         .add_optional_service(health)
-}
-
-/// The health service name for liveness.
-const LIVENESS: &str = "liveness";
-
-/// The health service names for readiness. Existing manifests use the last one.
-const READINESS: [&str; 4] = [
-    "",
-    "readiness",
-    "envoy.service.ext_proc.v3.ExternalProcessor",
-    "inference-extension",
-];
-
-struct Health {
-    reporter: HealthReporter,
-}
-
-impl Health {
-    /// Alive, and not ready yet.
-    async fn new() -> Self {
-        let health = Self {
-            reporter: HealthReporter::new(),
-        };
-        health
-            .reporter
-            .set_service_status(LIVENESS, ServingStatus::Serving)
-            .await;
-        health.set_ready(false).await;
-        health
-    }
-
-    fn service(&self) -> HealthServer<HealthService> {
-        HealthServer::new(HealthService::from_health_reporter(self.reporter.clone()))
-    }
-
-    /// Publishes readiness until the shutdown begins, and then not ready. Never returns.
-    async fn follow(&self, mut readiness: watch::Receiver<bool>, shutdown: CancellationToken) {
-        while !shutdown.is_cancelled() {
-            let ready = *readiness.borrow_and_update();
-            self.set_ready(ready).await;
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                changed = readiness.changed() => if changed.is_err() {
-                    shutdown.cancelled().await;
-                },
-            }
-        }
-        self.set_ready(false).await;
-        std::future::pending().await
-    }
-
-    async fn set_ready(&self, ready: bool) {
-        let status = if ready {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        for service in READINESS {
-            self.reporter.set_service_status(service, status).await;
-        }
-    }
 }

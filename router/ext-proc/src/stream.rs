@@ -5,7 +5,7 @@
 //!  response  Awaited ──▶ Passing ──▶ Ended
 //! ```
 //! The two halves are nearly independent: a gateway answers some requests itself, and sends that
-//! response here whatever the state of the request.
+//! response here whatever the state of the request. In this crate, *the gateway* is Envoy.
 //!
 //! | from the gateway | answer |
 //! |---|---|
@@ -28,6 +28,8 @@ mod response;
 mod subset;
 
 use bytes::Bytes;
+use router_decision::End;
+use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 use crate::envoy::{BodyChunk, Protocol};
 pub(crate) use event::{
@@ -38,8 +40,6 @@ pub(crate) use response::served_address;
 
 use request::Request;
 use response::Response;
-use router_decision::End;
-use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 /// Envoy's `BodySendMode`.
 const MODE_NONE: i32 = 0;
@@ -66,7 +66,7 @@ impl StreamRules {
 
 /// What a stream is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Waits {
+pub(crate) enum WaitsFor {
     /// The client, to send the rest of its request.
     Request,
     /// The decision.
@@ -108,11 +108,11 @@ impl Stream {
         }
     }
 
-    pub(crate) fn waits_for(&self) -> Waits {
+    pub(crate) fn waits_for(&self) -> WaitsFor {
         match self.request {
-            Request::Awaited | Request::Gathering(_) => Waits::Request,
-            Request::Deciding(_) => Waits::Decision,
-            Request::Over => Waits::Response,
+            Request::Awaited | Request::Gathering(_) => WaitsFor::Request,
+            Request::Deciding(_) => WaitsFor::Decision,
+            Request::Over => WaitsFor::Response,
         }
     }
 
@@ -122,6 +122,7 @@ impl Stream {
         if self.closed {
             return out;
         }
+
         match event {
             Event::Protocol(protocol) => self.configured(protocol, &mut out),
             Event::RequestHeaders(head) => self.request_headers(head, &mut out),
@@ -163,15 +164,11 @@ impl Stream {
 
     /// Ends a stream after the gateway's last message.
     fn leave(&mut self, out: &mut Vec<Action>) {
-        let end = match self.response {
-            Response::Awaited => None,
-            Response::Passing(_) if self.headers_only => Some(End::Complete),
-            Response::Passing(_) => Some(End::Cancelled),
-        };
-        match end {
-            Some(end) => self.finish(end, out),
-            None if self.observed => out.push(Action::Forget),
-            None => {}
+        match self.response {
+            Response::Awaited if self.observed => out.push(Action::Forget),
+            Response::Awaited => {}
+            Response::Passing(_) if self.headers_only => self.finish(End::Complete, out),
+            Response::Passing(_) => self.finish(End::Cancelled, out),
         }
         self.close(out);
     }
@@ -233,6 +230,7 @@ impl Stream {
 fn body_answers(mut body: Bytes, end_of_stream: bool, out: &mut Vec<Action>) {
     /// Some data planes take no more than 64 KiB in one message.
     const CHUNK_BYTES: usize = 62_000;
+
     loop {
         let part = body.split_to(body.len().min(CHUNK_BYTES));
         let last = body.is_empty();

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use prost::{DecodeError, Message};
 use prost_types::value::Kind;
 use prost_types::{Struct, Value};
+use router_openai::{Headers, Immediate, Refused};
 
 use crate::envoy::{
     AttributesEntry, BodyChunk, BodyMutation, CommonResponse, HeaderMutation, HeaderValue,
@@ -14,7 +15,6 @@ use crate::envoy::{
     PartResponse, ProcessingRequest, ProcessingResponse,
 };
 use crate::stream::{Event, Mutation, PickerMessage, RequestHead, ResponseHead, served_address};
-use router_openai::{Headers, Immediate, Refused};
 
 /// Where gateways look for the picked endpoint: a header, and a key of dynamic
 /// metadata, with the same value.
@@ -55,7 +55,8 @@ impl ProcessingRequest {
     /// `None` for messages that the picker ignores, such as flow control.
     pub(crate) fn event(self) -> Result<Option<Event>, DecodeError> {
         let metadata = || self.metadata.clone().map(Metadata::decode).transpose();
-        Ok(Some(if let Some(head) = self.request_headers {
+
+        let event = if let Some(head) = self.request_headers {
             let head = HttpHeaders::decode(head)?;
             Event::RequestHeaders(RequestHead {
                 hint: metadata()?.as_ref().and_then(hint),
@@ -79,18 +80,18 @@ impl ProcessingRequest {
             Event::ResponseTrailers
         } else {
             return Ok(None);
-        }))
+        };
+        Ok(Some(event))
     }
 }
 
 fn headers(head: HttpHeaders) -> Headers {
     let map = head.headers.unwrap_or_default();
     Headers::new(map.headers.into_iter().map(|header| {
-        let raw = header.raw_value;
-        let value = if raw.is_empty() {
+        let value = if header.raw_value.is_empty() {
             header.value.into_bytes()
         } else {
-            raw
+            header.raw_value
         };
         (header.key, value)
     }))
@@ -124,6 +125,7 @@ fn served(
 ) -> Result<Option<SocketAddr>, DecodeError> {
     let balancer = metadata.and_then(|metadata| metadata.filter_metadata.get(LB_NAMESPACE));
     let mut served = balancer.and_then(|fields| address_in(fields, SERVED_KEY));
+
     for entry in attributes {
         let entry = AttributesEntry::decode(entry.clone())?;
         if served.is_none() && entry.key == ATTRIBUTES {
@@ -158,15 +160,7 @@ pub(crate) fn write(answer: PickerMessage) -> Bytes {
         PickerMessage::RequestTrailers => response.request_trailers = Some(()),
         PickerMessage::ResponseTrailers => response.response_trailers = Some(()),
         PickerMessage::ResponseHeaders { served, is_resized } => {
-            let set = served.map(|address| (TEST_SERVED, address.to_string()));
-            let remove = Vec::from_iter(is_resized.then(|| "content-length".to_owned()));
-            let is_changed = set.is_some() || is_resized;
-            response.response_headers = Some(PartResponse {
-                response: is_changed.then(|| CommonResponse {
-                    header_mutation: Some(mutation(set, remove)),
-                    ..CommonResponse::default()
-                }),
-            });
+            response.response_headers = Some(response_headers(served, is_resized));
         }
         PickerMessage::Immediate(refused) => response.immediate = Some(immediate(&refused)),
     }
@@ -175,11 +169,14 @@ pub(crate) fn write(answer: PickerMessage) -> Bytes {
 
 fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
+
+    // The prefix is a flag for "not compressed", and the length.
     let mut frame = Vec::with_capacity(5 + length);
     frame.put_u8(0);
     frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+
     let encoded = message.encode(&mut frame);
-    debug_assert!(encoded.is_ok(), "a vector has room");
+    debug_assert!(encoded.is_ok(), "a vector grows as needed");
     frame.into()
 }
 
@@ -204,6 +201,7 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
         remove,
     } = change;
     let balancer = one_field(DESTINATION, Kind::StringValue(destination.clone()));
+
     let set = set.into_iter().chain([(DESTINATION, destination)]);
     let remove = remove.into_iter().map(str::to_owned).collect();
     let response = PartResponse {
@@ -213,10 +211,30 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
             ..CommonResponse::default()
         }),
     };
+
     ProcessingResponse {
         request_headers: Some(response),
         dynamic_metadata: Some(one_field(LB_NAMESPACE, Kind::StructValue(balancer))),
         ..ProcessingResponse::default()
+    }
+}
+
+fn response_headers(served: Option<SocketAddr>, is_resized: bool) -> PartResponse {
+    if served.is_none() && !is_resized {
+        return PartResponse { response: None };
+    }
+
+    let set = served.map(|address| (TEST_SERVED, address.to_string()));
+    let mut remove = Vec::new();
+    if is_resized {
+        remove.push("content-length".to_owned());
+    }
+
+    PartResponse {
+        response: Some(CommonResponse {
+            header_mutation: Some(mutation(set, remove)),
+            ..CommonResponse::default()
+        }),
     }
 }
 

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use router_decision::{End, RouteRequest, Routed};
+use router_openai::{Refused, RefusedKind};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -18,11 +20,9 @@ use super::service::{Answers, WaitingAnswer};
 use crate::envoy::ProcessingRequest;
 use crate::guesses::EnvoyObserver;
 use crate::stream::{
-    Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, Waits,
+    Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, WaitsFor,
 };
 use crate::wire;
-use router_decision::{End, RouteRequest, Routed};
-use router_openai::{Refused, RefusedKind};
 
 /// A decision that misses its deadline by up to this much is still used, which is better than a
 /// refusal.
@@ -75,12 +75,15 @@ impl StreamDriver {
         // A child token: all streams would contend for the lock of a shared one.
         let stop = self.context.stop.child_token();
         let mut stop = Box::pin(stop.cancelled_owned());
+
         loop {
             let input = self.next_input(incoming, &mut stop).await;
             if self.handle(input).await.is_break() {
                 return;
             }
-            if self.stream.waits_for() == Waits::Response {
+
+            // The request has been sent on, so its bytes leave the budget.
+            if self.stream.waits_for() == WaitsFor::Response {
                 self.permit.held.release();
             }
         }
@@ -92,7 +95,9 @@ impl StreamDriver {
         stop: &mut std::pin::Pin<Box<WaitForCancellationFutureOwned>>,
     ) -> StreamInput {
         let deadline = self.deadline();
+        // `select!` evaluates a disabled branch too, so it needs some time even without a deadline.
         let wake_at = deadline.unwrap_or(self.last_message_at);
+
         tokio::select! {
             biased;
             () = stop => StreamInput::Other(Event::Stopped),
@@ -110,29 +115,27 @@ impl StreamDriver {
         &mut self,
         message: Result<Option<ProcessingRequest>, MessageError>,
     ) -> StreamInput {
-        match message {
-            Ok(Some(message)) => StreamInput::Message(Box::new(message)),
-            Ok(None) => {
-                self.listening = false;
-                StreamInput::Other(Event::HalfClosed)
-            }
-            Err(reason) => {
-                self.listening = false;
-                StreamInput::Other(reason.event(self.stream.waits_for() == Waits::Response))
-            }
-        }
+        let last_event = match message {
+            Ok(Some(message)) => return StreamInput::Message(Box::new(message)),
+            Ok(None) => Event::HalfClosed,
+            Err(error) if self.stream.waits_for() == WaitsFor::Response => error.during_response(),
+            Err(error) => error.during_request(),
+        };
+
+        self.listening = false;
+        StreamInput::Other(last_event)
     }
 
     /// The deadline of the current phase. Responses have none.
     fn deadline(&self) -> Option<Instant> {
         let settings = &self.context.settings;
         match self.stream.waits_for() {
-            Waits::Request => {
+            WaitsFor::Request => {
                 let idle = self.last_message_at + settings.body_idle_timeout;
                 Some(idle.min(self.arrived + settings.body_timeout))
             }
-            Waits::Decision => Some(self.decide_by + settings.queue_timeout + DECISION_GRACE),
-            Waits::Response => None,
+            WaitsFor::Decision => Some(self.decide_by + settings.queue_timeout + DECISION_GRACE),
+            WaitsFor::Response => None,
         }
     }
 
@@ -150,14 +153,16 @@ impl StreamDriver {
         if let Some(protocol) = message.protocol {
             self.apply(Event::Protocol(protocol)).await?;
         }
+
         let event = match message.event() {
             Ok(Some(event)) => event,
             Ok(None) => return ControlFlow::Continue(()),
             Err(_) => return self.apply(Event::Reset).await,
         };
-        if self.stream.waits_for() == Waits::Request {
+        if self.stream.waits_for() == WaitsFor::Request {
             self.last_message_at = Instant::now();
         }
+
         let event = self.check_limits(event);
         self.apply(event).await
     }
@@ -165,23 +170,23 @@ impl StreamDriver {
     /// Counts the event's bytes against the limits. Returns the event, or the failure that replaces
     /// it.
     fn check_limits(&mut self, event: Event) -> Event {
-        let gathering = self.stream.waits_for() == Waits::Request;
+        let gathering = self.stream.waits_for() == WaitsFor::Request;
         match &event {
             Event::RequestHeaders(head) if gathering => {
                 if head.headers.bytes() > HEADERS_BYTES_MAX {
-                    return MessageError::Headers.event(false);
+                    return MessageError::Headers.during_request();
                 }
                 if !self.permit.held.hold(head.bytes()) {
-                    return MessageError::Crowded.event(false);
+                    return MessageError::Crowded.during_request();
                 }
             }
             Event::RequestBody(chunk) if gathering && !self.permit.held.hold(chunk.bytes.len()) => {
-                return MessageError::Crowded.event(false);
+                return MessageError::Crowded.during_request();
             }
             Event::ResponseBody(chunk) => {
                 let mut held = BufferedBytes::new(&self.context);
                 if !held.hold_small(chunk.bytes.len()) {
-                    return MessageError::Crowded.event(true);
+                    return MessageError::Crowded.during_response();
                 }
                 self.response_bytes = Some(held);
             }
@@ -192,17 +197,22 @@ impl StreamDriver {
 
     fn decided(&mut self, decided: Result<Routed, Refused>) -> Event {
         let mut routed = match decided {
-            Ok(routed) if routed.endpoints.is_empty() => {
-                let message = "the decision named no endpoint";
-                return Event::Decided(Err(Refused::new(RefusedKind::Internal, message)));
-            }
             Ok(routed) => routed,
             Err(refused) => return Event::Decided(Err(refused)),
         };
+        if routed.endpoints.is_empty() {
+            let message = "the decision named no endpoint";
+            return Event::Decided(Err(Refused::new(RefusedKind::Internal, message)));
+        }
+
         routed.fix_headers();
         self.context.stats.routed.inc();
-        let endpoints = routed.endpoints.iter().map(|engine| engine.id.address);
-        let endpoints = endpoints.collect();
+
+        let endpoints = routed
+            .endpoints
+            .iter()
+            .map(|engine| engine.id.address)
+            .collect();
         self.observer = Some(EnvoyObserver::new(routed.observer, routed.endpoints));
         Event::Decided(Ok(Route {
             endpoints,
@@ -214,7 +224,7 @@ impl StreamDriver {
     }
 
     fn timed_out(&self) -> Event {
-        let message = if self.stream.waits_for() == Waits::Decision {
+        let message = if self.stream.waits_for() == WaitsFor::Decision {
             self.context.stats.decisions_late.inc();
             "no endpoint was found in time: send the request again"
         } else {
@@ -223,14 +233,18 @@ impl StreamDriver {
         Event::Refused(Refused::new(RefusedKind::Deadline, message))
     }
 
+    /// Gives the event to the state machine, and performs its actions. Breaks at the stream's end.
     async fn apply(&mut self, event: Event) -> ControlFlow<()> {
         if let Event::Refused(refused) = &event {
             self.context.decide.refused("", refused.kind);
         }
+
         let actions = self.stream.on(event);
-        if self.stream.waits_for() != Waits::Decision && self.decision.take().is_some() {
+        if self.decision.is_some() && self.stream.waits_for() != WaitsFor::Decision {
+            self.decision = None;
             self.context.stats.abandoned.inc();
         }
+
         for action in actions {
             match action {
                 Action::Decide(request) => self.start_decision(request),
@@ -276,7 +290,10 @@ impl StreamDriver {
                     End::Complete => stats.completed.inc(),
                     End::Cancelled => stats.cancelled.inc(),
                 };
-                stats.usages.inc_by(u64::from(usage.is_some()));
+                if usage.is_some() {
+                    stats.usages.inc();
+                }
+
                 if let Some(observer) = self.observer.take() {
                     observer.finished(*end, *usage);
                 }
@@ -293,6 +310,7 @@ impl StreamDriver {
         let stats = &self.context.stats;
         let ignored = u64::try_from(request.subset_ignored).unwrap_or(u64::MAX);
         stats.subset_entries_ignored.inc_by(ignored);
+
         self.decide_by = Instant::now() + self.context.settings.decision_timeout;
         let route = RouteRequest {
             request_id: request.request_id,
@@ -305,28 +323,18 @@ impl StreamDriver {
             arrived: self.arrived,
             deadline: self.decide_by,
         };
-        let context = Arc::clone(&self.context);
-        self.decision = Some(Box::pin(async move {
-            let decision = AssertUnwindSafe(async {
-                let mut routed = context.decide.decide(route).await?;
-                routed.fix_source().await;
-                Ok(routed)
-            });
-            decision.catch_unwind().await.unwrap_or_else(|_| {
-                context.stats.panics.inc();
-                Err(Refused::new(RefusedKind::Internal, "the decision failed"))
-            })
-        }));
+        self.decision = Some(Box::pin(decide(Arc::clone(&self.context), route)));
     }
 
-    /// Waits while the gateway does not read: up to the idle timeout for parts of a request, and
+    /// WaitsFor while the gateway does not read: up to the idle timeout for parts of a request, and
     /// without a limit for parts of a response.
     async fn send(&mut self, answer: PickerMessage) -> ControlFlow<()> {
         if let PickerMessage::Immediate(refused) = &answer {
             self.context.stats.refused(refused.kind).inc();
             tracing::info!(kind = ?refused.kind, reason = %refused, "Request refused");
         }
-        let bounded = answer.is_request_part();
+
+        let has_timeout = answer.is_request_part();
         let held = match &answer {
             PickerMessage::ResponseBody { .. } => self.response_bytes.take(),
             _ => None,
@@ -335,6 +343,7 @@ impl StreamDriver {
             message: Ok(wire::write(answer)),
             held,
         };
+
         let sent = match self.answers.try_send(waiting) {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
@@ -343,7 +352,7 @@ impl StreamDriver {
                 let idle = self.context.settings.body_idle_timeout;
                 tokio::select! {
                     sent = sending => sent.is_ok(),
-                    () = tokio::time::sleep(idle), if bounded => false,
+                    () = tokio::time::sleep(idle), if has_timeout => false,
                     () = self.context.stop.cancelled() => false,
                 }
             }
@@ -364,16 +373,33 @@ impl StreamDriver {
             Violation::TooLong => Code::ResourceExhausted,
             Violation::Stopped | Violation::Crowded => Code::Unavailable,
         };
+
+        // `Unavailable` is the picker's own doing. The other codes show a misconfigured gateway.
         if code != Code::Unavailable {
             self.context.stats.violations.inc();
             if self.context.first_violation() {
                 tracing::error!(reason = %violation, "the gateway is not set up for this picker");
             }
         }
+
         let status = Status::new(code, violation.to_string());
         // A gateway that does not read sees only the end of the stream.
         let _ = timeout(DECISION_GRACE, self.answers.send(status.into())).await;
     }
+}
+
+/// A panic in the decision refuses only this request.
+async fn decide(context: Arc<StreamContext>, route: RouteRequest) -> Result<Routed, Refused> {
+    let decision = AssertUnwindSafe(async {
+        let mut routed = context.decide.decide(route).await?;
+        routed.fix_source().await;
+        Ok(routed)
+    });
+
+    decision.catch_unwind().await.unwrap_or_else(|_| {
+        context.stats.panics.inc();
+        Err(Refused::new(RefusedKind::Internal, "the decision failed"))
+    })
 }
 
 /// Stays pending while no decision is in progress.

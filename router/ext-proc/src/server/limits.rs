@@ -72,8 +72,8 @@ impl BufferedBytes {
     }
 
     fn hold_within(&mut self, bytes: usize, limit: usize) -> bool {
-        let (more, limit) = (bytes as u64, limit as u64);
-        let taken = add_within(&self.context.stats.bytes_buffered, more, limit);
+        let more = bytes as u64;
+        let taken = add_within(&self.context.stats.bytes_buffered, more, limit as u64);
         if taken {
             self.bytes += more;
         }
@@ -108,6 +108,7 @@ impl StreamPermit {
             context.stats.streams_over_limit.inc();
             return None;
         }
+
         context.stats.streams.inc();
         Some(Self {
             context: Arc::clone(context),

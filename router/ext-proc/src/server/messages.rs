@@ -50,30 +50,28 @@ pub(super) enum MessageError {
 }
 
 impl MessageError {
-    /// A pending request is refused. A response that has begun can only be aborted.
-    pub(super) fn event(self, request_over: bool) -> Event {
-        let (kind, message) = match (self, request_over) {
-            (Self::Disconnected, _) => return Event::Reset,
-            (Self::Crowded, true) => return Event::Overrun(Violation::Crowded),
-            (_, true) => return Event::Overrun(Violation::TooLong),
-            (Self::Crowded, false) => (
+    /// The event while the request is pending, when it can still be refused.
+    pub(super) fn during_request(self) -> Event {
+        let refused = match self {
+            Self::Disconnected => return Event::Reset,
+            Self::Crowded => Refused::new(
                 RefusedKind::Crowded,
-                "this endpoint picker holds as many bytes of requests as it may".to_owned(),
+                "this endpoint picker holds as many bytes of requests as it may",
             ),
-            (Self::Message(most), false) => (
+            Self::Message(most) => Refused::new(
                 RefusedKind::TooLarge,
                 format!(
                     "one message of the request is longer than {most} bytes: send smaller parts"
                 ),
             ),
-            (Self::Headers, false) => (
+            Self::Headers => Refused::new(
                 RefusedKind::HeadersTooLarge,
                 format!(
                     "the request's headers are longer than {HEADERS_BYTES_MAX} bytes: \
                      send fewer or shorter"
                 ),
             ),
-            (Self::Metadata, false) => (
+            Self::Metadata => Refused::new(
                 RefusedKind::HeadersTooLarge,
                 format!(
                     "the gateway's metadata and attributes are longer than {METADATA_BYTES_MAX} \
@@ -81,7 +79,16 @@ impl MessageError {
                 ),
             ),
         };
-        Event::Refused(Refused::new(kind, message))
+        Event::Refused(refused)
+    }
+
+    /// The event after the request has been sent on, when its response can only be aborted.
+    pub(super) fn during_response(self) -> Event {
+        match self {
+            Self::Disconnected => Event::Reset,
+            Self::Crowded => Event::Overrun(Violation::Crowded),
+            Self::Message(_) | Self::Headers | Self::Metadata => Event::Overrun(Violation::TooLong),
+        }
     }
 }
 
@@ -114,16 +121,9 @@ impl Messages {
         loop {
             if let Some(bytes) = self.message()? {
                 self.is_first = false;
-                let message =
-                    ProcessingRequest::decode(bytes).map_err(|_| MessageError::Disconnected)?;
-                if message.headers_bytes() > HEADERS_BYTES_MAX {
-                    return Err(MessageError::Headers);
-                }
-                if message.metadata_bytes() > METADATA_BYTES_MAX {
-                    return Err(MessageError::Metadata);
-                }
-                return Ok(Some(message));
+                return decode(bytes).map(Some);
             }
+
             match next_part(&mut self.body).await {
                 Some(Ok(part)) => self.part = part,
                 Some(Err(_)) => return Err(MessageError::Disconnected),
@@ -146,17 +146,20 @@ impl Messages {
 
     /// The next message, if the received bytes complete one.
     fn message(&mut self) -> Result<Option<Bytes>, MessageError> {
+        // A message that lies whole in one frame is not copied.
         if self.partial.is_empty()
             && let Some(end) = self.end_of(&self.part)?
             && end <= self.part.len()
         {
             return Ok(Some(self.part.split_to(end).slice(PREFIX_BYTES..)));
         }
+
         while !self.part.is_empty() {
             let end = self.end_of(&self.partial)?.unwrap_or(PREFIX_BYTES);
             let more = self.part.len().min(end - self.partial.len());
             self.reserve(more, end)?;
             self.partial.extend_from_slice(&self.part.split_to(more));
+
             if self.end_of(&self.partial)? == Some(self.partial.len()) {
                 let message = Bytes::from(std::mem::take(&mut self.partial));
                 self.held.release();
@@ -169,13 +172,14 @@ impl Messages {
     /// The end of the message that starts with `bytes`; `None` until its prefix is complete. The
     /// first message has no body, so an oversized one is rejected unread.
     fn end_of(&self, bytes: &[u8]) -> Result<Option<usize>, MessageError> {
-        let Some(&[flag, a, b, c, d]) = bytes.first_chunk() else {
+        let Some(&[compression, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
-        if flag != 0 {
+        if compression != 0 {
             return Err(MessageError::Disconnected);
         }
-        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+
+        let length = u32::from_be_bytes(length) as usize;
         if self.is_first && length > HEADERS_BYTES_MAX + METADATA_BYTES_MAX + FIRST_REST_BYTES {
             return Err(MessageError::Headers);
         }
@@ -189,17 +193,32 @@ impl Messages {
     /// Grows the buffer for `more` bytes of a message that ends at `end`. Charges the budget before
     /// it allocates.
     fn reserve(&mut self, more: usize, end: usize) -> Result<(), MessageError> {
-        let (had, need) = (self.partial.capacity(), self.partial.len() + more);
-        if need <= had {
+        let capacity = self.partial.capacity();
+        let needed = self.partial.len() + more;
+        if needed <= capacity {
             return Ok(());
         }
-        let grown = need.max(2 * had).max(BUFFER_BYTES).min(end);
-        if !self.held.hold_small(grown - had) {
+
+        let grown = needed.max(2 * capacity).max(BUFFER_BYTES).min(end);
+        if !self.held.hold_small(grown - capacity) {
             return Err(MessageError::Crowded);
         }
         self.partial.reserve_exact(grown - self.partial.len());
         Ok(())
     }
+}
+
+/// Checks the sizes of headers and metadata while they are still encoded.
+fn decode(bytes: Bytes) -> Result<ProcessingRequest, MessageError> {
+    let message = ProcessingRequest::decode(bytes).map_err(|_| MessageError::Disconnected)?;
+
+    if message.headers_bytes() > HEADERS_BYTES_MAX {
+        return Err(MessageError::Headers);
+    }
+    if message.metadata_bytes() > METADATA_BYTES_MAX {
+        return Err(MessageError::Metadata);
+    }
+    Ok(message)
 }
 
 async fn next_part(body: &mut Body) -> Option<Result<Bytes, Status>> {

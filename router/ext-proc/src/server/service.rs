@@ -80,10 +80,10 @@ impl Service<Request<Body>> for Processor {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if !request.uri().path().ends_with("/Process") {
-            return ready(Ok(
-                Status::unimplemented("the method is Process").into_http()
-            ));
+            let status = Status::unimplemented("the method is Process");
+            return ready(Ok(status.into_http()));
         }
+
         let (answers, outgoing) = mpsc::channel(ANSWERS_QUEUED_MAX);
         match StreamPermit::take(&self.context) {
             Some(permit) => {
@@ -93,13 +93,14 @@ impl Service<Request<Body>> for Processor {
             None => {
                 self.context.decide.refused("", RefusedKind::Crowded);
                 let refusal = wire::write(PickerMessage::Immediate(crowded(&self.context)));
-                // The channel is new: there is room.
+                // The channel is new, so it cannot be full.
                 let _ = answers.try_send(WaitingAnswer {
                     message: Ok(refusal),
                     held: None,
                 });
             }
         }
+
         ready(Ok(response(outgoing)))
     }
 }
@@ -112,6 +113,7 @@ fn response(answers: mpsc::Receiver<WaitingAnswer>) -> Response<Body> {
     });
     let end = futures::stream::once(async { trailers(&Status::ok("")) });
     let frames = messages.chain(end).map(Ok::<_, Infallible>);
+
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(CONTENT_TYPE, grpc);
@@ -120,7 +122,7 @@ fn response(answers: mpsc::Receiver<WaitingAnswer>) -> Response<Body> {
 
 fn trailers(status: &Status) -> Frame<Bytes> {
     let mut headers = HeaderMap::new();
-    // Fails only for metadata, of which there is none.
+    // This fails only for metadata, of which there is none.
     let _ = status.add_header(&mut headers);
     Frame::trailers(headers)
 }
@@ -134,6 +136,7 @@ async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, an
         let status = Status::internal("the picker failed on this stream");
         let _ = timeout(LINGER, answers.send(status.into())).await;
     }
+
     incoming.discard_partial();
     drop(answers);
     // A client that still sends after that is cut off.

@@ -34,35 +34,55 @@ pub struct StreamStats {
 }
 
 impl Default for StreamStats {
-    #[rustfmt::skip]
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
             streams_open: all.declare("kvatlas_epp_streams_open", "Streams of gateways"),
-            bytes_buffered: all.declare("kvatlas_epp_buffered_bytes",
-                "Bytes held for streams: headers, hints, bodies"),
-            refused: all.declare_each("kvatlas_epp_refused",
-                "Requests refused, by why", ("reason", RefusedKind::ALL.map(RefusedKind::label))),
+            bytes_buffered: all.declare(
+                "kvatlas_epp_buffered_bytes",
+                "Bytes held for streams: headers, hints, bodies",
+            ),
+            refused: all.declare_each(
+                "kvatlas_epp_refused",
+                "Requests refused, by why",
+                ("reason", RefusedKind::ALL.map(RefusedKind::label)),
+            ),
             streams: all.declare("kvatlas_epp_streams", "Streams taken"),
-            streams_over_limit: all.declare("kvatlas_epp_streams_over_limit",
-                "Streams answered with 503 at once"),
+            streams_over_limit: all.declare(
+                "kvatlas_epp_streams_over_limit",
+                "Streams answered with 503 at once",
+            ),
             routed: all.declare("kvatlas_epp_routed", "Requests that got an endpoint"),
-            decisions_late: all.declare("kvatlas_epp_decisions_late",
-                "Decisions that did not come in time"),
+            decisions_late: all.declare(
+                "kvatlas_epp_decisions_late",
+                "Decisions that did not come in time",
+            ),
             panics: all.declare("kvatlas_epp_decisions_panicked", "Decisions that panicked"),
-            abandoned: all.declare("kvatlas_epp_decisions_abandoned",
-                "Decisions that nobody waited for"),
-            completed: all.declare("kvatlas_epp_completed",
-                "Responses that passed to their last byte"),
-            cancelled: all.declare("kvatlas_epp_cancelled",
-                "Routed requests that were left before the end"),
-            unseen: all.declare("kvatlas_epp_unseen",
-                "Routed requests whose response was not shown"),
+            abandoned: all.declare(
+                "kvatlas_epp_decisions_abandoned",
+                "Decisions that nobody waited for",
+            ),
+            completed: all.declare(
+                "kvatlas_epp_completed",
+                "Responses that passed to their last byte",
+            ),
+            cancelled: all.declare(
+                "kvatlas_epp_cancelled",
+                "Routed requests that were left before the end",
+            ),
+            unseen: all.declare(
+                "kvatlas_epp_unseen",
+                "Routed requests whose response was not shown",
+            ),
             usages: all.declare("kvatlas_epp_usages", "Responses with usage"),
-            subset_entries_ignored: all.declare("kvatlas_epp_subset_entries_ignored",
-                "Entries of subset hints that could not be read"),
-            violations: all.declare("kvatlas_epp_protocol_violations",
-                "Streams ended with an error: gateways that are not set up as they must be"),
+            subset_entries_ignored: all.declare(
+                "kvatlas_epp_subset_entries_ignored",
+                "Entries of subset hints that could not be read",
+            ),
+            violations: all.declare(
+                "kvatlas_epp_protocol_violations",
+                "Streams ended with an error: gateways that are not set up as they must be",
+            ),
             registry: all.into(),
         }
     }

@@ -36,7 +36,7 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Start the decision, at most once. [`Event::Decided`] is its result. The decision is needed
-    /// only while the stream [waits for it](super::Waits::Decision).
+    /// only while the stream [waits for it](super::WaitsFor::Decision).
     Decide(BufferedRequest),
     /// Tell the gateway.
     Send(PickerMessage),
@@ -65,9 +65,9 @@ pub(crate) struct RequestHead {
 impl RequestHead {
     /// The size of headers and hint in memory.
     pub(crate) fn bytes(&self) -> usize {
-        let hint = self.hint.iter().flatten();
-        let hint: usize = hint.map(|text| text.len() + size_of::<String>()).sum();
-        self.headers.bytes() + hint
+        let texts = self.hint.iter().flatten();
+        let hint_bytes: usize = texts.map(|text| text.len() + size_of::<String>()).sum();
+        self.headers.bytes() + hint_bytes
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct BufferedRequest {
 
 impl std::fmt::Debug for BufferedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ScorerRequest")
+        f.debug_struct("BufferedRequest")
             .field("request_id", &self.request_id)
             .field("body_bytes", &self.body.as_ref().map(Bytes::len))
             .field("subset", &self.subset)

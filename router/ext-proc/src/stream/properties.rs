@@ -140,7 +140,7 @@ proptest! {
         for step in &steps {
             // A decision comes only where one was asked for.
             let decision = matches!(step, Step::Decided | Step::Refused);
-            if decision && stream.waits_for() != Waits::Decision {
+            if decision && stream.waits_for() != WaitsFor::Decision {
                 continue;
             }
             for action in stream.on(event(step)) {
@@ -165,7 +165,7 @@ proptest! {
         cuts in proptest::collection::vec(prop_oneof![0usize..9, 30_000usize..37_000], 1..5),
         trailers in any::<bool>(),
     ) {
-        let body: Vec<u8> = (0..cuts.iter().sum()).map(|at: usize| (at % 251) as u8).collect();
+        let body: Vec<u8> = (0..cuts.iter().sum()).map(|index: usize| (index % 251) as u8).collect();
         let mut stream = Stream::new(RULES, 0);
         let mut actions = stream.on(head(false));
         let mut rest = body.as_slice();
@@ -179,7 +179,8 @@ proptest! {
             actions.extend(stream.on(Event::RequestTrailers));
         }
         actions.extend(stream.on(decided(None)));
-        let (mut out, mut ends) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut ends = Vec::new();
         for action in &actions {
             if let Action::Send(PickerMessage::RequestBody { bytes, end_of_stream }) = action {
                 out.extend_from_slice(bytes);

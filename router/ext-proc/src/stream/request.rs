@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
+use router_decision::Subset;
+use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 use super::{
     Action, BodyChunk, BufferedRequest, Mutation, PickerMessage, RequestHead, Route, Stream,
-    Violation,
+    Violation, body_answers, subset,
 };
-use super::{body_answers, subset};
-use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 const REQUEST_ID: &str = "x-request-id";
 const CONTENT_LENGTH: &str = "content-length";
@@ -56,14 +56,16 @@ impl Stream {
             return self.fail(Violation::HeadersTwice, out);
         }
         if head.end_of_stream {
-            return self.ask(head, None, EndedBy::EndOfStream, out);
+            return self.decide(head, None, EndedBy::EndOfStream, out);
         }
+
         let announced = head.headers.get(CONTENT_LENGTH);
         let announced = announced.and_then(|text| text.parse::<u64>().ok());
         let limit = u64::try_from(self.rules.body_bytes_max).unwrap_or(u64::MAX);
         if announced.is_some_and(|bytes| bytes > limit) {
             return self.refuse(too_large(self.rules.body_bytes_max), out);
         }
+
         self.request = Request::Gathering(Box::new(Gathering { head, body: None }));
     }
 
@@ -78,6 +80,7 @@ impl Stream {
         if gathering.bytes() + chunk.bytes.len() > limit {
             return self.refuse(too_large(limit), out);
         }
+
         let before = gathering.body.take().unwrap_or_default();
         gathering.body = Some(joined(before, chunk.bytes));
         if chunk.end_of_stream {
@@ -96,11 +99,11 @@ impl Stream {
     fn gathered(&mut self, ended_by: EndedBy, out: &mut Vec<Action>) {
         if let Request::Gathering(gathering) = std::mem::replace(&mut self.request, Request::Over) {
             let Gathering { head, body } = *gathering;
-            self.ask(head, body, ended_by, out);
+            self.decide(head, body, ended_by, out);
         }
     }
 
-    fn ask(
+    fn decide(
         &mut self,
         head: RequestHead,
         body: Option<Bytes>,
@@ -109,9 +112,12 @@ impl Stream {
     ) {
         let RequestHead { headers, hint, .. } = head;
         let (subset, subset_ignored) = self.subset_of(&headers, hint.as_deref());
+
+        // An id that is not UTF-8 stays in the request, and the picker uses its own only internally.
         let known_id = headers.get(REQUEST_ID).filter(|id| !id.is_empty());
         let request_id = known_id.map_or_else(|| uuid_text(self.fallback_id), str::to_owned);
         let has_id = headers.get_all(REQUEST_ID).any(|id| !id.is_empty());
+
         self.request = Request::Deciding(Box::new(Pending {
             body: body.clone(),
             ended_by,
@@ -128,14 +134,14 @@ impl Stream {
         }));
     }
 
-    fn subset_of(
-        &self,
-        headers: &Headers,
-        hint: Option<&[String]>,
-    ) -> (router_decision::Subset, usize) {
+    /// The endpoints that the request may go to, and how many entries could not be read.
+    fn subset_of(&self, headers: &Headers, hint: Option<&[String]>) -> (Subset, usize) {
         let (hinted, ignored) = subset::parse(hint);
-        let wanted = headers.get(TEST_SELECTION);
-        let Some(wanted) = wanted.filter(|_| self.rules.test_selection) else {
+        if !self.rules.test_selection {
+            return (hinted, ignored);
+        }
+
+        let Some(wanted) = headers.get(TEST_SELECTION) else {
             return (hinted, ignored);
         };
         let (selected, unread) = subset::parse(Some(&[wanted.to_owned()]));
@@ -153,31 +159,37 @@ impl Stream {
         };
         self.observed = true;
         self.model_name = route.model_name;
-        let destination = destination(&route.endpoints, self.rules.destinations_max);
-        let changed = route.body.filter(|_| pending.body.is_some());
+
         let mut set = route.set_headers;
         set.extend(pending.new_request_id.map(|id| (REQUEST_ID, id)));
-        // Ignored by gateways that go chunked, and needed by those that do not:
-        // with a wrong length the next request on that connection is misread.
-        let length = changed.as_ref().map(|body| body.len().to_string());
-        set.extend(length.map(|length| (CONTENT_LENGTH, length)));
-        set.retain(|(_, value)| !value.bytes().any(|byte| byte < b' ' || byte == 0x7f));
-        let (mut remove, mut more) = (pending.remove, route.remove_headers);
-        more.retain(|name| !remove.contains(name));
-        remove.extend(more);
-        remove.retain(|name| !set.iter().any(|(known, _)| known == name));
-        out.push(Action::Send(PickerMessage::RequestHeaders(Mutation {
-            destination,
-            set,
-            remove,
-        })));
-        let trailers = pending.ended_by == EndedBy::Trailers;
-        if let Some(body) = changed.or(pending.body) {
-            body_answers(body, !trailers, out);
+
+        // A request that came without a body cannot be given one.
+        let mut body = pending.body;
+        if body.is_some()
+            && let Some(changed) = route.body
+        {
+            // Gateways that send chunks ignore the length. Others need it, because with a wrong
+            // length the next request on that connection is misread.
+            set.push((CONTENT_LENGTH, changed.len().to_string()));
+            body = Some(changed);
         }
-        if trailers {
+
+        set.retain(|(_, value)| !value.bytes().any(|byte| byte.is_ascii_control()));
+        let mutation = Mutation {
+            destination: destination(&route.endpoints, self.rules.destinations_max),
+            remove: headers_to_remove(pending.remove, route.remove_headers, &set),
+            set,
+        };
+        out.push(Action::Send(PickerMessage::RequestHeaders(mutation)));
+
+        let has_trailers = pending.ended_by == EndedBy::Trailers;
+        if let Some(body) = body {
+            body_answers(body, !has_trailers, out);
+        }
+        if has_trailers {
             out.push(Action::Send(PickerMessage::RequestTrailers));
         }
+
         if self.half_closed {
             self.leave(out);
         }
@@ -198,6 +210,7 @@ fn joined(before: Bytes, more: Bytes) -> Bytes {
     if more.is_empty() {
         return before;
     }
+
     let mut whole = BytesMut::from(before);
     whole.extend_from_slice(&more);
     whole.freeze()
@@ -212,6 +225,18 @@ fn control_headers_in(headers: &Headers) -> Vec<&'static str> {
     control_headers()
         .filter(|name| headers.get_all(name).next().is_some())
         .collect()
+}
+
+/// The request's control headers and those that the decision names, except any that are `set`.
+fn headers_to_remove(
+    mut control: Vec<&'static str>,
+    mut decided: Vec<&'static str>,
+    set: &[(&'static str, String)],
+) -> Vec<&'static str> {
+    decided.retain(|name| !control.contains(name));
+    control.extend(decided);
+    control.retain(|name| !set.iter().any(|(set_name, _)| set_name == name));
+    control
 }
 
 fn path_of(headers: &Headers) -> String {
@@ -230,15 +255,16 @@ fn destination(endpoints: &[SocketAddr], most: usize) -> String {
 fn uuid_text(random: u128) -> String {
     let versioned = random & !(0xf << 76) | (0x4 << 76);
     let bits = versioned & !(0b11 << 62) | (0b10 << 62);
+
     let hex = format!("{bits:032x}");
-    let (a, b, c, d, e) = (
+    [
         &hex[..8],
         &hex[8..12],
         &hex[12..16],
         &hex[16..20],
         &hex[20..],
-    );
-    format!("{a}-{b}-{c}-{d}-{e}")
+    ]
+    .join("-")
 }
 
 #[cfg(test)]
@@ -247,7 +273,8 @@ mod tests {
 
     #[test]
     fn a_made_up_id_is_a_uuid_of_version_4() {
-        let (zeros, ones) = (uuid_text(0), uuid_text(u128::MAX));
+        let zeros = uuid_text(0);
+        let ones = uuid_text(u128::MAX);
         assert_eq!(zeros, "00000000-0000-4000-8000-000000000000");
         assert_eq!(ones, "ffffffff-ffff-4fff-bfff-ffffffffffff");
     }

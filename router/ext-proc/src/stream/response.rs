@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
-use super::request::Request;
-use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
 use router_decision::End;
 use router_openai::{Progress, Usage, UsageTap};
+
+use super::request::Request;
+use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
 
 /// How far the response has come. Its end is the stream's end.
 pub(super) enum Response {
@@ -30,11 +31,19 @@ impl Stream {
             let status = header(":status").and_then(|text| text.parse().ok());
             out.push(Action::Responded(status.unwrap_or(0), head.served));
         }
-        let has_body = !head.end_of_stream && !self.headers_only;
-        let model_name = self.model_name.take().filter(|_| has_body);
-        self.model_name = model_name.and_then(|name| name.for_response(header));
+
+        let shows_body = !head.end_of_stream && !self.headers_only;
+        self.model_name = match self.model_name.take() {
+            Some(restorer) if shows_body => restorer.for_response(header),
+            _ => None,
+        };
+
         let answer = PickerMessage::ResponseHeaders {
-            served: head.served.filter(|_| self.rules.test_selection),
+            served: if self.rules.test_selection {
+                head.served
+            } else {
+                None
+            },
             is_resized: self.model_name.is_some(),
         };
         self.pass(answer, head.end_of_stream, out);
@@ -46,6 +55,7 @@ impl Stream {
             bytes,
             end_of_stream,
         } = chunk;
+
         if self.observed && !bytes.is_empty() {
             let progress = match &mut self.response {
                 Response::Passing(tap) => tap.feed(&bytes),
@@ -57,8 +67,9 @@ impl Stream {
                 Progress::Error(status) => out.push(Action::Responded(status, None)),
             }
         }
+
         let bytes = match &mut self.model_name {
-            Some(name) => name.restore(&bytes, end_of_stream),
+            Some(restorer) => restorer.restore(&bytes, end_of_stream),
             None => bytes,
         };
         let answer = PickerMessage::ResponseBody {
@@ -70,9 +81,12 @@ impl Stream {
 
     pub(super) fn response_trailers(&mut self, out: &mut Vec<Action>) {
         self.response_began_without_headers();
-        if let Some(name) = self.model_name.as_mut().filter(|name| name.is_holding()) {
+
+        if let Some(restorer) = &mut self.model_name
+            && restorer.is_holding()
+        {
             out.push(Action::Send(PickerMessage::ResponseBody {
-                bytes: name.finish(),
+                bytes: restorer.finish(),
                 end_of_stream: false,
             }));
         }

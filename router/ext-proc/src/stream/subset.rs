@@ -9,9 +9,15 @@ pub(super) fn parse(hint: Option<&[String]>) -> (Subset, usize) {
     let Some(hint) = hint else {
         return (Subset::Whole, 0);
     };
-    let words = hint.iter().flat_map(|text| text.split(','));
-    let words = words.map(str::trim).filter(|word| !word.is_empty());
-    let (mut entries, mut ignored) = (Vec::new(), 0);
+
+    let words = hint
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(str::trim)
+        .filter(|word| !word.is_empty());
+
+    let mut entries = Vec::new();
+    let mut ignored = 0;
     for word in words {
         match SubsetEntry::parse(word) {
             Some(entry) => entries.push(entry),
@@ -21,15 +27,16 @@ pub(super) fn parse(hint: Option<&[String]>) -> (Subset, usize) {
     (Subset::Only(entries), ignored)
 }
 
-/// What both allow.
+/// The endpoints that both subsets allow.
 pub(super) fn intersect(left: Subset, right: Subset) -> Subset {
     match (left, right) {
         (Subset::Whole, other) | (other, Subset::Whole) => other,
         (Subset::Only(left), Subset::Only(right)) => {
-            let pairs = left
-                .iter()
-                .flat_map(|a| right.iter().map(move |b| (*a, *b)));
-            Subset::Only(pairs.filter_map(|(a, b)| common(a, b)).collect())
+            let mut entries = Vec::new();
+            for entry in left {
+                entries.extend(right.iter().filter_map(|other| common(entry, *other)));
+            }
+            Subset::Only(entries)
         }
     }
 }
