@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_api::{Failure, limits};
+use router_decision::{Subset, SubsetEntry};
 use router_discovery::{PoolControl, PoolView, Strangers};
 use router_monitor::{Cause, Engine, Engines};
 use tokio::time::{Instant, timeout};
 
 use crate::at_most;
-use router_decision::{Subset, SubsetEntry};
 
 /// How long a candidate's addresses are used before they are found again.
-const FOUND_FOR: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// How long a request waits for the first check of new engines, which tells their models.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -22,31 +22,34 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most candidates that an answer lists as unknown.
 const UNKNOWN_LISTED: usize = 16;
 
+/// Finds the engines that callers name as their candidates.
 pub(crate) struct NamedCandidates {
     pool: PoolControl,
     engines: Arc<Engines>,
-    found: Mutex<Found>,
+    cache: Mutex<AddressCache>,
 }
 
 /// Finding a candidate costs a pass over the pool, and callers repeat theirs with every request.
-struct Found {
+struct AddressCache {
     view: Arc<PoolView>,
     since: Instant,
-    /// With what was tried to find them.
+    /// By candidate: its addresses, and how much was tried to find them.
     addresses: HashMap<String, (Vec<SocketAddr>, Strangers)>,
 }
 
+/// The candidates of one request, as far as the pool has them.
 pub(crate) struct Resolved {
     pub(crate) subset: Subset,
+    /// The first candidates that are not in the pool.
     pub(crate) unknown: Vec<String>,
     candidates: Vec<String>,
-    /// Each with its position in `candidates`.
+    /// Sorted, each with its position in `candidates`.
     addresses: Vec<(SocketAddr, usize)>,
 }
 
 impl NamedCandidates {
     pub(crate) fn new(pool: PoolControl, engines: Arc<Engines>) -> Self {
-        let found = Mutex::new(Found {
+        let cache = Mutex::new(AddressCache {
             view: Arc::default(),
             since: Instant::now(),
             addresses: HashMap::new(),
@@ -54,7 +57,7 @@ impl NamedCandidates {
         Self {
             pool,
             engines,
-            found,
+            cache,
         }
     }
 
@@ -66,79 +69,97 @@ impl NamedCandidates {
         at_most("candidates", candidates.len(), limits::CANDIDATES)?;
         let longest = candidates.iter().map(String::len).max();
         at_most("candidates", longest.unwrap_or(0), limits::NAME_BYTES)?;
-        let (mut addresses, mut missing) = (Vec::new(), Vec::new());
+
+        let mut addresses = Vec::new();
+        let mut missing = Vec::new();
         if !candidates.is_empty() {
-            let found = self.found();
-            for (at, candidate) in candidates.iter().enumerate() {
-                match found.addresses.get(candidate) {
+            let cache = self.cache();
+            for (index, candidate) in candidates.iter().enumerate() {
+                match cache.addresses.get(candidate) {
                     Some((known, tried)) if *tried >= strangers => {
-                        addresses.extend(known.iter().map(|address| (*address, at)));
+                        addresses.extend(known.iter().map(|address| (*address, index)));
                     }
-                    _ => missing.push(at),
+                    _ => missing.push(index),
                 }
             }
         }
+
         if !missing.is_empty() {
-            let texts: Vec<_> = missing.iter().map(|at| &*candidates[*at]).collect();
-            let new = self.find(&texts, strangers).await;
-            let mut found = self.found();
-            for (at, new) in missing.into_iter().zip(new) {
-                addresses.extend(new.iter().map(|address| (*address, at)));
-                if found.addresses.len() < limits::CANDIDATES {
-                    let candidate = candidates[at].clone();
-                    found.addresses.insert(candidate, (new, strangers));
+            let texts: Vec<_> = missing.iter().map(|index| &*candidates[*index]).collect();
+            let found = self.find(&texts, strangers).await;
+
+            let mut cache = self.cache();
+            for (index, found) in missing.into_iter().zip(found) {
+                addresses.extend(found.iter().map(|address| (*address, index)));
+                if cache.addresses.len() < limits::CANDIDATES {
+                    let candidate = candidates[index].clone();
+                    cache.addresses.insert(candidate, (found, strangers));
                 }
             }
         }
+
         Ok(Resolved::new(candidates, addresses))
     }
 
+    /// The addresses of each candidate. Waits briefly for the first check of new engines among them.
     async fn find(&self, candidates: &[&str], strangers: Strangers) -> Vec<Vec<SocketAddr>> {
         let found = self.pool.find(candidates, strangers).await;
+
         let roster = self.engines.current();
-        let is_named = |address| found.iter().any(|found| found.contains(address));
-        let mut new = roster
+        let is_named = |address| found.iter().any(|addresses| addresses.contains(address));
+        let names_new_engine = roster
             .all()
-            .filter(|it| it.cause() == Some(Cause::NotAsked));
-        if new.any(|engine| is_named(&engine.id.address)) {
+            .any(|engine| engine.cause() == Some(Cause::NotAsked) && is_named(&engine.id.address));
+        if names_new_engine {
             let asked = self.engines.asked();
             timeout(FIRST_CHECK_TIMEOUT, asked).await.ok();
         }
         found
     }
 
-    /// Emptied if the pool has changed, or its time is over.
-    fn found(&self) -> MutexGuard<'_, Found> {
+    /// Empties the cache first if the pool has changed or the TTL has passed.
+    fn cache(&self) -> MutexGuard<'_, AddressCache> {
         let roster = self.engines.current();
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-        if !Arc::ptr_eq(&found.view, &roster.view) || found.since.elapsed() > FOUND_FOR {
-            (found.view, found.since) = (Arc::clone(&roster.view), Instant::now());
-            found.addresses.clear();
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+
+        if !Arc::ptr_eq(&cache.view, &roster.view) || cache.since.elapsed() > CACHE_TTL {
+            cache.view = Arc::clone(&roster.view);
+            cache.since = Instant::now();
+            cache.addresses.clear();
         }
-        found
+        cache
     }
 }
 
 impl Resolved {
     fn new(candidates: Vec<String>, mut addresses: Vec<(SocketAddr, usize)>) -> Self {
         let mut is_known = vec![false; candidates.len()];
-        for (_, at) in &addresses {
-            is_known[*at] = true;
+        for (_, index) in &addresses {
+            is_known[*index] = true;
         }
-        let unknown = candidates.iter().zip(is_known).filter(|(_, is)| !is);
-        let unknown = unknown.map(|(candidate, _)| candidate.clone());
+        let unknown = (0..candidates.len())
+            .filter(|index| !is_known[*index])
+            .take(UNKNOWN_LISTED)
+            .map(|index| candidates[index].clone())
+            .collect();
+
+        // Of several candidates with one address, the first stays.
         addresses.sort_unstable();
         addresses.dedup_by_key(|(address, _)| *address);
-        let entries = addresses.iter().map(|(address, _)| SubsetEntry {
-            ip: address.ip(),
-            port: Some(address.port()),
-        });
+
+        let subset = if candidates.is_empty() {
+            Subset::Whole
+        } else {
+            let entries = addresses.iter().map(|(address, _)| SubsetEntry {
+                ip: address.ip(),
+                port: Some(address.port()),
+            });
+            Subset::Only(entries.collect())
+        };
+
         Self {
-            subset: match candidates.is_empty() {
-                true => Subset::Whole,
-                false => Subset::Only(entries.collect()),
-            },
-            unknown: unknown.take(UNKNOWN_LISTED).collect(),
+            subset,
+            unknown,
             candidates,
             addresses,
         }
@@ -151,15 +172,22 @@ impl Resolved {
 
     /// The first candidate that stands for the engine; empty without candidates.
     pub(crate) fn name_of(&self, engine: &Engine) -> &str {
-        let (endpoint, address) = (&engine.endpoint, engine.id.address);
-        let is_own = |it: &&String| **it == endpoint.name || endpoint.url.matches_text(it);
-        // Other engines have the same address.
+        // An engine that is known by its URL may share its address with others, so the text decides.
+        let endpoint = &engine.endpoint;
+        let is_own = |text: &&String| **text == endpoint.name || endpoint.url.matches_text(text);
         if engine.id.url != 0
             && let Some(own) = self.candidates.iter().find(is_own)
         {
             return own;
         }
-        let found = self.addresses.binary_search_by_key(&address, |it| it.0);
-        found.map_or("", |at| &self.candidates[self.addresses[at].1])
+
+        let found = self
+            .addresses
+            .binary_search_by_key(&engine.id.address, |(address, _)| *address);
+        let Ok(position) = found else {
+            return "";
+        };
+        let (_, candidate) = self.addresses[position];
+        &self.candidates[candidate]
     }
 }

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, json_in_utf8, limits, v1};
+use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed, stable_hash};
 use router_discovery::HOP_HEADER;
 use router_monitor::Roster;
+use router_openai::{Headers, parse_body};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{at_most, invalid};
-use router_decision::stable_hash;
-use router_decision::{KnownClient, RouteRequest, Subset, TokenPrompt, allowed};
-use router_openai::{Headers, parse_body};
 
+/// The TTL of a ticket whose request names none.
 const TTL: Duration = Duration::from_secs(60);
 const TTL_MAX: Duration = Duration::from_secs(60 * 60);
 
@@ -56,13 +56,18 @@ impl Prompt {
         ] {
             at_most(field, text.len(), limit)?;
         }
+
         fields.cache_salt.take_if(|salt| salt.is_empty());
-        fields.priority.take_if(|it| *it >= 0 && !is_trusted);
+        if !is_trusted {
+            // Any caller may make its own request sheddable.
+            fields.priority = fields.priority.filter(|priority| *priority < 0);
+        }
         let ttl = match Duration::from_millis(fields.ttl_ms.into()) {
             Duration::ZERO => TTL,
             ttl if ttl <= TTL_MAX => ttl,
             ttl => return Err(invalid("ttl_ms", format!("{ttl:?} is more than an hour"))),
         };
+
         let (path, mut content) = content(fields.input.take())?;
         if let Content::Body(body) = &mut content {
             if fields.cache_salt.is_some() {
@@ -70,6 +75,7 @@ impl Prompt {
             }
             *body = with_model(body, fields.model.clone()).await?;
         }
+
         Ok(Self {
             fields,
             path,
@@ -100,6 +106,7 @@ impl Prompt {
         })
     }
 
+    /// The request for the decision, which may take `timeout` from now.
     pub(crate) fn route(
         &self,
         request_id: String,
@@ -108,31 +115,29 @@ impl Prompt {
         timeout: Duration,
     ) -> RouteRequest {
         let fields = &self.fields;
-        let completion = |prompt: Option<&str>| {
-            let model = match fields.model.as_str() {
-                "" => first_model(roster, &subset),
-                model => Some(model.to_owned()),
-            };
-            let body = json!({"model": model, "prompt": prompt, "cache_salt": fields.cache_salt});
-            Bytes::from(body.to_string())
-        };
         let (body, tokens) = match &self.content {
             Content::Body(body) => (body.clone(), None),
-            Content::Text(text) => (completion(Some(text)), None),
+            Content::Text(text) => (self.completion(Some(text), roster, &subset), None),
             Content::Tokens(ids) => {
-                let (ids_le, cache_salt) = (ids.clone(), fields.cache_salt.clone());
-                (completion(None), Some(TokenPrompt { ids_le, cache_salt }))
+                let tokens = TokenPrompt {
+                    ids_le: ids.clone(),
+                    cache_salt: fields.cache_salt.clone(),
+                };
+                (self.completion(None, roster, &subset), Some(tokens))
             }
         };
-        let conversation = Some(&fields.conversation).filter(|id| !id.is_empty());
-        let conversation = conversation.map(|id| ("x-session-id".to_owned(), id.clone()));
-        // The caller sends the request itself, and has no key for another cluster.
-        let stays = (HOP_HEADER.to_owned(), "0".to_owned());
+
+        let has_conversation = !fields.conversation.is_empty();
+        let conversation =
+            has_conversation.then(|| ("x-session-id".to_owned(), fields.conversation.clone()));
+        // The caller sends the request itself, and has no key for a peer.
+        let no_hops = (HOP_HEADER.to_owned(), "0".to_owned());
+
         let arrived = Instant::now();
         RouteRequest {
             request_id,
             path: self.path.to_owned(),
-            headers: Headers::new(conversation.into_iter().chain([stays])),
+            headers: Headers::new(conversation.into_iter().chain([no_hops])),
             body: Some(body),
             tokens,
             subset,
@@ -143,6 +148,16 @@ impl Prompt {
             arrived,
             deadline: arrived + timeout,
         }
+    }
+
+    /// The body of a completion, for a caller that has sent only text or token ids.
+    fn completion(&self, prompt: Option<&str>, roster: &Roster, subset: &Subset) -> Bytes {
+        let model = match self.fields.model.as_str() {
+            "" => first_model(roster, subset),
+            model => Some(model.to_owned()),
+        };
+        let body = json!({"model": model, "prompt": prompt, "cache_salt": self.fields.cache_salt});
+        Bytes::from(body.to_string())
     }
 }
 
@@ -155,7 +170,7 @@ impl Content {
     }
 }
 
-/// With the path of the engine's API that takes it.
+/// The checked input, and the path of the engine's API that takes it.
 fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
     let body = |body| Content::Body(json_in_utf8(body));
     let (path, content) = match input {
@@ -175,6 +190,7 @@ fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
             return Err(invalid("input", message));
         }
     };
+
     let bytes = content.bytes().len();
     if bytes == 0 {
         return Err(invalid("input", "the prompt is empty"));
@@ -194,13 +210,15 @@ async fn with_model(body: &Bytes, model: String) -> Result<Bytes, Failure> {
     if model.is_empty() {
         return Ok(body.clone());
     }
+
     let renamed = parse_body(body, move |body| {
         let model = to_raw_value(&model)?;
         let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(body)?;
         members.insert("model".to_owned(), &model);
         serde_json::to_vec(&members)
     });
-    // The parser's message may quote the body.
+
+    // The parser's message may quote the body, so the caller does not get it.
     let refused = |_| invalid("input", "the body is not a JSON object");
     renamed.await.map(Bytes::from).map_err(refused)
 }

@@ -9,21 +9,26 @@ use common_server::metrics::{Counter, Declare, Gauge, Registry};
 use hashbrown::HashMap;
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
-use router_monitor::Cause;
+use router_decision::{End, RequestEvent, ResponseObserver};
+use router_monitor::{Cause, Engine};
+use router_openai::Usage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use router_decision::{End, RequestEvent, ResponseObserver};
-use router_monitor::Engine;
-use router_openai::Usage;
-
+/// How often expired tickets are looked for. Nearly all tickets end long before their TTL, and with a
+/// tick those never touch a timer.
 const EXPIRY_TICK: Duration = Duration::from_millis(100);
 
 /// Stands for a failure without a status.
 const NO_ANSWER: u16 = 502;
 
-/// An engine, as the caller was told of it.
-pub(crate) type Endpoint = (Arc<Engine>, v1::PickedEndpoint);
+/// An engine that a ticket's request may go to.
+#[derive(Clone)]
+pub(crate) struct TicketEndpoint {
+    pub(crate) engine: Arc<Engine>,
+    /// What the caller was told of the engine.
+    pub(crate) picked: v1::PickedEndpoint,
+}
 
 pub(crate) struct Tickets {
     open: Mutex<OpenTickets>,
@@ -44,7 +49,7 @@ struct OpenTickets {
 pub(crate) struct Ticket {
     observer: Box<dyn ResponseObserver>,
     /// Never empty.
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) endpoints: Vec<TicketEndpoint>,
     /// The position of the endpoint that has the request.
     serving: usize,
     has_responded: bool,
@@ -70,13 +75,14 @@ impl Tickets {
     }
 
     pub(crate) fn permit(&self, is_trusted: bool) -> Result<OwnedSemaphorePermit, Failure> {
-        let has_room = is_trusted || self.permits.available_permits() > self.reserved;
-        let permit = Arc::clone(&self.permits).try_acquire_owned();
-        permit.ok().filter(|_| has_room).ok_or_else(|| {
-            let message = "as many tickets are open as epp.serve.streams allows: report the ends \
-                           of requests, or give a shorter ttl_ms";
-            Failure::new(FailureKind::Busy, message)
-        })
+        let may_take = is_trusted || self.permits.available_permits() > self.reserved;
+        if may_take && let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Ok(permit);
+        }
+
+        let message = "as many tickets are open as epp.serve.streams allows: report the ends \
+                       of requests, or give a shorter ttl_ms";
+        Err(Failure::new(FailureKind::Busy, message))
     }
 
     /// The ticket's name. It cannot be guessed, so that callers cannot end each other's tickets.
@@ -96,10 +102,12 @@ impl Tickets {
         let Some(mut ticket) = open.remove(number) else {
             return false;
         };
+
         ticket.move_to(&report.endpoint);
         if report.event() == Event::FirstToken {
             ticket.respond(200, is_trusted);
             ticket.observer.on(RequestEvent::Progressed);
+            // The TTL begins again.
             open.insert(number, ticket);
         } else {
             drop(open);
@@ -115,6 +123,7 @@ impl Tickets {
             while let Some(mut ticket) = self.take_expired() {
                 self.count.dec();
                 self.expired.inc();
+
                 // Some callers never see an answer. Their engines hold the prompts all the same.
                 ticket.observer.on(RequestEvent::Progressed);
                 ticket.observer.finished(End::Cancelled, None);
@@ -124,8 +133,11 @@ impl Tickets {
 
     fn take_expired(&self) -> Option<Ticket> {
         let mut open = self.open();
-        let first = open.by_expiry.first().copied();
-        open.remove(first.filter(|(at, _)| *at <= Instant::now())?.1)
+        let &(expires_at, number) = open.by_expiry.first()?;
+        if expires_at > Instant::now() {
+            return None;
+        }
+        open.remove(number)
     }
 
     fn open(&self) -> MutexGuard<'_, OpenTickets> {
@@ -150,15 +162,16 @@ impl OpenTickets {
 impl Ticket {
     pub(crate) fn new(
         mut observer: Box<dyn ResponseObserver>,
-        endpoints: Vec<Endpoint>,
+        endpoints: Vec<TicketEndpoint>,
         ttl: Duration,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         observer.on(RequestEvent::Sending {
-            engine: &endpoints[0].0,
-            names_rank: endpoints[0].1.rank.is_some(),
+            engine: &endpoints[0].engine,
+            names_rank: endpoints[0].picked.rank.is_some(),
         });
         observer.on(RequestEvent::RankOptional);
+
         let mut ticket = Self {
             observer,
             endpoints,
@@ -175,7 +188,7 @@ impl Ticket {
     /// Sets whether the next outcome says something about the engine. An engine is never timed: the
     /// caller may send the request late, or not at all, which would look like a stalled engine.
     fn judge_engine(&mut self, is_judged: bool) {
-        let engine = &self.endpoints[self.serving].0;
+        let engine = &self.endpoints[self.serving].engine;
         // Where the monitor reaches no engine, a success would make one seem the only one up.
         let is_reached = engine.answers() || engine.cause() == Some(Cause::NotAsked);
         if is_judged && is_reached {
@@ -185,15 +198,22 @@ impl Ticket {
         }
     }
 
+    /// The caller says that it has sent the request to this endpoint, which may be a fallback.
     fn move_to(&mut self, name: &str) {
-        let is_named = |(_, it): &Endpoint| [&*it.address, &it.url, &it.candidate].contains(&name);
-        if !name.is_empty()
-            && let Some(at) = self.endpoints.iter().position(is_named)
-            && at != self.serving
+        if name.is_empty() {
+            return;
+        }
+
+        let is_named = |TicketEndpoint { picked, .. }: &TicketEndpoint| {
+            picked.address == name || picked.url == name || picked.candidate == name
+        };
+        if let Some(index) = self.endpoints.iter().position(is_named)
+            && index != self.serving
         {
-            (self.serving, self.has_responded) = (at, false);
+            self.serving = index;
+            self.has_responded = false;
             self.observer.on(RequestEvent::Sending {
-                engine: &self.endpoints[at].0,
+                engine: &self.endpoints[index].engine,
                 names_rank: false,
             });
             self.judge_engine(false);
@@ -202,7 +222,8 @@ impl Ticket {
 
     /// Only the first response counts.
     fn respond(&mut self, status: u16, is_judged: bool) {
-        if !std::mem::replace(&mut self.has_responded, true) {
+        if !self.has_responded {
+            self.has_responded = true;
             self.judge_engine(is_judged);
             self.observer.on(RequestEvent::Responded(status));
         }
@@ -213,24 +234,30 @@ impl Ticket {
             Event::Done => {
                 if !self.has_responded {
                     self.judge_engine(is_trusted);
-                    // Before the status, because the time of the first token is not known.
+                    // Progress comes before the status, because the TTFT is not known.
                     self.observer.on(RequestEvent::Progressed);
                     self.observer.on(RequestEvent::Responded(200));
                 }
                 End::Complete
             }
             Event::Failed => {
-                let status = u16::try_from(report.status).ok().filter(|it| *it != 0);
-                let (engine, told) = &self.endpoints[self.serving];
-                let may_be_rank = told.rank.is_some() && !engine.accepts_ranks();
-                if is_trusted && status == Some(400) && may_be_rank {
+                let status = match u16::try_from(report.status) {
+                    Ok(0) | Err(_) => NO_ANSWER,
+                    Ok(status) => status,
+                };
+
+                let TicketEndpoint { engine, picked } = &self.endpoints[self.serving];
+                let may_be_rank = picked.rank.is_some() && !engine.accepts_ranks();
+                if is_trusted && status == 400 && may_be_rank {
                     engine.rank_refused(self.placed_at.into_std());
                 }
-                self.respond(status.unwrap_or(NO_ANSWER), is_trusted);
+
+                self.respond(status, is_trusted);
                 End::Cancelled
             }
             _ => End::Cancelled,
         };
+
         let usage = report.prompt_tokens.map(|prompt_tokens| Usage {
             prompt_tokens: prompt_tokens.into(),
             cached_tokens: report.cached_tokens.map(u64::from),

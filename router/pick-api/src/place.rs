@@ -1,0 +1,161 @@
+//! Gets the decision for one request, and turns it into an answer and a ticket.
+
+use proto_api::{Failure, v1};
+use router_decision::{Decide, P2pSource, RANK_HEADER, Routed, Subset, SubsetEntry, Transfers};
+use router_openai::Refused;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::candidates::Resolved;
+use crate::prompt::Prompt;
+use crate::tickets::{Ticket, TicketEndpoint};
+use crate::{PICK_CHOICES, Picks};
+
+/// A request that counts as in flight, but whose ticket has not been issued.
+pub(crate) struct Placed {
+    answer: v1::PickResponse,
+    pub(crate) ticket: Ticket,
+}
+
+/// A decision, and how it came about.
+struct Decided<'a> {
+    request_id: String,
+    routed: Routed,
+    /// If the request follows the leader of its run: that leader's fallbacks.
+    leaders_fallbacks: Option<&'a [TicketEndpoint]>,
+}
+
+impl Picks {
+    /// A request with a `leader` goes to the leader's first endpoint, if that still takes it.
+    pub(crate) async fn place(
+        &self,
+        prompt: &Prompt,
+        candidates: &Resolved,
+        leader: Option<&[TicketEndpoint]>,
+    ) -> Result<Placed, Failure> {
+        let permit = self.tickets.permit(prompt.is_trusted)?;
+        let request_id = prompt.request_id();
+
+        if let Some([first, fallbacks @ ..]) = leader
+            && let Ok(routed) = self.decide(prompt, &request_id, only(first)).await
+        {
+            let decided = Decided {
+                request_id,
+                routed,
+                leaders_fallbacks: Some(fallbacks),
+            };
+            return Ok(decided.into_placed(prompt, candidates, permit));
+        }
+
+        let routed = self
+            .decide(prompt, &request_id, candidates.subset.clone())
+            .await?;
+        let decided = Decided {
+            request_id,
+            routed,
+            leaders_fallbacks: None,
+        };
+        Ok(decided.into_placed(prompt, candidates, permit))
+    }
+
+    /// Opens the ticket, whose TTL begins now.
+    pub(crate) fn issue(&self, Placed { answer, ticket }: Placed) -> v1::PickResponse {
+        let ticket = self.tickets.issue(ticket);
+        v1::PickResponse { ticket, ..answer }
+    }
+
+    async fn decide(
+        &self,
+        prompt: &Prompt,
+        request_id: &str,
+        subset: Subset,
+    ) -> Result<Routed, Refused> {
+        let roster = self.decider.engines().current();
+        let timeout = self.decider.settings().serve.decision_timeout;
+        let route = prompt.route(request_id.to_owned(), subset, &roster, timeout);
+        self.decider.decide(route).await
+    }
+}
+
+impl Decided<'_> {
+    fn into_placed(
+        self,
+        prompt: &Prompt,
+        candidates: &Resolved,
+        permit: OwnedSemaphorePermit,
+    ) -> Placed {
+        let routed = self.routed;
+        let explanation = routed.observer.explanation();
+
+        // Only the first choice has a rank.
+        let rank_header = routed
+            .set_headers
+            .iter()
+            .find(|(name, _)| *name == RANK_HEADER);
+        let mut rank = rank_header.and_then(|(_, rank)| rank.parse().ok());
+
+        let mut endpoints = Vec::with_capacity(PICK_CHOICES);
+        for (index, engine) in routed.endpoints.into_iter().take(PICK_CHOICES).enumerate() {
+            let picked = v1::PickedEndpoint {
+                address: engine.to_string(),
+                url: engine.endpoint.url.to_string(),
+                candidate: candidates.name_of(&engine).to_owned(),
+                rank: rank.take(),
+                reusable_tokens: explanation.reusable_tokens.get(index).copied().unwrap_or(0),
+            };
+            endpoints.push(TicketEndpoint { engine, picked });
+        }
+
+        let mut reason = explanation.reason;
+        if let Some(fallbacks) = self.leaders_fallbacks {
+            let lacking = PICK_CHOICES - endpoints.len();
+            endpoints.extend(fallbacks.iter().take(lacking).cloned());
+            reason = "batch";
+        }
+
+        let headers = routed.set_headers.into_iter();
+        let answer = v1::PickResponse {
+            request_id: self.request_id,
+            endpoints: endpoints
+                .iter()
+                .map(|endpoint| endpoint.picked.clone())
+                .collect(),
+            reason: reason.to_owned(),
+            mode: explanation.mode.to_owned(),
+            model: routed.model,
+            prompt_tokens: explanation.prompt_tokens,
+            headers: headers
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
+            source: p2p_source(routed.transfers),
+            unknown_candidates: candidates.unknown.clone(),
+            ..Default::default()
+        };
+        let ticket = Ticket::new(routed.observer, endpoints, prompt.ttl, permit);
+        Placed { answer, ticket }
+    }
+}
+
+fn only(endpoint: &TicketEndpoint) -> Subset {
+    let address = endpoint.engine.id.address;
+    Subset::Only(vec![SubsetEntry {
+        ip: address.ip(),
+        port: Some(address.port()),
+    }])
+}
+
+fn p2p_source(transfers: Option<Box<Transfers>>) -> Option<v1::PickSource> {
+    let transfers = transfers?;
+    // With a prefill engine the P2P source is that engine's, and may be the first endpoint itself.
+    if transfers.prefill.is_some() {
+        return None;
+    }
+
+    let source = transfers.source?;
+    Some(v1::PickSource {
+        address: source.engine.to_string(),
+        tokens: source.tokens,
+        kv_request_id: P2pSource::request_id(),
+        remote_port: source.port.into(),
+        remote_host: source.host,
+    })
+}
