@@ -7,6 +7,7 @@
 //! ```
 
 mod candidates;
+mod list_file;
 mod named;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::candidates::Strangers;
+pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorEntry;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
 use crate::source::{Discovery, SourceStatus, replace};

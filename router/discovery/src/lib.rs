@@ -5,24 +5,24 @@ mod departures;
 mod endpoint;
 mod files;
 mod kubernetes;
-mod list_file;
 mod manifest;
 mod peer;
-mod several;
+mod several_pools;
 mod source;
 mod view;
 
-pub use control::{ListedBy, ListedEndpoint, PoolControl, PoolControlError, Strangers};
+pub use control::{
+    EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError, Strangers,
+};
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
 pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
     AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,
 };
-pub use list_file::{EndpointLists, ListError};
 pub use manifest::{Mistake, Mistakes, Origin, PickerConfig, PickerConfigError, PoolGroup};
 pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_client};
-pub use several::follow_several;
+pub use several_pools::follow_several;
 pub use source::{Discovery, SourceStatus, Trouble};
 pub use view::{
     Criticality, EstimatedRouting, ModelRule, PoolView, Strategy, TargetModel, TrackingRouting,

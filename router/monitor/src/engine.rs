@@ -1,5 +1,7 @@
 //! The one record of an engine: what it is, how busy it is, and whether it works.
 
+mod drain;
+
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,12 +13,13 @@ use common_engine::{EngineClient, EngineDescription, EngineKind, Identity, Model
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub use self::drain::Drain;
+use crate::clusters::Peer;
 use crate::engines::Shared;
 use crate::health::{Activity, Health};
-use crate::peer::Peer;
-use crate::sharing::Sharing;
-use crate::state::{Cause, EngineState, HealthTier};
-use crate::text::EngineLoad;
+use crate::health::{Cause, EngineState, HealthTier};
+use crate::metrics::EngineLoad;
+use crate::poll::Sharing;
 use router_discovery::PoolEndpoint;
 use router_discovery::peer_client;
 
@@ -45,7 +48,7 @@ pub struct Engine {
     pub(crate) has_worked: AtomicBool,
     pub(crate) is_drained: AtomicBool,
     pub(crate) drain: Mutex<Option<super::Drain>>,
-    pub(crate) source_ports: super::source_ports::SourcePorts,
+    pub(crate) source_ports: crate::poll::SourcePorts,
     pub(crate) is_removed: AtomicBool,
     /// Begins the next check at once.
     pub(crate) check_now: Notify,

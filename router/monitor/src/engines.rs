@@ -1,5 +1,8 @@
 //! The engines of one pool.
 
+mod administration;
+mod pools;
+
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,8 +16,9 @@ use parking_lot::Mutex;
 use router_cost::COMPARED_WHOLE_MAX;
 use tokio::sync::{Notify, watch};
 
+pub use self::administration::{Administered, EngineOutcome, NoSuchEngine, Selection};
 use crate::health::Peers;
-use crate::mistake::KINDS;
+use crate::metrics::KINDS;
 use crate::{Engine, EngineId, MonitorSettings, ScrapeMistake};
 use router_discovery::{PoolEndpoint, PoolView};
 

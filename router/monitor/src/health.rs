@@ -17,13 +17,16 @@
 //! requests and fewer than three of ours wait, it gets [`STALLED_BY_ONE_AFTER`]. The time does not
 //! run while an unstreamed reply may be generated that no metric shows.
 
+mod attempt;
+mod state;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use common_server::backoff::Backoff;
 
-use crate::Outcome;
-use crate::state::{Cause, HealthTier};
+pub use self::attempt::{Attempt, Outcome, PromptSize};
+pub use self::state::{Cause, EngineState, Explanation, HealthTier};
 
 /// An engine that has answered nothing for this long is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(3);

@@ -7,26 +7,14 @@
 //! ```
 //! Nothing else polls an engine or judges it. An engine that does not work stays in the pool.
 
-mod administration;
-mod attempt;
-mod capacity;
-mod cluster_load;
-mod drain;
+mod clusters;
 mod engine;
 mod engines;
 mod health;
-mod mistake;
-mod peer;
+mod metrics;
 mod poll;
-mod pools;
-mod reach;
-mod served;
-mod sharing;
-mod source_ports;
-mod state;
 #[cfg(test)]
 mod tests;
-mod text;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,19 +23,15 @@ use common_engine::{EngineKey, EngineKind};
 use common_server::config::human_duration;
 use serde::{Deserialize, Serialize};
 
-pub use administration::{Administered, EngineOutcome, NoSuchEngine, Selection};
-pub use attempt::{Attempt, Outcome, PromptSize};
-pub use cluster_load::{ClusterLoad, MeanLoad};
-pub use drain::Drain;
-pub use engine::{Engine, EngineId};
-pub use engines::{Engines, LoadCounters, Roster};
-use mistake::LoadMistake;
-pub use peer::Peer;
-pub use reach::AllowedClusters;
-pub use served::Served;
-pub use sharing::ReadingExchange;
-pub use state::{Cause, EngineState, Explanation, HealthTier};
-pub use text::EngineLoad;
+pub use clusters::{AllowedClusters, ClusterLoad, MeanLoad, Peer};
+pub use engine::{Drain, Engine, EngineId};
+pub use engines::{
+    Administered, EngineOutcome, Engines, LoadCounters, NoSuchEngine, Roster, Selection,
+};
+pub use health::{Attempt, Cause, EngineState, Explanation, HealthTier, Outcome, PromptSize};
+use metrics::LoadMistake;
+pub use metrics::{EngineLoad, Served};
+pub use poll::ReadingExchange;
 
 /// Section `epp.scrape` of the configuration. Users cannot set the fields that serde skips.
 #[derive(Debug, Clone, Serialize, Deserialize)]

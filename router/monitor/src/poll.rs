@@ -2,6 +2,9 @@
 //!
 //! Each engine has tasks and connections of its own, so that silent engines delay no others.
 
+mod p2p_ports;
+mod sharing;
+
 use std::error::Error;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -17,8 +20,11 @@ use http::{HeaderValue, StatusCode};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use self::p2p_ports::SourcePorts;
+pub use self::sharing::ReadingExchange;
+pub(crate) use self::sharing::Sharing;
 use crate::health::Health;
-use crate::{Engine, EngineLoad, Engines, HealthTier, LoadMistake, text};
+use crate::{Engine, EngineLoad, Engines, HealthTier, LoadMistake, metrics};
 
 /// How often an idle engine of a large pool is read. Its load stays younger than 1 s even when its
 /// reader is lost.
@@ -217,7 +223,7 @@ impl Engine {
         let asked_at = Instant::now();
         let answer = self.ask(client, path, self.shared.settings.timeout).await?;
         match answer.status {
-            StatusCode::OK => text::read(&answer.body, asked_at),
+            StatusCode::OK => metrics::read(&answer.body, asked_at),
             status => Err(LoadMistake::Status {
                 status: status.as_u16(),
             }),

@@ -5,10 +5,10 @@ use std::time::Instant;
 use router_cost::{AdapterId, AdapterState, SentRequests};
 
 use super::engine::vllm;
-use crate::{EngineLoad, LoadMistake, text};
+use crate::{EngineLoad, LoadMistake, metrics};
 
 fn read(text: impl AsRef<[u8]>) -> Result<EngineLoad, LoadMistake> {
-    text::read(text.as_ref(), Instant::now())
+    metrics::read(text.as_ref(), Instant::now())
 }
 
 /// Waiting, running, share of the cache, first rank.

@@ -3,6 +3,10 @@
 //! vLLM's text has 76 kB and is read five times a second, so only the few lines that matter are
 //! parsed. Most others cost one comparison, because the series of a metric follow each other.
 
+mod capacity;
+mod error;
+mod served;
+
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Instant;
@@ -11,9 +15,10 @@ use common_engine::{EngineKind, MetricNames};
 use router_cost::{Adapters, Load};
 use serde::{Deserialize, Serialize};
 
-use crate::LoadMistake;
-use crate::capacity::Capacity;
-use crate::served::{Served, ServedSums};
+use self::capacity::Capacity;
+pub(crate) use self::error::{KINDS, LoadMistake};
+pub use self::served::Served;
+use self::served::ServedSums;
 
 /// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
 const USAGE_MAX: f64 = 1.5;

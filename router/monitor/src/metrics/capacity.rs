@@ -2,7 +2,7 @@
 
 use router_cost::{AdapterId, Adapters};
 
-use crate::text::{labels, number};
+use crate::metrics::{labels, number};
 
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {

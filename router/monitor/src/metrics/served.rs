@@ -2,7 +2,7 @@
 
 use common_engine::MetricNames;
 
-use crate::text::{labels, number};
+use crate::metrics::{labels, number};
 
 /// Named alike in vLLM and SGLang: requests, their time to the first token, their prompts.
 const COUNTERS: [&str; 3] = [

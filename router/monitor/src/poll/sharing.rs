@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
-use crate::text::RANKS_MAX;
+use crate::metrics::RANKS_MAX;
 use crate::{Engine, EngineLoad, Engines, Roster};
 
 /// Readings are late after this many intervals, and up to half of one more by the picker's rank.
