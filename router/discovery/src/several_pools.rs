@@ -117,7 +117,8 @@ mod tests {
                 format!("{}:{}", view.pool, names.collect::<String>())
             })
         };
-        assert_eq!(members(), ["a:129", "b:23", "c:"]);
+        // The monitor gives each pool its added and drained endpoints, and tests that.
+        assert_eq!(members(), ["a:12", "b:23", "c:"]);
         assert_eq!(views.borrow().endpoints.len(), 4);
         assert!(!views.borrow().synced);
         all.views().wait_for(|view| view.synced).await.unwrap();
@@ -126,7 +127,10 @@ mod tests {
         control.drain("10.0.0.2:80").unwrap();
         let has_changed = |view: &Arc<PoolView>| view.pools[2].synced;
         all.views().wait_for(has_changed).await.unwrap();
-        assert_eq!(members(), ["a:19", "b:3", "c:4"]);
+        assert_eq!(members(), ["a:12", "b:23", "c:4"]);
+        let view = Arc::clone(&views.borrow());
+        let names = view.endpoints.iter().map(|endpoint| endpoint.name.as_str());
+        assert_eq!(names.collect::<String>(), "1349");
 
         let departure = Departure {
             name: "3".to_owned(),

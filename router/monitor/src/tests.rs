@@ -4,5 +4,6 @@ mod engine;
 mod health;
 mod hostile;
 mod polls;
+mod pools;
 mod sharing;
 mod texts;

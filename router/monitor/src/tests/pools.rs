@@ -1,0 +1,50 @@
+//! Several pools have one monitor.
+
+use std::sync::Arc;
+
+use router_discovery::{
+    Discovery, PoolControl, PoolEndpoint, PoolView, SystemResolver, follow_several,
+};
+use tokio::sync::{mpsc, watch};
+
+use crate::{Engines, MonitorSettings};
+
+fn pool(name: &str, hosts: &[u8]) -> PoolView {
+    let endpoint = |host: &u8| PoolEndpoint::new(host.to_string(), ([10, 0, 0, *host], 80).into());
+    PoolView {
+        pool: name.to_owned(),
+        synced: !hosts.is_empty(),
+        endpoints: hosts.iter().map(endpoint).map(Arc::new).collect(),
+        ..PoolView::default()
+    }
+}
+
+/// The view of pools that cannot change, and of one more engine that an operator has added.
+async fn joined(views: [PoolView; 3]) -> (Discovery, PoolControl) {
+    let pools = views.map(|view| (Discovery::fixed(view), mpsc::channel(1).1));
+    let (all, _) = follow_several(pools.into());
+    let named = vec!["10.0.0.9:80=9".parse().unwrap()];
+    PoolControl::start(all, named, Arc::new(SystemResolver)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn pools_share_engines_and_added_ones_belong_to_the_first() {
+    let (all, _) = joined([pool("a", &[1, 2]), pool("b", &[2, 3]), pool("c", &[])]).await;
+    let (sender, views) = watch::channel(Arc::clone(&all.views().borrow()));
+    let engines = Engines::new(MonitorSettings::default(), views).unwrap();
+    let members = || {
+        [0, 1, 2].map(|index| {
+            let roster = engines.of_pool(Some(index));
+            let names = roster.engines.iter().map(|engine| &*engine.endpoint.name);
+            format!("{}:{}", roster.view.pool, names.collect::<String>())
+        })
+    };
+    assert_eq!(members(), ["a:129", "b:23", "c:"]);
+    assert_eq!(engines.current().engines.len(), 4);
+    assert!(!engines.current().view.synced);
+
+    let (all, control) = joined([pool("a", &[1, 2]), pool("b", &[2, 3]), pool("c", &[4])]).await;
+    control.drain("10.0.0.2:80").unwrap();
+    sender.send_replace(Arc::clone(&all.views().borrow()));
+    assert_eq!(members(), ["a:19", "b:3", "c:4"]);
+}
