@@ -7,6 +7,7 @@
 //! ```
 
 mod candidates;
+mod drains;
 mod list_file;
 mod named;
 
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::candidates::Strangers;
+use self::drains::Drains;
 pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorEntry;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
@@ -110,8 +112,7 @@ struct EndpointSources {
     /// The endpoints that operators added, by URL.
     named: BTreeMap<String, OperatorEntry>,
     announced: BTreeMap<SocketAddr, Arc<PoolEndpoint>>,
-    /// Names, addresses or URLs, as operators gave them.
-    drained: BTreeSet<String>,
+    drains: Drains,
 }
 
 impl PoolControl {
@@ -209,16 +210,10 @@ impl PoolControl {
         })
     }
 
-    /// Stops sending new requests to an endpoint. In-flight requests continue.
+    /// Stops sending new requests to an endpoint, until it is added again or leaves the pool.
+    /// In-flight requests continue.
     pub fn drain(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
-        self.shared.change(|state| {
-            match state.matching(wanted).len() {
-                0 => return Err(state.unknown(wanted)),
-                _ if state.drained.len() >= ENDPOINTS_MAX => return Err(PoolControlError::Full),
-                _ => state.drained.insert(wanted.to_owned()),
-            };
-            Ok(state.matching(wanted))
-        })
+        self.shared.change(|state| state.drain(wanted))
     }
 
     /// Removes an endpoint that an operator added. In-flight requests continue.
@@ -230,8 +225,9 @@ impl PoolControl {
                 .named
                 .retain(|_, named| !named.endpoint.matches_id(wanted));
             if state.named.len() < before {
-                let is_removed = |id: &String| listed.iter().any(|e| e.endpoint.matches_id(id));
-                state.drained.retain(|id| !is_removed(id));
+                for removed in &listed {
+                    state.drains.end(removed);
+                }
                 return Ok(listed);
             }
             match listed.is_empty() {
@@ -318,22 +314,24 @@ impl EndpointSources {
                     && known.endpoint.is_other_engine_than(endpoint)
             };
             if here.iter().all(is_other) {
-                here.push(ListedEndpoint {
+                let mut new = ListedEndpoint {
                     endpoint: Arc::clone(endpoint),
                     listed_by,
-                    drained: self.drained.iter().any(|id| endpoint.matches_id(id)),
-                });
+                    drained: false,
+                };
+                new.drained = self.drains.covers(&new);
+                here.push(new);
             }
         }
         listed.into_values().flatten().collect()
     }
 
-    /// Forgets the drain of an address that has left the pool, because another pod may get it.
+    /// Also forgets the drains of endpoints that have left the pool.
     fn view(&mut self) -> PoolView {
         let all = self.list();
-        let is_listed = |id: &str| all.iter().any(|listed| listed.endpoint.matches_id(id));
-        self.drained
-            .retain(|id| id.parse::<SocketAddr>().is_err() || is_listed(id));
+        self.drains.retain_engines(&all);
+        self.drains.retain_peers(|url| self.named.contains_key(url));
+
         let (drained, open): (Vec<_>, _) = all.into_iter().partition(|listed| listed.drained);
         let view = PoolView {
             drained: drained.into_iter().map(|listed| listed.endpoint).collect(),
@@ -348,11 +346,24 @@ impl EndpointSources {
         listed
     }
 
+    /// Drains the endpoints that match `id`, and returns them.
+    fn drain(&mut self, id: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
+        let matching = self.matching(id);
+        if matching.is_empty() {
+            return Err(self.unknown(id));
+        }
+
+        for listed in matching {
+            self.drains.begin(listed, id);
+        }
+        Ok(self.matching(id))
+    }
+
     /// Puts the endpoints that match `id` back into service, and returns them.
     fn undrain(&mut self, id: &str) -> Vec<ListedEndpoint> {
-        let matching = self.matching(id);
-        let matches_id = |id: &String| matching.iter().any(|e| e.endpoint.matches_id(id));
-        self.drained.retain(|id| !matches_id(id));
+        for listed in self.matching(id) {
+            self.drains.end(&listed);
+        }
         self.matching(id)
     }
 

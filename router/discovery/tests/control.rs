@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use router_discovery::{
-    Discovery, ListedBy, PoolControl, PoolControlError, PoolEndpoint, PoolView, Resolver,
+    Discovery, ListedBy, PeerSettings, PoolControl, PoolControlError, PoolEndpoint, PoolView,
+    Resolver,
 };
 
 /// A hosts file that the test writes. An empty one stands for a resolver that fails.
@@ -109,6 +110,52 @@ async fn a_drained_endpoint_gets_nothing_new_until_it_is_added_again() {
     }
     let unknown = control.drain("nobody").expect_err("unknown").to_string();
     assert!(unknown.contains("default/pod, b"), "{unknown}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_by_host_name_ends_with_the_engine() {
+    for spelling in ["e", "engine:80", "http://engine:80/v1", "10.0.0.2:80"] {
+        let hosts = Hosts::default();
+        hosts.write(&[("engine", "10.0.0.2")]);
+        let (discovery, control) = pool(&hosts, &["engine:80=e"]).await;
+        control.drain(spelling).expect("it is there");
+
+        // A resolver that fails does not show that the engine has left.
+        hosts.write(&[]);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(addresses(&discovery), ["10.0.0.1:80"], "{spelling}");
+
+        hosts.write(&[("engine", "10.0.0.3")]);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        let both = ["10.0.0.1:80", "10.0.0.3:80"];
+        assert_eq!(addresses(&discovery), both, "{spelling}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_stays_drained_when_its_gateways_move() {
+    let peer = PeerSettings {
+        name: "ohio".to_owned(),
+        url: "https://ohio.example".to_owned(),
+        region: None,
+        key_file: None,
+    };
+    let hosts = Hosts::default();
+    hosts.write(&[("ohio.example", "10.0.0.2")]);
+    let empty = Discovery::fixed(PoolView::default());
+    let named = vec![peer.endpoint().expect("a URL")];
+    let (discovery, control) = PoolControl::start(empty, named, Arc::new(hosts.clone())).await;
+    let peers = || discovery.views().borrow().peers.len();
+
+    control.drain("ohio").expect("it is there");
+    for line in [("other", "10.0.0.9"), ("ohio.example", "10.0.0.3")] {
+        hosts.write(&[line]);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(peers(), 0);
+    }
+
+    control.add("ohio").await.expect("it is there");
+    assert_eq!(peers(), 1);
 }
 
 #[tokio::test]
