@@ -47,7 +47,7 @@ pub struct Engine {
     /// A response has brought data since the last verdict.
     pub(crate) has_worked: AtomicBool,
     pub(crate) is_drained: AtomicBool,
-    pub(crate) drain: Mutex<Option<super::Drain>>,
+    pub(crate) drain: Mutex<Option<Drain>>,
     pub(crate) source_ports: crate::poll::SourcePorts,
     pub(crate) is_removed: AtomicBool,
     /// Begins the next check at once.

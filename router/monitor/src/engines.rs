@@ -19,6 +19,7 @@ use tokio::sync::{Notify, watch};
 pub use self::administration::{Administered, EngineOutcome, NoSuchEngine, Selection};
 use crate::health::Peers;
 use crate::metrics::KINDS;
+use crate::poll::RelistQueue;
 use crate::{Engine, EngineId, MonitorSettings, ScrapeMistake};
 use router_discovery::{PoolEndpoint, PoolView};
 
@@ -42,8 +43,7 @@ pub struct Engines {
     /// By model, with the generation.
     listings: Mutex<HashMap<String, (u64, Vec<EngineId>)>>,
     descriptions: watch::Sender<Arc<[Arc<EngineDescription>]>>,
-    /// When the last listing for a client began.
-    pub(crate) relisted: tokio::sync::Mutex<Option<Instant>>,
+    pub(crate) relist_queue: RelistQueue,
 }
 
 /// A view of the pool, with the record of each endpoint.
@@ -194,7 +194,7 @@ impl Engines {
             same_models: ArcSwapOption::empty(),
             listings: Mutex::default(),
             descriptions: watch::Sender::default(),
-            relisted: tokio::sync::Mutex::default(),
+            relist_queue: RelistQueue::default(),
         })
     }
 

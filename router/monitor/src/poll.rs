@@ -3,6 +3,7 @@
 //! Each engine has tasks and connections of its own, so that silent engines delay no others.
 
 mod p2p_ports;
+mod relist;
 mod sharing;
 
 use std::error::Error;
@@ -12,29 +13,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use common_engine::{Answer, CallError, EngineClient, EngineKey, EngineKind, Identity, ModelList};
+use common_engine::{Answer, CallError, EngineClient, EngineKind, Identity, ModelList};
 use common_server::backoff::Backoff;
-use futures::future::join_all;
 use hashbrown::HashMap;
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::p2p_ports::SourcePorts;
+pub(crate) use self::relist::RelistQueue;
 pub use self::sharing::ReadingExchange;
 pub(crate) use self::sharing::Sharing;
 use crate::health::Health;
-use crate::{Engine, EngineLoad, Engines, HealthTier, LoadMistake, metrics};
+use crate::{Engine, EngineLoad, Engines, LoadMistake, metrics};
 
 /// How often an idle engine of a large pool is read. Its load stays younger than 1 s even when its
 /// reader is lost.
 const IDLE_INTERVAL: Duration = Duration::from_millis(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest time between two checks, or two listings, that requests cause.
+/// The shortest time between two checks that requests cause.
 const CHECK_GAP: Duration = Duration::from_millis(200);
-/// How long a client waits for engines to list their models again.
-const RELIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often version and event sources are asked for without a sign of a restart.
 const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 /// How often engines are judged without a new observation.
@@ -82,48 +81,7 @@ impl Engines {
                 sleep(PUBLISH_GAP).await;
             }
         };
-        tokio::join!(follow, judge, publish);
-    }
-
-    /// Whether an engine wants a key for its list of models, and none is configured. With
-    /// `has_no_list`, only engines count that no client's key has opened yet.
-    pub fn lacks_key(&self, has_no_list: bool) -> bool {
-        let counts = |engine: &Arc<Engine>| !has_no_list || engine.models.load().is_none();
-        let lacks = |engine: &Arc<Engine>| counts(engine) && engine.facts.lock().wants_key;
-        matches!(self.shared.settings.key, EngineKey::None)
-            && self.shared.key_was_wanted.load(Relaxed)
-            && !(has_no_list && self.same_models().is_some())
-            && self.current().engines.iter().any(lacks)
-    }
-
-    /// Completes when the engines that answer have listed their models after this call. Concurrent
-    /// calls share a listing. `key` is a client's, for engines that want one where none is
-    /// configured.
-    pub async fn relist(&self, key: Option<&HeaderValue>) {
-        let asked_at = Instant::now();
-        let mut relisted = self.relisted.lock().await;
-        if relisted.is_some_and(|at| at > asked_at) {
-            return;
-        }
-        let roster = self.current();
-        // At most a thousand listings a second, whatever clients ask for.
-        let gap = CHECK_GAP.max(Duration::from_millis(roster.engines.len() as u64));
-        sleep(relisted.map_or(Duration::ZERO, |at| gap.saturating_sub(at.elapsed()))).await;
-        let began = Instant::now();
-        let key = key.filter(|_| matches!(self.shared.settings.key, EngineKey::None));
-        let engines = roster.engines.iter();
-        let engines = engines.filter(|engine| engine.health_tier() < HealthTier::LastResort);
-        let listings = engines.map(|engine| async move {
-            let client = engine.client();
-            let client = key.map_or_else(
-                || client.clone(),
-                |key| client.with_key(EngineKey::Header(key.clone())),
-            );
-            engine.list_models(&client).await
-        });
-        let _ = timeout(RELIST_TIMEOUT, join_all(listings)).await;
-        *relisted = Some(began);
-        self.publish();
+        tokio::join!(follow, judge, publish, self.serve_relists());
     }
 }
 

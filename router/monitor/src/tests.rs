@@ -5,5 +5,6 @@ mod health;
 mod hostile;
 mod polls;
 mod pools;
+mod relist;
 mod sharing;
 mod texts;

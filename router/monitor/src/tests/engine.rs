@@ -34,6 +34,10 @@ struct State {
     answer: Mutex<Answer>,
     /// Status and body of other paths than the metrics'.
     routes: Mutex<BTreeMap<&'static str, (u16, &'static str)>>,
+    /// How long those paths take to answer.
+    route_delay: Mutex<Duration>,
+    /// The requests for those paths.
+    route_heads: Mutex<Vec<String>>,
     /// The last request for metrics.
     head: Mutex<String>,
     requests: AtomicUsize,
@@ -49,6 +53,8 @@ impl Engine {
         let state = Arc::new(State {
             answer: Mutex::new(answer),
             routes: Mutex::default(),
+            route_delay: Mutex::default(),
+            route_heads: Mutex::default(),
             head: Mutex::default(),
             requests: AtomicUsize::new(0),
             connections: AtomicUsize::new(0),
@@ -72,6 +78,17 @@ impl Engine {
             .lock()
             .unwrap()
             .insert(path, (status, body));
+    }
+
+    pub(super) fn delay_routes(&self, delay: Duration) {
+        *self.state.route_delay.lock().unwrap() = delay;
+    }
+
+    /// The requests so far for a path other than the metrics'.
+    pub(super) fn heads_of(&self, path: &str) -> Vec<String> {
+        let mut heads = self.state.route_heads.lock().unwrap().clone();
+        heads.retain(|head| head.split(' ').nth(1) == Some(path));
+        heads
     }
 
     pub(super) fn head(&self) -> String {
@@ -108,6 +125,11 @@ async fn converse(mut stream: TcpStream, state: &State) -> std::io::Result<()> {
     while let Some(head) = read_request(&mut stream).await? {
         let path = head.split(' ').nth(1).unwrap_or_default();
         if !path.ends_with("/metrics") {
+            state.route_heads.lock().unwrap().push(head.clone());
+            let delay = *state.route_delay.lock().unwrap();
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             let own = state.routes.lock().unwrap().get(path).cloned();
             let (status, body) = own.unwrap_or((404, ""));
             let length = body.len();

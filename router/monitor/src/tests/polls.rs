@@ -304,7 +304,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
 }
 
 /// Nobody asks these engines.
-fn unasked(addresses: &[SocketAddr]) -> (watch::Sender<Arc<PoolView>>, Engines) {
+pub(super) fn unasked(addresses: &[SocketAddr]) -> (watch::Sender<Arc<PoolView>>, Engines) {
     let (view, pool) = watch::channel(Arc::new(view(addresses)));
     (view, Engines::new(quick(), pool).unwrap())
 }
