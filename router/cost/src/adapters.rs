@@ -11,7 +11,7 @@ const ADAPTERS_MAX: usize = 256;
 const SLOTS: usize = 8;
 
 /// A hash of an adapter's name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AdapterId(u64);
 
 impl AdapterId {

@@ -35,6 +35,3 @@ pub use select::{Reason, Selection, SelectionError, SelectionRequest, select};
 pub use sent::{SentId, SentRequest, SentRequests};
 pub use shortlist::{BEST_HOLDERS, COMPARED_WHOLE_MAX, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};
-
-// The names under which `router/decision` calls the selection.
-pub use select::{SelectionError as PickError, SelectionRequest as Ask, select as pick};

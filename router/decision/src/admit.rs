@@ -1,2 +1,219 @@
-pub(crate) mod flow_control;
-pub(crate) mod request_queue;
+//! Step 1: parses a request, and queues it while all engines that could serve it are saturated.
+
+mod flow_control;
+mod request_queue;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use router_discovery::Strategy;
+use router_monitor::{Engines, PromptSize, Roster};
+use router_openai::{BodyDecoder, Refused, Steering};
+use tokio::sync::OwnedSemaphorePermit;
+
+use self::flow_control::{Admission, Arrival, CapacityOf, FlowControl};
+use crate::refusals::no_endpoint;
+use crate::request::prompt_hashes::PromptHashes;
+use crate::request::{ParsedRequest, Parsing, Purpose, Requirements};
+use crate::{DecisionStats, PickerSettings, RouteRequest};
+
+pub(crate) use flow_control::Capacity;
+
+pub(crate) struct Admitter {
+    engines: Arc<Engines>,
+    decoder: BodyDecoder,
+    /// `None`: requests do not wait.
+    flow_control: Option<FlowControl>,
+    refuses_connecting_fields: bool,
+    is_fetch_enabled: bool,
+}
+
+/// A request that may go on to an engine. No later step changes it.
+pub(crate) struct Admitted<'a> {
+    /// Its deadline is extended by the time in the queue.
+    pub(crate) route: RouteRequest,
+    pub(crate) parsed: ParsedRequest<'a>,
+    pub(crate) requirements: Requirements,
+    /// Empty where only load counts.
+    pub(crate) hashes: PromptHashes,
+    /// The pool as it was at the admission.
+    pub(crate) roster: Arc<Roster>,
+    /// An engine may be told to fetch the prefix from a P2P source.
+    pub(crate) may_fetch: bool,
+    /// The body has a KV transfer that the client has arranged.
+    pub(crate) has_kv_transfer: bool,
+    queued: Duration,
+    began: Instant,
+    /// Reserves capacity until the request counts as in flight. `None` without flow control.
+    admission: Option<Admission<'a>>,
+}
+
+impl Admitter {
+    pub(crate) fn new(
+        settings: &PickerSettings,
+        engines: &Arc<Engines>,
+        stats: &Arc<DecisionStats>,
+    ) -> Self {
+        let new_flow_control =
+            || FlowControl::new(settings.flow_control.clone(), Arc::clone(stats));
+
+        Self {
+            engines: Arc::clone(engines),
+            decoder: BodyDecoder::default(),
+            flow_control: settings.flow_control.enabled.then(new_flow_control),
+            refuses_connecting_fields: settings.refuse_connecting_fields,
+            is_fetch_enabled: settings.fetch.enabled,
+        }
+    }
+
+    /// Refuses a request that cannot be read, and one that finds the queue full or waits too long.
+    pub(crate) async fn admit(
+        &self,
+        pool: Option<usize>,
+        mut route: RouteRequest,
+        parsing: Parsing,
+        capacity_of: &CapacityOf<'_>,
+    ) -> Result<Admitted<'_>, Refused> {
+        let began = Instant::now();
+        self.check_connecting_fields(&route).await?;
+
+        let mut roster = self.engines.of_pool(pool);
+        let mut parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+
+        let mut admission = self.enter(pool, &route, &parsed, capacity_of)?;
+        let mut queued = Duration::ZERO;
+        if let Some(admission) = &mut admission
+            && admission.is_waiting()
+        {
+            // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
+            drop(parsed);
+            queued = self.wait(pool, admission, capacity_of).await?;
+            route.deadline += queued;
+
+            roster = self.engines.of_pool(pool);
+            parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        }
+
+        let hashes = match roster.view.strategy {
+            Strategy::LoadOnly => PromptHashes::default(),
+            _ => PromptHashes::of(&route, &parsed),
+        };
+        let may_fetch = self.is_fetch_enabled && parsed.may_fetch().await;
+        let has_kv_transfer = parsed.has_kv_transfer().await;
+
+        Ok(Admitted {
+            requirements: Requirements::of(pool, &route, &parsed),
+            route,
+            parsed,
+            hashes,
+            roster,
+            may_fetch,
+            has_kv_transfer,
+            queued,
+            began,
+            admission,
+        })
+    }
+
+    async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
+        if self.refuses_connecting_fields
+            && let Some(body) = &route.body
+        {
+            // The box keeps this rare future from enlarging that of every request.
+            let reading = Steering::read(&self.decoder, &route.headers, body, route.deadline);
+            Box::pin(reading).await?.refuse_connecting()?;
+        }
+        Ok(())
+    }
+
+    /// `None` if the request passes flow control by, as one without a body does.
+    fn enter(
+        &self,
+        pool: Option<usize>,
+        route: &RouteRequest,
+        parsed: &ParsedRequest<'_>,
+        capacity_of: &CapacityOf<'_>,
+    ) -> Result<Option<Admission<'_>>, Refused> {
+        let (Some(flow_control), Some(body)) = (&self.flow_control, &route.body) else {
+            return Ok(None);
+        };
+
+        let arrival = Arrival {
+            priority: parsed.model.priority,
+            tenant: route.tenant(),
+            bytes: body.len(),
+            // A body of an unknown path may be work for the model too.
+            requirements: Requirements {
+                purpose: Purpose::Inference,
+                ..Requirements::of(pool, route, parsed)
+            },
+        };
+        flow_control.enter(arrival, capacity_of).map(Some)
+    }
+
+    async fn wait(
+        &self,
+        pool: Option<usize>,
+        admission: &mut Admission<'_>,
+        capacity_of: &CapacityOf<'_>,
+    ) -> Result<Duration, Refused> {
+        admission.wait(capacity_of).await.map_err(|saturated| {
+            // An empty pool is not a busy one, and its client should learn the difference.
+            let roster = self.engines.of_pool(pool);
+            if roster.destinations().next().is_none() {
+                no_endpoint(&roster.view)
+            } else {
+                saturated
+            }
+        })
+    }
+}
+
+impl Admitted<'_> {
+    /// The target model; empty where none was read.
+    pub(crate) fn model(&self) -> &str {
+        &self.requirements.model
+    }
+
+    pub(crate) fn strategy(&self) -> &Strategy {
+        &self.roster.view.strategy
+    }
+
+    /// The priority by which saturated engines shed the request. One that flow control has admitted is
+    /// never shed.
+    pub(crate) fn shedding_priority(&self) -> i32 {
+        match self.admission {
+            Some(_) => 0,
+            None => self.parsed.model.priority,
+        }
+    }
+
+    /// What the request asks of an engine that lacks `missing_tokens`. `None` if the engine's model
+    /// does not compute it. The prompt is `None` if nothing is generated, as for embeddings.
+    pub(crate) fn work(&self, missing_tokens: u32) -> Option<Option<PromptSize>> {
+        if !self.parsed.is_computed(&self.route.path) {
+            return None;
+        }
+
+        let prompt = PromptSize {
+            tokens: missing_tokens,
+            is_streamed: self.parsed.is_streamed(),
+        };
+        Some(self.parsed.is_scored().then_some(prompt))
+    }
+
+    /// `None` if the request has not waited.
+    pub(crate) fn queue_time(&self) -> Option<Duration> {
+        (!self.queued.is_zero()).then_some(self.queued)
+    }
+
+    /// The time of the decision so far, without the time in the queue.
+    pub(crate) fn decision_time(&self) -> Duration {
+        self.began.elapsed().saturating_sub(self.queued)
+    }
+
+    /// The permit counts the request against its tenant's limit until it is dropped.
+    pub(crate) fn take_tenant_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.admission.as_mut()?.tenant_permit.take()
+    }
+}

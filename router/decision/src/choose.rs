@@ -1,6 +1,134 @@
-pub(crate) mod drains;
-pub(crate) mod held;
-pub(crate) mod pick;
-pub(crate) mod prefill;
-pub(crate) mod ranks;
-pub(crate) mod sources;
+//! Step 4: chooses the engine at which a request costs least.
+//!
+//! `comparison.rs` turns engines into the candidates of `router/cost`, and its answer into an
+//! [`Assignment`]. Each of the other files brings one thing into that comparison:
+//!
+//! | file | brings in |
+//! |---|---|
+//! | `ranks.rs` | a candidate for each data-parallel rank |
+//! | `cached_prefix.rs` | the tokens that a candidate need not compute |
+//! | `peers.rs` | the load and the delay of another cluster |
+//! | `p2p.rs` | the tokens that a candidate could fetch from a P2P source |
+//! | `prefill.rs` | a second comparison, among prefill engines |
+
+mod assignment;
+mod cached_prefix;
+mod comparison;
+mod p2p;
+mod peers;
+mod prefill;
+mod ranks;
+
+use std::sync::Arc;
+
+use router_cost::Policy;
+use router_monitor::Engine;
+use router_openai::{RESERVE, Refused, RefusedKind};
+
+use self::comparison::Comparison;
+use self::prefill::PrefillRules;
+use crate::admit::Admitted;
+use crate::filter::Eligible;
+use crate::history::History;
+use crate::prefix::Matched;
+use crate::{FetchSettings, P2pSource, PickerSettings};
+
+pub(crate) use assignment::{Assignment, Considered};
+pub(crate) use p2p::shared_p2p_port;
+
+pub(crate) struct Chooser {
+    history: Arc<History>,
+    policy: Policy,
+    /// The number of endpoints in an assignment: the choice and its fallbacks.
+    choices: usize,
+    fetch: FetchSettings,
+    prefill: PrefillRules,
+}
+
+/// The engines of a request. It counts as in flight at them until this is dropped, because the very
+/// next choice must see it.
+pub(crate) struct Choice {
+    /// The engine or peer that answers.
+    pub(crate) decode: Assignment,
+    /// With disaggregated prefill, the engine that computes the prompt.
+    pub(crate) prefill: Option<Assignment>,
+}
+
+impl Chooser {
+    pub(crate) fn new(settings: &PickerSettings, history: &Arc<History>) -> Self {
+        Self {
+            history: Arc::clone(history),
+            policy: settings.policy,
+            choices: settings.choices,
+            fetch: settings.fetch.clone(),
+            prefill: PrefillRules::new(settings),
+        }
+    }
+
+    /// Refuses a sheddable request if all engines are saturated, and one that needs a prefill engine if
+    /// there is none. The preferences of llm-d's coordinator are answered as refusals too.
+    pub(crate) fn choose(
+        &self,
+        request: &Admitted<'_>,
+        matched: &Matched,
+    ) -> Result<Choice, Refused> {
+        let eligible = &matched.eligible;
+        let comparison = Comparison::new(self, request, matched);
+        let priority = request.shedding_priority();
+
+        if request.route.headers.prefers(RESERVE) {
+            return Err(reserve(&comparison, eligible, priority));
+        }
+
+        let begin_attempt = |engine: &Arc<Engine>, missing_tokens| {
+            let prompt = request.work(missing_tokens)?;
+            Some(engine.attempt(prompt))
+        };
+        let mut decode = comparison.assign(&eligible.decode, priority, begin_attempt)?;
+
+        if eligible.is_large_pool
+            && let Some(adapter) = eligible.adapter
+        {
+            self.history.adapter_users.add(adapter, decode.engine().id);
+        }
+
+        let prefill = self
+            .prefill
+            .assign(&comparison, request, eligible, &mut decode)?;
+        Ok(Choice { decode, prefill })
+    }
+}
+
+impl Choice {
+    /// The engine that computes the prompt.
+    pub(crate) fn computing(&self) -> &Assignment {
+        self.prefill.as_ref().unwrap_or(&self.decode)
+    }
+
+    /// The P2P source of the engine that computes the prompt.
+    pub(crate) fn source(&self) -> Option<&P2pSource> {
+        self.computing().source.as_ref()
+    }
+
+    pub(crate) fn take_source(&mut self) -> Option<P2pSource> {
+        let computing = self.prefill.as_mut().unwrap_or(&mut self.decode);
+        computing.source.take()
+    }
+}
+
+/// Tells llm-d's coordinator which endpoint would compute the prompt. It sends the request itself.
+fn reserve(comparison: &Comparison<'_>, eligible: &Eligible, priority: i32) -> Refused {
+    let engines = if eligible.prefill.is_empty() {
+        &eligible.decode
+    } else {
+        &eligible.prefill
+    };
+
+    match comparison.assign(engines, priority, |_, _| None) {
+        Ok(assignment) => {
+            let address = assignment.engine().id.address;
+            Refused::new(RefusedKind::Reserved, address.to_string())
+        }
+        Err(refused) => refused,
+    }
+}

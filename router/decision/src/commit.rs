@@ -1,5 +1,253 @@
-mod prediction;
-pub(crate) mod priority;
-pub(crate) mod record;
-pub(crate) mod report;
-pub(crate) mod transfers;
+//! Step 5: makes a choice known, and tells the front end what to send. This step cannot fail.
+//!
+//! | file | tells |
+//! |---|---|
+//! | `report.rs`, `log.rs` | operators, through `kvatlas why` and the log |
+//! | `routes.rs` | other pickers, through the index |
+//! | `engine_request.rs` | the engine, through headers and the body |
+
+mod engine_request;
+mod log;
+mod report;
+mod routes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use router_cost::Policy;
+use router_monitor::Engine;
+use router_openai::{RefusedKind, truncated};
+
+use self::engine_request::{EngineRequest, EngineRequestRules};
+use self::routes::RouteRecorder;
+use crate::admit::Admitted;
+use crate::choose::{Assignment, Choice};
+use crate::filter::Eligible;
+use crate::lifecycle::{Committed, observe};
+use crate::prefix::{Matched, ScoredPrompt};
+use crate::scorer_client::DecisionReport;
+use crate::{
+    ClusterHop, DecisionStats, P2pSource, PickerSettings, Prefill, Routed, Scorers, Transfers,
+    stable_hash,
+};
+
+pub(crate) use report::RequestSummary;
+
+pub(crate) struct Committer {
+    scorers: Arc<Scorers>,
+    stats: Arc<DecisionStats>,
+    routes: RouteRecorder,
+    engine_request: EngineRequestRules,
+    policy: Policy,
+    /// The front end sends the request to the prefill engine itself.
+    transfers_kv: bool,
+}
+
+/// A whole decision, for those that explain it.
+struct Decision<'a> {
+    request: &'a Admitted<'a>,
+    prompt: &'a ScoredPrompt,
+    eligible: &'a Eligible,
+    choice: &'a Choice,
+    /// Without the time in the queue.
+    took: Duration,
+}
+
+impl Committer {
+    pub(crate) fn new(
+        settings: &PickerSettings,
+        scorers: &Arc<Scorers>,
+        stats: &Arc<DecisionStats>,
+    ) -> Self {
+        Self {
+            scorers: Arc::clone(scorers),
+            stats: Arc::clone(stats),
+            routes: RouteRecorder::new(settings, scorers, stats),
+            engine_request: EngineRequestRules::new(settings),
+            policy: settings.policy,
+            transfers_kv: settings.transfers_kv,
+        }
+    }
+
+    pub(crate) fn commit(
+        &self,
+        mut request: Admitted<'_>,
+        mut matched: Matched,
+        mut choice: Choice,
+    ) -> Routed {
+        let report = self.explain(&request, &matched, &choice);
+        self.routes.record(&mut matched.prompt, &mut choice);
+
+        let Matched { prompt, eligible } = matched;
+        let changes = self.engine_request.apply(&request, &eligible, &choice);
+        let hop = cluster_hop(&request, &eligible, choice.decode.engine());
+
+        // The front end gets the engines that it must talk to. The observer follows the others.
+        let source = choice.take_source();
+        let fetch = source
+            .as_ref()
+            .map(|source| (source.held_tokens, source.tokens));
+        let prefill = choice
+            .prefill
+            .map(|assignment| self.prefill(assignment, &prompt));
+        let (sent_prefill, named_prefill) = if self.transfers_kv {
+            (prefill, None)
+        } else {
+            (None, prefill)
+        };
+        let transfers = transfers(&request, &changes, source, sent_prefill);
+
+        let decode = choice.decode;
+        let endpoints = decode
+            .predicted
+            .iter()
+            .map(|(engine, _)| Arc::clone(engine))
+            .collect();
+        let observer = observe(Committed {
+            request_id: truncated(&request.route.request_id).to_owned(),
+            model: request.model().to_owned(),
+            arrived: request.route.arrived,
+            is_streamed: request.parsed.is_streamed(),
+            prompt_tokens: prompt.prompt_tokens,
+            work: request.work(decode.missing_tokens),
+            mode: prompt.mode,
+            is_exact: prompt.is_exact(),
+            reason: decode.reason,
+            engine: Arc::clone(decode.engine()),
+            names_rank: decode.rank.is_some(),
+            missing_tokens: decode.missing_tokens,
+            predicted: decode.predicted,
+            fetch,
+            prefill: named_prefill,
+            attempt: decode.attempt,
+            in_flight: decode.in_flight,
+            pending_prefix: decode.pending_prefix,
+            tenant_permit: request.take_tenant_permit(),
+            stats: Arc::clone(&self.stats),
+            scorers: Arc::clone(&self.scorers),
+            report,
+        });
+
+        Routed {
+            endpoints,
+            model: request.model().to_owned(),
+            body: changes.body,
+            transfers,
+            is_single_use: request.has_kv_transfer,
+            set_headers: changes.set_headers,
+            remove_headers: changes.remove_headers,
+            model_name: request.parsed.model_name_restorer(),
+            crossing: Some(hop),
+            observer,
+        }
+    }
+
+    /// Lets `kvatlas why` show a request that a step or the front end has refused.
+    pub(crate) fn report_refusal(&self, request: RequestSummary, kind: RefusedKind) {
+        // These answer a query of llm-d's coordinator, and the request itself follows.
+        if !matches!(kind, RefusedKind::Reserved | RefusedKind::NotCached) {
+            self.scorers.report(|| report::refusal(request, kind));
+        }
+    }
+
+    /// Counts, logs and reports the decision. `None` if no scorer takes reports.
+    fn explain(
+        &self,
+        request: &Admitted<'_>,
+        matched: &Matched,
+        choice: &Choice,
+    ) -> Option<Arc<DecisionReport>> {
+        let decision = Decision {
+            request,
+            prompt: &matched.prompt,
+            eligible: &matched.eligible,
+            choice,
+            took: request.decision_time(),
+        };
+
+        self.count(&decision);
+        log::decision(&decision);
+        self.scorers
+            .report(|| report::decision(&decision, &self.policy))
+    }
+
+    fn count(&self, decision: &Decision<'_>) {
+        let Decision { prompt, choice, .. } = decision;
+        let stats = &self.stats;
+
+        stats.decided(
+            prompt.mode,
+            prompt.fallback,
+            choice.decode.reason,
+            decision.took,
+        );
+        if let Some(took) = prompt.scoring {
+            stats.scored(took);
+        }
+
+        if prompt.matching_ratio().is_some() {
+            stats.prefix_routed.inc();
+        }
+        if choice.prefill.is_some() {
+            stats.prefills.inc();
+        }
+        if choice.source().is_some() {
+            stats.fetches.inc();
+        }
+    }
+
+    fn prefill(&self, assignment: Assignment, prompt: &ScoredPrompt) -> Prefill {
+        Prefill {
+            engine: Arc::clone(assignment.engine()),
+            rank: assignment.rank.map(|rank| rank.number),
+            predicted: assignment.predicted_tokens(),
+            prompt_tokens: prompt.prompt_tokens,
+            fallbacks: assignment.predicted.into_iter().skip(1).collect(),
+            pending: Some((assignment.in_flight, assignment.pending_prefix)),
+            attempt: assignment.attempt,
+            rank_refused_at: None,
+            scorers: Arc::clone(&self.scorers),
+        }
+    }
+}
+
+fn transfers(
+    request: &Admitted<'_>,
+    changes: &EngineRequest,
+    source: Option<P2pSource>,
+    prefill: Option<Prefill>,
+) -> Option<Box<Transfers>> {
+    if source.is_none() && prefill.is_none() {
+        return None;
+    }
+
+    let (text, _) = request.parsed.text()?;
+    Some(Box::new(Transfers {
+        source,
+        prefill,
+        is_streamed: request.parsed.is_streamed(),
+        body: changes.body.as_ref().unwrap_or(text).clone(),
+        path: request.parsed.path,
+    }))
+}
+
+fn cluster_hop(request: &Admitted<'_>, eligible: &Eligible, chosen: &Engine) -> ClusterHop {
+    // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
+    let mut local_fallback = None;
+    if chosen.peer().is_some() {
+        let request_id = request.route.request_id.as_str();
+        local_fallback = eligible
+            .decode
+            .iter()
+            .filter(|engine| engine.peer().is_none() && !engine.is_half_open())
+            .min_by_key(|engine| stable_hash(&(request_id, engine.id.address)))
+            .cloned();
+    }
+
+    ClusterHop {
+        tenant: request.route.tenant(),
+        priority: request.parsed.model.priority,
+        regions: request.requirements.clusters.regions(),
+        local_fallback,
+    }
+}

@@ -1,3 +1,91 @@
+//! What a picker remembers of its own decisions. Metrics and events come late, so without this a whole
+//! burst would be decided on the state before its first request.
+//!
+//! The steps learn of earlier requests only through [`History`]. What other pickers report belongs here
+//! too.
+
 pub(crate) mod in_flight;
 pub(crate) mod memory;
 pub(crate) mod saved_prompts;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+use router_cost::AdapterId;
+use router_monitor::EngineId;
+
+use self::in_flight::InFlightTracker;
+use self::memory::PrefixMemory;
+use crate::PickerSettings;
+
+/// The engines that are remembered for one adapter.
+const ADAPTER_USERS_MAX: usize = 4;
+
+/// Clients choose the names of adapters, so their number needs a limit.
+const ADAPTERS_MAX: usize = 16_384;
+
+pub(crate) struct History {
+    pub(crate) in_flight: Arc<InFlightTracker>,
+    pub(crate) prefixes: Arc<PrefixMemory>,
+    pub(crate) adapter_users: AdapterUsers,
+    picks: AtomicU64,
+}
+
+impl History {
+    pub(crate) fn new(settings: &PickerSettings) -> Self {
+        Self {
+            in_flight: InFlightTracker::new(settings.policy),
+            prefixes: PrefixMemory::new(settings.speculation),
+            adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
+            picks: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of comparisons so far.
+    pub(crate) fn picks(&self) -> u64 {
+        self.picks.load(Relaxed)
+    }
+
+    /// Counts a comparison, and returns its number.
+    pub(crate) fn count_pick(&self) -> u64 {
+        self.picks.fetch_add(1, Relaxed).wrapping_add(1)
+    }
+}
+
+/// Where a request is computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Placement {
+    pub(crate) engine: EngineId,
+    /// A data-parallel rank; `None` stands for the engine as a whole.
+    pub(crate) rank: Option<u32>,
+}
+
+impl Placement {
+    pub(crate) fn whole(engine: EngineId) -> Self {
+        Self { engine, rank: None }
+    }
+}
+
+/// The engines that last got a request for each LoRA adapter, the newest first.
+pub(crate) struct AdapterUsers(Mutex<Cache<AdapterId, Vec<EngineId>>>);
+
+impl AdapterUsers {
+    pub(crate) fn of(&self, adapter: AdapterId) -> Vec<EngineId> {
+        self.0.lock().get(&adapter).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn add(&self, adapter: AdapterId, engine: EngineId) {
+        let mut cache = self.0.lock();
+        let earlier = cache.peek(&adapter).into_iter().flatten().copied();
+
+        let mut users = vec![engine];
+        users.extend(
+            earlier
+                .filter(|user| *user != engine)
+                .take(ADAPTER_USERS_MAX - 1),
+        );
+        cache.insert(adapter, users);
+    }
+}

@@ -1,37 +1,57 @@
-//! Which endpoint a request goes to, for every front end.
+//! Decides which endpoint serves a request, for every front end.
+//!
+//! A decision is a pipeline of five steps, which `decider.rs` runs:
 //!
 //! ```text
-//!  RouteRequest ─ request ─ flow_control ─ eligible ─ ask ─ pick ─ record ─ report ─▶ Routed
-//!                 encoding  request_queue             │     in_flight                 outcome
-//!                 body, model                      scorers                            usage
-//!                                                         memory, held
+//!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ choose ─▶ commit ─▶ Routed
+//!                      Admitted  Shortlist  Matched    Choice
 //! ```
+//!
+//! | step | question | to add |
+//! |---|---|---|
+//! | `admit` | What is asked, and must it wait? | a reason to queue or to refuse early |
+//! | `filter` | Which engines may serve it? | a filter: `filter/rules.rs` |
+//! | `prefix` | How much of the prompt has each engine cached? | a field of the scorer's query |
+//! | `choose` | Where does it cost least? | an input of the cost: `choose/comparison.rs`; a term: `router/cost` |
+//! | `commit` | What is sent, recorded and reported? | a header, a log field |
+//!
+//! A step imports only the steps before it. The other modules lie below all steps and import none.
 
+// The steps, in their order.
 mod admit;
+
+mod filter;
+
+mod prefix;
+
 mod choose;
+
 mod commit;
+
+// What runs the steps, and what front ends see of it.
 mod decide;
 mod decider;
-mod filter;
+mod lifecycle;
+
+// What the steps share.
 mod hash;
 mod history;
-mod lifecycle;
-mod pools;
-mod prefix;
+mod refusals;
 mod request;
 mod scorer_client;
 mod settings;
 mod stats;
 
-pub use choose::drains::EngineUse;
-pub use choose::prefill::{Prefill, needs_prefill, no_prefill};
-pub use commit::transfers::{P2pSource, Transfers};
-pub use decide::{Decide, KnownClient, RouteRequest, Routed, Subset, SubsetEntry, TokenPrompt};
-pub use decider::{Decider, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
-pub use filter::eligible::{allowed, model_away, unknown_model};
-pub use filter::peers::{ClusterHop, REGIONS_HEADER};
+pub use decide::{
+    ClusterHop, Decide, KnownClient, P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS,
+    REGIONS_HEADER, RouteRequest, Routed, SOURCE_HEADER, Subset, SubsetEntry, TokenPrompt,
+    Transfers, allowed, needs_prefill,
+};
+pub use decider::Decider;
+pub use filter::EngineUse;
 pub use hash::stable_hash;
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};
+pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::prompt_hashes::names_conversation;
 pub use scorer_client::{ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
@@ -41,3 +61,6 @@ pub use stats::{
     DecisionStats, FALLBACK_REASONS, Mode, ModelStats, QueueOutcome, QueueStats, ScorerStats,
     StatsByModel,
 };
+
+/// The target of the log lines about requests. It is the same for every front end.
+const LOG_TARGET: &str = "router_ext_proc";

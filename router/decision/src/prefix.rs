@@ -1,4 +1,176 @@
-pub(crate) mod ask;
-pub(crate) mod candidates;
-pub(crate) mod holdings;
-pub(crate) mod scored;
+//! Step 3: finds out how much of the prompt each engine has cached.
+//!
+//! ```text
+//!  by tokens ──no tokenizer, unknown model──▶ by text ──▶ by load
+//!      │  └──up to a picture──▶ by tokens and by text        ▲
+//!      └──no answer──────────────────────────────────────────┘
+//! ```
+//! A scorer's failure refuses no request. The choice then rests on load and on the prompts that this
+//! picker has sent, and the decision reports a fallback.
+
+mod compat;
+mod holdings;
+mod names;
+mod query;
+mod scored;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use router_discovery::Strategy;
+use router_monitor::Engines;
+use router_openai::Refused;
+
+use self::compat::OlderScorers;
+use self::names::EngineNames;
+use self::query::Query;
+use crate::admit::Admitted;
+use crate::filter::{Eligible, Shortlist};
+use crate::history::History;
+use crate::request::Parsing;
+use crate::{DecisionStats, Mode, PickerSettings, Scorers};
+
+pub(crate) use holdings::Holdings;
+pub(crate) use scored::ScoredPrompt;
+
+/// Engines announce their first blocks after their first requests. If this many have brought no
+/// event, the engines send none.
+const REQUESTS_WITHOUT_EVENTS: u64 = 100;
+
+/// Limits the distinct pairs of block sizes that get a warning.
+const SIZE_WARNINGS_MAX: usize = 64;
+
+pub(crate) struct PrefixMatcher {
+    engines: Arc<Engines>,
+    scorers: Arc<Scorers>,
+    history: Arc<History>,
+    stats: Arc<DecisionStats>,
+    names: EngineNames,
+    older_scorers: OlderScorers,
+
+    /// `epp.cluster`: the rows of other clusters are not this pool's.
+    cluster: Option<String>,
+    timeout: Duration,
+    timeout_per_mib: Duration,
+    /// Scorers also say how many tokens each engine could serve as a P2P source.
+    asks_for_servable: bool,
+
+    /// A scorer of this process has read the last prompt, so it is likely to read the next.
+    wants_document: AtomicBool,
+    /// The policy's and an engine's block sizes that have had their warning.
+    warned_sizes: Mutex<BTreeSet<(u32, u32)>>,
+}
+
+/// A prompt's scores, and the engines that are still eligible after the time that they took.
+pub(crate) struct Matched {
+    pub(crate) prompt: ScoredPrompt,
+    pub(crate) eligible: Eligible,
+}
+
+impl PrefixMatcher {
+    pub(crate) fn new(
+        settings: &PickerSettings,
+        engines: &Arc<Engines>,
+        scorers: &Arc<Scorers>,
+        history: &Arc<History>,
+        stats: &Arc<DecisionStats>,
+    ) -> Self {
+        Self {
+            engines: Arc::clone(engines),
+            scorers: Arc::clone(scorers),
+            history: Arc::clone(history),
+            stats: Arc::clone(stats),
+            names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
+            older_scorers: OlderScorers::default(),
+            cluster: settings.cluster.clone(),
+            timeout: settings.scorer_timeout,
+            timeout_per_mib: settings.scorer_timeout_per_mib,
+            asks_for_servable: settings.fetch.enabled,
+            wants_document: AtomicBool::new(scorers.own().is_some()),
+            warned_sizes: Mutex::default(),
+        }
+    }
+
+    /// How much of the next request's body this step is likely to need.
+    pub(crate) fn parsing(&self) -> Parsing {
+        if self.wants_document.load(Relaxed) {
+            Parsing::Document
+        } else {
+            Parsing::Fields
+        }
+    }
+
+    /// Returns before the request's deadline. Refuses only if the engines have gone meanwhile.
+    pub(crate) async fn match_prefix(
+        &self,
+        request: &Admitted<'_>,
+        mut shortlist: Shortlist<'_>,
+    ) -> Result<Matched, Refused> {
+        let prompt = self.score(request, &mut shortlist).await;
+
+        if request.parsed.is_scored() && self.scorers.own().is_some() {
+            self.wants_document.store(prompt.scoring.is_some(), Relaxed);
+        }
+        self.check_block_size(&prompt, request.strategy());
+
+        let eligible = shortlist.finish(&request.parsed, &request.hashes, prompt.prompt_tokens)?;
+        Ok(Matched { prompt, eligible })
+    }
+
+    async fn score(&self, request: &Admitted<'_>, shortlist: &mut Shortlist<'_>) -> ScoredPrompt {
+        let bytes = request.parsed.bytes;
+        if !request.parsed.is_scored() {
+            return ScoredPrompt::unscored(Mode::Load, bytes);
+        }
+
+        match request.strategy() {
+            Strategy::LoadOnly => ScoredPrompt::unscored(Mode::Load, bytes),
+            Strategy::Tracking(_) if self.is_scorer_needless(request.model()) => {
+                ScoredPrompt::unscored(Mode::Estimated, bytes)
+            }
+            Strategy::Tracking(_) | Strategy::Estimated(_) => {
+                Query::new(self, request, shortlist).run().await
+            }
+        }
+    }
+
+    /// Whether the prompts that this picker has sent say all that a scorer could.
+    fn is_scorer_needless(&self, model: &str) -> bool {
+        let Some(own_scorer) = self.scorers.own() else {
+            return false;
+        };
+
+        // Where models differ, the prompt's exact length decides whose context is long enough.
+        self.history.picks() >= REQUESTS_WITHOUT_EVENTS
+            && own_scorer.knows_only_own_routes(model)
+            && self.engines.same_models().is_some()
+    }
+
+    /// Warns of a block size mismatch, which would otherwise look like a fleet without cache hits.
+    fn check_block_size(&self, prompt: &ScoredPrompt, strategy: &Strategy) {
+        let Strategy::Tracking(routing) = strategy else {
+            return;
+        };
+        let Some(policy) = routing.block_size else {
+            return;
+        };
+        let Some(engine) = prompt.holdings.block_sizes().find(|size| *size != policy) else {
+            return;
+        };
+
+        self.stats.block_size_differs.inc();
+
+        let mut warned = self.warned_sizes.lock();
+        if warned.len() < SIZE_WARNINGS_MAX && warned.insert((policy, engine)) {
+            tracing::warn!(
+                policy,
+                engine,
+                "the traffic policy's blockSize differs from what an engine announces: \
+                 set both to the engine's --block-size"
+            );
+        }
+    }
+}

@@ -1,145 +1,128 @@
-//! Reads a request: its path, its body's fields, and its model.
+//! What the steps know of a request: its path, its body's fields, its model, and hashes of its prompt.
 
-pub(crate) mod marks;
+mod checkpoints;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
+mod requirements;
 
 use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
 use router_discovery::PoolView;
+use router_openai::{
+    ApiPath, BodyDecoder, BodyFields, BodyText, MEDIA_BYTES, Member, ModelNameRestorer, Refused,
+    RefusedKind, TransferBodies, is_encoded, parse_body, plain_path, text_bytes,
+};
+use serde::Deserialize;
 
+use self::model::{ResolvedModel, model_rules_matter, resolve};
 use crate::RouteRequest;
-use crate::request::model::{ResolvedModel, model_rules_matter, resolve};
-use router_openai::{ApiPath, ModelNameRestorer, Refused, RefusedKind, plain_path};
-use router_openai::{BodyDecoder, BodyText, is_encoded, parse_body};
-use router_openai::{BodyFields, Member};
-use router_openai::{MEDIA_BYTES, text_bytes};
 
-pub(crate) struct ReadRequest<'a> {
+pub(crate) use requirements::{Purpose, Requirements};
+
+/// The last parts of the paths that need only the engine's tokenizer.
+const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];
+
+/// How much of a body is parsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parsing {
+    /// Only the fields that the picker reads.
+    Fields,
+    /// Also the whole document, which saves a scorer in this process from parsing it again.
+    Document,
+}
+
+/// Holds a permit of the decoder while its body is decompressed.
+pub(crate) struct ParsedRequest<'a> {
+    /// `Unknown` also where the request has no body.
     pub(crate) path: ApiPath,
     /// `None` where the body is not read.
-    body: Option<(BodyText<'a>, BodyFields)>,
+    body: Option<ParsedBody<'a>>,
     pub(crate) model: ResolvedModel,
     /// Bytes that an engine may have to compute. Each media string counts as [`MEDIA_BYTES`].
     pub(crate) bytes: usize,
 }
 
-impl<'a> ReadRequest<'a> {
-    pub(crate) async fn read(
-        request: &RouteRequest,
+struct ParsedBody<'a> {
+    text: BodyText<'a>,
+    fields: BodyFields,
+}
+
+/// A body that the decision has changed. It has no content encoding.
+pub(crate) struct RewrittenBody {
+    pub(crate) bytes: Bytes,
+    /// The client's `content-encoding` does not apply to it.
+    pub(crate) was_decoded: bool,
+}
+
+impl<'a> ParsedRequest<'a> {
+    pub(crate) async fn parse(
+        route: &RouteRequest,
         view: &PoolView,
         decoder: &'a BodyDecoder,
-        until: Instant,
-        keeps_document: bool,
+        parsing: Parsing,
     ) -> Result<Self, Refused> {
         // Some servers ignore a line end after a path, which would bypass the model's rules.
-        if plain_path(&request.path).contains(char::is_control) {
+        if plain_path(&route.path).contains(char::is_control) {
             let message = "the path has a control character";
             return Err(Refused::new(RefusedKind::BadRequest, message));
         }
-        let body = request.body.as_ref().filter(|body| !body.is_empty());
-        let (path, read) = match (body, ApiPath::of(&request.path)) {
-            // Nothing to read: any endpoint will do.
-            (None, _) | (_, ApiPath::Unknown) => (ApiPath::Unknown, None),
-            (Some(body), path) => {
-                let text = decoder.read(&request.headers, body, until).await;
-                let keeps_document = keeps_document && path.is_scored_as_sent();
-                match fields(request, text, view, keeps_document).await {
-                    // Other servers use these paths for other bodies.
-                    Err(_) if path.is_native() && !model_rules_matter(view) => (path, None),
-                    read => (path, read?),
-                }
-            }
+
+        let sent_body = route.body.as_ref().filter(|body| !body.is_empty());
+        let path = match sent_body {
+            Some(_) => ApiPath::of(&route.path),
+            None => ApiPath::Unknown,
         };
+
+        let mut body = None;
+        if let Some(sent_body) = sent_body
+            && path != ApiPath::Unknown
+        {
+            let until = route.scoring_deadline().unwrap_or_else(Instant::now);
+            let text = decoder.read(&route.headers, sent_body, until).await;
+            body = ParsedBody::parse(text, route, path, view, parsing).await?;
+        }
+
         // No model rule applies to a body that is not read.
-        let name = match &read {
-            Some((_, fields)) => fields.model.as_deref(),
+        let named_model = match &body {
+            Some(body) => body.fields.model.as_deref(),
             None => Some(""),
         };
-        let bytes = match (&read, body) {
-            (Some((text, fields)), _) => text_bytes(&text.bytes, &fields.media),
-            // The size of an upload or an unreadable body says nothing about its cost.
-            (None, body) => body.map_or(0, Bytes::len).min(MEDIA_BYTES),
-        };
-        let bytes = request.tokens.as_ref().map_or(bytes, |it| it.ids_le.len());
-        let mut model = resolve(view, &request.headers, name, &request.request_id);
-        if let Some(priority) = request.client.and_then(|client| client.priority) {
+        let mut model = resolve(view, &route.headers, named_model, &route.request_id);
+        if let Some(priority) = route.client.and_then(|client| client.priority) {
             model.priority = priority;
         }
+
+        let bytes = match (&route.tokens, &body) {
+            (Some(tokens), _) => tokens.ids_le.len(),
+            (None, Some(body)) => text_bytes(&body.text.bytes, &body.fields.media),
+            // The size of an upload or an unreadable body says nothing about its cost.
+            (None, None) => sent_body.map_or(0, Bytes::len).min(MEDIA_BYTES),
+        };
+
         Ok(Self {
-            model,
             path,
-            body: read,
+            body,
+            model,
             bytes,
         })
     }
 
     /// The body as UTF-8 text; `None` where it was not read.
     pub(crate) fn text(&self) -> Option<(&Bytes, &BodyFields)> {
-        let (text, fields) = self.body.as_ref()?;
-        Some((&text.bytes, fields))
+        let body = self.body.as_ref()?;
+        Some((&body.text.bytes, &body.fields))
     }
 
     /// A short member's JSON, without the quotes of a string; `None` where it is missing or empty.
     pub(crate) fn member(&self, member: Member) -> Option<&str> {
         let (text, fields) = self.text()?;
         let json = str::from_utf8(&text[fields.at(member)?]).ok()?;
-        let unquoted = || json.strip_prefix('"')?.strip_suffix('"');
-        Some(unquoted().unwrap_or(json))
-    }
-
-    /// The adapter that SGLang's field `lora_path` names.
-    pub(crate) fn adapter(&self) -> Option<&str> {
-        self.member(Member::Adapter)
-    }
-
-    /// The prompt's messages, text or token ids.
-    pub(crate) fn prompt_at(&self) -> Option<Range<usize>> {
-        let members: &[_] = match self.path {
-            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[Member::Messages],
-            ApiPath::Completion | ApiPath::OllamaGenerate => &[Member::Prompt],
-            ApiPath::Responses => &[Member::Input],
-            ApiPath::Generate => &[Member::TokenIds, Member::Text, Member::Prompt],
-            ApiPath::Named | ApiPath::Unknown => &[],
-        };
-        members.iter().find_map(|member| self.text()?.1.at(*member))
-    }
-
-    /// The `/v1/completions` body with the same prompt, for paths that scorers do not know.
-    pub(crate) fn as_completion(&self) -> Option<Vec<u8>> {
-        let ((text, fields), prompt) = (self.text()?, self.prompt_at()?);
-        let mut body = b"{".to_vec();
-        for (name, member) in [("cache_salt", Member::Salt), ("lora_path", Member::Adapter)] {
-            if let Some(at) = fields.at(member) {
-                body.extend([b"\"", name.as_bytes(), b"\":", &text[at], b","].concat());
-            }
-        }
-        body.extend(br#""prompt":"#);
-        match (self.member(Member::System), text[prompt].split_first()?) {
-            // As SGLang joins them.
-            (Some(system), (b'"', rest)) => {
-                body.extend([b"\"", system.as_bytes(), br"\n\n", rest].concat())
-            }
-            (_, (first, rest)) => {
-                body.push(*first);
-                body.extend_from_slice(rest);
-            }
-        }
-        body.push(b'}');
-        Some(body)
-    }
-
-    /// Whether the request has a prompt that engines may have cached.
-    pub(crate) fn is_scored(&self) -> bool {
-        !matches!(self.path, ApiPath::Named | ApiPath::Unknown)
-    }
-
-    /// Whether the engine's model computes the request. An engine with a dead core still tokenises.
-    pub(crate) fn is_computed(&self, path: &str) -> bool {
-        let is_text_only = ["tokenize", "count_tokens", "render"].map(|last| path.ends_with(last));
-        self.path != ApiPath::Unknown && !is_text_only.contains(&true)
+        let unquoted = json
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'));
+        Some(unquoted.unwrap_or(json))
     }
 
     /// The model as the client named it; empty where none was read.
@@ -150,57 +133,175 @@ impl<'a> ReadRequest<'a> {
 
     /// The model that the engine is asked for; empty where none was read.
     pub(crate) fn target_model(&self) -> &str {
-        self.text().map_or("", |_| self.model.target.as_str())
+        if self.body.is_some() {
+            &self.model.target
+        } else {
+            ""
+        }
+    }
+
+    /// The adapter that SGLang's field `lora_path` names.
+    pub(crate) fn adapter(&self) -> Option<&str> {
+        self.member(Member::Adapter)
     }
 
     pub(crate) fn is_streamed(&self) -> bool {
-        let by_default = matches!(self.path, ApiPath::OllamaChat | ApiPath::OllamaGenerate);
-        self.member(Member::Stream)
-            .map_or(by_default, |value| value == "true")
+        match self.member(Member::Stream) {
+            Some(value) => value == "true",
+            None => matches!(self.path, ApiPath::OllamaChat | ApiPath::OllamaGenerate),
+        }
+    }
+
+    /// Whether the request has a prompt that engines may have cached.
+    pub(crate) fn is_scored(&self) -> bool {
+        !matches!(self.path, ApiPath::Named | ApiPath::Unknown)
+    }
+
+    /// Whether the engine's model computes the request. An engine with a dead core still tokenises.
+    pub(crate) fn is_computed(&self, path: &str) -> bool {
+        let needs_only_tokenizer = TOKENIZER_PATHS.iter().any(|last| path.ends_with(last));
+        self.path != ApiPath::Unknown && !needs_only_tokenizer
+    }
+
+    /// A client with its own `kv_transfer_params` is a router itself.
+    pub(crate) fn has_transfer_params(&self) -> bool {
+        self.member(Member::TransferParams).is_some()
+    }
+
+    /// Whether the client's `kv_transfer_params` name blocks of a prefill engine.
+    pub(crate) async fn has_kv_transfer(&self) -> bool {
+        #[derive(Deserialize)]
+        struct Params {
+            do_remote_prefill: bool,
+        }
+
+        let Some((text, fields)) = self.text() else {
+            return false;
+        };
+        let Some(range) = fields.at(Member::TransferParams) else {
+            return false;
+        };
+
+        let is_remote = |json: &[u8]| {
+            serde_json::from_slice(json).is_ok_and(|params: Params| params.do_remote_prefill)
+        };
+        parse_body(&text.slice(range), is_remote).await
+    }
+
+    /// Whether vLLM could fetch the request's prefix from a P2P source.
+    pub(crate) async fn may_fetch(&self) -> bool {
+        if !self.is_scored() || self.has_transfer_params() {
+            return false;
+        }
+        let Some((text, _)) = self.text() else {
+            return false;
+        };
+
+        let path = self.path;
+        let suits_vllm = move |body: &[u8]| {
+            TransferBodies::read(body, path).is_some_and(|bodies| bodies.suit_vllm())
+        };
+        parse_body(text, suits_vllm).await
+    }
+
+    /// Where the body has the prompt's messages, text or token ids.
+    pub(crate) fn prompt_range(&self) -> Option<Range<usize>> {
+        let members: &[_] = match self.path {
+            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[Member::Messages],
+            ApiPath::Completion | ApiPath::OllamaGenerate => &[Member::Prompt],
+            ApiPath::Responses => &[Member::Input],
+            ApiPath::Generate => &[Member::TokenIds, Member::Text, Member::Prompt],
+            ApiPath::Named | ApiPath::Unknown => &[],
+        };
+
+        let (_, fields) = self.text()?;
+        members.iter().find_map(|member| fields.at(*member))
+    }
+
+    /// The `/v1/completions` body with the same prompt, for paths that scorers do not know.
+    pub(crate) fn as_completion(&self) -> Option<Vec<u8>> {
+        let (text, fields) = self.text()?;
+        let prompt = &text[self.prompt_range()?];
+
+        let mut body = b"{".to_vec();
+        for (name, member) in [("cache_salt", Member::Salt), ("lora_path", Member::Adapter)] {
+            if let Some(range) = fields.at(member) {
+                body.extend([b"\"", name.as_bytes(), b"\":", &text[range], b","].concat());
+            }
+        }
+
+        body.extend(br#""prompt":"#);
+        if let Some(system) = self.member(Member::System)
+            && let Some(rest) = prompt.strip_prefix(b"\"")
+        {
+            // SGLang joins the system text and the prompt in this way.
+            body.extend([b"\"", system.as_bytes(), br"\n\n", rest].concat());
+        } else {
+            body.extend_from_slice(prompt);
+        }
+
+        body.push(b'}');
+        Some(body)
     }
 
     /// `None` where the engine answers under the name that the client knows.
-    pub(crate) fn model_name(&self) -> Option<ModelNameRestorer> {
+    pub(crate) fn model_name_restorer(&self) -> Option<ModelNameRestorer> {
         let named = self.named_model();
-        let is_other = self.model.renamed && !named.is_empty();
-        is_other.then(|| ModelNameRestorer::new(self.target_model(), named))
+        let is_renamed = self.model.renamed && !named.is_empty();
+        is_renamed.then(|| ModelNameRestorer::new(self.target_model(), named))
     }
 
-    /// The body with the target model and the field `priority`, if that changes it, and whether the
-    /// original was decoded.
-    pub(crate) fn rewritten(&self, priority: Option<i64>) -> Option<(Bytes, bool)> {
-        let model = self
-            .model
-            .renamed
-            .then(|| ("model", self.model.target.as_str().into()));
-        let priority = priority.map(|priority| ("priority", priority.into()));
-        let members = Vec::from_iter(model.into_iter().chain(priority));
-        let (text, fields) = self.body.as_ref().filter(|_| !members.is_empty())?;
-        Some((fields.with(&text.bytes, members).into(), text.decoded))
+    /// The body with the target model and the field `priority`; `None` if that changes nothing.
+    pub(crate) fn rewritten(&self, priority: Option<i64>) -> Option<RewrittenBody> {
+        let body = self.body.as_ref()?;
+
+        let mut members = Vec::new();
+        if self.model.renamed {
+            members.push(("model", self.model.target.as_str().into()));
+        }
+        if let Some(priority) = priority {
+            members.push(("priority", priority.into()));
+        }
+        if members.is_empty() {
+            return None;
+        }
+
+        Some(RewrittenBody {
+            bytes: body.fields.with(&body.text.bytes, members).into(),
+            was_decoded: body.text.decoded,
+        })
     }
 }
 
-/// Parses a body. An engine may or may not honour a `content-encoding` that cannot be decoded here.
-/// Such a body is refused if it could bypass an InferenceModel. Otherwise it is routed, unread if
-/// it is not JSON.
-async fn fields<'a>(
-    request: &RouteRequest,
-    text: BodyText<'a>,
-    view: &PoolView,
-    keeps_document: bool,
-) -> Result<Option<(BodyText<'a>, BodyFields)>, Refused> {
-    let is_undecoded = !text.decoded && is_encoded(&request.headers);
-    if is_undecoded && model_rules_matter(view) {
-        return Err(Refused::new(
-            RefusedKind::BadRequest,
-            "the body's content-encoding cannot be read here, and this pool has InferenceModels \
-             that depend on its model: send it uncompressed, or with gzip or zstd",
-        ));
-    }
-    let read = move |bytes: &[u8]| BodyFields::read(bytes, keeps_document);
-    match parse_body(&text.bytes, read).await {
-        Ok(fields) => Ok(Some((text, fields))),
-        Err(_) if is_undecoded => Ok(None),
-        Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),
+impl<'a> ParsedBody<'a> {
+    /// `None` if the request is routed without its body having been read. Such a body is refused
+    /// instead where it could bypass the rules of an InferenceModel.
+    async fn parse(
+        text: BodyText<'a>,
+        route: &RouteRequest,
+        path: ApiPath,
+        view: &PoolView,
+        parsing: Parsing,
+    ) -> Result<Option<Self>, Refused> {
+        // An engine may or may not honour a `content-encoding` that cannot be decoded here.
+        let is_undecoded = !text.decoded && is_encoded(&route.headers);
+        if is_undecoded && model_rules_matter(view) {
+            return Err(Refused::new(
+                RefusedKind::BadRequest,
+                "the body's content-encoding cannot be read here, and this pool has InferenceModels \
+                 that depend on its model: send it uncompressed, or with gzip or zstd",
+            ));
+        }
+
+        let keeps_document = parsing == Parsing::Document && path.is_scored_as_sent();
+        let read_fields = move |bytes: &[u8]| BodyFields::read(bytes, keeps_document);
+
+        match parse_body(&text.bytes, read_fields).await {
+            Ok(fields) => Ok(Some(Self { text, fields })),
+            Err(_) if is_undecoded => Ok(None),
+            // Other servers use the engines' native paths for other bodies.
+            Err(_) if path.is_native() && !model_rules_matter(view) => Ok(None),
+            Err(error) => Err(Refused::new(RefusedKind::BadRequest, error.to_string())),
+        }
     }
 }

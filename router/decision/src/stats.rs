@@ -1,14 +1,14 @@
 //! The metrics of scoring and decisions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::metrics::{
     Counter, Declare, Family, Gauge, Histogram, Registry, seconds_histogram,
 };
 
-use crate::prefix::scored::ScoredPrompt;
+use parking_lot::Mutex;
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
 const MODELS_MAX: usize = 256;
@@ -28,23 +28,34 @@ pub struct ScorerStats {
 }
 
 impl Default for ScorerStats {
-    #[rustfmt::skip]
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
-            requests: all.declare("kvatlas_epp_scorer_requests",
-                "Requests to scorers, second ones too"),
-            hedges: all.declare("kvatlas_epp_scorer_hedges",
-                "Second requests because the first was slow"),
+            requests: all.declare(
+                "kvatlas_epp_scorer_requests",
+                "Requests to scorers, second ones too",
+            ),
+            hedges: all.declare(
+                "kvatlas_epp_scorer_hedges",
+                "Second requests because the first was slow",
+            ),
             hedges_won: all.declare("kvatlas_epp_scorer_hedges_won", "Of those, answered first"),
-            failovers: all.declare("kvatlas_epp_scorer_failovers",
-                "Requests to another scorer because one failed or kept silent"),
-            left_out: all.declare("kvatlas_epp_scorers_left_out",
-                "Times that a scorer was left out"),
-            recorded: all.declare("kvatlas_epp_routes_recorded",
-                "Routes recorded through a scorer"),
-            records_lost: all.declare("kvatlas_epp_routes_lost",
-                "Routes that no scorer took in time"),
+            failovers: all.declare(
+                "kvatlas_epp_scorer_failovers",
+                "Requests to another scorer because one failed or kept silent",
+            ),
+            left_out: all.declare(
+                "kvatlas_epp_scorers_left_out",
+                "Times that a scorer was left out",
+            ),
+            recorded: all.declare(
+                "kvatlas_epp_routes_recorded",
+                "Routes recorded through a scorer",
+            ),
+            records_lost: all.declare(
+                "kvatlas_epp_routes_lost",
+                "Routes that no scorer took in time",
+            ),
             registry: all.into(),
         }
     }
@@ -137,17 +148,23 @@ pub struct QueueStats {
 }
 
 impl QueueStats {
-    #[rustfmt::skip]
     fn new(all: &mut Registry) -> Self {
         Self {
-            requests: all.declare("kvatlas_epp_queue_requests",
-                "Requests that wait because all endpoints are saturated"),
+            requests: all.declare(
+                "kvatlas_epp_queue_requests",
+                "Requests that wait because all endpoints are saturated",
+            ),
             bytes: all.declare("kvatlas_epp_queue_bytes", "Bytes of their bodies"),
-            outcomes: all.declare_each("kvatlas_epp_queued",
+            outcomes: all.declare_each(
+                "kvatlas_epp_queued",
                 "Requests that have waited, by how that ended",
-                ("outcome", QueueOutcome::ALL.map(QueueOutcome::as_str))),
-            waits: all.declare_as("kvatlas_epp_queue_seconds",
-                "How long requests waited", seconds_histogram()),
+                ("outcome", QueueOutcome::ALL.map(QueueOutcome::as_str)),
+            ),
+            waits: all.declare_as(
+                "kvatlas_epp_queue_seconds",
+                "How long requests waited",
+                seconds_histogram(),
+            ),
         }
     }
 
@@ -197,47 +214,86 @@ pub struct DecisionStats {
 }
 
 impl Default for DecisionStats {
-    #[rustfmt::skip]
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
-            modes: all.declare_each("kvatlas_epp_decisions",
-                "Requests routed, by how it was decided", ("mode", Mode::ALL.map(Mode::as_str))),
-            fallbacks: all.declare_each("kvatlas_epp_fallbacks",
+            modes: all.declare_each(
+                "kvatlas_epp_decisions",
+                "Requests routed, by how it was decided",
+                ("mode", Mode::ALL.map(Mode::as_str)),
+            ),
+            fallbacks: all.declare_each(
+                "kvatlas_epp_fallbacks",
                 "Requests whose tokens could not be scored whole, by why",
-                ("reason", FALLBACK_REASONS)),
-            reasons: all.declare_each("kvatlas_epp_picks",
-                "Requests routed, by why the endpoint came first", ("reason", PICK_REASONS)),
-            in_flight: all.declare("kvatlas_epp_requests_in_flight",
-                "Requests routed and not over"),
-            prefix_routed: all.declare("kvatlas_epp_prefix_routed",
-                "Estimated: requests whose matching ratio was above the threshold"),
-            block_size_differs: all.declare("kvatlas_epp_block_size_differs",
-                "Answers in which an engine's block size differs from the policy's"),
-            not_recorded: all.declare("kvatlas_epp_routes_unknown",
-                "Decisions that could not be recorded: the endpoint's keys are not known"),
-            decision: all.declare_as("kvatlas_epp_decision_seconds",
-                "From the whole request to the decision", seconds_histogram()),
-            scoring: all.declare_as("kvatlas_epp_scorer_seconds",
-                "Of that, the wait for scorers that answered", seconds_histogram()),
-            prefills: all.declare("kvatlas_epp_prefills",
-                "Requests whose prompt another endpoint computes than the one that answers"),
-            fetches: all.declare("kvatlas_epp_fetches",
-                "Requests that were given a source for their prefix"),
-            predicted_fetched_tokens: all.declare("kvatlas_epp_predicted_fetched_tokens",
-                "Tokens that they were to fetch, where the engine said how much it reused"),
-            fetched_tokens: all.declare("kvatlas_epp_fetched_tokens",
-                "Cached tokens that those engines reported beyond what they held"),
-            compared: all.declare("kvatlas_epp_predictions",
-                "Tracking: finished requests whose engine said how much it reused"),
-            compared_exact: all.declare("kvatlas_epp_predictions_exact",
-                "Of those, the ones predicted to the token"),
-            predicted_tokens: all.declare("kvatlas_epp_predicted_cached_tokens",
-                "Cached tokens that were predicted for them"),
-            cached_tokens: all.declare("kvatlas_epp_cached_tokens",
-                "Cached tokens that their engines reported"),
-            error_tokens: all.declare("kvatlas_epp_prediction_error_tokens",
-                "Sum of the differences, each without its sign"),
+                ("reason", FALLBACK_REASONS),
+            ),
+            reasons: all.declare_each(
+                "kvatlas_epp_picks",
+                "Requests routed, by why the endpoint came first",
+                ("reason", PICK_REASONS),
+            ),
+            in_flight: all.declare(
+                "kvatlas_epp_requests_in_flight",
+                "Requests routed and not over",
+            ),
+            prefix_routed: all.declare(
+                "kvatlas_epp_prefix_routed",
+                "Estimated: requests whose matching ratio was above the threshold",
+            ),
+            block_size_differs: all.declare(
+                "kvatlas_epp_block_size_differs",
+                "Answers in which an engine's block size differs from the policy's",
+            ),
+            not_recorded: all.declare(
+                "kvatlas_epp_routes_unknown",
+                "Decisions that could not be recorded: the endpoint's keys are not known",
+            ),
+            decision: all.declare_as(
+                "kvatlas_epp_decision_seconds",
+                "From the whole request to the decision",
+                seconds_histogram(),
+            ),
+            scoring: all.declare_as(
+                "kvatlas_epp_scorer_seconds",
+                "Of that, the wait for scorers that answered",
+                seconds_histogram(),
+            ),
+            prefills: all.declare(
+                "kvatlas_epp_prefills",
+                "Requests whose prompt another endpoint computes than the one that answers",
+            ),
+            fetches: all.declare(
+                "kvatlas_epp_fetches",
+                "Requests that were given a source for their prefix",
+            ),
+            predicted_fetched_tokens: all.declare(
+                "kvatlas_epp_predicted_fetched_tokens",
+                "Tokens that they were to fetch, where the engine said how much it reused",
+            ),
+            fetched_tokens: all.declare(
+                "kvatlas_epp_fetched_tokens",
+                "Cached tokens that those engines reported beyond what they held",
+            ),
+            compared: all.declare(
+                "kvatlas_epp_predictions",
+                "Tracking: finished requests whose engine said how much it reused",
+            ),
+            compared_exact: all.declare(
+                "kvatlas_epp_predictions_exact",
+                "Of those, the ones predicted to the token",
+            ),
+            predicted_tokens: all.declare(
+                "kvatlas_epp_predicted_cached_tokens",
+                "Cached tokens that were predicted for them",
+            ),
+            cached_tokens: all.declare(
+                "kvatlas_epp_cached_tokens",
+                "Cached tokens that their engines reported",
+            ),
+            error_tokens: all.declare(
+                "kvatlas_epp_prediction_error_tokens",
+                "Sum of the differences, each without its sign",
+            ),
             queue: QueueStats::new(&mut all),
             by_model: StatsByModel::new(&mut all),
             registry: all.into(),
@@ -246,18 +302,20 @@ impl Default for DecisionStats {
 }
 
 impl DecisionStats {
-    pub(crate) fn note(&self, scored: &ScoredPrompt, reason: &str, decision: Duration) {
+    /// Counts a routed request, which is in flight from now on.
+    pub(crate) fn decided(&self, mode: Mode, fallback: Option<&str>, reason: &str, took: Duration) {
         self.in_flight.inc();
-        self.modes[scored.mode as usize].inc();
-        count(&FALLBACK_REASONS, &self.fallbacks, scored.fallback);
-        count(&PICK_REASONS, &self.reasons, Some(reason));
-        self.decision.observe(decision.as_secs_f64());
-        if let Some(took) = scored.scoring {
-            self.scoring.observe(took.as_secs_f64());
+        self.modes[mode as usize].inc();
+        self.decision.observe(took.as_secs_f64());
+
+        count(&PICK_REASONS, &self.reasons, reason);
+        if let Some(fallback) = fallback {
+            count(&FALLBACK_REASONS, &self.fallbacks, fallback);
         }
-        if scored.ratio_above().is_some() {
-            self.prefix_routed.inc();
-        }
+    }
+
+    pub(crate) fn scored(&self, took: Duration) {
+        self.scoring.observe(took.as_secs_f64());
     }
 
     pub(crate) fn compare(&self, predicted: u64, cached: u64) {
@@ -265,16 +323,17 @@ impl DecisionStats {
         if predicted == cached {
             self.compared_exact.inc();
         }
+
         self.predicted_tokens.inc_by(predicted);
         self.cached_tokens.inc_by(cached);
         self.error_tokens.inc_by(predicted.abs_diff(cached));
     }
 }
 
-fn count(names: &[&str], counts: &[Counter], name: Option<&str>) {
-    let mut pairs = names.iter().zip(counts);
-    if let Some((_, count)) = pairs.find(|(known, _)| Some(**known) == name) {
-        count.inc();
+/// Increments the counter whose label is `name`.
+fn count(names: &[&str], counters: &[Counter], name: &str) {
+    if let Some(position) = names.iter().position(|known| *known == name) {
+        counters[position].inc();
     }
 }
 
@@ -299,29 +358,37 @@ pub struct StatsByModel {
 }
 
 impl StatsByModel {
-    #[rustfmt::skip]
     fn new(all: &mut Registry) -> Self {
         Self {
-            prompt_tokens: all.declare("kvatlas_epp_prompt_tokens",
-                "Tokens of prompts, as engines report them"),
-            cached_tokens: all.declare("kvatlas_epp_prompt_cached_tokens",
-                "Of those, the ones that were not computed again"),
-            completion_tokens: all.declare("kvatlas_epp_completion_tokens",
-                "Tokens of answers, as engines report them"),
-            first_token: all.declare_as("kvatlas_epp_time_to_first_token_seconds",
+            prompt_tokens: all.declare(
+                "kvatlas_epp_prompt_tokens",
+                "Tokens of prompts, as engines report them",
+            ),
+            cached_tokens: all.declare(
+                "kvatlas_epp_prompt_cached_tokens",
+                "Of those, the ones that were not computed again",
+            ),
+            completion_tokens: all.declare(
+                "kvatlas_epp_completion_tokens",
+                "Tokens of answers, as engines report them",
+            ),
+            first_token: all.declare_as(
+                "kvatlas_epp_time_to_first_token_seconds",
                 "Streamed answers: from the request to the first part",
-                ByModel::new_with_constructor(seconds_histogram)),
+                ByModel::new_with_constructor(seconds_histogram),
+            ),
             known: Mutex::default(),
         }
     }
 
     pub fn of(&self, model: &str) -> Arc<ModelStats> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let has_room = known.len() < MODELS_MAX || known.contains_key(model);
         let name = if has_room { model } else { OTHER };
         if let Some(stats) = known.get(name) {
             return Arc::clone(stats);
         }
+
         let label = [("model", name.to_owned())];
         let stats = Arc::new(ModelStats {
             first_token: self.first_token.get_or_create_owned(&label),
@@ -359,7 +426,7 @@ mod tests {
             stats.of(&format!("{number:04}")).prompt_tokens.inc();
         }
         stats.of("0000").prompt_tokens.inc();
-        assert_eq!(stats.known.lock().unwrap().len(), MODELS_MAX + 1);
+        assert_eq!(stats.known.lock().len(), MODELS_MAX + 1);
         assert_eq!(stats.of("0000").prompt_tokens.get(), 2);
         assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64);
     }

@@ -1,7 +1,7 @@
 //! The queue of flow control: highest priority first, round-robin among the tenants of a priority,
 //! and first in, first out within a tenant.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, VecDeque};
 
 pub(crate) struct RequestQueue<T> {
@@ -51,6 +51,7 @@ impl<T> RequestQueue<T> {
     pub(crate) fn push(&mut self, priority: i32, tenant: u64, request: Queued<T>) {
         self.requests += 1;
         self.bytes += request.bytes;
+
         let flows = self.bands.entry(Reverse(priority)).or_default();
         match flows.iter_mut().find(|flow| flow.tenant == tenant) {
             Some(flow) => flow.requests.push_back(request),
@@ -64,10 +65,12 @@ impl<T> RequestQueue<T> {
     /// Takes the first request that can be admitted, and moves its tenant to the back of the round.
     pub(crate) fn next(&mut self, mut can_admit: impl FnMut(&T) -> bool) -> Option<Queued<T>> {
         let mut position = self.find(|request| can_admit(&request.content))?;
+
         let flows = self.bands.get_mut(&position.priority)?;
         let flow = flows.remove(position.flow)?;
         flows.push_back(flow);
         position.flow = flows.len() - 1;
+
         self.take(&position)
     }
 
@@ -76,52 +79,61 @@ impl<T> RequestQueue<T> {
         self.take(&position)
     }
 
-    /// Makes room for a request: evicts the newest request of the longest flow at the lowest
+    /// Frees a place for a new request: evicts the newest request of the longest flow at the lowest
     /// priority. `None` if that would be the new request itself.
     pub(crate) fn displace(&mut self, priority: i32, tenant: u64) -> Option<Queued<T>> {
         let (lowest, flows) = self.bands.last_key_value()?;
-        let own = match lowest.0.cmp(&priority) {
-            std::cmp::Ordering::Greater => return None,
-            std::cmp::Ordering::Less => 0,
-            std::cmp::Ordering::Equal => {
+
+        // The length that the new request's flow would have at the lowest priority.
+        let own_length = match lowest.0.cmp(&priority) {
+            Ordering::Greater => return None,
+            Ordering::Less => 0,
+            Ordering::Equal => {
                 let own = flows.iter().find(|flow| flow.tenant == tenant);
                 1 + own.map_or(0, |flow| flow.requests.len())
             }
         };
+
         let lengths = flows.iter().map(|flow| flow.requests.len());
         let (flow, longest) = lengths.enumerate().max_by_key(|(_, length)| *length)?;
-        let position = QueuePosition {
+        if longest <= own_length {
+            return None;
+        }
+
+        self.take(&QueuePosition {
             priority: *lowest,
             flow,
             request: longest - 1,
-        };
-        (longest > own).then(|| self.take(&position))?
+        })
     }
 
     fn find(&self, mut is_wanted: impl FnMut(&Queued<T>) -> bool) -> Option<QueuePosition> {
-        self.bands.iter().find_map(|(priority, flows)| {
-            let mut flows = flows.iter().enumerate();
-            flows.find_map(|(flow, waiting)| {
-                let request = waiting.requests.iter().position(&mut is_wanted)?;
-                Some(QueuePosition {
-                    priority: *priority,
-                    flow,
-                    request,
-                })
-            })
-        })
+        for (priority, flows) in &self.bands {
+            for (flow, waiting) in flows.iter().enumerate() {
+                if let Some(request) = waiting.requests.iter().position(&mut is_wanted) {
+                    return Some(QueuePosition {
+                        priority: *priority,
+                        flow,
+                        request,
+                    });
+                }
+            }
+        }
+        None
     }
 
     fn take(&mut self, position: &QueuePosition) -> Option<Queued<T>> {
         let flows = self.bands.get_mut(&position.priority)?;
         let waiting = &mut flows.get_mut(position.flow)?.requests;
         let taken = waiting.remove(position.request)?;
+
         if waiting.is_empty() {
             flows.remove(position.flow);
         }
         if flows.is_empty() {
             self.bands.remove(&position.priority);
         }
+
         self.requests -= 1;
         self.bytes -= taken.bytes;
         Some(taken)

@@ -1,94 +1,125 @@
-//! Data-parallel ranks. Each is a candidate of its own, and an engine without ranks has one.
+//! Data-parallel ranks. Each is a candidate of its own, and an engine without ranks is one candidate.
 //!
 //! Naming a rank switches the engine's own balancing off, so it is named only where the picker knows
 //! more than the engine.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
 use router_cost::{Candidate, Load, Policy};
-use router_monitor::{Engine, EngineId};
+use router_monitor::{Engine, EngineLoad};
 use smallvec::{SmallVec, smallvec};
 
-use crate::prefix::scored::ScoredPrompt;
+use crate::history::Placement;
+use crate::prefix::Holdings;
 
 /// Ranks whose prefixes differ by less than this share of the prompt count as equal.
 const PREFIX_GAIN_MIN: f64 = 1.0 / 16.0;
 
-/// Where a request is computed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Slot {
-    pub(crate) engine: EngineId,
-    /// `None`: the engine as a whole.
-    pub(crate) rank: Option<u32>,
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rank {
+    /// As the engine's events and metrics name it.
+    pub(crate) id: u32,
+    /// As a request's header names it.
+    pub(crate) number: u32,
 }
 
-impl Slot {
-    pub(crate) fn whole(engine: EngineId) -> Self {
-        Self { engine, rank: None }
+/// The engine or rank behind a candidate.
+pub(super) struct Target<'a> {
+    pub(super) engine: &'a Arc<Engine>,
+    /// `None`: the engine as a whole.
+    pub(super) rank: Option<Rank>,
+    /// With the time of its sample.
+    pub(super) load: Option<(Load, Instant)>,
+}
+
+impl Target<'_> {
+    pub(super) fn placement(&self) -> Placement {
+        Placement {
+            engine: self.engine.id,
+            rank: self.rank.map(|rank| rank.id),
+        }
     }
 }
 
-/// A candidate, before its prefix is known.
-pub(crate) struct Target<'a> {
-    pub(crate) engine: &'a Arc<Engine>,
-    pub(crate) slot: Slot,
-    /// The value of the header that names the rank.
-    pub(crate) number: Option<u32>,
-    pub(crate) load: Option<(Load, Instant)>,
-}
-
-/// The ranks that an engine has now: by its metrics, or by its events where metrics name none.
-pub(crate) fn targets<'a>(
+/// One target for each rank of the engine, or one for all of it if its ranks cannot be named.
+pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
-    scored: &ScoredPrompt,
+    holdings: &Holdings,
 ) -> SmallVec<[Target<'a>; 1]> {
     let sample = engine.load();
-    let target = |rank, number, load: Option<Load>| Target {
+    let sample = sample.as_deref();
+    let target = |rank, load: Option<Load>| Target {
         engine,
-        slot: Slot {
-            engine: engine.id,
-            rank,
-        },
-        number,
-        load: load.zip(sample.as_ref().map(|sample| sample.sampled_at)),
+        rank,
+        load: load.zip(sample.map(|sample| sample.sampled_at)),
     };
-    let whole = sample.as_ref().map(|sample| sample.load);
-    let ranks: SmallVec<[_; 8]> = match sample.as_ref().filter(|it| !it.ranks.is_empty()) {
-        Some(sample) => sample
-            .ranks
-            .iter()
-            .map(|(at, load)| (*at, Some(*load)))
-            .collect(),
-        None => {
-            let ranks = scored.holdings.ranks(engine.id);
-            let share = whole.map(|load| Load {
-                waiting: load.waiting.div_ceil(ranks.len().max(1) as u32),
-                running: load.running.div_ceil(ranks.len().max(1) as u32),
-                kv_tokens: load.kv_tokens / ranks.len().max(1) as u32,
-                ..load
-            });
-            ranks.into_iter().map(|rank| (rank, share)).collect()
-        }
+    let whole = || smallvec![target(None, sample.map(|sample| sample.load))];
+
+    let ranks = loads_by_rank(engine, sample, holdings);
+    let [(lowest, _), _, ..] = ranks[..] else {
+        return whole();
     };
-    let each = |(rank, load): &(u32, Option<Load>)| {
-        let number = engine.rank_number(*rank, ranks[0].0)?;
-        Some(target(Some(*rank), Some(number), *load))
-    };
-    let named = (ranks.len() > 1).then(|| ranks.iter().map(each).collect::<Option<_>>());
-    named
-        .flatten()
-        .unwrap_or_else(|| smallvec![target(None, None, whole)])
+
+    let mut targets = SmallVec::new();
+    for (id, load) in ranks {
+        let Some(number) = engine.rank_number(id, lowest) else {
+            return whole();
+        };
+        targets.push(target(Some(Rank { id, number }), load));
+    }
+    targets
 }
 
-/// Whether the picker's choice among the `ranks` of one engine beats the engine's own. `is_indexed`:
-/// the engine's events will tell where it has put the prompt.
-pub(crate) fn beats_engine(ranks: &[Candidate], is_indexed: bool, limits: &Policy) -> bool {
+/// The ranks that an engine has now, by its metrics. Where metrics name none, the ranks of its events
+/// share its load evenly.
+fn loads_by_rank(
+    engine: &Engine,
+    sample: Option<&EngineLoad>,
+    holdings: &Holdings,
+) -> SmallVec<[(u32, Option<Load>); 8]> {
+    if let Some(sample) = sample
+        && !sample.ranks.is_empty()
+    {
+        return sample
+            .ranks
+            .iter()
+            .map(|(id, load)| (*id, Some(*load)))
+            .collect();
+    }
+
+    let ranks = holdings.ranks(engine.id);
+    let count = ranks.len().max(1) as u32;
+    let share = sample.map(|sample| Load {
+        waiting: sample.load.waiting.div_ceil(count),
+        running: sample.load.running.div_ceil(count),
+        kv_tokens: sample.load.kv_tokens / count,
+        ..sample.load
+    });
+    ranks.into_iter().map(|id| (id, share)).collect()
+}
+
+/// The positions of all ranks of the engine at `position`. They are neighbours.
+pub(super) fn of_same_engine(targets: &[Target<'_>], position: usize) -> Range<usize> {
+    let engine = targets[position].engine.id;
+    let is_same = |other: &&Target<'_>| other.engine.id == engine;
+
+    let before = targets[..position].iter().rev().take_while(is_same).count();
+    let from_here = targets[position..].iter().take_while(is_same).count();
+    position - before..position + from_here
+}
+
+/// Whether the picker's choice among the `ranks` of one engine beats the engine's own.
+/// `events_tell_rank` says that the next turn will find the prompt wherever the engine puts it.
+pub(super) fn beats_engine(ranks: &[Candidate], events_tell_rank: bool, limits: &Policy) -> bool {
     let prefixes = || ranks.iter().map(|rank| rank.prefix);
-    let gain = prefixes().fold(0.0, f64::max) - prefixes().fold(1.0, f64::min);
-    let is_full = |load: Load| limits.is_saturated(&load);
-    let full = ranks.iter().filter(|rank| rank.load.is_some_and(is_full));
+    let prefix_gain = prefixes().fold(0.0, f64::max) - prefixes().fold(1.0, f64::min);
+
     // Some engines take their ranks in turn, however full they are.
-    let some_are_full = (1..ranks.len()).contains(&full.count());
-    gain >= PREFIX_GAIN_MIN || some_are_full || !is_indexed
+    let is_saturated = |rank: &&Candidate| rank.load.is_some_and(|load| limits.is_saturated(&load));
+    let saturated = ranks.iter().filter(is_saturated).count();
+    let only_some_are_saturated = 0 < saturated && saturated < ranks.len();
+
+    prefix_gain >= PREFIX_GAIN_MIN || only_some_are_saturated || !events_tell_rank
 }

@@ -1,193 +1,178 @@
-//! Explains a decision: a log line, and a report to scorers for `kvatlas why`. Neither contains a
-//! prompt or any header but the request's id. Client-supplied text is truncated, and the logger
-//! escapes it.
+//! A decision as scorers get it, for `kvatlas why` and `kvatlas report`. It contains no prompt, and no
+//! header but the request's id.
 
-use std::fmt;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use proto_api::v1;
-use router_cost::{Candidate, Policy};
-use router_discovery::{Criticality, PoolEndpoint};
+use router_cost::Policy;
+use router_openai::{ApiPath, RefusedKind, truncated};
 
-use crate::choose::pick::{Choice, Considered};
-use crate::choose::ranks::Slot;
-use crate::commit::prediction::prediction;
-use crate::prefix::scored::ScoredPrompt;
-use crate::request::ReadRequest;
-use router_openai::truncated;
+use super::Decision;
+use crate::choose::Considered;
 
-/// The log target, the same for every front end.
-pub(crate) const TARGET: &str = "router_ext_proc";
+/// What is reported of a request that is refused.
+pub(crate) struct RequestSummary {
+    request_id: String,
+    /// Empty until the request has been admitted.
+    model: String,
+    arrived: Instant,
+}
 
-/// The most labels that are logged of one endpoint.
-const LABELS_MAX: usize = 32;
+impl RequestSummary {
+    pub(crate) fn new(request_id: &str, arrived: Instant) -> Self {
+        Self {
+            request_id: truncated(request_id).to_owned(),
+            model: String::new(),
+            arrived,
+        }
+    }
 
-/// `took` is the time of the whole decision, without the time `queued`.
-pub(crate) fn decision(
-    request_id: &str,
-    request: &ReadRequest<'_>,
-    scored: &ScoredPrompt,
-    choice: &Choice<'_>,
-    policy: &Policy,
-    took: Duration,
-    queued: Duration,
-) -> v1::Decision {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let slot = Slot {
-        engine: choice.engine.id,
-        rank: choice.rank.map(|(rank, _)| rank),
+    pub(crate) fn set_model(&mut self, model: &str) {
+        truncated(model).clone_into(&mut self.model);
+    }
+}
+
+pub(super) fn refusal(request: RequestSummary, kind: RefusedKind) -> v1::Decision {
+    let result = v1::DecisionResult {
+        status: Some(kind.status().into()),
+        complete: true,
+        duration_us: Some(micros(request.arrived.elapsed())),
+        refusal: Some(kind.label().to_owned()),
+        ..Default::default()
     };
-    let holdings = &scored.holdings;
-    let several_ranks = slot.rank.is_none() && holdings.ranks(slot.engine).len() > 1;
-    let row = holdings.of(slot);
-    let row = row.filter(|_| scored.fallback.is_none() && choice.prefill.is_none());
-    let (row, source) = (
-        row.filter(|_| choice.source.is_none()),
-        choice.source.as_ref(),
-    );
-    let speed = choice
-        .considered
-        .first()
-        .map(|it| it.candidate.in_flight.speed);
+
     v1::Decision {
-        request_id: truncated(request_id).to_owned(),
-        decided_at_ms: now.map_or(0, |now| now.as_millis() as u64),
-        model: truncated(request.target_model()).to_owned(),
-        mode: scored.mode.as_str().to_owned(),
-        fallback: scored.fallback.map(str::to_owned),
-        reason: choice.reason.to_owned(),
-        prompt_tokens: scored.prompt_tokens,
-        decision_us: took.as_micros() as u64,
-        scoring_us: scored.scoring.map(|took| took.as_micros() as u64),
-        queue_us: (!queued.is_zero()).then_some(queued.as_micros() as u64),
-        prefill: choice.prefill.as_ref().map(|at| at.engine.to_string()),
-        source: source.map(|it| it.engine.to_string()),
-        fetched_tokens: source.map_or(0, |it| it.tokens),
-        eligible: choice.eligible as u32,
-        token_seconds: speed.unwrap_or_default().token_seconds(policy) as f32,
-        prediction: row
-            .and_then(|row| prediction(request.path, row, &holdings.keys, several_ranks)),
-        marks: scored.hashes.marks.clone(),
-        endpoints: choice.considered.iter().map(Considered::report).collect(),
+        request_id: request.request_id,
+        decided_at_ms: now_ms(),
+        model: request.model,
+        reason: "refused".to_owned(),
+        result: Some(result),
         ..Default::default()
     }
 }
 
-impl Considered {
-    fn report(&self) -> v1::ConsideredEndpoint {
-        let Candidate {
-            load, in_flight, ..
-        } = self.candidate;
-        v1::ConsideredEndpoint {
-            address: self.address.to_string(),
-            cached_tokens: self.candidate.reusable_tokens,
-            wait: self.cost.wait as f32,
-            compute: self.cost.compute as f32,
-            decode: self.cost.decode as f32,
-            displace: self.cost.displace as f32,
-            requests: in_flight.requests,
-            waiting: load.map(|load| load.waiting),
-            running: load.map(|load| load.running),
-            peer: self.peer.clone(),
-        }
+pub(super) fn decision(decision: &Decision<'_>, policy: &Policy) -> v1::Decision {
+    let Decision {
+        request,
+        prompt,
+        eligible,
+        choice,
+        took,
+    } = decision;
+    let considered = &choice.decode.considered;
+    let speed = considered
+        .first()
+        .map(|chosen| chosen.candidate.in_flight.speed);
+
+    v1::Decision {
+        request_id: truncated(&request.route.request_id).to_owned(),
+        decided_at_ms: now_ms(),
+        model: truncated(request.model()).to_owned(),
+        mode: prompt.mode.as_str().to_owned(),
+        fallback: prompt.fallback.map(str::to_owned),
+        reason: choice.decode.reason.to_owned(),
+        prompt_tokens: prompt.prompt_tokens,
+        decision_us: micros(*took),
+        scoring_us: prompt.scoring.map(micros),
+        queue_us: request.queue_time().map(micros),
+        prefill: choice
+            .prefill
+            .as_ref()
+            .map(|prefill| prefill.engine().to_string()),
+        source: choice.source().map(|source| source.engine.to_string()),
+        fetched_tokens: choice.source().map_or(0, |source| source.tokens),
+        eligible: (eligible.decode.len() + eligible.unlisted) as u32,
+        token_seconds: speed.unwrap_or_default().token_seconds(policy) as f32,
+        prediction: comparable_prediction(decision),
+        marks: request.hashes.checkpoints.clone(),
+        endpoints: considered.iter().map(considered_endpoint).collect(),
+        ..Default::default()
     }
 }
 
-/// Logs one line per routed request, and another one if its text matched. `decision` excludes the
-/// time `queued`.
-pub(crate) fn log(
-    request_id: &str,
-    request: &ReadRequest<'_>,
-    scored: &ScoredPrompt,
-    choice: &Choice<'_>,
-    decision: Duration,
-    queued: Duration,
-) {
-    let request_id = truncated(request_id);
-    if let Some((ratio, threshold)) = scored.ratio_above() {
-        tracing::info!(
-            target: TARGET,
-            {
-                "x-request-id" = request_id,
-                "matching ratio" = matching_ratio(ratio, threshold),
-            },
-            "Do prefix-aware routing!"
-        );
-    }
-    tracing::info!(
-        target: TARGET,
-        {
-            "x-request-id" = request_id,
-            model = truncated(request.named_model()),
-            resolvedTargetModel = truncated(request.target_model()),
-            criticality = criticality(request.model.criticality),
-            endpoint = LoggedEndpoint(&choice.engine.endpoint).to_string(),
-            rank = choice.rank.map(|(rank, _)| rank),
-            mode = scored.mode.as_str(),
-            fallback = scored.fallback,
-            reason = choice.reason,
-            cost = cost_line(&choice.considered),
-            prefill = choice.prefill.as_ref().map(|at| tracing::field::display(&at.engine)),
-            source = choice.source.as_ref().map(|at| tracing::field::display(&at.engine)),
-            prompt_tokens = scored.prompt_tokens,
-            predicted_cached_tokens = choice.prefill.as_ref().map_or(choice.predicted[0].1, |at| at.predicted),
-            scorer_ms = scored.scoring.map(millis),
-            decision_ms = millis(decision),
-            queue_ms = (!queued.is_zero()).then(|| millis(queued)),
-        },
-        "Request handled"
-    );
-}
+fn considered_endpoint(considered: &Considered) -> v1::ConsideredEndpoint {
+    let Considered {
+        address,
+        candidate,
+        cost,
+        peer,
+    } = considered;
 
-/// The cost breakdown at the chosen endpoint and at the next best one.
-fn cost_line(considered: &[Considered]) -> String {
-    match considered {
-        [] => String::new(),
-        [only] => only.cost.to_string(),
-        [choice, next, ..] => format!("{}, next {} {}", choice.cost, next.address, next.cost),
+    v1::ConsideredEndpoint {
+        address: address.to_string(),
+        cached_tokens: candidate.reusable_tokens,
+        wait: cost.wait as f32,
+        compute: cost.compute as f32,
+        decode: cost.decode as f32,
+        displace: cost.displace as f32,
+        requests: candidate.in_flight.requests,
+        waiting: candidate.load.map(|load| load.waiting),
+        running: candidate.load.map(|load| load.running),
+        peer: peer.clone(),
     }
 }
 
-/// The format that users search for, including the leading space.
-fn matching_ratio(ratio: f64, threshold: f64) -> String {
-    format!(" {ratio:.2} > {threshold:.2}")
-}
-
-fn criticality(criticality: Criticality) -> &'static str {
-    match criticality {
-        Criticality::Sheddable => "Sheddable",
-        Criticality::Standard => "Standard",
-        Criticality::Critical => "Critical",
+/// Scorers compare a prediction with the engine's own count of cached tokens. That count says nothing
+/// about the index if another engine has helped with the prompt.
+fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
+    let Decision {
+        request,
+        prompt,
+        choice,
+        ..
+    } = decision;
+    if prompt.fallback.is_some() || choice.prefill.is_some() || choice.source().is_some() {
+        return None;
     }
+
+    let placement = choice.decode.placement();
+    let holdings = &prompt.holdings;
+    let row = holdings.of(placement)?;
+    let several_ranks = holdings.is_rank_unknown(placement);
+    prediction(request.parsed.path, row, &holdings.keys, several_ranks)
 }
 
-fn millis(duration: Duration) -> f64 {
-    (duration.as_secs_f64() * 1e6).round() / 1e3
-}
-
-/// An endpoint as other pickers print it, so that the same searches find it.
-struct LoggedEndpoint<'a>(&'a PoolEndpoint);
-
-impl fmt::Display for LoggedEndpoint<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(endpoint) = self;
-        // Endpoints of files and flags may be named without a namespace.
-        let namespace = if endpoint.name.contains('/') {
-            ""
-        } else {
-            "default/"
-        };
-        write!(
-            f,
-            "{{NamespacedName:{namespace}{} Address:{} Labels:map[",
-            endpoint.name, endpoint.address
-        )?;
-        for (at, (name, value)) in endpoint.labels.iter().take(LABELS_MAX).enumerate() {
-            let space = if at == 0 { "" } else { " " };
-            write!(f, "{space}{name}:{value}")?;
-        }
-        f.write_str("]}")
+/// What an endpoint's events say of a prompt with these `keys`. `None` unless it has sent events.
+fn prediction(
+    path: ApiPath,
+    row: &v1::EndpointScore,
+    keys: &[v1::RouteKeys],
+    several_ranks: bool,
+) -> Option<v1::Prediction> {
+    let api = match path {
+        ApiPath::Chat => "chat",
+        ApiPath::Completion => "completion",
+        ApiPath::Responses => "responses",
+        ApiPath::Messages => "messages",
+        _ => return None,
+    };
+    if row.trust() == v1::Trust::Estimated {
+        return None;
     }
+
+    let confirmed_tokens = row.reusable_tokens.saturating_sub(row.speculative_tokens);
+    let confirmed_blocks = confirmed_tokens.checked_div(row.block_size)? as usize;
+    let next_key = keys
+        .iter()
+        .find(|list| list.profile == row.profile && list.block_size == row.block_size)
+        .and_then(|list| list.keys.get(confirmed_blocks).copied());
+
+    Some(v1::Prediction {
+        api: api.to_owned(),
+        confirmed_tokens,
+        block_size: row.block_size,
+        next_key,
+        exact: row.trust() == v1::Trust::Exact,
+        several_ranks,
+    })
+}
+
+fn micros(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}
+
+fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64)
 }
 
 #[cfg(test)]
@@ -195,31 +180,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_reads_as_in_other_pickers() {
-        let endpoint = PoolEndpoint {
-            labels: [("app", "qwen"), ("zone", "b")]
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
-            ..PoolEndpoint::new("default/qwen-0", "10.0.0.1:8000".parse().unwrap())
+    fn speculation_is_no_part_of_a_prediction() {
+        let row = v1::EndpointScore {
+            reusable_tokens: 48,
+            speculative_tokens: 32,
+            block_size: 16,
+            trust: v1::Trust::Exact.into(),
+            ..Default::default()
         };
-        assert_eq!(
-            LoggedEndpoint(&endpoint).to_string(),
-            "{NamespacedName:default/qwen-0 Address:10.0.0.1:8000 Labels:map[app:qwen zone:b]}"
-        );
-        let flag = PoolEndpoint {
-            name: "10.0.0.1:8000".to_owned(),
-            labels: Default::default(),
-            ..endpoint
-        };
-        assert_eq!(
-            LoggedEndpoint(&flag).to_string(),
-            "{NamespacedName:default/10.0.0.1:8000 Address:10.0.0.1:8000 Labels:map[]}"
-        );
-    }
-
-    #[test]
-    fn ratios_read_as_users_know_them() {
-        assert_eq!(matching_ratio(0.54, 0.5), " 0.54 > 0.50");
-        assert_eq!(matching_ratio(1.0, 0.0), " 1.00 > 0.00");
+        let keys = [v1::RouteKeys {
+            block_size: 16,
+            keys: vec![7, 8, 9],
+            ..Default::default()
+        }];
+        let found = prediction(ApiPath::Messages, &row, &keys, false).unwrap();
+        assert_eq!((found.confirmed_tokens, found.next_key), (16, Some(8)));
+        assert!(found.exact && found.api == "messages");
     }
 }

@@ -1,301 +1,294 @@
-//! The engines that are compared for one request. In a small pool these are all eligible ones.
+//! The engines that are compared for one request.
+//!
+//! A group of up to [`COMPARED_WHOLE_MAX`](router_cost::COMPARED_WHOLE_MAX) eligible engines is listed
+//! whole. Of a larger group only those are listed that are likely to win:
 //!
 //! ```text
 //!  drawn by chance ─────────┐
-//!  were sent the prefix ────┼─▶ named to the scorer ─▶ with its best holders ─▶ pick
-//!  were sent the adapter ───┤
-//!  all of a role with few ──┘
+//!  were sent the prefix ────┼─▶ named to the scorer ─▶ with its best holders ─▶ Eligible
+//!  were sent the adapter ───┘
 //! ```
-//! All eligible engines are named where a scorer's best holders may hide those of this pool, and
-//! where the scorer is too old to find them.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::Arc;
 
-use proto_api::v1;
-use router_cost::{AdapterId, BEST_HOLDERS, COMPARED_WHOLE_MAX, Policy};
-use router_monitor::{Engine, EngineId, Roster};
-
-use crate::filter::eligible::{Need, allowed, context_needed, eligible, eligible_for_prefill};
-use crate::filter::eligible_sets::{EligibleSet, Group};
-use crate::request::prompt_hashes::PromptHashes;
-use crate::{Decider, ScoreError, ScorerRequest, SubsetEntry};
+use router_cost::AdapterId;
+use router_monitor::{Engine, EngineId, HealthTier, Roster};
 use router_openai::Refused;
 
+use super::eligible_set::{EligibleSet, Group};
+use super::{Filter, rules};
+use crate::SubsetEntry;
+use crate::request::prompt_hashes::PromptHashes;
+use crate::request::{ParsedRequest, Requirements};
+
 /// Engines that are listed because this picker has sent them the prompt's prefix.
-const SENT_MAX: usize = 8;
+const RECIPIENTS_MAX: usize = 8;
 
-/// After the answer of an older scorer, so many questions name all engines at once.
-const WHOLE_QUESTIONS: u32 = 1_000;
-
-/// Engines that are remembered for one adapter, and the adapters. Clients choose their names.
-const ADAPTER_USERS_MAX: usize = 4;
-const ADAPTERS_MAX: usize = 16_384;
-
-/// The engines that last got a request for each adapter, the newest first.
-#[derive(Default)]
-pub(crate) struct AdapterUsers(Mutex<BTreeMap<AdapterId, Vec<EngineId>>>);
-
-impl AdapterUsers {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AdapterId, Vec<EngineId>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
+/// The engines of a request while it is scored. In a large pool the list still grows.
 pub(crate) struct Shortlist<'a> {
-    decider: &'a Decider,
-    need: Need<'a>,
-    listed: Mutex<Listed>,
-}
-
-#[derive(Default)]
-struct Listed {
-    /// `None` in a small pool.
-    set: Option<Arc<EligibleSet>>,
-    /// Of large groups. Some may not be eligible.
-    engines: Vec<EngineId>,
-    /// The conversation whose hash draws engines in place of chance.
-    conversation: Option<u64>,
+    filter: &'a Filter,
+    requirements: &'a Requirements,
+    pub(super) set: Arc<EligibleSet>,
+    /// The listed decode engines and then the peers, as of the last [`Self::select_clusters`].
+    pub(super) destinations: Vec<Arc<Engine>>,
+    /// The listed engines of large groups. Some of them may not be eligible.
+    listed: Vec<EngineId>,
     /// All engines of large groups count as listed.
     is_whole: bool,
+    /// The hash of a conversation that this picker does not remember. It seeds the draw, so that all
+    /// pickers draw the same engines and break their ties alike.
+    new_conversation: Option<u64>,
+}
+
+/// The engines among which a request's choice is made.
+pub(crate) struct Eligible {
+    /// Engines that may answer, and then peers. Never empty.
+    pub(crate) decode: Vec<Arc<Engine>>,
+    pub(crate) prefill: Vec<Arc<Engine>>,
+    /// Drained engines that are still P2P sources.
+    pub(crate) drained: Vec<Arc<Engine>>,
+    /// The number of eligible decode engines that are not on the shortlist.
+    pub(crate) unlisted: usize,
+    pub(crate) is_large_pool: bool,
+    /// The LoRA adapter that the request names, by these engines' lists of models.
+    pub(crate) adapter: Option<AdapterId>,
+    pub(crate) roster: Arc<Roster>,
 }
 
 impl<'a> Shortlist<'a> {
-    /// For a `conversation` that this picker does not remember, all pickers draw the same engines, and
-    /// so break their ties alike.
-    pub(crate) fn new(decider: &'a Decider, need: Need<'a>, conversation: Option<u64>) -> Self {
-        Self {
-            decider,
-            need,
-            listed: Mutex::new(Listed {
-                conversation,
-                ..Listed::default()
-            }),
-        }
-    }
-
-    /// The listed engines that are eligible now. Never empty.
-    pub(crate) fn engines<'r>(
-        &self,
-        roster: &'r Arc<Roster>,
-    ) -> Result<Vec<&'r Arc<Engine>>, Refused> {
-        match self.set(roster)? {
-            Some(set) => Ok(self.listed().of(&set.decode, roster)),
-            None => eligible(&self.decider.engines, roster, self.need),
-        }
-    }
-
-    pub(crate) fn prefill<'r>(&self, roster: &'r Arc<Roster>) -> Vec<&'r Arc<Engine>> {
-        match self.set(roster) {
-            Ok(Some(set)) => self.listed().of(&set.prefill, roster),
-            Ok(None) | Err(_) => eligible_for_prefill(roster, self.need),
-        }
-    }
-
-    /// The prefill engines that a scorer is asked about.
-    pub(crate) fn asked_prefill<'r>(&self, roster: &'r Arc<Roster>) -> Vec<&'r Arc<Engine>> {
-        match self.is_large() {
-            true => self.prefill(roster),
-            false => allowed(&roster.prefill, self.need.subset),
-        }
-    }
-
-    /// Draws engines from a set that it has not seen yet.
-    fn set(&self, roster: &Arc<Roster>) -> Result<Option<Arc<EligibleSet>>, Refused> {
-        let (decider, mut listed) = (self.decider, self.listed());
-        let known = listed.set.take();
-        if roster.engines.len().max(roster.prefill.len()) <= COMPARED_WHOLE_MAX {
-            return Ok(None);
-        }
-        let generation = decider.engines.generation();
-        let set = match known {
-            Some(set) if set.generation == generation && Arc::ptr_eq(&set.roster, roster) => set,
-            _ => {
-                let set = decider.eligible.get(&decider.engines, roster, self.need)?;
-                listed
-                    .conversation
-                    .take_if(|hash| decider.memory.knows(*hash));
-                listed.draw(&set, &decider.settings.policy);
-                set
-            }
+    pub(super) fn new(
+        filter: &'a Filter,
+        roster: &Arc<Roster>,
+        requirements: &'a Requirements,
+        conversation: Option<u64>,
+    ) -> Result<Self, Refused> {
+        let mut shortlist = Self {
+            filter,
+            requirements,
+            set: filter.sets.get(roster, requirements),
+            destinations: Vec::new(),
+            listed: Vec::new(),
+            is_whole: false,
+            new_conversation: conversation,
         };
-        Ok(Some(Arc::clone(listed.set.insert(set))))
+
+        shortlist.draw();
+        shortlist.select_clusters()?;
+        Ok(shortlist)
     }
 
-    /// The eligible engines, if only some of them are listed.
-    pub(crate) fn large_set(&self) -> Option<Arc<EligibleSet>> {
-        let set = self.listed().set.clone();
-        set.filter(|set| set.large_groups().next().is_some())
+    /// Whether some eligible engines are not listed.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.set.is_large() && !self.is_whole
     }
 
-    pub(crate) fn is_large(&self) -> bool {
-        self.large_set().is_some()
-    }
-
-    /// Visits the decode engines that are listed by now, which in a small pool are `all`.
-    pub(crate) fn with_listed<T>(
-        &self,
-        all: &[&Arc<Engine>],
-        visit: impl FnOnce(&[&Arc<Engine>]) -> T,
-    ) -> T {
-        match self.large_set() {
-            Some(set) => visit(&self.listed().of(&set.decode, &set.roster)),
-            None => visit(all),
+    /// The engines whose prefixes are compared. In a large pool these are this cluster's only.
+    pub(crate) fn compared_engines(&self) -> Vec<&Arc<Engine>> {
+        if self.set.is_large() {
+            self.listed_of(&self.set.decode)
+        } else {
+            self.destinations.iter().collect()
         }
     }
 
-    /// Eligible decode engines that are not listed.
-    pub(crate) fn unlisted(&self) -> usize {
-        let eligible = self.large_set().map_or(0, |set| set.decode.engines.len());
-        eligible.saturating_sub(self.with_listed(&[], |listed| listed.len()))
+    /// The engines that a scorer is asked about: also those that may pass KV cache on.
+    pub(crate) fn scored_engines(&self) -> Vec<&Arc<Engine>> {
+        let roster = &self.set.roster;
+        let mut engines = self.compared_engines();
+        engines.extend(self.filter.drained_sources.of(roster, self.requirements));
+
+        // A small pool names its unhealthy prefill engines too, which may serve as a last resort.
+        if self.set.is_large() {
+            engines.extend(self.listed_of(&self.set.prefill));
+        } else {
+            engines.extend(rules::permitted(&roster.prefill, self.requirements));
+        }
+        engines
     }
 
-    /// Also draws by chance if another request of the conversation has come first, so that a burst
-    /// spreads.
-    pub(crate) fn add_sent(&self, prompt: &PromptHashes) {
-        let Some(set) = self.large_set() else {
+    /// Whether an address in a scorer's answer means an eligible engine.
+    pub(crate) fn is_eligible(&self, address: SubsetEntry) -> bool {
+        let groups = self.set.groups();
+        groups
+            .iter()
+            .any(|group| group.at(address).next().is_some())
+    }
+
+    /// Lists the eligible engines at an address in a scorer's answer.
+    pub(crate) fn add_address(&mut self, address: SubsetEntry) {
+        for group in self.set.groups() {
+            add_new(&mut self.listed, group.at(address).map(|engine| engine.id));
+        }
+    }
+
+    pub(crate) fn add_all(&mut self) {
+        self.is_whole = true;
+    }
+
+    /// Lists the engines that are likely to have the request's adapter on their GPU.
+    pub(super) fn add_adapter_users(&mut self, request: &ParsedRequest<'_>) {
+        if self.is_partial()
+            && let Some(adapter) = adapter_of(request, &self.destinations)
+        {
+            let users = self.filter.history.adapter_users.of(adapter);
+            add_new(&mut self.listed, users);
+        }
+    }
+
+    /// Lists the engines to which this picker has sent the prompt's prefix.
+    pub(super) fn add_recent_recipients(&mut self, prompt: &PromptHashes) {
+        if !self.is_partial() {
             return;
+        }
+        let recipients = self.filter.history.prefixes.sent_to(prompt, RECIPIENTS_MAX);
+
+        // Another request of the conversation has come first. A second draw lets a burst spread.
+        if self.forget_known_conversation() {
+            self.draw();
+        }
+        add_new(&mut self.listed, recipients);
+    }
+
+    /// Completes the list after scoring, which has taken time and has counted the prompt's tokens.
+    /// Refuses the request if its engines have gone meanwhile.
+    pub(crate) fn finish(
+        mut self,
+        request: &ParsedRequest<'_>,
+        prompt: &PromptHashes,
+        prompt_tokens: u32,
+    ) -> Result<Eligible, Refused> {
+        // Other requests with this prefix may have been sent meanwhile.
+        self.add_recent_recipients(prompt);
+
+        // The few engines with a long enough context need not be on the list.
+        let needed = rules::context_needed(prompt_tokens);
+        if self
+            .set
+            .context_min
+            .is_some_and(|shortest| shortest < needed)
+        {
+            self.add_all();
+        }
+
+        self.refresh()?;
+
+        let mut decode = std::mem::take(&mut self.destinations);
+        if request.is_scored() && self.filter.engines.same_models().is_none() {
+            rules::keep_fitting(&mut decode, &self.requirements.model, prompt_tokens);
+        }
+
+        let set = &self.set;
+        let drained = self
+            .filter
+            .drained_sources
+            .of(&set.roster, self.requirements);
+        Ok(Eligible {
+            adapter: adapter_of(request, &decode),
+            decode,
+            prefill: owned(self.listed_of(&set.prefill)),
+            drained: owned(drained),
+            unlisted: set.decode.engines.len() - self.listed_of(&set.decode).len(),
+            is_large_pool: set.is_large(),
+            roster: Arc::clone(&set.roster),
+        })
+    }
+
+    /// Filters again, because engines may have left the pool or got their half-open probe.
+    fn refresh(&mut self) -> Result<(), Refused> {
+        let roster = self.filter.engines.of_pool(self.requirements.pool);
+
+        // This is the usual case, and saves applying the rules twice.
+        let is_open = |engine: &Arc<Engine>| engine.health_tier() == HealthTier::Open;
+        let is_unchanged = Arc::ptr_eq(&roster, &self.set.roster)
+            && !self.set.is_large()
+            && roster.prefill.is_empty()
+            && self.destinations.iter().all(is_open);
+        if is_unchanged {
+            return Ok(());
+        }
+
+        let set = self.filter.sets.get(&roster, self.requirements);
+        if !Arc::ptr_eq(&set, &self.set) {
+            self.set = set;
+            self.draw();
+        }
+        self.select_clusters()
+    }
+
+    fn select_clusters(&mut self) -> Result<(), Refused> {
+        let own_engines = match &self.set.refusal {
+            Some(refused) => Err(refused.clone()),
+            None => Ok(self.listed_of(&self.set.decode)),
         };
-        let memory = &self.decider.memory;
-        let sent = memory.sent_to(prompt, SENT_MAX);
-        let mut listed = self.listed();
-        if listed
-            .conversation
+
+        let clusters = &self.filter.clusters;
+        let selected = clusters.select(own_engines, &self.set.roster, self.requirements)?;
+        self.destinations = owned(selected);
+        Ok(())
+    }
+
+    /// Lists some engines of each large group by chance.
+    fn draw(&mut self) {
+        if !self.is_partial() {
+            return;
+        }
+        self.forget_known_conversation();
+
+        for group in self.set.groups() {
+            if group.is_large() {
+                let seed = self.new_conversation.unwrap_or_else(rand::random);
+                add_new(&mut self.listed, group.draw(&self.filter.policy, seed));
+            }
+        }
+    }
+
+    /// Returns whether the conversation was new until now.
+    fn forget_known_conversation(&mut self) -> bool {
+        let memory = &self.filter.history.prefixes;
+        self.new_conversation
             .take_if(|hash| memory.knows(*hash))
             .is_some()
-        {
-            listed.draw(&set, &self.decider.settings.policy);
+    }
+
+    fn listed_of<'g>(&self, group: &'g Group) -> Vec<&'g Arc<Engine>> {
+        if group.is_large() && !self.is_whole {
+            self.listed.iter().filter_map(|id| group.get(*id)).collect()
+        } else {
+            group.engines.iter().collect()
         }
-        listed.add(sent);
-    }
-
-    /// Lists engines that are likely to have the adapter on their GPU.
-    pub(crate) fn add_users_of(&self, adapter: Option<AdapterId>) {
-        if let Some(adapter) = adapter.filter(|_| self.is_large()) {
-            let users = self.decider.adapter_users.lock().get(&adapter).cloned();
-            self.listed().add(users.unwrap_or_default());
-        }
-    }
-
-    pub(crate) fn note_use(&self, adapter: Option<AdapterId>, engine: EngineId) {
-        let Some(adapter) = adapter.filter(|_| self.is_large()) else {
-            return;
-        };
-        let mut all = self.decider.adapter_users.lock();
-        if all.len() >= ADAPTERS_MAX && !all.contains_key(&adapter) {
-            all.clear();
-        }
-        let users = all.entry(adapter).or_default();
-        users.retain(|user| *user != engine);
-        users.truncate(ADAPTER_USERS_MAX - 1);
-        users.insert(0, engine);
-    }
-
-    /// Lists all engines for a prompt that only some have room for.
-    pub(crate) fn fit(&self, prompt_tokens: u32) {
-        let context_min = self.large_set().and_then(|set| set.context_min);
-        self.listed().is_whole |= context_min.is_some_and(|it| it < context_needed(prompt_tokens));
-    }
-
-    /// Asks a scorer, and lists the best holders that it names. In a large pool the question's
-    /// candidates are set here.
-    pub(crate) async fn score(
-        &self,
-        mut question: ScorerRequest,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<v1::ScoreResponse, ScoreError> {
-        let Decider {
-            scorers,
-            whole_questions,
-            ..
-        } = self.decider;
-        let Some(set) = self.large_set() else {
-            return scorers.score(&question, bytes, deadline).await;
-        };
-        let left = whole_questions.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
-        let mut first = None;
-        if left.is_err() && !self.listed().is_whole {
-            question.candidates = self.names(&set);
-            (question.request.best_holders, question.request.seed) =
-                (BEST_HOLDERS as u32, rand::random());
-            let mut response = scorers.score(&question, bytes, deadline).await?;
-            if response.unlisted_blocks.is_none() {
-                whole_questions.store(WHOLE_QUESTIONS, Relaxed);
-            } else if self.add_holders(&set, &mut response) {
-                return Ok(response);
-            }
-            (question.request.best_holders, question.request.seed) = (0, 0);
-            first = Some(response);
-        }
-        self.listed().is_whole = true;
-        question.candidates = self.names(&set);
-        let whole = scorers.score(&question, bytes, deadline).await;
-        whole.or_else(|error| first.ok_or(error))
-    }
-
-    fn names(&self, set: &EligibleSet) -> Vec<proto_api::Candidate> {
-        let (decider, listed) = (self.decider, self.listed());
-        let [decode, mut rest] = [&set.decode, &set.prefill].map(|it| listed.of(it, &set.roster));
-        drop(listed);
-        rest.extend(decider.drained_sources(&set.roster, self.need.subset));
-        decider.names([&decode, &rest])
-    }
-
-    /// Returns false if holders that are not eligible may have taken the place of eligible ones.
-    fn add_holders(&self, set: &EligibleSet, response: &mut v1::ScoreResponse) -> bool {
-        let rows = response.endpoints.len();
-        if let Some(cluster) = &self.decider.settings.cluster {
-            response.endpoints.retain(|row| row.cluster == *cluster);
-        }
-        let (mut eligible, mut blocks) = (0, 0);
-        for row in &response.endpoints {
-            let Some(address) = SubsetEntry::parse(&row.address) else {
-                continue;
-            };
-            let groups = [&set.decode, &set.prefill].into_iter();
-            let engines: Vec<_> = groups.flat_map(|group| group.at(address)).collect();
-            if !engines.is_empty() {
-                (eligible, blocks) = (eligible + 1, blocks.max(row.matched_blocks));
-            }
-            if row.matched_blocks > 0 {
-                self.listed().add(engines);
-            }
-        }
-        let is_enough = eligible == rows || blocks >= response.unlisted_blocks();
-        let by_text = response.by_text.as_deref_mut();
-        is_enough && by_text.is_none_or(|by_text| self.add_holders(set, by_text))
-    }
-
-    fn listed(&self) -> MutexGuard<'_, Listed> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Listed {
-    fn draw(&mut self, set: &EligibleSet, limits: &Policy) {
-        for group in set.large_groups() {
-            let seed = self.conversation.unwrap_or_else(rand::random);
-            self.add(group.draw(limits, seed));
-        }
+impl Eligible {
+    /// The prefill engines to try if none of [`Self::prefill`] suits a decode engine that needs one.
+    pub(crate) fn last_resort_prefill(&self, requirements: &Requirements) -> Vec<Arc<Engine>> {
+        owned(rules::last_resort_prefill_engines(
+            &self.roster,
+            requirements,
+        ))
+    }
+}
+
+/// The LoRA adapter that a request names beside its model, or as its model.
+fn adapter_of(request: &ParsedRequest<'_>, engines: &[Arc<Engine>]) -> Option<AdapterId> {
+    if let Some(name) = request.adapter() {
+        return Some(AdapterId::of(name.as_bytes()));
     }
 
-    fn add(&mut self, engines: impl IntoIterator<Item = EngineId>) {
-        for engine in engines {
-            if !self.engines.contains(&engine) {
-                self.engines.push(engine);
-            }
-        }
-    }
+    let model = request.target_model();
+    let engine = engines.iter().find(|engine| engine.models().is_some())?;
+    let is_adapter = engine.is_secondary_model(model);
+    is_adapter.then(|| AdapterId::of(model.as_bytes()))
+}
 
-    fn of<'r>(&self, group: &Group, roster: &'r Roster) -> Vec<&'r Arc<Engine>> {
-        if self.is_whole || !group.is_large() {
-            let all = group.engines.iter();
-            return all.filter_map(|engine| roster.get(engine.id)).collect();
+fn add_new(listed: &mut Vec<EngineId>, engines: impl IntoIterator<Item = EngineId>) {
+    for engine in engines {
+        if !listed.contains(&engine) {
+            listed.push(engine);
         }
-        let listed = self.engines.iter().filter(|id| group.has(**id));
-        listed.filter_map(|id| roster.get(*id)).collect()
     }
+}
+
+fn owned(engines: Vec<&Arc<Engine>>) -> Vec<Arc<Engine>> {
+    engines.into_iter().cloned().collect()
 }

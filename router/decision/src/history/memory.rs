@@ -1,62 +1,70 @@
 //! The picker's memory of where prefixes went. It bridges the time until an engine announces a
 //! prefix, and stands in where the index is new, partial or unavailable.
 //!
-//! | | written | for | lasts |
+//! | a prefix is | from | at | until |
 //! |---|---|---|---|
-//! | *intent* | at the decision | the engine that has the request | until its first token |
-//! | *fact* | at the first token | the engine that answered | [`CONFIRMED_TTL`] |
+//! | *pending* | the decision | the engine that has the request | its first token |
+//! | *confirmed* | the first token | the engine that answered | [`CONFIRMED_TTL`] later |
 //!
-//! Other pickers learn of an intent by a speculative route, and of a fact by an estimated one. The
-//! next process reads facts from a [file](crate::history::saved_prompts).
+//! Other pickers learn of a pending prefix by a speculative route, and of a confirmed one by an
+//! estimated route. The next process reads confirmed prefixes from a [file](super::saved_prompts).
 
-mod holders;
+mod recipients;
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
+use parking_lot::{Mutex, MutexGuard};
 use proto_api::v1;
 use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
 
-use self::holders::{Holder, Holders};
+use self::recipients::{Recipient, Recipients};
+use super::Placement;
 use crate::Scorers;
-use crate::choose::ranks::Slot;
 use crate::request::prompt_hashes::PromptHashes;
 
 /// How long a computed prompt counts where the index cannot say what an engine holds.
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(10 * 60);
 
-/// Hashes of all facts together: some 20,000 prompts of 10 KB, in about 60 MB at most.
+/// The hashes of all confirmed prefixes together: some 20,000 prompts of 10 KB, in about 60 MB at most.
 const HASHES_MAX: usize = 1 << 19;
 
-/// A fact with fewer hashes counts as this many, for its own size.
-const FACT_HASHES_MIN: usize = 8;
+/// A confirmed prefix with fewer hashes counts as this many, for its own size.
+const CONFIRMED_HASHES_MIN: usize = 8;
 
-/// The most facts that one request evicts, which bounds its latency.
+/// The most confirmed prefixes that one request evicts, which bounds its latency.
 const EVICTIONS_MAX: usize = 16;
 
 pub(crate) struct PrefixMemory {
     known: Mutex<Known>,
-    /// The lifetime of speculative routes.
     speculation: Duration,
     has_seen_response: AtomicBool,
-    /// Set where facts are saved.
-    pub(crate) unsaved: OnceLock<mpsc::Sender<ConfirmedPrefix>>,
+    /// Set where confirmed prefixes are saved to a file.
+    pub(super) unsaved: OnceLock<mpsc::Sender<ConfirmedPrefix>>,
 }
 
 /// A prompt for which an endpoint has sent a first token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ConfirmedPrefix {
-    pub(crate) at: Instant,
-    pub(crate) endpoint: Slot,
-    pub(crate) process_start_ms: Option<u64>,
-    pub(crate) hashes: Vec<u64>,
+pub(super) struct ConfirmedPrefix {
+    pub(super) confirmed_at: Instant,
+    pub(super) endpoint: Placement,
+    pub(super) process_start_ms: Option<u64>,
+    pub(super) hashes: Vec<u64>,
+}
+
+/// An endpoint that the memory is asked about.
+pub(crate) struct Recall<'a> {
+    pub(crate) engine: &'a Engine,
+    pub(crate) placement: Placement,
+    /// Prefixes that were confirmed earlier do not count.
+    pub(crate) age_max: Duration,
 }
 
 /// What the memory says of one prompt at one endpoint.
@@ -70,38 +78,8 @@ pub(crate) struct Recalled {
     pub(crate) has_refused: bool,
 }
 
-/// An endpoint whose memory is asked for.
-pub(crate) struct Recall<'a> {
-    pub(crate) engine: &'a Engine,
-    pub(crate) slot: Slot,
-    /// Older facts do not count.
-    pub(crate) age_max: Duration,
-}
-
-/// A prompt on its way to an engine. It is forgotten if it is dropped unconfirmed.
-pub(crate) struct PendingPrefix {
-    memory: Arc<PrefixMemory>,
-    engine: Arc<Engine>,
-    slot: Slot,
-    hashes: Vec<u64>,
-    /// The estimated route, which is recorded with the fact.
-    pub(crate) route: Option<v1::RecordRouteRequest>,
-}
-
-#[derive(Default)]
-struct Known {
-    holders: HashMap<u64, Holders>,
-    /// By [`Known::key`]: the engine, and its last request.
-    slots: HashMap<u64, (EngineId, Instant)>,
-    /// Until when an engine's speculative routes are in doubt.
-    refusals: HashMap<EngineId, Instant>,
-    /// Oldest first.
-    facts: VecDeque<ConfirmedPrefix>,
-    fact_hashes: usize,
-}
-
 impl PrefixMemory {
-    pub(crate) fn new(speculation: Duration) -> Arc<Self> {
+    pub(super) fn new(speculation: Duration) -> Arc<Self> {
         Arc::new(Self {
             known: Mutex::default(),
             speculation,
@@ -110,34 +88,41 @@ impl PrefixMemory {
         })
     }
 
+    /// The lifetime of speculative routes.
+    pub(crate) fn speculation(&self) -> Duration {
+        self.speculation
+    }
+
     /// Notes that a prompt goes to `engine` now. `rank` is set if the request names one.
-    pub(crate) fn intend(
+    pub(crate) fn add_pending(
         self: &Arc<Self>,
         engine: &Arc<Engine>,
         rank: Option<u32>,
         hashes: Vec<u64>,
     ) -> PendingPrefix {
-        let slot = Slot {
+        let placement = Placement {
             engine: engine.id,
             rank,
         };
-        self.known().intend(slot, &hashes, Instant::now());
+        self.known().add_pending(placement, &hashes, Instant::now());
+
         PendingPrefix {
             memory: Arc::clone(self),
             engine: Arc::clone(engine),
-            slot,
+            placement,
             hashes,
             route: None,
         }
     }
 
-    /// Adds a fact of an earlier process.
-    pub(crate) fn restore(&self, fact: ConfirmedPrefix) {
+    /// Adds a prefix that an earlier process has confirmed.
+    pub(super) fn restore(&self, prefix: ConfirmedPrefix) {
         let mut known = self.known();
-        known.intend(fact.endpoint, &fact.hashes, fact.at);
-        known.confirm(fact);
+        known.add_pending(prefix.endpoint, &prefix.hashes, prefix.confirmed_at);
+        known.confirm(prefix);
     }
 
+    /// One answer for each of `endpoints`, in their order.
     pub(crate) fn recall<'a>(
         &self,
         prompt: &PromptHashes,
@@ -145,62 +130,91 @@ impl PrefixMemory {
         now: Instant,
     ) -> Vec<Recalled> {
         let known = self.known();
-        let prefixes: Vec<_> = known.of_prefixes(prompt).collect();
-        let of_id = prompt.id.and_then(|id| known.holders.get(&id));
-        let recalled = |at: Recall<'_>| {
-            let slot = known.key(at.slot);
-            let age = |holders: &Holders| {
-                let age = holders.get(slot)?.age(at.engine, now);
-                age.filter(|age| *age <= at.age_max)
+        let of_prefixes: Vec<_> = known.of_prefixes(prompt).collect();
+        let of_id = known.of_id(prompt);
+
+        let recall_at = |endpoint: Recall<'_>| {
+            let key = known.key(endpoint.placement);
+            let age_in = |recipients: &Recipients| {
+                let age = recipients.get(key)?.age(endpoint.engine, now)?;
+                (age <= endpoint.age_max).then_some(age)
             };
-            // An engine that has a prompt has its prefixes too.
-            let has = |holders: &&Holders| age(holders).is_some();
-            // Most have all of a shared prompt or none of it, which takes no search.
-            let held = match &prefixes[..] {
-                [.., last] if has(last) => prefixes.len(),
-                [first, ..] if has(first) => prefixes.partition_point(has),
+
+            // An engine that has a prefix has the shorter ones too. Most engines have all of a shared
+            // prompt or none of it, which takes no search.
+            let is_in = |recipients: &&Recipients| age_in(recipients).is_some();
+            let prefixes = match &of_prefixes[..] {
+                [.., longest] if is_in(longest) => of_prefixes.len(),
+                [shortest, ..] if is_in(shortest) => of_prefixes.partition_point(is_in),
                 _ => 0,
             };
-            let held = prompt.prefixes[..held].last().zip(prompt.prefixes.last());
+
+            let refused_until = known.refusals.get(&endpoint.placement.engine);
             Recalled {
-                share: held.map_or(0.0, |(held, whole)| held.bytes as f64 / whole.bytes as f64),
-                id_age: of_id.and_then(age),
-                has_refused: known.refusals.get(&at.slot.engine) > Some(&now),
+                share: prompt.share_of(prefixes),
+                id_age: of_id.and_then(age_in),
+                has_refused: refused_until.is_some_and(|until| *until > now),
             }
         };
-        endpoints.map(recalled).collect()
+        endpoints.map(recall_at).collect()
     }
 
-    /// The engines that were sent the prompt's id, then those with its longest prefixes. The time
-    /// does not depend on the size of the pool.
+    /// Up to `most` engines: those that were sent the prompt's id, then those with its longest prefixes.
+    /// The time does not depend on the size of the pool.
     pub(crate) fn sent_to(&self, prompt: &PromptHashes, most: usize) -> Vec<EngineId> {
         let known = self.known();
-        let mut lists: Vec<_> = known.of_prefixes(prompt).map(|all| (all, most)).collect();
-        let of_id = prompt.id.and_then(|id| known.holders.get(&id));
-        lists.extend(of_id.map(|holders| (holders, most / 2)));
+        let of_prefixes: Vec<_> = known.of_prefixes(prompt).collect();
+
+        // A client may use one id for everything, so the id fills only half of the places.
+        let by_id = known
+            .of_id(prompt)
+            .into_iter()
+            .flat_map(Recipients::iter)
+            .take(most / 2);
+        let by_prefix = of_prefixes
+            .into_iter()
+            .rev()
+            .flat_map(|all| all.iter().take(most));
+
         let mut engines = Vec::new();
-        let lists = lists.into_iter().rev();
-        for holder in lists.flat_map(|(list, most)| list.iter().take(most)) {
-            match known.slots.get(&holder.slot) {
-                _ if engines.len() == most => break,
-                Some((engine, _)) if !engines.contains(engine) => engines.push(*engine),
-                _ => {}
+        for recipient in by_id.chain(by_prefix) {
+            if engines.len() == most {
+                break;
+            }
+            if let Some((engine, _)) = known.placements.get(&recipient.key)
+                && !engines.contains(engine)
+            {
+                engines.push(*engine);
             }
         }
         engines
     }
 
-    /// Whether a prompt with this hash is on its way, or a fact.
+    /// Whether a prompt with this hash is pending or confirmed anywhere.
     pub(crate) fn knows(&self, hash: u64) -> bool {
-        self.known().holders.contains_key(&hash)
+        self.known().recipients.contains_key(&hash)
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 
+/// A prompt on its way to an engine. It is forgotten if it is dropped unconfirmed.
+pub(crate) struct PendingPrefix {
+    memory: Arc<PrefixMemory>,
+    engine: Arc<Engine>,
+    placement: Placement,
+    hashes: Vec<u64>,
+    /// The estimated route, which is recorded with the confirmation.
+    route: Option<v1::RecordRouteRequest>,
+}
+
 impl PendingPrefix {
+    pub(crate) fn record_when_confirmed(&mut self, route: v1::RecordRouteRequest) {
+        self.route = Some(route);
+    }
+
     pub(crate) fn note_response(&self) {
         self.memory.has_seen_response.store(true, Relaxed);
     }
@@ -212,34 +226,36 @@ impl PendingPrefix {
 
     /// The request goes to another engine, or to this one without its rank.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
-        if engine.id != self.slot.engine {
+        if engine.id != self.placement.engine {
             self.refused();
-            // The index cannot name an engine that shares its address.
-            self.route = self.route.take().filter(|_| engine.id.url == 0);
-            if let Some(route) = &mut self.route {
-                (route.address, route.rank) = (engine.id.address.to_string(), 0);
-            }
+            self.redirect_route(engine.id);
         }
+
         let mut known = self.memory.known();
-        known.change(self.slot, &self.hashes, |holder| holder.intents -= 1);
-        (self.engine, self.slot) = (Arc::clone(engine), Slot::whole(engine.id));
-        known.intend(self.slot, &self.hashes, Instant::now());
+        known.remove_pending(self.placement, &self.hashes);
+
+        self.engine = Arc::clone(engine);
+        self.placement = Placement::whole(engine.id);
+        known.add_pending(self.placement, &self.hashes, Instant::now());
     }
 
     /// The engine has turned the request away. A speculative route cannot be taken back, so those of
     /// the engine are ignored until it has expired.
     pub(crate) fn refused(&self) {
-        let (mut known, now) = (self.memory.known(), Instant::now());
-        if known
+        let mut known = self.memory.known();
+        let now = Instant::now();
+
+        let until = now + self.memory.speculation;
+        let is_new = known
             .refusals
-            .insert(self.slot.engine, now + self.memory.speculation)
-            .is_none()
-        {
+            .insert(self.placement.engine, until)
+            .is_none();
+        if is_new {
             known.refusals.retain(|_, until| *until > now);
         }
     }
 
-    /// The engine has computed the prompt. This is the only place where facts are written.
+    /// The engine has computed the prompt.
     pub(crate) fn confirm(mut self, scorers: &Scorers) {
         if let Some(route) = self.route.take() {
             scorers.record(route);
@@ -247,38 +263,148 @@ impl PendingPrefix {
         if self.hashes.is_empty() {
             return;
         }
-        let fact = ConfirmedPrefix {
-            at: Instant::now(),
-            endpoint: self.slot,
+
+        let prefix = ConfirmedPrefix {
+            confirmed_at: Instant::now(),
+            endpoint: self.placement,
             process_start_ms: process_start_ms(&self.engine),
             hashes: take(&mut self.hashes),
         };
-        if let Some(Ok(permit)) = self.memory.unsaved.get().map(mpsc::Sender::try_reserve) {
-            permit.send(fact.clone());
+
+        // The file is only a hint, so a full queue loses the line.
+        if let Some(unsaved) = self.memory.unsaved.get()
+            && let Ok(permit) = unsaved.try_reserve()
+        {
+            permit.send(prefix.clone());
         }
-        self.memory.known().confirm(fact);
+        self.memory.known().confirm(prefix);
+    }
+
+    fn redirect_route(&mut self, engine: EngineId) {
+        // The index cannot name an engine that shares its address.
+        if engine.url != 0 {
+            self.route = None;
+        }
+
+        if let Some(route) = &mut self.route {
+            route.address = engine.address.to_string();
+            route.rank = 0;
+        }
     }
 }
 
 impl Drop for PendingPrefix {
     fn drop(&mut self) {
         if !self.hashes.is_empty() {
-            let mut known = self.memory.known();
-            known.change(self.slot, &self.hashes, |holder| holder.intents -= 1);
+            self.memory
+                .known()
+                .remove_pending(self.placement, &self.hashes);
         }
     }
 }
 
+#[derive(Default)]
+struct Known {
+    /// By the hash of a prefix or of a conversation.
+    recipients: HashMap<u64, Recipients>,
+    /// By [`Known::key`]: the engine, and the time of its last request.
+    placements: HashMap<u64, (EngineId, Instant)>,
+    /// Until when an engine's speculative routes are in doubt.
+    refusals: HashMap<EngineId, Instant>,
+    /// Oldest first.
+    confirmed: VecDeque<ConfirmedPrefix>,
+    confirmed_hashes: usize,
+}
+
 impl Known {
-    /// A short name for a slot.
-    fn key(&self, slot: Slot) -> u64 {
-        self.slots.hasher().hash_one(slot)
+    /// A short name for a placement.
+    fn key(&self, placement: Placement) -> u64 {
+        self.placements.hasher().hash_one(placement)
     }
 
-    /// The holders of each prefix, up to the first that has none.
-    fn of_prefixes(&self, prompt: &PromptHashes) -> impl Iterator<Item = &Holders> {
-        let prefixes = prompt.prefixes.iter();
-        prefixes.map_while(|prefix| self.holders.get(&prefix.hash))
+    /// The recipients of each prefix, up to the first that has none.
+    fn of_prefixes(&self, prompt: &PromptHashes) -> impl Iterator<Item = &Recipients> {
+        prompt
+            .prefixes
+            .iter()
+            .map_while(|prefix| self.recipients.get(&prefix.hash))
+    }
+
+    fn of_id(&self, prompt: &PromptHashes) -> Option<&Recipients> {
+        self.recipients.get(&prompt.id?)
+    }
+
+    fn add_pending(&mut self, placement: Placement, hashes: &[u64], now: Instant) {
+        let key = self.key(placement);
+
+        // Engines that have gone are forgotten just before the table would grow.
+        let is_new = self
+            .placements
+            .insert(key, (placement.engine, now))
+            .is_none();
+        if is_new && self.placements.len() == self.placements.capacity() {
+            self.placements
+                .retain(|_, (_, last)| now - *last <= 2 * CONFIRMED_TTL);
+        }
+
+        self.prefetch(hashes);
+        for hash in hashes {
+            self.recipients.entry(*hash).or_default().add_pending(key);
+        }
+    }
+
+    fn remove_pending(&mut self, placement: Placement, hashes: &[u64]) {
+        self.update(placement, hashes, |recipient| recipient.pending -= 1);
+    }
+
+    /// Turns a pending prefix into a confirmed one.
+    fn confirm(&mut self, prefix: ConfirmedPrefix) {
+        let now = prefix.confirmed_at;
+        self.update(prefix.endpoint, &prefix.hashes, |recipient| {
+            recipient.pending -= 1;
+            recipient.confirmed_at = Some(now);
+            recipient.process = prefix.process_start_ms.unwrap_or(0) as u32;
+        });
+
+        self.confirmed_hashes += prefix.size();
+        self.confirmed.push_back(prefix);
+        self.evict(now);
+    }
+
+    /// Forgets a few confirmed prefixes that have expired or exceed the limit.
+    fn evict(&mut self, now: Instant) {
+        for _ in 0..EVICTIONS_MAX {
+            let is_due = |oldest: &ConfirmedPrefix| {
+                self.confirmed_hashes > HASHES_MAX || now - oldest.confirmed_at > CONFIRMED_TTL
+            };
+            if !self.confirmed.front().is_some_and(is_due) {
+                return;
+            }
+            let Some(oldest) = self.confirmed.pop_front() else {
+                return;
+            };
+
+            // A later prompt may have confirmed the same prefixes again.
+            self.confirmed_hashes -= oldest.size();
+            self.update(oldest.endpoint, &oldest.hashes, |recipient| {
+                recipient
+                    .confirmed_at
+                    .take_if(|time| *time == oldest.confirmed_at);
+            });
+        }
+    }
+
+    fn update(&mut self, placement: Placement, hashes: &[u64], change: impl Fn(&mut Recipient)) {
+        let key = self.key(placement);
+        self.prefetch(hashes);
+
+        for hash in hashes {
+            if let Entry::Occupied(mut entry) = self.recipients.entry(*hash)
+                && !entry.get_mut().update(key, &change)
+            {
+                entry.remove();
+            }
+        }
     }
 
     /// The cache misses of so short a loop overlap. That saves a quarter of the time that hashing and
@@ -286,75 +412,30 @@ impl Known {
     fn prefetch(&self, hashes: &[u64]) {
         let known = hashes
             .iter()
-            .filter(|hash| self.holders.contains_key(*hash));
+            .filter(|hash| self.recipients.contains_key(*hash));
         std::hint::black_box(known.count());
-    }
-
-    fn intend(&mut self, endpoint: Slot, hashes: &[u64], now: Instant) {
-        let slot = self.key(endpoint);
-        let is_new = self.slots.insert(slot, (endpoint.engine, now)).is_none();
-        if is_new && self.slots.len() == self.slots.capacity() {
-            self.slots
-                .retain(|_, (_, last)| now - *last <= 2 * CONFIRMED_TTL);
-        }
-        self.prefetch(hashes);
-        for hash in hashes {
-            self.holders.entry(*hash).or_default().intend(slot);
-        }
-    }
-
-    /// Turns an intent into a fact, and evicts old facts.
-    fn confirm(&mut self, fact: ConfirmedPrefix) {
-        let (now, size) = (fact.at, |fact: &ConfirmedPrefix| {
-            fact.hashes.len().max(FACT_HASHES_MIN)
-        });
-        self.change(fact.endpoint, &fact.hashes, |holder| {
-            holder.intents -= 1;
-            holder.computed_at = Some(now);
-            holder.process = fact.process_start_ms.unwrap_or(0) as u32;
-        });
-        self.fact_hashes += size(&fact);
-        self.facts.push_back(fact);
-        for _ in 0..EVICTIONS_MAX {
-            let is_due = |oldest: &ConfirmedPrefix| {
-                self.fact_hashes > HASHES_MAX || now - oldest.at > CONFIRMED_TTL
-            };
-            if !self.facts.front().is_some_and(is_due) {
-                break;
-            }
-            let Some(oldest) = self.facts.pop_front() else {
-                break;
-            };
-            self.fact_hashes -= size(&oldest);
-            // A later prompt may have the same prefixes.
-            self.change(oldest.endpoint, &oldest.hashes, |holder| {
-                holder.computed_at.take_if(|at| *at == oldest.at);
-            });
-        }
-    }
-
-    fn change(&mut self, endpoint: Slot, hashes: &[u64], change: impl Fn(&mut Holder)) {
-        let slot = self.key(endpoint);
-        self.prefetch(hashes);
-        for hash in hashes {
-            if let Entry::Occupied(mut entry) = self.holders.entry(*hash)
-                && !entry.get_mut().change(slot, &change)
-            {
-                entry.remove();
-            }
-        }
     }
 }
 
-impl Holder {
-    /// Zero for an intent. `None` if the engine has restarted since, which emptied its cache.
+impl ConfirmedPrefix {
+    /// In hashes.
+    fn size(&self) -> usize {
+        self.hashes.len().max(CONFIRMED_HASHES_MIN)
+    }
+}
+
+impl Recipient {
+    /// Zero for a pending prefix. `None` if the engine has restarted since, which emptied its cache.
     fn age(&self, engine: &Engine, now: Instant) -> Option<Duration> {
-        if self.intents > 0 {
+        if self.pending > 0 {
             return Some(Duration::ZERO);
         }
-        let is_other = |start: u64| start as u32 != self.process;
-        let has_restarted = self.process != 0 && process_start_ms(engine).is_some_and(is_other);
-        Some(now - self.computed_at.filter(|_| !has_restarted)?)
+
+        let is_other_process = |start_ms: u64| start_ms as u32 != self.process;
+        if self.process != 0 && process_start_ms(engine).is_some_and(is_other_process) {
+            return None;
+        }
+        Some(now - self.confirmed_at?)
     }
 }
 

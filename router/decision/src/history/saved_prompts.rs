@@ -9,7 +9,7 @@
 //! [`prompt_hashes`](crate::request::prompt_hashes) in hexadecimal. The file is only a hint.
 //! It is never synced, and lines that cannot be read are skipped with a warning.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -20,9 +20,8 @@ use router_monitor::EngineId;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::Decider;
-use crate::choose::ranks::Slot;
-use crate::history::memory::{CONFIRMED_TTL, ConfirmedPrefix};
+use super::Placement;
+use super::memory::{CONFIRMED_TTL, ConfirmedPrefix, PrefixMemory};
 
 /// A killed process loses the prompts of this much time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,31 +32,31 @@ const UNSAVED_MAX: usize = 8192;
 /// A longer file is rotated. This size holds as many hashes as the picker keeps in memory.
 const FILE_BYTES: u64 = 8 << 20;
 
-impl Decider {
-    /// Reads the prompts that an earlier process saved in `file`, which blocks. The future saves
-    /// further ones until `stop`.
-    pub fn save_prompts(
-        &self,
-        file: PathBuf,
-        stop: CancellationToken,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        let (restored, damaged_lines) = read(&file, Clock::now());
-        if damaged_lines > 0 {
-            tracing::warn!(
-                file = %file.display(),
-                damaged_lines,
-                "saved conversations cannot be read, and may leave their engines once"
-            );
-        }
-        let prompts = restored.len();
-        tracing::info!(file = %file.display(), prompts, "conversations of the last minutes are kept");
-        let (unsaved, queue) = mpsc::channel(UNSAVED_MAX);
-        restored
-            .into_iter()
-            .for_each(|fact| self.memory.restore(fact));
-        self.memory.unsaved.get_or_init(|| unsaved);
-        save(file.into(), queue, stop)
+/// Reads the prompts that an earlier process saved in `file`, which blocks. The future saves further
+/// ones until `stop`.
+pub(crate) fn restore_and_save(
+    memory: &PrefixMemory,
+    file: PathBuf,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + Send + use<> {
+    let (restored, damaged_lines) = read(&file, Clock::now());
+    if damaged_lines > 0 {
+        tracing::warn!(
+            file = %file.display(),
+            damaged_lines,
+            "saved conversations cannot be read, and may leave their engines once"
+        );
     }
+
+    let prompts = restored.len();
+    tracing::info!(file = %file.display(), prompts, "conversations of the last minutes are kept");
+    for prompt in restored {
+        memory.restore(prompt);
+    }
+
+    let (unsaved, queue) = mpsc::channel(UNSAVED_MAX);
+    memory.unsaved.get_or_init(|| unsaved);
+    save(file.into(), queue, stop)
 }
 
 async fn save(
@@ -67,18 +66,24 @@ async fn save(
 ) {
     let mut has_failed = false;
     while !stop.is_cancelled() {
-        let pause = tokio::time::sleep(SAVE_INTERVAL);
-        stop.run_until_cancelled(pause).await;
+        // A stop ends the pause early, so that the last prompts are saved too.
+        stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL))
+            .await;
+
         let waiting = queue.len();
         if waiting == 0 {
             continue;
         }
         let mut prompts = Vec::new();
         queue.recv_many(&mut prompts, waiting).await;
+
         let path = Arc::clone(&file);
-        let saved = tokio::task::spawn_blocking(move || append(&path, &prompts, Clock::now()));
-        let saved = saved.await.unwrap_or_else(|error| Err(error.into()));
-        if let (Err(error), false) = (&saved, has_failed) {
+        let task = tokio::task::spawn_blocking(move || append(&path, &prompts, Clock::now()));
+        let saved = task.await.unwrap_or_else(|error| Err(error.into()));
+
+        if let Err(error) = &saved
+            && !has_failed
+        {
             tracing::warn!(
                 file = %file.display(),
                 %error,
@@ -93,30 +98,41 @@ async fn save(
 fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: Clock) -> io::Result<()> {
     let mut lines = String::new();
     for prompt in prompts {
-        let (at, start) = (clock.unix_ms(prompt.at), prompt.process_start_ms);
-        // The newline comes first, to terminate a line that a crash cut short.
-        let Slot { engine, rank } = prompt.endpoint;
-        let _ = write!(lines, "\n{at} {}", engine.address);
-        if engine.url != 0 || rank.is_some() {
-            let rank = rank.map(|rank| rank.to_string()).unwrap_or_default();
-            let _ = write!(lines, "/{}/{rank}", engine.url);
-        }
-        let _ = write!(lines, " {}", start.unwrap_or(0));
-        for hash in &prompt.hashes {
-            let _ = write!(lines, " {hash:x}");
-        }
+        write_line(&mut lines, prompt, clock).map_err(io::Error::other)?;
     }
+
     let mut open = OpenOptions::new().create(true).append(true).open(file)?;
     open.write_all(lines.as_bytes())?;
+
     if open.metadata()?.len() > FILE_BYTES {
         fs::rename(file, older(file))?;
     }
     Ok(())
 }
 
+fn write_line(lines: &mut String, prompt: &ConfirmedPrefix, clock: Clock) -> fmt::Result {
+    // The newline comes first, to terminate a line that a crash cut short.
+    write!(lines, "\n{}", clock.unix_ms(prompt.confirmed_at))?;
+
+    let Placement { engine, rank } = prompt.endpoint;
+    write!(lines, " {}", engine.address)?;
+    if engine.url != 0 || rank.is_some() {
+        let rank = rank.map(|rank| rank.to_string()).unwrap_or_default();
+        write!(lines, "/{}/{rank}", engine.url)?;
+    }
+
+    write!(lines, " {}", prompt.process_start_ms.unwrap_or(0))?;
+    for hash in &prompt.hashes {
+        write!(lines, " {hash:x}")?;
+    }
+    Ok(())
+}
+
 /// The unexpired prompts, oldest first, and the number of damaged lines.
 fn read(file: &Path, clock: Clock) -> (Vec<ConfirmedPrefix>, usize) {
-    let (mut prompts, mut damaged_lines) = (Vec::new(), 0);
+    let mut prompts = Vec::new();
+    let mut damaged_lines = 0;
+
     for file in [&older(file), file] {
         let bytes = fs::read(file).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
@@ -130,27 +146,34 @@ fn read(file: &Path, clock: Clock) -> (Vec<ConfirmedPrefix>, usize) {
     (prompts, damaged_lines)
 }
 
-/// The line's prompt unless it has expired; `None` if the line is damaged.
-fn parse(line: &str, clock: Clock) -> Option<impl Iterator<Item = ConfirmedPrefix>> {
+/// `None` if the line is damaged, and `Some(None)` if its prompt has expired.
+fn parse(line: &str, clock: Clock) -> Option<Option<ConfirmedPrefix>> {
     let mut words = line.split(' ');
-    let at = clock.recent(words.next()?.parse().ok()?);
-    let mut parts = words.next()?.split('/');
+    let unix_ms = words.next()?.parse().ok()?;
+    let endpoint = parse_endpoint(words.next()?)?;
+    let start_ms: u64 = words.next()?.parse().ok()?;
+    let hashes = words
+        .map(|hash| u64::from_str_radix(hash, 16).ok())
+        .collect::<Option<_>>()?;
+
+    Some(clock.recent(unix_ms).map(|confirmed_at| ConfirmedPrefix {
+        confirmed_at,
+        endpoint,
+        process_start_ms: (start_ms > 0).then_some(start_ms),
+        hashes,
+    }))
+}
+
+/// Reads `ADDRESS` or `ADDRESS/URL_HASH/RANK`, where the rank may be empty.
+fn parse_endpoint(word: &str) -> Option<Placement> {
+    let mut parts = word.split('/');
     let engine = EngineId {
         address: parts.next()?.parse().ok()?,
         url: parts.next().map_or(Ok(0), str::parse).ok()?,
     };
+
     let rank = parts.next().and_then(|rank| rank.parse().ok());
-    let endpoint = Slot { engine, rank };
-    let start: u64 = words.next()?.parse().ok()?;
-    let hashes = words.map(|hash| u64::from_str_radix(hash, 16).ok());
-    let hashes = hashes.collect::<Option<_>>()?;
-    let prompt = at.map(|at| ConfirmedPrefix {
-        at,
-        endpoint,
-        process_start_ms: (start > 0).then_some(start),
-        hashes,
-    });
-    Some(prompt.into_iter())
+    Some(Placement { engine, rank })
 }
 
 fn older(file: &Path) -> PathBuf {
@@ -173,14 +196,16 @@ impl Clock {
         }
     }
 
-    fn unix_ms(self, at: Instant) -> u128 {
-        self.unix.saturating_sub(self.instant - at).as_millis()
+    fn unix_ms(self, time: Instant) -> u128 {
+        self.unix.saturating_sub(self.instant - time).as_millis()
     }
 
     /// `None` if the time is in the future, or too long ago to count.
     fn recent(self, unix_ms: u64) -> Option<Instant> {
-        let age = self.unix.checked_sub(Duration::from_millis(unix_ms));
-        let age = age.filter(|age| *age <= CONFIRMED_TTL)?;
+        let age = self.unix.checked_sub(Duration::from_millis(unix_ms))?;
+        if age > CONFIRMED_TTL {
+            return None;
+        }
         self.instant.checked_sub(age)
     }
 }
@@ -198,8 +223,8 @@ mod tests {
 
     fn prompt(clock: Clock, hashes: Vec<u64>) -> ConfirmedPrefix {
         ConfirmedPrefix {
-            at: clock.instant,
-            endpoint: Slot {
+            confirmed_at: clock.instant,
+            endpoint: Placement {
                 engine: EngineId {
                     address: "[fd00::1]:8000".parse().unwrap(),
                     url: 0,

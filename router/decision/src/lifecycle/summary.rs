@@ -10,7 +10,7 @@ use router_openai::RefusedKind;
 use super::machine::Ending;
 use super::observer::End;
 use super::prediction::Prediction;
-use crate::commit::report::TARGET;
+use crate::LOG_TARGET;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionStats, Mode, Scorers};
 
@@ -62,7 +62,7 @@ impl Summary {
         }
 
         tracing::debug!(
-            target: TARGET,
+            target: LOG_TARGET,
             {
                 "x-request-id" = self.request_id,
                 mode = self.mode.as_str(),

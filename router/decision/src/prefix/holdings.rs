@@ -1,34 +1,33 @@
 //! A score response, indexed by endpoint address.
 
-use std::net::IpAddr;
-
 use hashbrown::HashMap;
 use proto_api::v1;
 use router_monitor::EngineId;
 use smallvec::SmallVec;
 
 use crate::SubsetEntry;
-use crate::choose::ranks::Slot;
+use crate::history::Placement;
 
 /// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
     rows: Vec<v1::EndpointScore>,
     /// Indexes in `rows`, one for each rank.
-    by_address: HashMap<(IpAddr, Option<u16>), SmallVec<[usize; 2]>>,
-    /// The prompt's keys, one list for each kind of block.
+    by_address: HashMap<SubsetEntry, SmallVec<[usize; 2]>>,
+    /// The prompt's keys, one list for each block size and profile.
     pub(crate) keys: Vec<v1::RouteKeys>,
 }
 
 impl Holdings {
     /// Ignores rows whose endpoint is not an IP address: requests cannot be routed to a name.
-    pub(crate) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
+    pub(super) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
         let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(rows.len());
         for (index, row) in rows.iter().enumerate() {
-            if let Some(SubsetEntry { ip, port }) = SubsetEntry::parse(&row.address) {
-                by_address.entry((ip, port)).or_default().push(index);
+            if let Some(address) = SubsetEntry::parse(&row.address) {
+                by_address.entry(address).or_default().push(index);
             }
         }
+
         Self {
             rows,
             by_address,
@@ -37,24 +36,30 @@ impl Holdings {
     }
 
     /// The rows of an engine. They have the index's name for it, not the pool's: engines often name
-    /// themselves without a port. The index cannot tell engines apart that share an address.
+    /// themselves without a port.
     pub(crate) fn rows(&self, engine: EngineId) -> impl Iterator<Item = &v1::EndpointScore> {
-        let (ip, port) = (engine.address.ip().to_canonical(), engine.address.port());
-        let rows = [None, Some(port)].map(|port| self.by_address.get(&(ip, port)));
-        let rows = rows.into_iter().flatten().flatten();
-        rows.filter(move |_| engine.url == 0)
-            .map(|at| &self.rows[*at])
+        // The index cannot tell engines apart that share an address and differ in their URL.
+        let is_indexed = engine.url == 0;
+        let addresses = is_indexed.then(|| SubsetEntry::covering(engine.address));
+
+        addresses
+            .into_iter()
+            .flatten()
+            .filter_map(|address| self.by_address.get(&address))
+            .flatten()
+            .map(|index| &self.rows[*index])
     }
 
     /// The row with the most blocks, then the best score, then the lowest rank.
-    pub(crate) fn of(&self, slot: Slot) -> Option<&v1::EndpointScore> {
-        let rows = self.rows(slot.engine);
-        let rows = rows.filter(|row| slot.rank.is_none_or(|rank| row.rank == rank));
-        rows.max_by(|a, b| {
-            let order = a.matched_blocks.cmp(&b.matched_blocks);
-            let order = order.then(a.score.total_cmp(&b.score));
-            order.then(b.rank.cmp(&a.rank))
-        })
+    pub(crate) fn of(&self, placement: Placement) -> Option<&v1::EndpointScore> {
+        self.rows(placement.engine)
+            .filter(|row| placement.rank.is_none_or(|rank| row.rank == rank))
+            .max_by(|one, other| {
+                one.matched_blocks
+                    .cmp(&other.matched_blocks)
+                    .then(one.score.total_cmp(&other.score))
+                    .then(other.rank.cmp(&one.rank))
+            })
     }
 
     /// The data-parallel ranks that the index knows of an engine, in order.
@@ -65,10 +70,17 @@ impl Holdings {
         ranks
     }
 
+    /// Whether the engine will choose among several ranks itself.
+    pub(crate) fn is_rank_unknown(&self, placement: Placement) -> bool {
+        placement.rank.is_none() && self.ranks(placement.engine).len() > 1
+    }
+
     /// The block sizes that engines announce.
-    pub(crate) fn block_sizes(&self) -> impl Iterator<Item = u32> {
-        let rows = self.rows.iter();
-        rows.map(|row| row.block_size).filter(|size| *size > 0)
+    pub(super) fn block_sizes(&self) -> impl Iterator<Item = u32> {
+        self.rows
+            .iter()
+            .map(|row| row.block_size)
+            .filter(|size| *size > 0)
     }
 }
 
@@ -88,7 +100,10 @@ mod tests {
 
     fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
         let engine = router_monitor::Engine::at(address.parse().unwrap()).id;
-        let (row, ranks) = (holdings.of(Slot::whole(engine))?, holdings.ranks(engine));
+        let (row, ranks) = (
+            holdings.of(Placement::whole(engine))?,
+            holdings.ranks(engine),
+        );
         Some((
             row.matched_blocks,
             row.rank,

@@ -39,37 +39,54 @@ pub(crate) fn resolve(
     model: Option<&str>,
     request_id: &str,
 ) -> ResolvedModel {
-    let only = || view.models.keys().next().filter(|_| view.models.len() == 1);
-    let name = model.or_else(|| only().map(String::as_str));
+    let name = model.or_else(|| only_model(view));
     let rule = name.and_then(|name| view.models.get(name));
     let rewrite = headers
         .first_of(&REWRITE)
         .filter(|target| is_allowed_rewrite(view, target));
+
+    // A request that may mean several models gets the lowest of their criticalities.
     let criticality = if model.is_some() {
-        // A request that names two models gets the lower priority.
-        let rules = [rule, rewrite.and_then(|target| view.models.get(target))];
-        rules
-            .into_iter()
-            .flatten()
+        let rewrite_rule = rewrite.and_then(|target| view.models.get(target));
+        rule.into_iter()
+            .chain(rewrite_rule)
             .map(|rule| rule.criticality)
             .min()
     } else {
         view.models.values().map(|rule| rule.criticality).min()
     };
     let criticality = criticality.unwrap_or_default();
+
+    // The request's id is the seed, so that a retry at any picker gets the same target.
     let target = rewrite.or_else(|| weighted_target(rule?, stable_hash(&(request_id, 0_u64))));
-    let objective = headers
-        .first_of(&OBJECTIVE)
-        .and_then(|name| view.objectives.get(name));
+
     ResolvedModel {
         target: target.or(name).unwrap_or_default().to_owned(),
         renamed: target.is_some_and(|target| Some(target) != name),
         criticality,
-        priority: objective.copied().unwrap_or(match criticality {
-            Criticality::Sheddable => -1,
-            Criticality::Standard => 0,
-            Criticality::Critical => 1,
-        }),
+        priority: priority(view, headers, criticality),
+    }
+}
+
+fn only_model(view: &PoolView) -> Option<&str> {
+    if view.models.len() != 1 {
+        return None;
+    }
+    view.models.keys().next().map(String::as_str)
+}
+
+/// An InferenceObjective that the request names overrules its model's criticality.
+fn priority(view: &PoolView, headers: &Headers, criticality: Criticality) -> i32 {
+    if let Some(name) = headers.first_of(&OBJECTIVE)
+        && let Some(priority) = view.objectives.get(name)
+    {
+        return *priority;
+    }
+
+    match criticality {
+        Criticality::Sheddable => -1,
+        Criticality::Standard => 0,
+        Criticality::Critical => 1,
     }
 }
 
@@ -87,6 +104,7 @@ fn is_allowed_rewrite(view: &PoolView, target: &str) -> bool {
     if target.is_empty() || target.len() > TARGET_BYTES_MAX {
         return false;
     }
+
     let mut targets = view.models.values().flat_map(|rule| &rule.targets);
     view.models.is_empty()
         || view.models.contains_key(target)
@@ -95,16 +113,21 @@ fn is_allowed_rewrite(view: &PoolView, target: &str) -> bool {
 
 /// Chooses a target with a probability in proportion to its weight.
 fn weighted_target(rule: &ModelRule, seed: u64) -> Option<&str> {
-    let total: u64 = rule.targets.iter().map(|t| u64::from(t.weight)).sum();
+    let total: u64 = rule
+        .targets
+        .iter()
+        .map(|target| u64::from(target.weight))
+        .sum();
     let mut left = seed.checked_rem(total)?;
-    rule.targets.iter().find_map(|target| {
+
+    for target in &rule.targets {
         let weight = u64::from(target.weight);
         if left < weight {
-            return Some(target.name.as_str());
+            return Some(&target.name);
         }
         left -= weight;
-        None
-    })
+    }
+    None
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Hashes a prompt in one pass: its prefixes, its marks, and the conversation that it belongs to.
+//! Hashes a prompt in one pass: its prefixes, its checkpoints, and the conversation that it belongs to.
 //!
 //! The JSON is hashed as the client wrote it, in the order tools, system text, messages. Model,
 //! adapter and salt come first, because engines keep their caches apart.
@@ -10,10 +10,9 @@ use bytes::Bytes;
 use proto_api::PromptPart;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
+use super::ParsedRequest;
+use super::checkpoints::{Checkpoints, Part};
 use crate::RouteRequest;
-use crate::admit::flow_control::tenant_of;
-use crate::request::ReadRequest;
-use crate::request::marks::{Marks, Part};
 use router_openai::ApiPath;
 use router_openai::{Member, Turn};
 
@@ -53,7 +52,8 @@ pub(crate) struct PromptHashes {
     /// The same for all turns of a conversation, on every picker: `id`, else the hash of the
     /// prompt up to its first answer. `None` for a short prompt that is no chat.
     pub(crate) conversation: Option<u64>,
-    pub(crate) marks: Bytes,
+    /// Packed for the decision's report.
+    pub(crate) checkpoints: Bytes,
 }
 
 /// The hash of a prompt's first `bytes`.
@@ -64,57 +64,32 @@ pub(crate) struct PrefixHash {
 }
 
 impl PromptHashes {
-    pub(crate) fn of(route: &RouteRequest, request: &ReadRequest<'_>) -> Self {
+    pub(crate) fn of(route: &RouteRequest, request: &ParsedRequest<'_>) -> Self {
         // Such as counting a conversation's tokens, which is no turn of it.
         if request.path == ApiPath::Named {
             return Self::default();
         }
+
         let mut hasher = PrefixHasher::default();
-        hasher.state.update(request.target_model().as_bytes());
-        let salts = [Member::Salt, Member::ExtraKey].map(|salt| request.member(salt));
-        for (mark, scope) in (0xfa..).zip([request.adapter(), salts[0], salts[1]]) {
-            if let Some(scope) = scope {
-                // No text has such a byte.
-                hasher.state.update(&[mark]);
-                hasher.state.update(scope.as_bytes());
-            }
-        }
-        let tenant = tenant_of(route);
-        let header = |name| route.headers.get(name).filter(|id| !id.is_empty());
-        let id = ID_HEADERS.into_iter().find_map(header);
-        let id = id.or_else(|| request.member(Member::CacheKey)).map(|id| {
-            let id = xxh3_64_with_seed(id.as_bytes(), hasher.state.digest() ^ tenant);
-            header(AGENT_HEADER).map_or(id, |agent| xxh3_64_with_seed(agent.as_bytes(), id))
-        });
-        hasher.marks.scope = hasher.state.digest() ^ tenant;
+        hasher.add_cache_scope(request);
+
+        // Tenants share prefixes, but neither conversations nor checkpoints.
+        let tenant = route.tenant();
+        let tenant_scope = hasher.state.digest() ^ tenant;
+        hasher.checkpoints.scope = tenant_scope;
+        let id = conversation_id(route, request, tenant_scope);
+
         if let Some(tokens) = &route.tokens {
-            hasher.update_marked(&tokens.ids_le, Part::WHOLE);
+            hasher.add_part(&tokens.ids_le, Part::WHOLE);
         }
-        let mut opening = None;
-        if let Some((body, fields)) = request.text() {
-            let mut feed = |at, parts: &[Part]| hasher.feed(body, at, parts, &fields.ignored);
-            for (member, kind) in [
-                (Member::Tools, PromptPart::Tool),
-                (Member::System, PromptPart::System),
-                (Member::Instructions, PromptPart::System),
-            ] {
-                if let Some(at) = fields.at(member) {
-                    feed(at.clone(), &Part::of(fields, at, kind));
-                }
-            }
-            let prompt = request.prompt_at().unwrap_or_default();
-            let parts = Part::of(fields, prompt.clone(), PromptPart::Message);
-            let end = opening_end(&fields.turns, &prompt);
-            let cut = end.unwrap_or(prompt.end);
-            let hash = feed(prompt.start..cut, &parts);
-            feed(cut..prompt.end, &parts);
-            opening = (end.is_some() || !hasher.prefixes.is_empty()).then_some(hash ^ tenant);
-        }
+        let opening = hasher.add_body(request).map(|hash| hash ^ tenant);
+
+        let (prefixes, checkpoints) = hasher.finish();
         Self {
-            marks: std::mem::take(&mut hasher.marks).finish(),
-            prefixes: hasher.finish(),
+            prefixes,
             id,
             conversation: id.or(opening),
+            checkpoints,
         }
     }
 
@@ -123,104 +98,197 @@ impl PromptHashes {
         let prefixes = self.prefixes.iter().map(|prefix| prefix.hash);
         prefixes.chain(self.conversation).collect()
     }
+
+    /// The share of the prompt that its shortest `count` prefixes cover.
+    pub(crate) fn share_of(&self, count: usize) -> f64 {
+        match (self.prefixes[..count].last(), self.prefixes.last()) {
+            (Some(longest), Some(whole)) => longest.bytes as f64 / whole.bytes as f64,
+            _ => 0.0,
+        }
+    }
 }
 
-/// Where the questions before the first answer end. A long question after a short greeting belongs
+/// The hash of the client's name for the conversation, if it gives one.
+fn conversation_id(route: &RouteRequest, request: &ParsedRequest<'_>, scope: u64) -> Option<u64> {
+    let header = |name| route.headers.get(name).filter(|id| !id.is_empty());
+    let name = ID_HEADERS
+        .into_iter()
+        .find_map(header)
+        .or_else(|| request.member(Member::CacheKey))?;
+
+    let session = xxh3_64_with_seed(name.as_bytes(), scope);
+    match header(AGENT_HEADER) {
+        Some(agent) => Some(xxh3_64_with_seed(agent.as_bytes(), session)),
+        None => Some(session),
+    }
+}
+
+/// Where the user's messages before the first answer end. A long one after a short greeting belongs
 /// to them, because many conversations begin with the same greeting.
 fn opening_end(turns: &[Turn], prompt: &Range<usize>) -> Option<usize> {
-    let turns = turns.iter().filter(|turn| prompt.contains(&turn.at.start));
-    let turns = turns.skip_while(|turn| !turn.is_question);
-    let first = turns.clone().next()?.at.start;
-    let greeting = turns
-        .clone()
-        .take_while(|turn| turn.at.start < first + PREFIX_BYTES_MIN);
-    let task = greeting.filter(|turn| turn.is_question && turn.at.len() >= PREFIX_BYTES_MIN);
-    let questions = turns.take_while(|turn| turn.is_question);
-    questions.chain(task).map(|turn| turn.at.end).max()
+    let turns = turns
+        .iter()
+        .filter(|turn| prompt.contains(&turn.at.start))
+        .skip_while(|turn| !turn.is_question);
+    let start = turns.clone().next()?.at.start;
+
+    let before_answer = turns.clone().take_while(|turn| turn.is_question);
+    let after_greeting = turns
+        .take_while(|turn| turn.at.start < start + PREFIX_BYTES_MIN)
+        .filter(|turn| turn.is_question && turn.at.len() >= PREFIX_BYTES_MIN);
+
+    before_answer
+        .chain(after_greeting)
+        .map(|turn| turn.at.end)
+        .max()
 }
 
 #[derive(Default)]
 struct PrefixHasher {
     state: Xxh3,
+    /// The length of the prompt so far.
     bytes: usize,
     prefixes: Vec<PrefixHash>,
-    marks: Marks,
+    checkpoints: Checkpoints,
 }
 
 impl PrefixHasher {
-    /// Adds a range of a body without what is `ignored`, and marks the `parts` that end in it.
-    /// Returns the hash of all so far.
-    fn feed(
+    /// Adds what engines keep their caches apart by. It does not count as bytes of the prompt.
+    fn add_cache_scope(&mut self, request: &ParsedRequest<'_>) {
+        self.state.update(request.target_model().as_bytes());
+
+        // The tags are bytes that no UTF-8 text has.
+        for (tag, member) in [
+            (0xfa, Member::Adapter),
+            (0xfb, Member::Salt),
+            (0xfc, Member::ExtraKey),
+        ] {
+            if let Some(value) = request.member(member) {
+                self.state.update(&[tag]);
+                self.state.update(value.as_bytes());
+            }
+        }
+    }
+
+    /// Adds the body's prompt. Returns the hash of its opening, which all turns of a conversation share,
+    /// unless the prompt is short and no chat.
+    fn add_body(&mut self, request: &ParsedRequest<'_>) -> Option<u64> {
+        let (body, fields) = request.text()?;
+
+        for (member, kind) in [
+            (Member::Tools, PromptPart::Tool),
+            (Member::System, PromptPart::System),
+            (Member::Instructions, PromptPart::System),
+        ] {
+            if let Some(range) = fields.at(member) {
+                let parts = Part::of(fields, range.clone(), kind);
+                self.add_range(body, range, &parts, &fields.ignored);
+            }
+        }
+
+        let prompt = request.prompt_range().unwrap_or_default();
+        let parts = Part::of(fields, prompt.clone(), PromptPart::Message);
+        let opening_end = opening_end(&fields.turns, &prompt);
+        let split = opening_end.unwrap_or(prompt.end);
+
+        self.add_range(body, prompt.start..split, &parts, &fields.ignored);
+        let opening = self.state.digest();
+        self.add_range(body, split..prompt.end, &parts, &fields.ignored);
+
+        let is_telling = opening_end.is_some() || !self.prefixes.is_empty();
+        is_telling.then_some(opening)
+    }
+
+    /// Adds a range of a body without what is `ignored`, with checkpoints in the `parts` that end in it.
+    fn add_range(
         &mut self,
         body: &[u8],
         range: Range<usize>,
         parts: &[Part],
         ignored: &[Range<usize>],
-    ) -> u64 {
+    ) {
         let mut from = range.start;
-        for part in parts
-            .iter()
-            .filter(|part| range.start < part.end && part.end <= range.end)
-        {
-            self.update_marked(&without(body, from..part.end, ignored), *part);
-            from = part.end;
+        for part in parts {
+            if range.start < part.end && part.end <= range.end {
+                self.add_part(&without(body, from..part.end, ignored), *part);
+                from = part.end;
+            }
         }
-        self.update(&without(body, from..range.end, ignored));
-        self.state.digest()
+
+        self.add_text(&without(body, from..range.end, ignored));
     }
 
-    fn update_marked(&mut self, text: &[u8], part: Part) {
+    fn add_part(&mut self, text: &[u8], part: Part) {
         let mut from = 0;
         for cut in Part::cuts(text, self.bytes).chain([text.len()]) {
-            self.update(&text[from..cut]);
-            let is_end = cut == text.len();
-            if !is_end || from > 0 || self.marks.wants_end(part, self.bytes) {
-                self.marks
-                    .add(part, &text[..cut], is_end, self.bytes, self.state.digest());
+            self.add_text(&text[from..cut]);
+
+            // A part with checkpoints inside always gets one at its end.
+            let ends_part = cut == text.len();
+            if !ends_part || from > 0 || self.checkpoints.wants_end(part, self.bytes) {
+                let prefix = PrefixHash {
+                    bytes: self.bytes,
+                    hash: self.state.digest(),
+                };
+                self.checkpoints.add(part, &text[..cut], ends_part, prefix);
             }
             from = cut;
         }
     }
 
-    fn update(&mut self, mut text: &[u8]) {
+    fn add_text(&mut self, mut text: &[u8]) {
         while !text.is_empty() {
-            let last = self.prefixes.last().map_or(0, |prefix| prefix.bytes);
-            let next = last + PREFIX_BYTES_MIN.max(last / STEP_PARTS);
-            let (now, later) = text.split_at(text.len().min(next - self.bytes));
-            self.state.update(now);
-            self.bytes += now.len();
-            if self.bytes == next {
+            let last_end = self.prefixes.last().map_or(0, |prefix| prefix.bytes);
+            let next_end = last_end + PREFIX_BYTES_MIN.max(last_end / STEP_PARTS);
+
+            let (piece, rest) = text.split_at(text.len().min(next_end - self.bytes));
+            self.state.update(piece);
+            self.bytes += piece.len();
+            text = rest;
+
+            if self.bytes == next_end {
                 self.end_prefix();
             }
-            text = later;
         }
     }
 
     fn end_prefix(&mut self) {
-        let (bytes, hash) = (self.bytes, self.state.digest());
-        self.prefixes.push(PrefixHash { bytes, hash });
+        self.prefixes.push(PrefixHash {
+            bytes: self.bytes,
+            hash: self.state.digest(),
+        });
     }
 
-    fn finish(mut self) -> Vec<PrefixHash> {
-        if self.prefixes.last().is_some_and(|it| it.bytes < self.bytes) {
+    /// The prefixes, and the packed checkpoints.
+    fn finish(mut self) -> (Vec<PrefixHash>, Bytes) {
+        if self
+            .prefixes
+            .last()
+            .is_some_and(|last| last.bytes < self.bytes)
+        {
             self.end_prefix();
         }
-        self.prefixes
+        (self.prefixes, self.checkpoints.finish())
     }
 }
 
 /// A range of a body, without the `ignored` ranges that begin in it.
 fn without<'a>(body: &'a [u8], range: Range<usize>, ignored: &[Range<usize>]) -> Cow<'a, [u8]> {
-    let before = |at| ignored.partition_point(|gap| gap.start < at);
-    let gaps = ignored.get(before(range.start)..before(range.end));
-    let Some(gaps @ [_, ..]) = gaps else {
+    let gaps_before = |offset| ignored.partition_point(|gap| gap.start < offset);
+    let gaps = ignored
+        .get(gaps_before(range.start)..gaps_before(range.end))
+        .unwrap_or_default();
+    if gaps.is_empty() {
         return Cow::Borrowed(&body[range]);
-    };
-    let (mut text, mut from) = (Vec::new(), range.start);
+    }
+
+    let mut text = Vec::new();
+    let mut from = range.start;
     for gap in gaps {
         text.extend_from_slice(&body[from..gap.start.clamp(from, range.end)]);
         from = gap.end.clamp(from, range.end);
     }
+
     text.extend_from_slice(&body[from..range.end]);
     Cow::Owned(text)
 }

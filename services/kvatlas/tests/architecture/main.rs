@@ -232,6 +232,37 @@ fn files_are_named_like_their_module() {
 }
 
 #[test]
+fn a_step_of_a_decision_imports_only_earlier_steps() {
+    let steps = rules::DECISION_STEPS;
+    let mut faults = Vec::new();
+    let mut imports = 0;
+
+    for source in sources::rust_files(&root()) {
+        let Some(path) = source.path.strip_prefix("router/decision/src/") else {
+            continue;
+        };
+        let module = path.split(['/', '.']).next().unwrap();
+
+        // The decider runs all steps, and the modules that are no step lie below them.
+        let may_import = match module {
+            "decider" | "lib" => steps.len(),
+            _ => steps.iter().position(|step| *step == module).unwrap_or(0),
+        };
+        for (position, step) in steps.iter().enumerate() {
+            if *step != module && source.text.contains(&format!("crate::{step}::")) {
+                imports += 1;
+                if position >= may_import {
+                    faults.push(format!("{} imports {step}", source.path));
+                }
+            }
+        }
+    }
+
+    assert!(imports > 20, "only {imports} imports of steps were found");
+    assert_none("imports against the order of the steps", &faults);
+}
+
+#[test]
 fn the_architecture_page_names_files_that_exist() {
     let page = fs::read_to_string(root().join("docs/ARCHITECTURE.md")).unwrap();
     let folders = [

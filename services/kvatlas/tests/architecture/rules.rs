@@ -32,6 +32,9 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
     "openssl-sys",
 ];
 
+/// The modules of `router/decision` that are the steps of a decision, in their order.
+pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
+
 /// Which packages of ours a package may import.
 pub(crate) struct Allowed {
     normal: &'static [&'static str],

@@ -15,8 +15,8 @@ fn engine(port: u16) -> Arc<Engine> {
     Engine::at(([10, 0, 0, 1], port).into())
 }
 
-fn address(port: u16) -> Slot {
-    Slot::whole(engine(port).id)
+fn address(port: u16) -> Placement {
+    Placement::whole(engine(port).id)
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn requests_come_and_go() {
 fn a_request_that_moves_takes_its_conversation_along_from_its_rank_too() {
     let tracker = Arc::<InFlightTracker>::default();
     let mut guard = tracker.lock().send(&engine(1), Some(3), prompt(900));
-    let rank = Slot {
+    let rank = Placement {
         rank: Some(3),
         ..address(1)
     };

@@ -19,18 +19,18 @@ fn prompt(hashes: &[u64]) -> PromptHashes {
 
 fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> ConfirmedPrefix {
     ConfirmedPrefix {
-        at,
-        endpoint: Slot::whole(engine.id),
+        confirmed_at: at,
+        endpoint: Placement::whole(engine.id),
         process_start_ms: Some(7),
         hashes: hashes.to_vec(),
     }
 }
 
 fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> Recalled {
-    let (slot, age_max) = (Slot::whole(engine.id), 5 * SECOND);
+    let (placement, age_max) = (Placement::whole(engine.id), 5 * SECOND);
     let recall = Recall {
         engine,
-        slot,
+        placement,
         age_max,
     };
     memory.recall(&prompt(hashes), [recall].into_iter(), now)[0]
@@ -47,13 +47,13 @@ fn an_intent_follows_its_request_and_leaves_nothing() {
         let known = engines.iter().map(|at| recalled(&memory, at, &[1, 9], now));
         Vec::from_iter(known.map(|it| (it.share, it.has_refused)))
     };
-    let mut intent = memory.intend(&engines[0], None, vec![1, 2]);
+    let mut intent = memory.add_pending(&engines[0], None, vec![1, 2]);
     assert_eq!(known(now), [(0.5, false), (0.0, false)]);
     intent.move_to(&engines[1]);
     assert_eq!(known(now), [(0.0, true), (0.5, false)]);
     drop(intent);
     assert_eq!(known(now + 2 * CONFIRMED_TTL), [(0.0, false); 2]);
-    assert!(memory.known().holders.is_empty());
+    assert!(memory.known().recipients.is_empty());
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
         assert_eq!(share(0), expected, "{start_ms:?}");
     }
     memory.restore(fact(&engine, &[3], now + CONFIRMED_TTL + SECOND));
-    assert_eq!(Vec::from_iter(memory.known().holders.keys()), [&3]);
+    assert_eq!(Vec::from_iter(memory.known().recipients.keys()), [&3]);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
         fact.hashes.resize(HASHES_MAX / 4, number.into());
         memory.restore(fact);
     }
-    assert_eq!(memory.known().fact_hashes, HASHES_MAX);
+    assert_eq!(memory.known().confirmed_hashes, HASHES_MAX);
     let share = |number| recalled(&memory, &engine, &[0, number], now + 5 * SECOND).share;
     assert_eq!([1, 2, 5].map(share), [0.5, 1.0, 1.0]);
 }
@@ -103,7 +103,7 @@ fn the_engines_of_a_prompt_are_found_among_many() {
 fn a_prefix_is_forgotten_with_the_last_of_its_engines() {
     let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
     let ports = [1, 2, 1, 3];
-    let intents = ports.map(|port| memory.intend(&engine(port), None, vec![7]));
+    let intents = ports.map(|port| memory.add_pending(&engine(port), None, vec![7]));
     let mut intents = intents.into_iter();
     for expected in [[1.0, 1.0, 1.0], [1.0, 0.0, 1.0], [0.0, 0.0, 1.0], [0.0; 3]] {
         assert!(memory.knows(7));

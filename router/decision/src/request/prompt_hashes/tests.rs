@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::Subset;
+use crate::request::Parsing;
 use router_openai::MEDIA_BYTES;
 use router_openai::{BodyDecoder, Headers};
 
@@ -24,7 +25,7 @@ async fn hashed_with(headers: &[(&str, &'static str)], path: &str, body: Value) 
         deadline: Instant::now() + Duration::from_secs(60),
     };
     let (view, decoder) = (PoolView::default(), BodyDecoder::default());
-    let request = ReadRequest::read(&route, &view, &decoder, route.deadline, false).await;
+    let request = ParsedRequest::parse(&route, &view, &decoder, Parsing::Fields).await;
     PromptHashes::of(&route, &request.ok().unwrap())
 }
 
@@ -191,7 +192,7 @@ fn lines(count: usize) -> String {
 
 /// How many of the first prompt's marks the second has, by prefix and by text.
 fn same_marks(one: &PromptHashes, other: &PromptHashes) -> [usize; 2] {
-    let [one, other] = [one, other].map(|it| PromptCheckpoint::unpack(&it.marks));
+    let [one, other] = [one, other].map(|it| PromptCheckpoint::unpack(&it.checkpoints));
     let hashes: [fn(&PromptCheckpoint) -> u64; 2] = [|it| it.prefix, |it| it.text.into()];
     hashes.map(|hash| {
         let is_shared = |mark: &&PromptCheckpoint| other.iter().any(|it| hash(it) == hash(mark));
@@ -209,7 +210,7 @@ async fn marks_name_their_tools_and_messages() {
     .concat();
     let marks = hashed(CHAT, json!({"messages": messages, "tools": tools}))
         .await
-        .marks;
+        .checkpoints;
     let named = PromptCheckpoint::unpack(&marks)
         .into_iter()
         .map(|it| format!("{:?} {}", it.part, it.number));
@@ -229,7 +230,9 @@ async fn marks_find_text_again_after_a_change_but_never_under_another_salt() {
     let one = chat("9 May", "a").await;
     let [prefixes, texts] = same_marks(&one, &chat("10 September", "a").await);
     assert!(
-        prefixes == 0 && texts >= 12 && texts + 1 >= PromptCheckpoint::unpack(&one.marks).len(),
+        prefixes == 0
+            && texts >= 12
+            && texts + 1 >= PromptCheckpoint::unpack(&one.checkpoints).len(),
         "{texts}"
     );
     assert_eq!(same_marks(&one, &chat("9 May", "b").await), [0, 0]);
@@ -241,8 +244,10 @@ async fn a_long_conversation_has_few_marks_and_one_where_its_last_turn_ended() {
     let texts = Vec::from_iter(texts.iter().map(String::as_str));
     let mut earlier = turns(&texts[..591]);
     earlier[590]["cache_control"] = json!({"type": "ephemeral"});
-    let earlier = hashed(CHAT, json!({"messages": earlier})).await.marks;
-    let later = hashed(CHAT, json!({"messages": turns(&texts)})).await.marks;
+    let earlier = hashed(CHAT, json!({"messages": earlier})).await.checkpoints;
+    let later = hashed(CHAT, json!({"messages": turns(&texts)}))
+        .await
+        .checkpoints;
     let [earlier, later] = [earlier, later].map(|marks| PromptCheckpoint::unpack(&marks));
     assert!((30..=48).contains(&later.len()), "{}", later.len());
     assert!(later.contains(earlier.last().unwrap()));

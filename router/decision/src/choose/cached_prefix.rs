@@ -1,0 +1,312 @@
+//! The part of a prompt that each candidate need not compute.
+//!
+//! Three kinds of evidence are merged: the index's match by tokens, its match by text, and this picker's
+//! memory of where it has sent prefixes. The memory is read here, under the lock of the comparison, so
+//! that it includes the request that was chosen a moment ago.
+
+use std::iter;
+use std::time::Instant;
+
+use proto_api::v1;
+use router_cost::Candidate;
+use router_monitor::Engine;
+
+use super::ranks::Target;
+use crate::history::Placement;
+use crate::history::memory::{CONFIRMED_TTL, PrefixMemory, Recall, Recalled};
+use crate::prefix::ScoredPrompt;
+use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
+
+/// A prompt counts as under way if the memory has this much more of it than the index.
+const UNINDEXED_SHARE_MIN: f64 = 0.5;
+
+pub(super) struct CachedPrefixes<'a> {
+    prompt: &'a ScoredPrompt,
+    hashes: &'a PromptHashes,
+    memory: &'a PrefixMemory,
+}
+
+/// All that is known of one prompt at one endpoint.
+#[derive(Debug, Clone, Copy, Default)]
+struct Evidence {
+    /// By the engine's events and speculative routes.
+    indexed: Held,
+    /// The tokens of `indexed` that only a speculative route predicts.
+    speculative_tokens: u32,
+    /// The share of the prompt's text that estimated routes have.
+    estimated: f64,
+    /// The index has all that the endpoint holds, except for the newest prompts.
+    is_complete: bool,
+    recalled: Recalled,
+    /// Tokens of other requests' prompts that the endpoint has yet to compute.
+    pending_tokens: u64,
+}
+
+/// The part of a prompt that an endpoint need not compute.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+struct Held {
+    tokens: u32,
+    /// Weighted by medium: 0 to 1.
+    share: f64,
+}
+
+impl<'a> CachedPrefixes<'a> {
+    pub(super) fn new(
+        prompt: &'a ScoredPrompt,
+        hashes: &'a PromptHashes,
+        memory: &'a PrefixMemory,
+    ) -> Self {
+        Self {
+            prompt,
+            hashes,
+            memory,
+        }
+    }
+
+    /// Sets the prefix of each target's candidate.
+    pub(super) fn apply(&self, targets: &[Target<'_>], candidates: &mut [Candidate]) {
+        let scored = |target: &Target<'_>| self.scorer_evidence(target.placement());
+        let mut evidence: Vec<_> = targets.iter().map(scored).collect();
+
+        // Where the index is complete, the memory only bridges the time until the engine's events come.
+        let recalls = targets.iter().zip(&evidence).map(|(target, known)| Recall {
+            engine: target.engine,
+            placement: target.placement(),
+            age_max: if known.is_complete {
+                self.memory.speculation()
+            } else {
+                CONFIRMED_TTL
+            },
+        });
+        let recalled = self.memory.recall(self.hashes, recalls, Instant::now());
+
+        for (position, known) in evidence.iter_mut().enumerate() {
+            known.recalled = recalled[position];
+            known.pending_tokens = candidates[position].in_flight.prefill_tokens;
+        }
+
+        let held = merge(
+            self.prompt.prompt_tokens,
+            self.prompt.text_threshold(),
+            &evidence,
+        );
+        for (candidate, held) in candidates.iter_mut().zip(held) {
+            candidate.reusable_tokens = held.tokens;
+            candidate.prefix = held.share;
+        }
+    }
+
+    /// The cached tokens by the index alone.
+    pub(super) fn indexed_tokens(&self, placement: Placement) -> u32 {
+        self.scorer_evidence(placement).indexed.tokens
+    }
+
+    /// Whether the next turn can find the prompt if the engine chooses among its `ranks`.
+    pub(super) fn events_tell_rank(
+        &self,
+        engine: &Engine,
+        mut ranks: impl Iterator<Item = Placement>,
+    ) -> bool {
+        let has_nothing_to_find = self.hashes.prefixes.is_empty() && self.hashes.id.is_none();
+        if has_nothing_to_find {
+            return true;
+        }
+
+        // A prompt that is on its way to a rank of the engine's choice is in no index yet.
+        let whole = Placement::whole(engine.id);
+        let recall = Recall {
+            engine,
+            placement: whole,
+            age_max: self.memory.speculation(),
+        };
+        let sent_share = self
+            .memory
+            .recall(self.hashes, iter::once(recall), Instant::now())[0]
+            .share;
+        let indexed_share = self.scorer_evidence(whole).indexed.share;
+        let is_under_way = sent_share > indexed_share + UNINDEXED_SHARE_MIN;
+
+        !is_under_way
+            && self.prompt.fallback.is_none()
+            && ranks.all(|rank| self.scorer_evidence(rank).is_complete)
+    }
+
+    fn scorer_evidence(&self, placement: Placement) -> Evidence {
+        let prompt = self.prompt;
+        let mut evidence = Evidence::default();
+
+        if let Some(text_match) = &prompt.text_match {
+            evidence.estimated = text_match.share(placement);
+        }
+
+        if let Some(row) = prompt.holdings.of(placement) {
+            let counted_share =
+                f64::from(prompt.counted_tokens) / f64::from(prompt.prompt_tokens.max(1));
+            evidence.indexed = Held {
+                tokens: row.reusable_tokens.min(prompt.prompt_tokens),
+                share: row.score * counted_share,
+            };
+            evidence.speculative_tokens = row.speculative_tokens;
+            evidence.is_complete = self.is_complete(row);
+        }
+        evidence
+    }
+
+    /// Whether a row says all that there is to know.
+    fn is_complete(&self, row: &v1::EndpointScore) -> bool {
+        let has_all_events = match row.trust() {
+            v1::Trust::Exact => true,
+            // The missing blocks predate the index, and so every remembered prompt.
+            v1::Trust::Partial => self.prompt.index_age > CONFIRMED_TTL,
+            _ => false,
+        };
+
+        // Tokens end at a picture. What follows is reusable only if all before it is cached.
+        let lacking = self
+            .prompt
+            .counted_tokens
+            .saturating_sub(row.reusable_tokens);
+        has_all_events && (self.prompt.fallback.is_none() || lacking > row.block_size)
+    }
+}
+
+/// For each endpoint, the longer of its indexed prefix and its match by text. Matches by text count
+/// only if the best one exceeds `threshold`.
+fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held> {
+    let best = |share: fn(&Evidence) -> f64| evidence.iter().map(share).fold(0.0, f64::max);
+    let most_indexed = best(|known| known.indexed.share);
+    let counts_text = best(|known| known.estimated_share().max(known.recalled.share)) > threshold;
+
+    let mut all_held = Vec::with_capacity(evidence.len());
+    for known in evidence {
+        let mut held = known.without_refused_speculation();
+        if counts_text {
+            let sent_share = known.sent_share(held.share, most_indexed, prompt_tokens);
+            let by_text = sent_share.max(known.estimated_share());
+            held.tokens = held.tokens.max((by_text * f64::from(prompt_tokens)) as u32);
+            held.share = held.share.max(by_text);
+        }
+        all_held.push(held);
+    }
+
+    // Session affinity, where nothing matches anywhere. The endpoint gets no tokens, so the prompt counts
+    // as work there, and a burst with one id spreads.
+    if all_held.iter().all(|held| held.share == 0.0)
+        && let Some(last) = last_turn(evidence)
+        && !evidence[last].is_complete
+    {
+        all_held[last].share = 1.0;
+    }
+    all_held
+}
+
+/// The position of the endpoint that had the conversation's id last.
+fn last_turn(evidence: &[Evidence]) -> Option<usize> {
+    let with_age = |(position, known): (usize, &Evidence)| Some((known.recalled.id_age?, position));
+    let (_, position) = evidence.iter().enumerate().filter_map(with_age).min()?;
+    Some(position)
+}
+
+impl Evidence {
+    /// Events overrule estimated routes.
+    fn estimated_share(&self) -> f64 {
+        if self.is_complete {
+            0.0
+        } else {
+            self.estimated
+        }
+    }
+
+    /// A speculative route stays in the index even if the engine has refused its request.
+    fn without_refused_speculation(&self) -> Held {
+        let indexed = self.indexed;
+        if !self.recalled.has_refused || self.speculative_tokens == 0 {
+            return indexed;
+        }
+
+        let tokens = indexed.tokens.saturating_sub(self.speculative_tokens);
+        let kept = f64::from(tokens) / f64::from(indexed.tokens.max(1));
+        Held {
+            tokens,
+            share: indexed.share * kept,
+        }
+    }
+
+    /// The share of the prompt that this picker has sent there.
+    ///
+    /// A shared prefix ends between two hashes, so the memory underrates it. While the endpoint computes
+    /// its copy, the index of another tells the true end. Otherwise each request of a burst would seem to
+    /// compute the difference again, and too many would queue at the endpoint that the index names.
+    fn sent_share(&self, indexed_share: f64, most_indexed: f64, prompt_tokens: u32) -> f64 {
+        let sent = self.recalled.share;
+        let unannounced_tokens = (sent - indexed_share) * f64::from(prompt_tokens);
+        let is_copying =
+            unannounced_tokens > 0.0 && unannounced_tokens <= self.pending_tokens as f64;
+
+        let until_next_hash = sent..sent + sent / STEP_PARTS as f64;
+        if is_copying && until_next_hash.contains(&most_indexed) {
+            most_indexed
+        } else {
+            sent
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Such as `indexed=500 sent=250`, in tokens of a prompt of 1,000.
+    fn evidence(words: &str) -> Evidence {
+        let mut at = Evidence::default();
+        for (name, number) in words.split(' ').filter_map(|word| word.split_once('=')) {
+            let tokens: u32 = number.parse().unwrap();
+            let share = f64::from(tokens) / 1000.0;
+            match name {
+                "indexed" => at.indexed = Held { tokens, share },
+                "speculative" => at.speculative_tokens = tokens,
+                "estimated" => at.estimated = share,
+                "sent" => at.recalled.share = share,
+                "id_age" => at.recalled.id_age = Some(Duration::from_secs(tokens.into())),
+                "refused" => at.recalled.has_refused = true,
+                "complete" => at.is_complete = true,
+                "pending" => at.pending_tokens = tokens.into(),
+                _ => panic!("{name}"),
+            }
+        }
+        at
+    }
+
+    #[test]
+    fn every_rule_of_the_merge() {
+        #[rustfmt::skip]
+        let table = [
+            // The longest prefix counts, whoever knows it.
+            (0.0, ["indexed=500 sent=250", "indexed=125 sent=750"], [(500, 500), (750, 750)]),
+            (0.0, ["estimated=500 sent=250", ""], [(500, 500), (0, 0)]),
+            // Events overrule estimated routes.
+            (0.0, ["estimated=500 indexed=125 complete=1", ""], [(125, 125), (0, 0)]),
+            // The threshold is for the best match by text.
+            (0.5, ["estimated=500", "sent=250 indexed=125"], [(0, 0), (125, 125)]),
+            (0.5, ["estimated=250", "sent=750"], [(250, 250), (750, 750)]),
+            // A refusal takes speculation back, and nothing else.
+            (0.0, ["indexed=1000 speculative=750 refused=1", "sent=875"], [(250, 250), (875, 875)]),
+            (0.0, ["indexed=1000 speculative=750", "indexed=500 refused=1"], [(1000, 1000), (500, 500)]),
+            // A copy in the making ends where the original does, if that is before the next hash.
+            (0.0, ["indexed=750", "sent=700 pending=800"], [(750, 750), (750, 750)]),
+            (0.0, ["indexed=750", "sent=625 pending=800"], [(750, 750), (625, 625)]),
+            (0.0, ["indexed=750", "sent=700"], [(750, 750), (700, 700)]),
+            // An id leads to its last endpoint, unless the prompt matches anywhere.
+            (0.0, ["id_age=9", "id_age=2"], [(0, 0), (0, 1000)]),
+            (0.0, ["sent=250", "id_age=2"], [(250, 250), (0, 0)]),
+            (0.0, ["id_age=9", "id_age=2 complete=1"], [(0, 0), (0, 0)]),
+        ];
+        for (threshold, known, expected) in table {
+            let held = merge(1000, threshold, &known.map(evidence)).into_iter();
+            let held = held.map(|at| (at.tokens, (at.share * 1000.0).round() as u32));
+            assert_eq!(held.collect::<Vec<_>>(), expected, "{known:?}");
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Compares engines for one request.
+//!
+//! The cost itself is a pure function in `router/cost`. This file gathers its input, a [`Candidate`] for
+//! each rank of each engine. A new input of the cost is a field there, which
+//! [`Comparison::candidates`] sets.
+
+use std::sync::Arc;
+
+use router_cost::{
+    Candidate, Reason, Selection, SelectionError, SelectionRequest, SentRequest, share_of_others,
+};
+use router_monitor::{Attempt, Engine};
+use router_openai::{Refused, RefusedKind};
+
+use super::assignment::{Assignment, Considered};
+use super::cached_prefix::CachedPrefixes;
+use super::p2p::P2pSources;
+use super::ranks::{self, Rank, Target};
+use super::{Chooser, peers};
+use crate::admit::Admitted;
+use crate::history::in_flight::LockedRecords;
+use crate::prefix::{Matched, ScoredPrompt};
+use crate::{Mode, stable_hash};
+
+pub(super) struct Comparison<'a> {
+    chooser: &'a Chooser,
+    request: &'a Admitted<'a>,
+    prompt: &'a ScoredPrompt,
+    /// The request as the in-flight records know it.
+    sent: SentRequest,
+    cached: CachedPrefixes<'a>,
+    sources: P2pSources<'a>,
+}
+
+/// The candidates of one comparison. A target and its candidate have the same position.
+struct Table<'a> {
+    targets: Vec<Target<'a>>,
+    candidates: Vec<Candidate>,
+}
+
+impl<'a> Comparison<'a> {
+    pub(super) fn new(
+        chooser: &'a Chooser,
+        request: &'a Admitted<'a>,
+        matched: &'a Matched,
+    ) -> Self {
+        let prompt = &matched.prompt;
+        let sent = SentRequest {
+            prompt_tokens: prompt.prompt_tokens,
+            conversation: request.hashes.conversation,
+            adapter: matched.eligible.adapter,
+            is_streamed: request.parsed.is_streamed(),
+            ..SentRequest::default()
+        };
+
+        Self {
+            chooser,
+            request,
+            prompt,
+            sent,
+            cached: CachedPrefixes::new(prompt, &request.hashes, &chooser.history.prefixes),
+            sources: P2pSources::find(&chooser.fetch, &chooser.history, request, matched),
+        }
+    }
+
+    /// Assigns the request to one of `engines`, and counts it as sent there. `begin_attempt` gets the engine
+    /// and the tokens that it lacks.
+    pub(super) fn assign(
+        &self,
+        engines: &[Arc<Engine>],
+        priority: i32,
+        begin_attempt: impl FnOnce(&Arc<Engine>, u32) -> Option<Attempt>,
+    ) -> Result<Assignment, Refused> {
+        let history = &self.chooser.history;
+        let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings);
+        let targets: Vec<_> = engines.iter().flat_map(targets_of).collect();
+
+        // The lock is held until the request is recorded, so that a burst does not follow its first
+        // request, and a half-open engine gets only one probe.
+        let mut records = history.in_flight.lock();
+        let candidates = self.candidates(&targets, &mut records);
+        let table = Table {
+            targets,
+            candidates,
+        };
+
+        let request = self.selection_request(&table, engines.len(), priority, &records);
+        let selection = router_cost::select(&self.chooser.policy, &request, &table.candidates)
+            .map_err(refusal)?;
+
+        let best = selection.ranked[0];
+        let target = &table.targets[best];
+        let candidate = &table.candidates[best];
+        let missing_tokens = self
+            .prompt
+            .prompt_tokens
+            .saturating_sub(candidate.cached_tokens());
+        let rank = self.rank_to_name(&table, best);
+        let source = self.sources.source_for(target.engine, candidate);
+
+        let mut predicted = self.predictions(&table, &selection, rank.is_some());
+        if source.is_some() {
+            predicted[0].1 = Some(candidate.cached_tokens());
+        }
+
+        let attempt = begin_attempt(target.engine, missing_tokens);
+        let hashes = self.request.hashes.to_remember();
+        let pending_prefix =
+            history
+                .prefixes
+                .add_pending(target.engine, rank.map(|rank| rank.id), hashes);
+        let sent = self.sent.to(best, &table.candidates);
+        let in_flight = records.send(target.engine, target.placement().rank, sent);
+
+        Ok(Assignment {
+            predicted,
+            rank,
+            source,
+            missing_tokens,
+            reason: label(selection.reason),
+            considered: considered(&table, &selection),
+            attempt,
+            in_flight,
+            pending_prefix,
+        })
+    }
+
+    /// All that the cost knows of each target.
+    fn candidates(
+        &self,
+        targets: &[Target<'_>],
+        records: &mut LockedRecords<'_>,
+    ) -> Vec<Candidate> {
+        // Load: the engine's last metrics sample, and the requests that were sent to it.
+        let with_load = |target: &Target<'_>| {
+            records.candidate(target.engine, target.placement(), target.load, &self.sent)
+        };
+        let mut candidates: Vec<_> = targets.iter().map(with_load).collect();
+
+        self.cached.apply(targets, &mut candidates);
+        peers::apply(self.prompt, self.request.model(), targets, &mut candidates);
+        self.sources
+            .apply(&self.chooser.policy, targets, &mut candidates, records);
+        candidates
+    }
+
+    fn selection_request(
+        &self,
+        table: &Table<'_>,
+        engines: usize,
+        priority: i32,
+        records: &LockedRecords<'_>,
+    ) -> SelectionRequest {
+        // All pickers break the ties of a conversation alike, so that it stays together. Concurrent
+        // requests of one conversation must not, or they would all go to one engine.
+        let number = self.chooser.history.count_pick();
+        let seed = match self.request.hashes.conversation {
+            Some(conversation) if !records.is_conversation_running => conversation,
+            _ => stable_hash(&(self.request.route.request_id.as_str(), number)),
+        };
+
+        // The ranks of one engine are no fallbacks for each other.
+        let ranks_per_engine = table.targets.len().div_ceil(engines.max(1));
+
+        SelectionRequest {
+            prompt_tokens: self.prompt.prompt_tokens,
+            priority,
+            seed,
+            choices: self.chooser.choices.saturating_mul(ranks_per_engine),
+            others: share_of_others(&table.candidates),
+        }
+    }
+
+    /// The rank of the best target, if the picker's choice of it beats the engine's own.
+    fn rank_to_name(&self, table: &Table<'_>, best: usize) -> Option<Rank> {
+        let target = &table.targets[best];
+        let rank = target.rank?;
+
+        let siblings = ranks::of_same_engine(&table.targets, best);
+        let placements = table.targets[siblings.clone()]
+            .iter()
+            .map(Target::placement);
+        let events_tell_rank = self.cached.events_tell_rank(target.engine, placements);
+
+        let candidates = &table.candidates[siblings];
+        ranks::beats_engine(candidates, events_tell_rank, &self.chooser.policy).then_some(rank)
+    }
+
+    /// The best engine and its fallbacks, as [`Assignment::predicted`].
+    fn predictions(
+        &self,
+        table: &Table<'_>,
+        selection: &Selection,
+        names_rank: bool,
+    ) -> Vec<(Arc<Engine>, Option<u32>)> {
+        // An exact prediction is the index's alone. The cost also counts what the picker remembers.
+        let cached_tokens = |position: usize| match self.prompt.mode {
+            Mode::Tracking => self
+                .cached
+                .indexed_tokens(table.targets[position].placement()),
+            _ => table.candidates[position].reusable_tokens,
+        };
+
+        let mut predicted: Vec<(Arc<Engine>, Option<u32>)> = Vec::new();
+        for &position in &selection.ranked {
+            if predicted.len() >= self.chooser.choices.max(1) {
+                break;
+            }
+
+            // A half-open engine may be probed by a first try, but not by a fallback.
+            let engine = table.targets[position].engine;
+            let is_best = predicted.is_empty();
+            let is_listed = predicted.iter().any(|(listed, _)| listed == engine);
+            if is_listed || (!is_best && engine.is_half_open()) {
+                continue;
+            }
+
+            let tokens = cached_tokens(position);
+            let mut siblings = ranks::of_same_engine(&table.targets, position);
+            let is_known =
+                (is_best && names_rank) || siblings.all(|sibling| cached_tokens(sibling) == tokens);
+            predicted.push((Arc::clone(engine), is_known.then_some(tokens)));
+        }
+        predicted
+    }
+}
+
+fn considered(table: &Table<'_>, selection: &Selection) -> Vec<Considered> {
+    let describe = |&(position, cost): &(usize, _)| {
+        let engine = table.targets[position].engine;
+        let candidate = table.candidates[position];
+        Considered {
+            address: engine.id.address,
+            candidate,
+            cost,
+            peer: peers::considered(engine, &candidate),
+        }
+    };
+    selection.costs.iter().map(describe).collect()
+}
+
+fn label(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Prefix => "prefix",
+        Reason::Load => "load",
+        Reason::Spill { .. } => "spill",
+        Reason::Only => "only",
+    }
+}
+
+fn refusal(error: SelectionError) -> Refused {
+    let kind = match error {
+        SelectionError::NoCandidates => RefusedKind::NoEndpoint,
+        SelectionError::Saturated => RefusedKind::Saturated,
+    };
+    Refused::new(kind, error.to_string())
+}

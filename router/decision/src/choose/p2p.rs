@@ -1,0 +1,210 @@
+//! P2P fetching: the engines from which a candidate could take a prefix instead of computing it.
+//!
+//! A source that does not answer costs its request 30 s. So no port is named that refuses connections,
+//! or at which the fetching engine itself may listen.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use router_cost::{Candidate, Policy};
+use router_monitor::{Engine, Roster};
+
+use super::ranks::Target;
+use crate::admit::Admitted;
+use crate::decide::host_of;
+use crate::filter::{can_fetch, can_serve};
+use crate::history::History;
+use crate::history::in_flight::LockedRecords;
+use crate::prefix::{Holdings, Matched};
+use crate::{FetchSettings, P2pSource};
+
+/// The P2P sources of one prompt.
+pub(super) struct P2pSources<'a> {
+    settings: &'a FetchSettings,
+    holdings: &'a Holdings,
+    /// Best first.
+    offers: Vec<Offer<'a>>,
+}
+
+/// One rank that has a prefix of the prompt in host memory.
+struct Offer<'a> {
+    engine: &'a Arc<Engine>,
+    rank: u32,
+    port: u16,
+    tokens: u32,
+    block_size: u32,
+}
+
+impl<'a> P2pSources<'a> {
+    /// Also notes that the request's conversation has left the drained engines, which lets their drains
+    /// end.
+    pub(super) fn find(
+        settings: &'a FetchSettings,
+        history: &History,
+        request: &Admitted<'_>,
+        matched: &'a Matched,
+    ) -> Self {
+        let Matched { prompt, eligible } = matched;
+        let mut sources = Self {
+            settings,
+            holdings: &prompt.holdings,
+            offers: Vec::new(),
+        };
+        if !settings.enabled {
+            return sources;
+        }
+
+        let roles = [&eligible.decode, &eligible.prefill, &eligible.drained];
+        for engine in roles.into_iter().flatten() {
+            if let Some(conversation) = request.hashes.conversation
+                && !engine.takes_requests()
+            {
+                let mut records = history.in_flight.lock();
+                records.resume(engine, conversation, prompt.prompt_tokens);
+            }
+            if request.may_fetch {
+                sources.add_offers(engine, prompt.prompt_tokens);
+            }
+        }
+
+        // Equal sources share the transfers, and those with a queue get fewer. A drained one comes
+        // last, because each use prolongs its drain.
+        sources.offers.sort_by_cached_key(|offer| {
+            let waiting = offer.engine.load().map_or(0, |sample| sample.load.waiting);
+            let drawn = u64::from(rand::random::<u16>()) * (1 + u64::from(waiting));
+            let is_drained = !offer.engine.takes_requests();
+            (Reverse(offer.tokens), is_drained, drawn)
+        });
+        sources
+    }
+
+    /// Offers each candidate its best source. The cost decides whether fetching is worthwhile.
+    pub(super) fn apply(
+        &self,
+        policy: &Policy,
+        targets: &[Target<'_>],
+        candidates: &mut [Candidate],
+        records: &mut LockedRecords<'_>,
+    ) {
+        let Some(longest) = self.offers.first() else {
+            return;
+        };
+
+        for (target, candidate) in targets.iter().zip(candidates) {
+            if candidate.reusable_tokens < longest.tokens
+                && let Some(offer) = self.best_offer(target.engine)
+            {
+                let work_at_source = records.prefill_work(offer.engine, offer.rank);
+                candidate.offer_source(policy, offer.tokens, work_at_source);
+            }
+        }
+    }
+
+    /// The source of the chosen engine, if its candidate fetches.
+    pub(super) fn source_for(&self, engine: &Engine, chosen: &Candidate) -> Option<P2pSource> {
+        if chosen.fetched_tokens == 0 {
+            return None;
+        }
+
+        let offer = self.best_offer(engine)?;
+        offer.engine.named_as_source();
+
+        Some(P2pSource {
+            engine: Arc::clone(offer.engine),
+            host: host_of(offer.engine).to_string(),
+            port: offer.port,
+            held_tokens: chosen.reusable_tokens,
+            tokens: chosen.fetched_tokens,
+        })
+    }
+
+    fn add_offers(&mut self, engine: &'a Arc<Engine>, prompt_tokens: u32) {
+        for row in self.holdings.rows(engine.id) {
+            if row.servable_tokens > 0
+                && can_serve(engine)
+                && let Some(port) = self.port(engine, row.rank)
+                && !engine.refuses_fetches_at(port)
+            {
+                self.offers.push(Offer {
+                    engine,
+                    rank: row.rank,
+                    port,
+                    tokens: row.servable_tokens.min(prompt_tokens),
+                    block_size: row.block_size,
+                });
+            }
+        }
+    }
+
+    fn best_offer(&self, reader: &Engine) -> Option<&Offer<'a>> {
+        if !can_fetch(reader) {
+            return None;
+        }
+        self.offers
+            .iter()
+            .find(|offer| self.can_read(reader, offer))
+    }
+
+    fn can_read(&self, reader: &Engine, offer: &Offer<'_>) -> bool {
+        // No rank fetches from another rank of its engine, because a retry may omit the rank.
+        if **offer.engine == *reader {
+            return false;
+        }
+
+        let source_host = host_of(offer.engine);
+        let reader_host = host_of(reader);
+        if source_host == reader_host && self.listens_at(reader, offer.port) {
+            return false;
+        }
+
+        // On another machine, a loopback address is the reader's own.
+        if source_host.is_loopback() && !reader_host.is_loopback() {
+            return false;
+        }
+
+        let mut rows = self.holdings.rows(reader.id);
+        rows.all(|row| row.block_size == 0 || row.block_size == offer.block_size)
+    }
+
+    /// An engine that the index does not know is assumed to have rank 0 only.
+    fn listens_at(&self, engine: &Engine, port: u16) -> bool {
+        let mut ranks = self.holdings.ranks(engine.id);
+        if ranks.is_empty() {
+            ranks.push(0);
+        }
+        ranks
+            .iter()
+            .any(|rank| self.port(engine, *rank) == Some(port))
+    }
+
+    /// Each rank listens at the port after the previous rank's.
+    fn port(&self, engine: &Engine, rank: u32) -> Option<u16> {
+        let first = self.settings.port(engine.id.address.port());
+        first.checked_add(rank.try_into().ok()?)
+    }
+}
+
+/// Names two engines that cannot fetch from each other, because one `p2p` port is assumed of both.
+pub(crate) fn shared_p2p_port(roster: &Roster, settings: &FetchSettings) -> Option<String> {
+    if !settings.enabled {
+        return None;
+    }
+
+    let mut owners = HashMap::new();
+    for engine in roster.all().filter(|engine| can_fetch(engine)) {
+        let address = engine.id.address;
+        let http = address.port();
+        let port = settings.port(http);
+
+        let other = *owners.entry((host_of(engine), port)).or_insert(address);
+        if other != address {
+            return Some(format!(
+                "{other} and {address} share the p2p port {port}, so neither fetches from the \
+                 other: give each engine of a host its own VLLM_P2P_SIDE_CHANNEL_PORT, and name \
+                 it as in --set 'epp.fetch.ports=[[{http}, PORT]]'"
+            ));
+        }
+    }
+    None
+}

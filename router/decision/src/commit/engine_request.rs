@@ -1,0 +1,108 @@
+//! The changes that a decision makes to a request's headers and body.
+
+use bytes::Bytes;
+use common_engine::EngineKind;
+use router_monitor::Engine;
+use router_openai::{ApiPath, steering_in};
+
+use crate::admit::Admitted;
+use crate::choose::Choice;
+use crate::filter::Eligible;
+use crate::{PREFILL_HEADER, PickerSettings, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
+
+/// Where endpoints have roles, not even a trusted client names the engines that help.
+const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
+
+pub(super) struct EngineRequestRules {
+    passes_priority: bool,
+    trusts_clients: bool,
+}
+
+/// The fields are those of [`Routed`](crate::Routed).
+pub(super) struct EngineRequest {
+    pub(super) body: Option<Bytes>,
+    pub(super) set_headers: Vec<(&'static str, String)>,
+    pub(super) remove_headers: Vec<&'static str>,
+}
+
+impl EngineRequestRules {
+    pub(super) fn new(settings: &PickerSettings) -> Self {
+        Self {
+            passes_priority: settings.pass_priority,
+            trusts_clients: settings.trust_clients,
+        }
+    }
+
+    pub(super) fn apply(
+        &self,
+        request: &Admitted<'_>,
+        eligible: &Eligible,
+        choice: &Choice,
+    ) -> EngineRequest {
+        let engine = choice.decode.engine();
+        let body = request
+            .parsed
+            .rewritten(self.priority_field(request, engine));
+
+        let mut remove_headers = Vec::new();
+        if body.as_ref().is_some_and(|body| body.was_decoded) {
+            remove_headers.push("content-encoding");
+        }
+
+        let has_roles = !eligible.roster.prefill.is_empty() || engine.endpoint.role().is_some();
+        if !self.trusts_clients {
+            remove_headers.extend(steering_in(&request.route.headers));
+        } else if has_roles {
+            remove_headers.extend(HELPER_HEADERS);
+        }
+
+        EngineRequest {
+            body: body.map(|body| body.bytes),
+            set_headers: self.set_headers(request, choice),
+            remove_headers,
+        }
+    }
+
+    fn set_headers(&self, request: &Admitted<'_>, choice: &Choice) -> Vec<(&'static str, String)> {
+        let mut headers = Vec::new();
+
+        if let Some(rank) = choice.decode.rank {
+            let names: &[_] = match request.parsed.path {
+                ApiPath::Generate => &RANK_HEADERS,
+                _ => &[RANK_HEADER],
+            };
+            headers.extend(names.iter().map(|name| (*name, rank.number.to_string())));
+        }
+
+        if let Some(prefill) = &choice.prefill {
+            headers.push((PREFILL_HEADER, prefill.engine().to_string()));
+        }
+        if let Some(source) = choice.source() {
+            headers.push((SOURCE_HEADER, source.engine.to_string()));
+        }
+
+        // Every kind of engine gets its header, because a retry may reach another kind.
+        if self.passes_priority {
+            let priority = i64::from(request.parsed.model.priority);
+            for kind in EngineKind::KNOWN {
+                if let Some(sense) = &kind.traits().priority {
+                    headers.push((sense.header, (sense.earlier * priority).to_string()));
+                }
+            }
+        }
+        headers
+    }
+
+    /// The body's field `priority`, in the engine's own sense. `None` if the header is enough, or the
+    /// engine has no priorities.
+    fn priority_field(&self, request: &Admitted<'_>, engine: &Engine) -> Option<i64> {
+        let parsed = &request.parsed;
+        if !self.passes_priority || !parsed.is_computed(&request.route.path) {
+            return None;
+        }
+
+        let sense = engine.kind()?.traits().priority.as_ref()?;
+        let is_needed = !sense.generation_reads_header || parsed.path == ApiPath::Named;
+        is_needed.then(|| sense.earlier * i64::from(parsed.model.priority))
+    }
+}

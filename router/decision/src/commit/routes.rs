@@ -1,0 +1,162 @@
+//! The routes by which other pickers learn where a prompt went.
+//!
+//! A speculative route has the prompt's keys by tokens, and is recorded at once. An estimated route has
+//! its keys by text, and is recorded with the first token.
+
+use std::mem;
+use std::sync::Arc;
+
+use proto_api::v1;
+
+use crate::choose::{Assignment, Choice};
+use crate::history::Placement;
+use crate::prefix::{Holdings, ScoredPrompt};
+use crate::{DecisionStats, Mode, PickerSettings, Scorers};
+
+/// A route is truncated to this many keys.
+const KEYS_MAX: usize = 65_536;
+
+/// A route is skipped if at most one in this many blocks is unconfirmed, because it would change
+/// no choice. This covers most later turns of a conversation.
+const NEEDLESS_PART: usize = 8;
+
+pub(super) struct RouteRecorder {
+    scorers: Arc<Scorers>,
+    stats: Arc<DecisionStats>,
+    cluster: String,
+    speculation_ms: u32,
+}
+
+/// A prompt's keys, with one list for each block size and profile.
+#[derive(Clone, Default)]
+struct PromptKeys {
+    by_tokens: Vec<v1::RouteKeys>,
+    by_text: Vec<v1::RouteKeys>,
+}
+
+/// A route cannot be recorded, because the endpoint's rank, name or list of keys is unknown.
+struct UnknownRoute;
+
+impl RouteRecorder {
+    pub(super) fn new(
+        settings: &PickerSettings,
+        scorers: &Arc<Scorers>,
+        stats: &Arc<DecisionStats>,
+    ) -> Self {
+        Self {
+            scorers: Arc::clone(scorers),
+            stats: Arc::clone(stats),
+            cluster: settings.cluster.clone().unwrap_or_default(),
+            speculation_ms: u32::try_from(settings.speculation.as_millis()).unwrap_or(u32::MAX),
+        }
+    }
+
+    /// Records the routes to the chosen engines. The keys are long, so they are moved out of `prompt`.
+    pub(super) fn record(&self, prompt: &mut ScoredPrompt, choice: &mut Choice) {
+        let mut keys = PromptKeys {
+            by_tokens: mem::take(&mut prompt.holdings.keys),
+            by_text: Vec::new(),
+        };
+        if let Some(text_match) = &mut prompt.text_match {
+            keys.by_text = mem::take(&mut text_match.holdings.keys);
+        }
+
+        if let Some(prefill) = &mut choice.prefill {
+            self.record_to(prefill, prompt, keys.clone());
+        }
+        self.record_to(&mut choice.decode, prompt, keys);
+    }
+
+    fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt, keys: PromptKeys) {
+        let placement = assignment.placement();
+
+        if prompt.mode == Mode::Tracking {
+            let kind = v1::RouteKind::Speculative;
+            if let Some(mut route) = self.route(kind, placement, &prompt.holdings, keys.by_tokens) {
+                route.lifetime_ms = self.speculation_ms;
+                self.scorers.record(route);
+            }
+        }
+
+        if let Some(text_match) = &prompt.text_match {
+            let kind = v1::RouteKind::Estimated;
+            if let Some(mut route) = self.route(kind, placement, &text_match.holdings, keys.by_text)
+            {
+                route.capacity = text_match.rules.capacity;
+                assignment.pending_prefix.record_when_confirmed(route);
+            }
+        }
+    }
+
+    /// `None` if the route is unknown, which is counted, or adds nothing to the index.
+    fn route(
+        &self,
+        kind: v1::RouteKind,
+        placement: Placement,
+        holdings: &Holdings,
+        key_lists: Vec<v1::RouteKeys>,
+    ) -> Option<v1::RecordRouteRequest> {
+        let row = holdings.of(placement);
+        let Ok(mut keys) = keys_for(kind, placement, holdings, key_lists) else {
+            self.stats.not_recorded.inc();
+            return None;
+        };
+        keys.truncate(KEYS_MAX);
+
+        let confirmed = match row {
+            Some(row) if kind == v1::RouteKind::Speculative && row.speculative_tokens == 0 => {
+                row.matched_blocks as usize
+            }
+            _ => 0,
+        };
+        let unconfirmed = keys.len().saturating_sub(confirmed);
+        if unconfirmed * NEEDLESS_PART <= keys.len() {
+            return None;
+        }
+
+        // The index may know the endpoint under another name than the pool does.
+        let (cluster, address, rank) = match row {
+            Some(row) => (row.cluster.clone(), row.address.clone(), row.rank),
+            None => {
+                let address = placement.engine.address.to_string();
+                (self.cluster.clone(), address, placement.rank.unwrap_or(0))
+            }
+        };
+        Some(v1::RecordRouteRequest {
+            cluster,
+            address,
+            rank,
+            kind: kind.into(),
+            keys,
+            ..Default::default()
+        })
+    }
+}
+
+/// The prompt's keys for the endpoint's block size and profile.
+fn keys_for(
+    kind: v1::RouteKind,
+    placement: Placement,
+    holdings: &Holdings,
+    key_lists: Vec<v1::RouteKeys>,
+) -> Result<Vec<u64>, UnknownRoute> {
+    let needs_rank = kind == v1::RouteKind::Speculative && holdings.is_rank_unknown(placement);
+    let shares_address = placement.engine.url != 0;
+    if needs_rank || shares_address {
+        return Err(UnknownRoute);
+    }
+
+    // A prompt shorter than a block has no keys at all.
+    if key_lists.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let row = holdings.of(placement);
+    let is_only_list = key_lists.len() == 1;
+    let fits = |list: &v1::RouteKeys| match row {
+        Some(row) => list.profile == row.profile && list.block_size == row.block_size,
+        None => is_only_list,
+    };
+    let list = key_lists.into_iter().find(fits).ok_or(UnknownRoute)?;
+    Ok(list.keys)
+}

@@ -1,0 +1,57 @@
+//! What a request takes along to another cluster.
+
+use std::sync::Arc;
+
+use router_discovery::HOP_HEADER;
+use router_monitor::{Engine, Peer};
+use router_openai::CLIENT_HEADER;
+
+use crate::KnownClient;
+
+/// The regions in which a request may be served, with commas between them. If the header stands
+/// several times, a region must be in each.
+pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
+
+#[derive(Debug, Clone)]
+pub struct ClusterHop {
+    pub(crate) tenant: u64,
+    pub(crate) priority: i32,
+    /// The value of [`REGIONS_HEADER`]; `None` if any region will do.
+    pub(crate) regions: Option<String>,
+    /// An engine of this cluster, for a request whose best choices are all peers.
+    pub(crate) local_fallback: Option<Arc<Engine>>,
+}
+
+impl ClusterHop {
+    /// The headers for a peer. `reached` engines have had the request.
+    #[must_use]
+    pub fn headers(&self, peer: &Peer, reached: usize) -> Vec<(&'static str, String)> {
+        let client = format!("{:x} {}", self.tenant, self.priority);
+        let mut headers = vec![(HOP_HEADER, reached.to_string()), (CLIENT_HEADER, client)];
+
+        // A peer that does not know its own region would refuse every confined request.
+        if let Some(regions) = &self.regions
+            && peer.reported_region().is_some()
+        {
+            headers.push((REGIONS_HEADER, regions.clone()));
+        }
+
+        if let Some(key) = peer.key() {
+            let key = String::from_utf8_lossy(key.as_bytes());
+            headers.push(("authorization", key.into_owned()));
+        }
+        headers
+    }
+}
+
+impl KnownClient {
+    /// Reads the value of [`CLIENT_HEADER`].
+    #[must_use]
+    pub fn of_peer(value: &str) -> Option<Self> {
+        let (tenant, priority) = value.split_once(' ')?;
+        Some(Self {
+            tenant: u64::from_str_radix(tenant, 16).ok()?,
+            priority: Some(priority.parse().ok()?),
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! A request as a front end hands it over.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use router_openai::Headers;
+
+use crate::{Subset, stable_hash};
+
+/// The headers that name the tenant, the newer name first.
+const FAIRNESS_ID: [&str; 2] = [
+    "x-llm-d-inference-fairness-id",
+    "x-gateway-inference-fairness-id",
+];
+
+/// The part of a request's deadline that is reserved for choosing and committing.
+const MARGIN: Duration = Duration::from_millis(20);
+
+/// Holds a user's text: never log it.
+pub struct RouteRequest {
+    /// `x-request-id`, or a generated id.
+    pub request_id: String,
+    /// Without the query.
+    pub path: String,
+    pub headers: Headers,
+    /// The whole body; `None` where the request has none.
+    pub body: Option<Bytes>,
+    /// Stands for the prompt of the body.
+    pub tokens: Option<TokenPrompt>,
+    pub subset: Subset,
+    /// `None`: the headers name tenant and priority.
+    pub client: Option<KnownClient>,
+    /// When the request's headers came.
+    pub arrived: Instant,
+    pub deadline: Instant,
+}
+
+impl RouteRequest {
+    /// All requests that name no tenant share one.
+    pub(crate) fn tenant(&self) -> u64 {
+        match self.client {
+            Some(client) => client.tenant,
+            None => stable_hash(&self.headers.first_of(&FAIRNESS_ID).unwrap_or_default()),
+        }
+    }
+
+    /// When decoding the body and scoring must have ended.
+    pub(crate) fn scoring_deadline(&self) -> Option<Instant> {
+        self.deadline.checked_sub(MARGIN)
+    }
+}
+
+/// A prompt that a scheduler has tokenised.
+pub struct TokenPrompt {
+    /// 32 bits each, little-endian.
+    pub ids_le: Bytes,
+    pub cache_salt: Option<String>,
+}
+
+/// What the front end knows of a client from its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KnownClient {
+    /// Equal for the clients that share a tenant's turn and limit in flow control.
+    pub tenant: u64,
+    /// `None`: that of the model.
+    pub priority: Option<i32>,
+}

@@ -1,0 +1,119 @@
+//! Counts how many more requests the eligible engines take before they are saturated, for flow control.
+
+use std::sync::Arc;
+
+use router_cost::Policy;
+use router_monitor::Engine;
+
+use super::Shortlist;
+use super::clusters::is_full;
+use super::eligible_set::Group;
+use crate::admit::Capacity;
+use crate::history::Placement;
+use crate::history::in_flight::{InFlightTracker, LockedRecords};
+
+/// The capacity of a large group is counted up to here.
+const COUNTED_MAX: usize = 256;
+
+pub(super) struct CapacityCounter<'a> {
+    pub(super) in_flight: &'a Arc<InFlightTracker>,
+    pub(super) limits: &'a Policy,
+    /// Capacity beyond this many requests makes no difference to the caller.
+    pub(super) enough: usize,
+}
+
+impl CapacityCounter<'_> {
+    pub(super) fn count(&self, shortlist: &Shortlist<'_>, model: &str) -> Capacity {
+        let destinations = &shortlist.destinations;
+        let first_peer = destinations.partition_point(|engine| engine.peer().is_none());
+
+        let mut capacity = Capacity::NONE;
+        if first_peer > 0 {
+            // A request may need an engine of each role.
+            let set = &shortlist.set;
+            capacity = Capacity {
+                endpoints: set.decode.hash(),
+                requests: self.of_group(&set.prefill).min(self.of_group(&set.decode)),
+            };
+        }
+
+        for peer in &destinations[first_peer..] {
+            capacity.requests = capacity.requests.saturating_add(self.of_peer(peer, model));
+        }
+        capacity
+    }
+
+    /// Unlimited if no engine's load is known, as in an empty group.
+    fn of_group(&self, group: &Group) -> usize {
+        let requests = if group.is_large() {
+            let enough = self.enough.min(COUNTED_MAX);
+            group.count_capacity(enough, |engines| self.of_engines(engines))
+        } else {
+            self.of_engines(&group.engines)
+        };
+        requests.unwrap_or(usize::MAX)
+    }
+
+    /// Engines of unknown load do not count. `None` if there are no others.
+    fn of_engines(&self, engines: &[Arc<Engine>]) -> Option<usize> {
+        let mut records = self.in_flight.lock();
+        engines
+            .iter()
+            .filter_map(|engine| self.of_engine(engine, &mut records))
+            .reduce(usize::saturating_add)
+    }
+
+    fn of_engine(&self, engine: &Engine, records: &mut LockedRecords<'_>) -> Option<usize> {
+        // A new engine has no capacity until its first scrape has ended.
+        if engine.is_pending() {
+            return Some(0);
+        }
+
+        let sample = engine.load()?;
+        let load = sample.load;
+        let has_memory = load.kv_usage <= self.limits.saturated_kv_usage;
+        if !has_memory {
+            return Some(0);
+        }
+
+        // All requests that were sent after the sample are assumed to wait.
+        let sent = records.in_flight(Placement::whole(engine.id), Some(sample.sampled_at));
+        let waiting = load
+            .waiting
+            .saturating_add(sent.requests)
+            .saturating_sub(sent.at_scrape);
+
+        // Metrics change once a step, and a step with long prompts outlasts many samples.
+        let not_running = sent.requests.saturating_sub(load.running);
+        let waiting = waiting.max(not_running.min(sent.prefills));
+
+        let ranks = sample.ranks.len().max(1) as u32;
+        let waiting_max = self
+            .limits
+            .saturated_waiting
+            .saturating_add(1)
+            .saturating_mul(ranks);
+        Some(waiting_max.saturating_sub(waiting) as usize)
+    }
+
+    fn of_peer(&self, peer: &Engine, model: &str) -> usize {
+        let (Some(mean), Some(sample)) = (peer.mean_load(model), peer.load()) else {
+            // Nothing else can serve the request, and it need not wait to fail.
+            return usize::MAX;
+        };
+        if is_full(&mean, self.limits) {
+            return 0;
+        }
+
+        let per_rank = self.limits.saturated_waiting as f32 + 1.0 - mean.waiting;
+        let reported = (per_rank * mean.ranks.max(1) as f32) as usize;
+
+        let placement = Placement::whole(peer.id);
+        let sent = self
+            .in_flight
+            .lock()
+            .in_flight(placement, Some(sample.sampled_at));
+        let sent_since = sent.requests.saturating_sub(sent.at_scrape);
+        reported.saturating_sub(sent_since as usize)
+    }
+}

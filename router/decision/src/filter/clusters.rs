@@ -1,0 +1,203 @@
+//! Multi-cluster routing: whether a request stays in this cluster, may go to a peer, or must.
+
+use std::sync::Arc;
+
+use router_cost::Policy;
+use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, MeanLoad, Peer, Roster};
+use router_openai::{Refused, RefusedKind, truncated};
+
+use super::rules;
+use crate::request::{Purpose, Requirements};
+use crate::{PickerSettings, REGIONS_HEADER};
+
+pub(super) struct ClusterFilter {
+    monitor: Arc<Engines>,
+    limits: Policy,
+    /// Envoy falls back on any endpoint that it knows if it loses the chosen one.
+    is_behind_envoy: bool,
+}
+
+/// How well a cluster can serve a request, best first. Only the best kind is compared by cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fitness {
+    Serves,
+    /// A peer that is full or doubted, or a request whose cost is unknown.
+    IfNeeded,
+    /// The cluster lists the model, and does not work.
+    Failing,
+    /// The cluster does not list the model, but its engines may still serve it.
+    Unlisted,
+    NeverHeard,
+    Excluded,
+}
+
+impl ClusterFilter {
+    pub(super) fn new(settings: &PickerSettings, monitor: Arc<Engines>) -> Self {
+        Self {
+            monitor,
+            limits: settings.policy,
+            is_behind_envoy: settings.is_behind_envoy,
+        }
+    }
+
+    /// The destinations of a request: `own_engines` unless it must or should leave, and then the peers
+    /// that may get it. `own_engines` are this cluster's best for the request, or why it has none.
+    pub(super) fn select<'a>(
+        &self,
+        own_engines: Result<Vec<&'a Arc<Engine>>, Refused>,
+        roster: &'a Roster,
+        requirements: &Requirements,
+    ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
+        let may_stay = self.may_stay(roster, &requirements.clusters)?;
+        let peers = self.permitted_peers(roster, requirements);
+        if peers.is_empty() {
+            return if may_stay {
+                own_engines
+            } else {
+                Err(no_cluster(&self.monitor.current(), &requirements.clusters))
+            };
+        }
+
+        let own_fitness = match &own_engines {
+            _ if !may_stay || roster.engines.is_empty() => Fitness::Excluded,
+            Ok(engines) => fitness_of_own(engines, &requirements.model),
+            Err(_) => Fitness::Failing,
+        };
+        let peers: Vec<_> = peers
+            .into_iter()
+            .map(|peer| (peer, fitness_of_peer(peer, requirements, &self.limits)))
+            .collect();
+        let best = peers
+            .iter()
+            .map(|(_, fitness)| *fitness)
+            .fold(own_fitness, Fitness::min);
+
+        let mut destinations = Vec::new();
+        if own_fitness == best {
+            destinations = own_engines?;
+        }
+
+        // A peer in trouble gets the request only if this cluster is in worse trouble.
+        if best == Fitness::Serves || best < own_fitness {
+            let fittest = peers.into_iter().filter(|(_, fitness)| *fitness == best);
+            destinations.extend(fittest.map(|(peer, _)| peer));
+        }
+        Ok(destinations)
+    }
+
+    /// Whether this cluster is in one of the request's regions. Refuses a request whose regions cannot
+    /// be read, or cannot be enforced.
+    fn may_stay(&self, roster: &Roster, clusters: &AllowedClusters) -> Result<bool, Refused> {
+        if let Some(seen) = clusters.malformed().map(truncated) {
+            let message = format!(
+                "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
+                 eu,us, each of at most 63 letters, digits, '-', '_' and '.'"
+            );
+            return Err(Refused::new(RefusedKind::Forbidden, message));
+        }
+
+        let may_stay = clusters.has_region(self.monitor.region());
+        let local_endpoints = roster.engines.len() + roster.prefill.len() + roster.drained.len();
+        if !may_stay && self.is_behind_envoy && local_endpoints > 0 {
+            let message = format!(
+                "this cluster is in none of the regions that {REGIONS_HEADER} allows, and its \
+                 proxy cannot keep a request from the engines here: ask a gateway there"
+            );
+            return Err(Refused::new(RefusedKind::Forbidden, message));
+        }
+        Ok(may_stay)
+    }
+
+    fn permitted_peers<'a>(
+        &self,
+        roster: &'a Roster,
+        requirements: &Requirements,
+    ) -> Vec<&'a Arc<Engine>> {
+        // Each cluster wakes its own engines.
+        if requirements.purpose == Purpose::Wake {
+            return Vec::new();
+        }
+
+        let clusters = &requirements.clusters;
+        let mut peers = rules::permitted(&roster.peers, requirements);
+        peers.retain(|peer| clusters.allows(peer));
+
+        // Envoy may fall back on another peer, so a confined request must take its regions along. A peer
+        // that does not know its own region cannot be given them.
+        let is_confined = !clusters.has_region(None);
+        if self.is_behind_envoy && is_confined {
+            peers.retain(|engine| engine.peer().and_then(Peer::reported_region).is_some());
+        }
+        peers
+    }
+}
+
+fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
+    let serving = engines
+        .iter()
+        .find(|engine| model.is_empty() || !rules::lacks(engine, model));
+
+    // All eligible engines have the same health tier.
+    match serving {
+        Some(engine) if engine.health_tier() < HealthTier::LastResort => Fitness::Serves,
+        Some(_) => Fitness::Failing,
+        None => Fitness::Unlisted,
+    }
+}
+
+fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) -> Fitness {
+    let model = &requirements.model;
+    let names_model = requirements.purpose == Purpose::Inference && !model.is_empty();
+
+    let Some(lists_model) = peer.lists(model) else {
+        return Fitness::NeverHeard;
+    };
+    let lacks_model = names_model && !lists_model;
+
+    // A peer without a rank has no engine that could serve an unlisted model.
+    let Some(load) = peer.mean_load(model).filter(|load| load.ranks > 0) else {
+        return if lacks_model {
+            Fitness::NeverHeard
+        } else {
+            Fitness::Failing
+        };
+    };
+
+    match peer.health_tier() {
+        _ if lacks_model => Fitness::Unlisted,
+        HealthTier::Open if names_model && !is_full(&load, limits) => Fitness::Serves,
+        HealthTier::Open | HealthTier::Doubted => Fitness::IfNeeded,
+        HealthTier::LastResort | HealthTier::Closed => Fitness::Failing,
+    }
+}
+
+/// Whether a peer's mean engine is saturated.
+pub(super) fn is_full(mean: &MeanLoad, limits: &Policy) -> bool {
+    let load = mean.load();
+    load.waiting > limits.saturated_waiting || load.kv_usage > limits.saturated_kv_usage
+}
+
+/// The refusal for a request whose regions have no cluster.
+fn no_cluster(roster: &Roster, clusters: &AllowedClusters) -> Refused {
+    let regions = clusters.regions().unwrap_or_default();
+
+    // A drained peer may come back, and one that was never heard may turn out to be there.
+    let may_be_there = |engine: &Arc<Engine>| {
+        engine.peer().is_some_and(|peer| {
+            let is_unheard = peer.round_trip().is_none() && peer.region().is_none();
+            is_unheard || clusters.allows(engine)
+        })
+    };
+    let (kind, advice) = if !regions.is_empty() && roster.all().any(may_be_there) {
+        (RefusedKind::NoEndpoint, "try again")
+    } else {
+        (RefusedKind::Forbidden, "ask a gateway there")
+    };
+
+    let regions = truncated(&regions);
+    let message = format!(
+        "no cluster is known in the regions that the key and {REGIONS_HEADER} allow \
+         [{regions}]: {advice}"
+    );
+    Refused::new(kind, message)
+}

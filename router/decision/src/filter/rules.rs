@@ -1,0 +1,174 @@
+//! The rules by which an engine is eligible for a request.
+//!
+//! To add a filter, choose its kind:
+//!
+//! - A constraint that no request may escape goes into [`permitted`], which holds for every role.
+//!   If it leaves no engine, [`decode_engines`] refuses the request.
+//! - A preference is a step of [`decode_engines`] that calls [`keep_best`], and so never leaves none.
+//!   Lists of models are such hints: they may cost a cache hit, but never a request.
+//!
+//! A rule learns about the request from [`Requirements`] only, so give that a field for a header or a
+//! setting. An engine's labels are in `engine.endpoint.labels`. Large pools cache the result until the
+//! pool, or an engine's health tier or models change. So a rule must not read load: that is a cost.
+
+use std::sync::Arc;
+
+use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster};
+use router_openai::{Refused, RefusedKind};
+
+use crate::allowed;
+use crate::refusals::{model_away, no_endpoint};
+use crate::request::{Purpose, Requirements};
+
+/// Those of `engines` that the request may touch at all, in the same order. They may be decode or
+/// prefill engines, P2P sources, or peers, which have no labels.
+pub(super) fn permitted<'a>(
+    engines: &'a [Arc<Engine>],
+    requirements: &Requirements,
+) -> Vec<&'a Arc<Engine>> {
+    allowed(engines, &requirements.subset)
+}
+
+/// The engines that may answer the request, in the pool's order. Never empty.
+pub(super) fn decode_engines<'a>(
+    monitor: &Engines,
+    roster: &'a Roster,
+    requirements: &Requirements,
+) -> Result<Vec<&'a Arc<Engine>>, Refused> {
+    let mut eligible = permitted(&roster.engines, requirements);
+    if eligible.is_empty() {
+        return Err(no_endpoint(&roster.view));
+    }
+
+    keep_serving_model(&mut eligible, monitor, &requirements.model)?;
+    keep_healthiest(&mut eligible, requirements.purpose)?;
+    Ok(eligible)
+}
+
+/// The engines that may compute the prompt for another. Only healthy ones are included, because most
+/// decode engines can compute the prompt themselves.
+pub(super) fn prefill_engines<'a>(
+    roster: &'a Roster,
+    requirements: &Requirements,
+) -> Vec<&'a Arc<Engine>> {
+    let mut eligible = permitted(&roster.prefill, requirements);
+
+    eligible.retain(|engine| {
+        // An engine that also answers requests gets its half-open probes that way.
+        let awaits_probe = engine.is_half_open() && !engine.endpoint.only_prefills();
+        engine.health_tier() == HealthTier::Open && !awaits_probe
+    });
+
+    // A name that no engine lists may be an alias, which prefill engines know as well as the others.
+    let model = &requirements.model;
+    let all_lack_model = keep_best(&mut eligible, |engine| lacks(engine, model)) == Some(true);
+    let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
+    if all_lack_model && roster.engines.iter().any(lists_model) {
+        eligible.clear();
+    }
+    eligible
+}
+
+/// The prefill engines for a decode engine that cannot do without one. Whatever other requests have met
+/// there must not stop this one.
+pub(super) fn last_resort_prefill_engines<'a>(
+    roster: &'a Roster,
+    requirements: &Requirements,
+) -> Vec<&'a Arc<Engine>> {
+    let mut eligible = permitted(&roster.prefill, requirements);
+    eligible.retain(|engine| !engine.is_down() && !lacks(engine, &requirements.model));
+    eligible
+}
+
+/// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.
+fn keep_serving_model(
+    engines: &mut Vec<&Arc<Engine>>,
+    monitor: &Engines,
+    model: &str,
+) -> Result<(), Refused> {
+    let all_list_model = || {
+        let shared_list = monitor.same_models();
+        shared_list.is_some_and(|list| list.find(model).is_some())
+    };
+    if model.is_empty() || all_list_model() {
+        return Ok(());
+    }
+
+    let is_likely = |engine: &&Arc<Engine>| match engine.lists(model) {
+        Some(is_listed) => is_listed,
+        None => engine.health_tier() < HealthTier::LastResort,
+    };
+    if engines.iter().any(is_likely) {
+        engines.retain(|engine| !lacks(engine, model));
+    } else if monitor.away(model) == Some(true) {
+        // Some kinds of engine would answer with another model.
+        return Err(model_away(model));
+    }
+    Ok(())
+}
+
+/// Keeps the best health tier. A request that wakes an engine prefers those that sleep.
+fn keep_healthiest(engines: &mut Vec<&Arc<Engine>>, purpose: Purpose) -> Result<(), Refused> {
+    match purpose {
+        Purpose::Inference => {
+            if keep_best(engines, Engine::health_tier) == Some(HealthTier::Closed) {
+                let message = "every engine for this request sleeps: wake one up";
+                return Err(Refused::new(RefusedKind::NoEndpoint, message));
+            }
+        }
+        Purpose::Wake => {
+            keep_best(engines, |engine| engine.state() != EngineState::Asleep);
+        }
+        Purpose::Other => {
+            // The outcome of such a request is not judged, so it cannot be a half-open probe.
+            keep_best(engines, |engine| match engine.health_tier() {
+                HealthTier::Open if engine.is_half_open() => HealthTier::LastResort,
+                tier => tier,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the engines whose context can take the prompt and a reply. If there is none, the longest
+/// contexts stay, and the client gets the engine's own refusal. This rule runs after scoring, which
+/// counts the prompt's tokens.
+pub(super) fn keep_fitting(engines: &mut Vec<Arc<Engine>>, model: &str, prompt_tokens: u32) {
+    let needed = context_needed(prompt_tokens);
+    keep_best(engines, |engine| {
+        needed.saturating_sub(context_length(engine, model))
+    });
+}
+
+/// Includes a margin, because the count may be an estimate.
+pub(super) fn context_needed(prompt_tokens: u32) -> u32 {
+    prompt_tokens.saturating_add(prompt_tokens / 4)
+}
+
+/// An unknown length counts as endless.
+pub(super) fn context_length(engine: &Engine, model: &str) -> u32 {
+    engine.context(model).unwrap_or(u32::MAX)
+}
+
+/// Whether the engine has a list of models, and the model is not on it.
+pub(super) fn lacks(engine: &Engine, model: &str) -> bool {
+    engine.lists(model) == Some(false)
+}
+
+/// Keeps the engines with the least key, and returns that key. Each key is read once, because the
+/// monitor may change it at any time.
+fn keep_best<E, K>(engines: &mut Vec<E>, key_of: impl Fn(&Engine) -> K) -> Option<K>
+where
+    E: AsRef<Engine>,
+    K: Ord + Copy,
+{
+    let keys: Vec<_> = engines
+        .iter()
+        .map(|engine| key_of(engine.as_ref()))
+        .collect();
+    let least = keys.iter().min().copied();
+
+    let mut keys = keys.into_iter();
+    engines.retain(|_| keys.next() == least);
+    least
+}

@@ -1,0 +1,62 @@
+//! The engines as scorers name them. The names are written once for each change of the pool.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use hashbrown::HashMap;
+use proto_api::{Candidate, limits};
+use router_monitor::{Engine, EngineId, Engines, Roster};
+
+pub(super) struct EngineNames {
+    /// The cluster's name and a slash, or nothing.
+    prefix: String,
+    engines: Arc<Engines>,
+    current: ArcSwap<NamesOfRoster>,
+}
+
+#[derive(Default)]
+struct NamesOfRoster {
+    roster: Arc<Roster>,
+    names: HashMap<EngineId, Candidate>,
+}
+
+impl EngineNames {
+    pub(super) fn new(cluster: Option<&str>, engines: Arc<Engines>) -> Self {
+        Self {
+            prefix: cluster.map(|name| format!("{name}/")).unwrap_or_default(),
+            engines,
+            current: ArcSwap::default(),
+        }
+    }
+
+    /// The names of engines, or none if they exceed the limit of a score request. The scorer then
+    /// lists every endpoint with a match, and the picker ignores the ineligible ones.
+    pub(super) fn of(&self, engines: &[&Arc<Engine>]) -> Vec<Candidate> {
+        if engines.len() > limits::CANDIDATES {
+            return Vec::new();
+        }
+
+        let current = self.up_to_date();
+        let name_of = |engine: &&Arc<Engine>| current.names.get(&engine.id).cloned();
+        engines.iter().filter_map(name_of).collect()
+    }
+
+    fn up_to_date(&self) -> Arc<NamesOfRoster> {
+        let roster = self.engines.current();
+        let current = self.current.load_full();
+        if Arc::ptr_eq(&current.roster, &roster) {
+            return current;
+        }
+
+        let mut names = HashMap::new();
+        for engine in roster.all() {
+            if let Ok(name) = format!("{}{engine}", self.prefix).parse() {
+                names.insert(engine.id, name);
+            }
+        }
+
+        let renewed = Arc::new(NamesOfRoster { roster, names });
+        self.current.store(Arc::clone(&renewed));
+        renewed
+    }
+}
