@@ -18,14 +18,15 @@ const SCAN: usize = 64;
 enum PageState {
     /// Does not exist.
     Absent,
-    /// Takes blocks.
+    /// Accepts new blocks.
     Open,
-    /// Is being emptied, and takes none.
+    /// Is being emptied by compaction, and accepts no blocks.
     Victim,
 }
 
 #[derive(Debug, Clone)]
 struct PageMeta {
+    /// One bit for each slot, set if the slot is free.
     free: [u64; WORDS],
     free_count: u16,
     state: PageState,
@@ -37,8 +38,8 @@ struct PageMeta {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seek {
     /// Empty pages, and partly filled ones only if a quarter of all slots is free.
-    Roomy,
-    /// Like `Roomy`, but preferably at the start of a group. For long runs.
+    Sparse,
+    /// Like `Sparse`, but preferably at the start of a group. For long runs.
     Aligned,
     /// Empty pages, separate from those of new runs. For compaction.
     Packed,
@@ -57,10 +58,12 @@ pub(crate) struct Arena {
     frontiers: [Option<u32>; 2],
     /// Free slots in open pages.
     free: usize,
+    /// The number of pages that exist.
     present: usize,
     retired: Vec<u32>,
     /// First slots of groups that were retired as a whole.
     retired_groups: Vec<u32>,
+    /// The page that [`Arena::scan_for`] examined last.
     scan: usize,
 }
 
@@ -101,6 +104,7 @@ impl Arena {
         if let Some(next) = next.filter(|next| self.is_free(*next)) {
             return Some(self.mark_taken(next));
         }
+
         let frontier = frontier(seek);
         loop {
             let slot = self.frontiers[frontier].and_then(|from| match seek {
@@ -108,11 +112,13 @@ impl Arena {
                 _ => self.first_free(from),
             });
             if let Some(slot) = slot {
-                self.frontiers[frontier] =
-                    Some(slot + 1).filter(|next| !(*next as usize).is_multiple_of(PAGE));
+                let next = slot + 1;
+                let ends_page = (next as usize).is_multiple_of(PAGE);
+                self.frontiers[frontier] = if ends_page { None } else { Some(next) };
                 return Some(self.mark_taken(slot));
             }
-            self.frontiers[frontier] = Some(self.page_with_room(seek)? * PAGE as u32);
+
+            self.frontiers[frontier] = Some(self.page_with_free_slots(seek)? * PAGE as u32);
         }
     }
 
@@ -127,6 +133,7 @@ impl Arena {
         if !(next as usize).is_multiple_of(GROUP) {
             return None;
         }
+
         let (page, word, bit) = split(next);
         let group = bit * GROUP_BITS;
         (self.pages[page].free[word] & group == group).then_some(next)
@@ -153,12 +160,18 @@ impl Arena {
 
     /// Frees the retired slots. The epoch must have advanced since they were retired.
     pub(crate) fn reclaim(&mut self) {
-        let mut retired = std::mem::take(&mut self.retired);
-        retired.drain(..).for_each(|slot| self.free(slot, 1));
-        self.retired = retired;
-        let mut retired = std::mem::take(&mut self.retired_groups);
-        retired.drain(..).for_each(|first| self.free(first, GROUP));
-        self.retired_groups = retired;
+        // Both lists are put back, so that they keep their capacity.
+        let mut slots = std::mem::take(&mut self.retired);
+        for slot in slots.drain(..) {
+            self.free(slot, 1);
+        }
+        self.retired = slots;
+
+        let mut groups = std::mem::take(&mut self.retired_groups);
+        for first in groups.drain(..) {
+            self.free(first, GROUP);
+        }
+        self.retired_groups = groups;
     }
 
     /// Frees one slot, or a whole group.
@@ -172,6 +185,7 @@ impl Arena {
             bit
         };
         meta.free_count += slots as u16;
+
         let emptied = usize::from(meta.free_count) == PAGE;
         match meta.state {
             PageState::Victim if emptied => {
@@ -181,6 +195,7 @@ impl Arena {
             PageState::Open => self.free += slots,
             PageState::Victim | PageState::Absent => {}
         }
+
         if emptied && !meta.listed {
             meta.listed = true;
             self.empty.push(page as u32);
@@ -209,6 +224,7 @@ impl Arena {
         } else {
             self.pages.push(meta);
         }
+
         self.empty.push(page);
         self.present += 1;
         self.free += PAGE;
@@ -217,9 +233,11 @@ impl Arena {
     /// Marks the empty pages absent, if there are enough to be worth a new directory. Returns
     /// whether it did. A directory costs a visit to every page, so "enough" is a share of them.
     pub(crate) fn drop_empty_pages(&mut self, idle: bool) -> bool {
-        if self.empty.len() <= 2 + self.present / if idle { 64 } else { 8 } {
+        let divisor = if idle { 64 } else { 8 };
+        if self.empty.len() <= 2 + self.present / divisor {
             return false;
         }
+
         for page in std::mem::take(&mut self.empty) {
             let meta = &mut self.pages[page as usize];
             meta.listed = false;
@@ -238,19 +256,18 @@ impl Arena {
     /// Chooses a page to compact and closes it to new blocks. At least half of that page and of the
     /// whole arena must be free; a tenth is enough when `idle`.
     pub(crate) fn choose_victim(&mut self, idle: bool) -> Option<u32> {
-        let (part, scan) = if idle {
-            (10, self.pages.len())
-        } else {
-            (2, SCAN)
-        };
-        if self.present < 8 || self.free < self.present * PAGE / part {
+        let divisor = if idle { 10 } else { 2 };
+        if self.present < 8 || self.free < self.present * PAGE / divisor {
             return None;
         }
-        let in_use = self.frontiers.map(|slot| Some(slot? as usize / PAGE));
-        let worth = |meta: &PageMeta| (PAGE / part..PAGE).contains(&usize::from(meta.free_count));
-        let page = self.scan_for(scan, |page, meta| {
-            !in_use.contains(&Some(page)) && worth(meta)
+
+        let scan_limit = if idle { self.pages.len() } else { SCAN };
+        let frontier_pages = self.frontiers.map(|slot| Some(slot? as usize / PAGE));
+        let page = self.scan_for(scan_limit, |page, meta| {
+            !frontier_pages.contains(&Some(page))
+                && (PAGE / divisor..PAGE).contains(&usize::from(meta.free_count))
         })?;
+
         let meta = &mut self.pages[page];
         meta.state = PageState::Victim;
         self.free -= usize::from(meta.free_count);
@@ -266,7 +283,8 @@ impl Arena {
         }
     }
 
-    fn page_with_room(&mut self, seek: Seek) -> Option<u32> {
+    /// An empty page, or else a partly filled one that `seek` allows.
+    fn page_with_free_slots(&mut self, seek: Seek) -> Option<u32> {
         while let Some(page) = self.empty.pop() {
             let meta = &mut self.pages[page as usize];
             meta.listed = false;
@@ -274,9 +292,10 @@ impl Arena {
                 return Some(page);
             }
         }
+
         let page = match seek {
-            Seek::Roomy | Seek::Aligned if self.free < self.present * PAGE / 4 => None,
-            Seek::Roomy | Seek::Aligned => {
+            Seek::Sparse | Seek::Aligned if self.free < self.present * PAGE / 4 => None,
+            Seek::Sparse | Seek::Aligned => {
                 self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8)
             }
             Seek::Packed => None,
@@ -284,7 +303,7 @@ impl Arena {
             Seek::Any => self
                 .pages
                 .iter()
-                .position(|b| b.state == PageState::Open && b.free_count > 0),
+                .position(|meta| meta.state == PageState::Open && meta.free_count > 0),
         };
         page.map(|page| page as u32)
     }
@@ -325,17 +344,19 @@ impl Arena {
         self.first(from, whole_groups)
     }
 
-    /// The first slot that `wanted` finds among the free ones of a word.
+    /// The first slot at or after `from`, within its page, that `wanted` selects from a word of
+    /// the free bitmap.
     #[inline]
     fn first(&self, from: u32, wanted: impl Fn(u64) -> u64) -> Option<u32> {
-        let (page, first, bit) = split(from);
+        let (page, first_word, bit) = split(from);
         let meta = self
             .pages
             .get(page)
             .filter(|meta| meta.state == PageState::Open)?;
-        for word in first..WORDS {
-            let behind = if word == first { !(bit - 1) } else { !0 };
-            let found = wanted(meta.free[word] & behind);
+
+        for word in first_word..WORDS {
+            let in_range = if word == first_word { !(bit - 1) } else { !0 };
+            let found = wanted(meta.free[word] & in_range);
             if found != 0 {
                 return Some((page * PAGE + word * 64) as u32 + found.trailing_zeros());
             }
@@ -372,6 +393,7 @@ fn whole_groups(mut free: u64) -> u64 {
 /// A slot's page, its word in the page's free bitmap, and its bit in that word.
 #[inline]
 fn split(slot: u32) -> (usize, usize, u64) {
-    let (page, offset) = (slot as usize / PAGE, slot as usize % PAGE);
+    let page = slot as usize / PAGE;
+    let offset = slot as usize % PAGE;
     (page, offset / 64, 1 << (offset % 64))
 }

@@ -11,7 +11,8 @@ use crate::shared::Core;
 /// Checks all slots and the table. Returns the number of blocks, and the memberships of live
 /// holders by slot.
 pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
-    let (mut blocks, mut references, mut memberships) = (0, HashMap::new(), HashMap::new());
+    let mut blocks = 0;
+    let mut references = HashMap::new();
     for (number, page) in core.pages.iter().enumerate() {
         let Some(page) = page.get() else { continue };
         page.audit(&core.checksum);
@@ -20,6 +21,7 @@ pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
             if set == SetId::EMPTY {
                 continue;
             }
+
             blocks += 1;
             let found = core
                 .find(page.key(offset))
@@ -32,11 +34,14 @@ pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
             *references.entry(set).or_insert(0_u64) += 1;
         }
     }
+
+    let mut memberships = HashMap::new();
     for (set, count) in &references {
         if let SetView::Record(record) = set.view() {
             let references = intern::references(core, record);
             assert_eq!(references, *count, "references to {record}");
         }
+
         let mut lanes = Vec::new();
         core.read_set(*set, &mut lanes).expect("exists");
         assert!(lanes.is_sorted_by(|a, b| lanes::head(*a) < lanes::head(*b)));
@@ -47,6 +52,7 @@ pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
             }
         }
     }
+
     let entries: usize = core.table.iter().map(|table| table.taken().count()).sum();
     assert_eq!(entries, blocks, "every entry has a block");
     (blocks, memberships)

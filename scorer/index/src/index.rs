@@ -54,9 +54,9 @@ impl PrefixIndex {
     ) -> Matches<'s> {
         let result = self.read(|core| lookup(core, keys, scratch, candidates));
         if result.is_err() {
-            scratch.report.clear();
+            scratch.collector.clear();
         }
-        scratch.report.matches()
+        scratch.collector.matches()
     }
 
     /// The holders of one block, with their media.
@@ -79,7 +79,8 @@ impl PrefixIndex {
         self.writer.lock().stats()
     }
 
-    /// What the holders that `counts` accepts have in common. The writer waits only while sets are listed.
+    /// The blocks that the holders accepted by `counts` have in common. The writer waits only while
+    /// the holder sets are listed.
     pub fn sharing(&self, counts: &dyn Fn(Holder) -> bool) -> Sharing {
         let records = self.writer.lock().set_records(MAX_SETS);
         Sharing {
@@ -123,6 +124,7 @@ impl PrefixIndex {
                 return result;
             }
         }
+
         let result = attempt(self.writer.lock().core());
         debug_assert!(result.is_ok(), "the writer's own core is complete");
         result

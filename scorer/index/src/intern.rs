@@ -74,37 +74,27 @@ impl Interner {
     /// The set after an edit. A record that is new has no reference yet.
     #[inline]
     pub(crate) fn edit(&mut self, core: &Core, set: SetId, edit: Edit) -> Result<SetId, SetsFull> {
+        // A set of at most one holder is encoded in its id, so these edits need no record.
         match (set.view(), edit) {
             (SetView::Empty, Edit::Add { slot, medium }) => {
                 return Ok(SetId::one(slot, MediumSet::EMPTY.with(medium)));
             }
-            (
-                SetView::One {
-                    slot: theirs,
-                    media,
-                },
-                Edit::Add { slot, medium },
-            ) if theirs == slot => {
+            (SetView::One { slot: only, media }, Edit::Add { slot, medium }) if only == slot => {
                 return Ok(SetId::one(slot, media.with(medium)));
             }
-            (
-                SetView::One {
-                    slot: theirs,
-                    media,
-                },
-                Edit::Remove { slot, medium },
-            ) => {
-                return Ok(if theirs == slot {
-                    SetId::one(slot, media.without(medium))
-                } else {
-                    set
-                });
+            (SetView::One { slot: only, media }, Edit::Remove { slot, medium }) => {
+                if only != slot {
+                    return Ok(set);
+                }
+                return Ok(SetId::one(slot, media.without(medium)));
             }
             _ => {}
         }
-        if let Some(known) = self.edits.get(set, edit) {
-            return Ok(known);
+
+        if let Some(cached) = self.edits.get(set, edit) {
+            return Ok(cached);
         }
+
         self.load(core, set);
         // Interning an unchanged set from a condemned page would give it a new id, and the edit
         // would seem to have changed something.
@@ -125,24 +115,27 @@ impl Interner {
         set: SetId,
         ended: &[u64],
     ) -> Result<SetId, SetsFull> {
-        let ended_at = |span: u32| ended.get(span as usize).copied().unwrap_or(0);
+        let ended_in = |span: u32| ended.get(span as usize).copied().unwrap_or(0);
         match set.view() {
             SetView::Empty => return Ok(set),
             SetView::One { slot, .. } => {
                 let (span, bit) = lanes::locate(slot);
-                let has_ended = ended_at(span) & bit != 0;
+                let has_ended = ended_in(span) & bit != 0;
                 return Ok(if has_ended { SetId::EMPTY } else { set });
             }
             SetView::Record(_) => {}
         }
-        if let Some(known) = self.edits.get(set, Edit::Clean) {
-            return Ok(known);
+
+        if let Some(cached) = self.edits.get(set, Edit::Clean) {
+            return Ok(cached);
         }
+
         self.load(core, set);
         for lane in &mut self.building {
-            *lane &= !ended_at(lanes::span(*lane));
+            *lane &= !ended_in(lanes::span(*lane));
         }
         self.building.retain(|lane| lane & lanes::SLOTS != 0);
+
         let after = self.intern(core)?;
         self.edits.put(set, Edit::Clean, after);
         Ok(after)
@@ -152,8 +145,8 @@ impl Interner {
     pub(crate) fn refer(&mut self, core: &Core, set: SetId, count: u32) {
         if let SetView::Record(record) = set.view() {
             let header = word(core, record);
-            let now = header.load(Ordering::Relaxed) + REFERENCE * u64::from(count);
-            header.store(now, Ordering::Relaxed);
+            let updated = header.load(Ordering::Relaxed) + REFERENCE * u64::from(count);
+            header.store(updated, Ordering::Relaxed);
         }
     }
 
@@ -161,9 +154,9 @@ impl Interner {
     pub(crate) fn release(&mut self, core: &Core, set: SetId, count: u32) {
         if let SetView::Record(record) = set.view() {
             let header = word(core, record);
-            let now = header.load(Ordering::Relaxed) - REFERENCE * u64::from(count);
-            header.store(now, Ordering::Relaxed);
-            if now < REFERENCE {
+            let updated = header.load(Ordering::Relaxed) - REFERENCE * u64::from(count);
+            header.store(updated, Ordering::Relaxed);
+            if updated < REFERENCE {
                 self.retired.push(record);
             }
         }
@@ -176,20 +169,23 @@ impl Interner {
         let mut freed = false;
         for record in retired.drain(..) {
             let header = word(core, record);
-            let lanes = header.load(Ordering::Relaxed);
-            // A record may be listed twice; the second time its header is 0.
-            if lanes >= REFERENCE || lanes == 0 {
+            // Without references, the header is just the number of lanes. A record may be listed
+            // twice, and its header is 0 the second time.
+            let lane_count = header.load(Ordering::Relaxed);
+            if lane_count >= REFERENCE || lane_count == 0 {
                 continue;
             }
+
             let hash = content_hash(core, record);
-            if let Ok(known) = self.by_content.find_entry(hash, |known| *known == record) {
-                known.remove();
+            if let Ok(entry) = self.by_content.find_entry(hash, |other| *other == record) {
+                entry.remove();
             }
             header.store(0, Ordering::Relaxed);
-            self.space.give_back(record, lanes as usize + 1);
+            self.space.give_back(record, lane_count as usize + 1);
             freed = true;
         }
         self.retired = retired;
+
         if freed {
             self.edits.clear();
             self.shrink(core);
@@ -245,54 +241,58 @@ impl Interner {
         if let Some((slot, media)) = lanes::as_singleton(&self.building) {
             return Ok(SetId::one(slot, media));
         }
-        let (building, space) = (&self.building, &mut self.space);
-        let is_same = |record: &u32| {
-            let lanes = core.lanes(*record).unwrap_or_default();
-            lanes.len() == building.len()
-                && lanes
-                    .iter()
-                    .zip(building)
-                    .all(|(a, b)| a.load(Ordering::Relaxed) == *b)
-        };
+
+        // A full table doubles in `entry`, so its growth is charged beforehand.
         if self.by_content.len() == self.by_content.capacity() {
             let growth = self.by_content.allocation_size() * 2;
             self.budget = self.budget.checked_sub(growth).ok_or(SetsFull)?;
         }
-        let hash = fold(building.iter().copied(), core.seed);
-        match self
-            .by_content
-            .entry(hash, is_same, |record| content_hash(core, *record))
-        {
-            Entry::Occupied(known) => Ok(SetId(*known.get())),
-            Entry::Vacant(entry) => {
-                let record = space.take(building.len() + 1, &mut self.budget, |page| {
-                    let Some(entry) = core.set_pages.get(page as usize) else {
-                        return false;
-                    };
-                    entry.set(Arc::new(SetPage::new())).is_ok()
-                });
-                let record = record.ok_or(SetsFull)?;
-                write(core, record, building);
-                entry.insert(record);
-                // Nothing refers to it yet, and perhaps nothing ever will.
-                self.retired.push(record);
-                Ok(SetId(record))
-            }
-        }
+
+        let building = &self.building;
+        let entry = self.by_content.entry(
+            hash_lanes(building.iter().copied(), core.seed),
+            |record| has_lanes(core, *record, building),
+            |record| content_hash(core, *record),
+        );
+        let vacant = match entry {
+            Entry::Occupied(occupied) => return Ok(SetId(*occupied.get())),
+            Entry::Vacant(vacant) => vacant,
+        };
+
+        let words = building.len() + 1;
+        let record = self
+            .space
+            .take(words, &mut self.budget, |page| add_set_page(core, page))
+            .ok_or(SetsFull)?;
+        write(core, record, building);
+        vacant.insert(record);
+
+        // No block refers to the record yet, and perhaps none ever will.
+        self.retired.push(record);
+        Ok(SetId(record))
     }
 }
 
+/// Allocates the set page with this number. Returns false if the directory has no vacant entry
+/// for the page.
+fn add_set_page(core: &Core, page: u32) -> bool {
+    let Some(entry) = core.set_pages.get(page as usize) else {
+        return false;
+    };
+    entry.set(Arc::new(SetPage::new())).is_ok()
+}
+
 /// A word of the set pages, if its page exists.
-fn find_word(core: &Core, at: u32) -> Option<&AtomicU64> {
-    let page = core.set_pages.get(at as usize / SET_PAGE)?.get()?;
-    Some(&page.0[at as usize % SET_PAGE])
+fn find_word(core: &Core, offset: u32) -> Option<&AtomicU64> {
+    let page = core.set_pages.get(offset as usize / SET_PAGE)?.get()?;
+    Some(&page.0[offset as usize % SET_PAGE])
 }
 
 /// Like [`find_word`] for the writer, whose core has all pages.
-fn word(core: &Core, at: u32) -> &AtomicU64 {
+fn word(core: &Core, offset: u32) -> &AtomicU64 {
     static NOWHERE: AtomicU64 = AtomicU64::new(0);
-    let word = find_word(core, at);
-    debug_assert!(word.is_some(), "set record {at} lies in no page");
+    let word = find_word(core, offset);
+    debug_assert!(word.is_some(), "set record {offset} lies in no page");
     word.unwrap_or(&NOWHERE)
 }
 
@@ -303,22 +303,31 @@ pub(crate) fn references(core: &Core, record: u32) -> u64 {
 }
 
 fn write(core: &Core, record: u32, lanes: &[u64]) {
-    for (at, lane) in (record + 1..).zip(lanes) {
-        word(core, at).store(*lane, Ordering::Relaxed);
+    for (offset, lane) in (record + 1..).zip(lanes) {
+        word(core, offset).store(*lane, Ordering::Relaxed);
     }
     // The block that refers to this record is stored later, with release ordering.
     word(core, record).store(lanes.len() as u64, Ordering::Release);
 }
 
+fn has_lanes(core: &Core, record: u32, expected: &[u64]) -> bool {
+    let lanes = core.lanes(record).unwrap_or_default();
+    lanes.len() == expected.len()
+        && lanes
+            .iter()
+            .zip(expected)
+            .all(|(lane, expected)| lane.load(Ordering::Relaxed) == *expected)
+}
+
 fn content_hash(core: &Core, record: u32) -> u64 {
     let lanes = core.lanes(record).unwrap_or_default();
-    fold(
+    hash_lanes(
         lanes.iter().map(|lane| lane.load(Ordering::Relaxed)),
         core.seed,
     )
 }
 
-fn fold(lanes: impl Iterator<Item = u64>, seed: u64) -> u64 {
+fn hash_lanes(lanes: impl Iterator<Item = u64>, seed: u64) -> u64 {
     lanes.fold(seed, |hash, lane| {
         let product = u128::from(hash ^ lane) * 0x9e37_79b9_7f4a_7c15_u128;
         (product >> 64) as u64 ^ (product as u64).rotate_left(23)

@@ -66,6 +66,7 @@ pub(crate) fn slots(span: u32, mut bits: u64) -> impl Iterator<Item = u32> {
     })
 }
 
+/// The holder slots in a lane, lowest first.
 #[inline]
 pub(crate) fn members(lane: u64) -> impl Iterator<Item = u32> {
     slots(span(lane), lane & SLOTS)
@@ -74,8 +75,9 @@ pub(crate) fn members(lane: u64) -> impl Iterator<Item = u32> {
 /// The lanes of a set with one holder.
 pub(crate) fn singleton(slot: u32, media: MediumSet) -> impl Iterator<Item = u64> {
     let (span, bit) = locate(slot);
-    let all = Medium::ALL.into_iter();
-    all.filter(move |medium| media.contains(*medium))
+    Medium::ALL
+        .into_iter()
+        .filter(move |medium| media.contains(*medium))
         .map(move |medium| lane(span, medium, bit))
 }
 
@@ -87,6 +89,7 @@ pub(crate) fn as_singleton(set: &[u64]) -> Option<(u32, MediumSet)> {
     if !bit.is_power_of_two() || !rest.iter().all(is_same) {
         return None;
     }
+
     let media = set.iter().fold(0, |media, lane| media | 1 << medium(*lane));
     let slot = span(*first) * SPAN + bit.trailing_zeros();
     Some((slot, MediumSet::from_bits(media)))
@@ -106,6 +109,7 @@ pub(crate) enum SetView {
     Record(u32),
 }
 
+/// Marks a [`SetId`] that holds its only slot itself.
 const ONE: u32 = 1 << 31;
 
 impl SetId {

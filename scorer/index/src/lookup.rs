@@ -16,35 +16,42 @@ use crate::{HolderFilter, Scratch};
 /// After a run shorter than this, the next blocks are assumed to be scattered in memory.
 const SCATTERED: usize = 4;
 
-/// Fills `scratch.report`, whose content is invalid after an error.
+/// Fills `scratch.collector`, whose content is invalid after an error.
 pub(crate) fn lookup(
     core: &Core,
     keys: &[BlockKey],
     scratch: &mut Scratch,
     candidates: Option<&HolderFilter>,
 ) -> Result<(), TornRead> {
-    scratch.report.clear();
+    let Scratch {
+        collector,
+        survivors,
+    } = scratch;
+    collector.clear();
+
     let Some(mut walk) = Walk::begin(core, keys)? else {
         return Ok(());
     };
-    let Scratch { report, survivors } = scratch;
-    survivors.begin(core, walk.at.set, candidates)?;
+    survivors.begin(core, walk.current.set, candidates)?;
+
     while !survivors.is_empty() {
         walk.skip_same_set();
-        let (set, done) = (walk.at.set, walk.done);
+        let previous_set = walk.current.set;
+        let position = walk.done;
         if !walk.advance()? {
             break;
         }
-        if walk.at.set != set {
-            survivors.intersect(walk.at.set, &mut Step::new(core, done, report))?;
+        if walk.current.set != previous_set {
+            survivors.intersect(walk.current.set, &mut Step::new(core, position, collector))?;
         }
     }
-    survivors.finish(&mut Step::new(core, walk.done, report));
+
+    survivors.finish(&mut Step::new(core, walk.done, collector));
     Ok(())
 }
 
-/// Calls `visit` with the lanes and the positions of each run of blocks that have the same set, while
-/// it returns true.
+/// Calls `visit` with the lanes and the positions of each run of blocks that have the same set,
+/// until `visit` returns false.
 pub(crate) fn visit_runs(
     core: &Core,
     keys: &[BlockKey],
@@ -53,18 +60,23 @@ pub(crate) fn visit_runs(
     let Some(mut walk) = Walk::begin(core, keys)? else {
         return Ok(());
     };
-    let (mut start, mut lanes) = (0, Vec::new());
+
+    let mut start = 0;
+    let mut lanes = Vec::new();
     loop {
         walk.skip_same_set();
-        let (set, end) = (walk.at.set, walk.done as u32);
-        let goes_on = walk.advance()?;
-        if !goes_on || walk.at.set != set {
-            core.read_set(set, &mut lanes)?;
-            if !visit(&lanes, start..end) || !goes_on {
-                return Ok(());
-            }
-            start = end;
+        let set = walk.current.set;
+        let end = walk.done as u32;
+        let has_next = walk.advance()?;
+        if has_next && walk.current.set == set {
+            continue;
         }
+
+        core.read_set(set, &mut lanes)?;
+        if !visit(&lanes, start..end) || !has_next {
+            return Ok(());
+        }
+        start = end;
     }
 }
 
@@ -75,9 +87,9 @@ struct Walk<'a> {
     /// Keys whose blocks have been found.
     done: usize,
     /// The last block found.
-    at: Found<'a>,
-    /// The index of the key that began the current run.
-    run: usize,
+    current: Found<'a>,
+    /// The index of the key that began the current run of adjacent blocks.
+    run_start: usize,
     /// Keys before this index have been prefetched.
     prefetched: usize,
 }
@@ -87,12 +99,12 @@ impl<'a> Walk<'a> {
         let Some(first) = keys.first() else {
             return Ok(None);
         };
-        Ok(core.find(first.0)?.map(|at| Self {
+        Ok(core.find(first.0)?.map(|current| Self {
             core,
             keys,
             done: 1,
-            at,
-            run: 0,
+            current,
+            run_start: 0,
             prefetched: 1,
         }))
     }
@@ -101,25 +113,31 @@ impl<'a> Walk<'a> {
     #[inline]
     fn skip_same_set(&mut self) {
         loop {
-            let (next, keys) = (self.at.offset + 1, &self.keys[self.done..]);
+            let next = self.current.offset + 1;
+            let keys = &self.keys[self.done..];
             if next >= PAGE || keys.is_empty() {
                 return;
             }
-            let page = self.at.page;
+
+            // Whole groups are compared by their checksums.
+            let page = self.current.page;
             let mut blocks = 0;
             if next.is_multiple_of(GROUP) {
-                blocks = page.groups_with(next, self.at.set, keys, &self.core.checksum);
+                blocks = page.groups_with(next, self.current.set, keys, &self.core.checksum);
                 if blocks == 0 {
                     self.prefetch_run_end(next);
                 }
             }
+
+            // Where no group matches, a single block still may.
             if blocks == 0 {
-                if page.set_of(next, keys[0].0) != Some(self.at.set) {
+                if page.set_of(next, keys[0].0) != Some(self.current.set) {
                     return;
                 }
                 blocks = 1;
             }
-            self.at.offset += blocks;
+
+            self.current.offset += blocks;
             self.done += blocks;
         }
     }
@@ -128,7 +146,7 @@ impl<'a> Walk<'a> {
     /// three cache misses then overlap.
     #[inline]
     fn prefetch_run_end(&self, offset: usize) {
-        self.at.page.prefetch(offset);
+        self.current.page.prefetch(offset);
         self.core.prefetch_entry(self.keys[self.done].0);
     }
 
@@ -139,17 +157,19 @@ impl<'a> Walk<'a> {
         if self.done == self.keys.len() {
             return Ok(false);
         }
+
         let (last, blocks) = match self.next_adjacent() {
             Some(next) => next,
             None => {
                 let Some(next) = self.next_by_table()? else {
                     return Ok(false);
                 };
-                self.run = self.done;
+                self.run_start = self.done;
                 next
             }
         };
-        self.at = last;
+
+        self.current = last;
         self.done += blocks;
         Ok(true)
     }
@@ -157,15 +177,18 @@ impl<'a> Walk<'a> {
     /// The next block or group, if it is next in memory too: its last block and its length.
     #[inline]
     fn next_adjacent(&self) -> Option<(Found<'a>, usize)> {
-        let (next, keys) = (self.at.offset + 1, &self.keys[self.done..]);
+        let next = self.current.offset + 1;
+        let keys = &self.keys[self.done..];
         if next >= PAGE {
             return None;
         }
-        let page = self.at.page;
+
+        let page = self.current.page;
         let found = |set, blocks| {
             let offset = next + blocks - 1;
             (Found { page, offset, set }, blocks)
         };
+
         if next.is_multiple_of(GROUP)
             && let Some(group) = keys.first_chunk()
             && let Some(set) = page.group_set(next, || self.core.checksum.sum(group))
@@ -177,28 +200,29 @@ impl<'a> Walk<'a> {
 
     /// Like [`Walk::next_adjacent`], but searches the table.
     fn next_by_table(&mut self) -> Result<Option<(Found<'a>, usize)>, TornRead> {
-        if self.done - self.run < SCATTERED && self.done >= self.prefetched {
+        if self.done - self.run_start < SCATTERED && self.done >= self.prefetched {
             self.prefetched = self.keys.len().min(self.done + PREFETCH_BATCH);
             self.core
                 .prefetch_keys(&self.keys[self.done..self.prefetched]);
         }
+
         let keys = &self.keys[self.done..];
-        let found = self.core.find(keys[0].0)?;
-        Ok(found.map(|mut at| {
-            let blocks = self.matched_at(&at, keys);
-            at.offset += blocks - 1;
-            (at, blocks)
-        }))
+        let Some(mut block) = self.core.find(keys[0].0)? else {
+            return Ok(None);
+        };
+        let blocks = self.matched_at(&block, keys);
+        block.offset += blocks - 1;
+        Ok(Some((block, blocks)))
     }
 
     /// How many of `keys` match at a block just found: eight if it begins a matching group with a
     /// common set, otherwise one.
     #[inline]
-    fn matched_at(&self, at: &Found<'_>, keys: &[BlockKey]) -> usize {
+    fn matched_at(&self, block: &Found<'_>, keys: &[BlockKey]) -> usize {
         match keys.first_chunk() {
-            Some(keys) if at.offset.is_multiple_of(GROUP) => {
+            Some(keys) if block.offset.is_multiple_of(GROUP) => {
                 let sum = || self.core.checksum.sum(keys);
-                let is_whole = at.page.group_set(at.offset, sum) == Some(at.set);
+                let is_whole = block.page.group_set(block.offset, sum) == Some(block.set);
                 if is_whole { GROUP } else { 1 }
             }
             _ => 1,

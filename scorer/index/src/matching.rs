@@ -59,8 +59,8 @@ impl Match {
     pub(crate) fn extend(&mut self, fastest: Medium, end: u32) {
         self.fastest[fastest as usize] += end - self.blocks;
         for (medium, within) in self.within.iter_mut().enumerate() {
-            let goes_on = medium >= fastest as usize && *within == self.blocks;
-            *within = if goes_on { end } else { *within };
+            let continues = medium >= fastest as usize && *within == self.blocks;
+            *within = if continues { end } else { *within };
         }
         self.blocks = end;
     }
@@ -98,28 +98,36 @@ impl<'s> Matches<'s> {
     /// The holders in runs that have equal counts, each with the match of one of them. Several runs
     /// may have the same counts.
     pub fn runs(&self) -> impl Iterator<Item = (Match, &'s [Holder])> + use<'s> {
-        let (holders, mut start) = (self.holders, 0);
+        let holders = self.holders;
+        let mut start = 0;
         let uniform = self.groups.iter().map(move |group| {
-            let run = &holders[std::mem::replace(&mut start, group.end)..group.end];
+            let run = &holders[start..group.end];
+            start = group.end;
             let counts = Match::uniform(group.blocks, group.fastest);
             (counts.with_holder(run[0]), run)
         });
-        let mixed = self.mixed.iter();
-        uniform.chain(mixed.map(|one| (*one, std::slice::from_ref(&one.holder))))
+
+        let mixed = self
+            .mixed
+            .iter()
+            .map(|matched| (*matched, std::slice::from_ref(&matched.holder)));
+        uniform.chain(mixed)
     }
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Match> + use<'s> {
         let Self { holders, mixed, .. } = *self;
         let mut groups = self.groups.iter();
-        let (mut end, mut counts) = (0, Match::new(Holder(0)));
-        (0..self.len()).map(move |at| {
-            let Some(&holder) = holders.get(at) else {
-                return mixed[at - holders.len()];
+        let mut group_end = 0;
+        let mut counts = Match::new(Holder(0));
+
+        (0..self.len()).map(move |index| {
+            let Some(&holder) = holders.get(index) else {
+                return mixed[index - holders.len()];
             };
-            if at == end
+            if index == group_end
                 && let Some(group) = groups.next()
             {
-                end = group.end;
+                group_end = group.end;
                 counts = Match::uniform(group.blocks, group.fastest);
             }
             counts.with_holder(holder)
@@ -136,8 +144,9 @@ pub(crate) struct MatchCollector {
     mixed: Vec<Match>,
 }
 
-/// Room for the holders of a span, as a power of two.
-const ROOM: usize = SPAN.next_power_of_two() as usize;
+/// The capacity for the holders of one span. It is a power of two, so that taking an index modulo
+/// the capacity is cheap and saves the bounds check.
+const SPAN_CAPACITY: usize = SPAN.next_power_of_two() as usize;
 
 impl MatchCollector {
     pub(crate) fn clear(&mut self) {
@@ -154,18 +163,20 @@ impl MatchCollector {
         &mut self,
         roster: &[AtomicU64],
         mut slots: u64,
-        (blocks, fastest): (u32, Medium),
+        blocks: u32,
+        fastest: Medium,
     ) {
         let mut added = 0;
-        let room = self.room();
+        let spare = self.spare_capacity();
         while slots != 0 {
             let holder = roster
                 .get(slots.trailing_zeros() as usize)
                 .and_then(live_holder);
-            room[added % ROOM] = holder.unwrap_or(Holder(0));
+            spare[added % SPAN_CAPACITY] = holder.unwrap_or(Holder(0));
             added += usize::from(holder.is_some());
             slots &= slots - 1;
         }
+
         if added > 0 {
             self.found += added;
             self.group(blocks, fastest);
@@ -192,8 +203,8 @@ impl MatchCollector {
 
     /// Where the next holders are written.
     #[inline]
-    fn room(&mut self) -> &mut [Holder; ROOM] {
-        if self.holders.len() < self.found + ROOM {
+    fn spare_capacity(&mut self) -> &mut [Holder; SPAN_CAPACITY] {
+        if self.holders.len() < self.found + SPAN_CAPACITY {
             self.grow();
         }
         self.holders[self.found..]
@@ -203,8 +214,8 @@ impl MatchCollector {
 
     #[cold]
     fn grow(&mut self) {
-        let room = (self.found + ROOM).next_power_of_two();
-        self.holders.resize(room, Holder(0));
+        let len = (self.found + SPAN_CAPACITY).next_power_of_two();
+        self.holders.resize(len, Holder(0));
     }
 
     pub(crate) fn matches(&self) -> Matches<'_> {
@@ -219,7 +230,7 @@ impl MatchCollector {
 /// Working memory of lookups. Keep one per thread or task and pass it again.
 #[derive(Debug, Default)]
 pub struct Scratch {
-    pub(crate) report: MatchCollector,
+    pub(crate) collector: MatchCollector,
     pub(crate) survivors: Survivors,
 }
 

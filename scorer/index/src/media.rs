@@ -8,7 +8,8 @@ use crate::lookup::visit_runs;
 use crate::{HolderFilter, PrefixIndex, lanes};
 
 impl PrefixIndex {
-    /// The blocks from the first one on that each holder has on `medium`; at least one.
+    /// The length of the prefix that each holder has on `medium`, in blocks. Holders without the
+    /// first block on `medium` are left out.
     pub fn prefixes_on(
         &self,
         keys: &[BlockKey],
@@ -16,34 +17,45 @@ impl PrefixIndex {
         candidates: Option<&HolderFilter>,
     ) -> Vec<(Holder, u32)> {
         let read = self.read(|core| {
-            let (mut found, mut left, mut end) = (Vec::new(), Vec::<u64>::new(), 0);
+            let mut prefixes = Vec::new();
             let mut report = |lane: u64, blocks: u32| {
-                let holders = lanes::members(lane).filter_map(|slot| core.holder(slot));
-                let named = holders.filter(|it| candidates.is_none_or(|all| all.contains(it)));
-                found.extend(named.map(|holder| (holder, blocks)));
+                for holder in lanes::members(lane).filter_map(|slot| core.holder(slot)) {
+                    if candidates.is_none_or(|candidates| candidates.contains(&holder)) {
+                        prefixes.push((holder, blocks));
+                    }
+                }
             };
+
+            // The lanes of the holders that have every block so far.
+            let mut survivors = Vec::<u64>::new();
+            let mut end = 0;
             visit_runs(core, keys, |set, blocks| {
                 if blocks.start == 0 {
-                    left.extend(on(medium, set));
+                    survivors.extend(lanes_on(medium, set));
                 }
-                left.retain_mut(|lane| {
-                    let same = set.binary_search_by_key(&lanes::head(*lane), |it| lanes::head(*it));
-                    let held = same.map_or(0, |at| set[at] & lanes::SLOTS);
+                survivors.retain_mut(|lane| {
+                    let held = set
+                        .binary_search_by_key(&lanes::head(*lane), |other| lanes::head(*other))
+                        .map_or(0, |index| set[index] & lanes::SLOTS);
                     report(*lane & !held, blocks.start);
                     *lane &= held | !lanes::SLOTS;
                     *lane & lanes::SLOTS != 0
                 });
                 end = blocks.end;
-                !left.is_empty()
+                !survivors.is_empty()
             })?;
-            left.into_iter().for_each(|lane| report(lane, end));
-            Ok(found)
+
+            for lane in survivors {
+                report(lane, end);
+            }
+            Ok(prefixes)
         });
         read.unwrap_or_default()
     }
 
-    /// The blocks that any holder that `counts` has on `medium`, in order and joined. They end before
-    /// the first block that the index does not have at all.
+    /// The ranges of blocks that any holder accepted by `counts` has on `medium`. The ranges are in
+    /// order, and adjacent ones are joined. They end before the first block that the index does not
+    /// have at all.
     pub fn ranges_on(
         &self,
         keys: &[BlockKey],
@@ -53,11 +65,14 @@ impl PrefixIndex {
         let read = self.read(|core| {
             let mut ranges = Vec::<Range<u32>>::new();
             visit_runs(core, keys, |set, blocks| {
-                let slots = on(medium, set).flat_map(lanes::members);
-                if slots.filter_map(|slot| core.holder(slot)).any(&counts) {
-                    match ranges.last_mut().filter(|last| last.end == blocks.start) {
-                        Some(last) => last.end = blocks.end,
-                        None => ranges.push(blocks),
+                let is_held = lanes_on(medium, set)
+                    .flat_map(lanes::members)
+                    .filter_map(|slot| core.holder(slot))
+                    .any(&counts);
+                if is_held {
+                    match ranges.last_mut() {
+                        Some(last) if last.end == blocks.start => last.end = blocks.end,
+                        _ => ranges.push(blocks),
                     }
                 }
                 true
@@ -68,7 +83,8 @@ impl PrefixIndex {
     }
 }
 
-fn on(medium: Medium, set: &[u64]) -> impl Iterator<Item = u64> {
-    let all = set.iter().copied();
-    all.filter(move |lane| lanes::medium(*lane) == medium as usize)
+fn lanes_on(medium: Medium, set: &[u64]) -> impl Iterator<Item = u64> {
+    set.iter()
+        .copied()
+        .filter(move |lane| lanes::medium(*lane) == medium as usize)
 }

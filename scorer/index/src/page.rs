@@ -25,6 +25,7 @@ pub(crate) const GROUP: usize = 8;
 
 const GROUPS: usize = PAGE / GROUP;
 
+/// Bytes of a cache line.
 const LINE: usize = 64;
 
 /// Adjacent blocks, in prefix order as far as possible.
@@ -79,6 +80,7 @@ impl Page {
     #[inline]
     pub(crate) fn prefetch_run(&self, offset: usize) {
         self.prefetch(offset);
+
         let groups = offset / GROUP..GROUPS;
         for group in groups.clone().step_by(LINE / 4).take(2) {
             prefetch(&self.common[group]);
@@ -114,16 +116,17 @@ impl Page {
     ) -> usize {
         let begin = offset / GROUP;
         let groups = self.common[begin..].iter().zip(&self.sums[begin..]);
-        let mut same = 0;
+
+        let mut matched = 0;
         for ((common, sum), keys) in groups.zip(keys.as_chunks::<GROUP>().0) {
             // Read the set first, or the sum could still include a free slot's stale key.
             let is_common = common.load(Ordering::Acquire) == set.0;
             if !is_common || sum.load(Ordering::Relaxed) != checksum.sum(keys) {
                 break;
             }
-            same += GROUP;
+            matched += GROUP;
         }
-        same
+        matched
     }
 
     /// Replaces a slot's set. Call [`Page::update_common`] after the last change to its group.
@@ -151,10 +154,11 @@ impl Page {
     #[inline]
     pub(crate) fn put(&self, offset: usize, key: u64, set: SetId, checksum: &GroupChecksum) {
         let sum = &self.sums[offset / GROUP];
-        let before = checksum.term_at(offset, self.keys[offset].load(Ordering::Relaxed));
-        let others = sum.load(Ordering::Relaxed).wrapping_sub(before);
-        let now = others.wrapping_add(checksum.term_at(offset, key));
-        sum.store(now, Ordering::Relaxed);
+        let stale_term = checksum.term_at(offset, self.keys[offset].load(Ordering::Relaxed));
+        let other_terms = sum.load(Ordering::Relaxed).wrapping_sub(stale_term);
+        let updated = other_terms.wrapping_add(checksum.term_at(offset, key));
+        sum.store(updated, Ordering::Relaxed);
+
         self.keys[offset].store(key, Ordering::Release);
         self.put_set(offset, set);
     }
@@ -181,10 +185,11 @@ impl Page {
         let group = offset / GROUP;
         let sets = &self.sets[group * GROUP..][..GROUP];
         let first = sets[0].load(Ordering::Relaxed);
-        let differ = sets.iter().fold(0, |differ, set| {
-            differ | (set.load(Ordering::Relaxed) ^ first)
-        });
-        let common = if differ == 0 { first } else { 0 };
+        let differing_bits = sets
+            .iter()
+            .fold(0, |bits, set| bits | (set.load(Ordering::Relaxed) ^ first));
+
+        let common = if differing_bits == 0 { first } else { 0 };
         if self.common[group].load(Ordering::Relaxed) != common {
             self.common[group].store(common, Ordering::Release);
         }
@@ -194,17 +199,14 @@ impl Page {
     #[cfg(test)]
     pub(crate) fn audit(&self, checksum: &GroupChecksum) {
         for group in 0..GROUPS {
-            let slots = || group * GROUP..(group + 1) * GROUP;
-            let keys = std::array::from_fn(|at| BlockKey(self.key(group * GROUP + at)));
+            let first = group * GROUP;
+            let keys = std::array::from_fn(|index| BlockKey(self.key(first + index)));
             let sum = checksum.sum(&keys);
             assert_eq!(self.sums[group].load(Ordering::Relaxed), sum, "{group}");
+
             let common = SetId(self.common[group].load(Ordering::Relaxed));
-            let agree = slots().all(|at| self.set(at) == self.set(slots().start));
-            let expected = if agree {
-                self.set(slots().start)
-            } else {
-                SetId::EMPTY
-            };
+            let agree = (first..first + GROUP).all(|offset| self.set(offset) == self.set(first));
+            let expected = if agree { self.set(first) } else { SetId::EMPTY };
             assert_eq!(common, expected, "settled: {group}");
         }
     }

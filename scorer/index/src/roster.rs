@@ -23,7 +23,7 @@ pub(crate) struct Roster {
 
 impl Roster {
     pub(crate) fn bytes(&self) -> usize {
-        // Readers have a copy.
+        // Readers have a copy of `by_holder` in `Core::slots`.
         2 * self.by_holder.allocation_size()
             + self.counts.capacity() * size_of::<[u64; MEDIA]>()
             + (self.free.capacity() + self.ended.capacity() + self.retired.capacity()) * 4
@@ -52,6 +52,7 @@ impl Roster {
             }
             None => return None,
         };
+
         self.counts[slot as usize] = [0; MEDIA];
         self.by_holder.insert(holder, slot);
         Some(slot)
@@ -68,8 +69,8 @@ impl Roster {
 
     /// A holder's memberships, in the order of [`Medium::ALL`].
     pub(crate) fn held_by(&self, holder: Holder) -> [u64; MEDIA] {
-        let slot = self.slot(holder);
-        slot.map_or([0; MEDIA], |slot| self.counts[slot as usize])
+        self.slot(holder)
+            .map_or([0; MEDIA], |slot| self.counts[slot as usize])
     }
 
     /// Adjusts a live holder's count of memberships.

@@ -72,10 +72,8 @@ pub(crate) fn directory<T>(
 ) -> Directory<T> {
     let entry = |number: usize| {
         let page = OnceLock::new();
-        if let Some(old) = old
-            .get(number)
-            .and_then(OnceLock::get)
-            .filter(|_| keep(number))
+        if let Some(old) = old.get(number).and_then(OnceLock::get)
+            && keep(number)
         {
             let _first = page.set(Arc::clone(old));
         }
@@ -110,10 +108,12 @@ pub(crate) struct Core {
     pub(crate) set_pages: Directory<SetPage>,
     /// Holder slot to holder.
     pub(crate) roster: Arc<[AtomicU64]>,
-    /// The reverse, for lookups among candidates. Locked for writing only as a holder begins or ends.
+    /// Holder to holder slot, for lookups among candidates. The writer locks it only when a holder
+    /// begins or ends.
     pub(crate) slots: Arc<RwLock<HashMap<Holder, u32>>>,
 }
 
+/// A block's position, and the set that the block had when it was found.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found<'a> {
     pub(crate) page: &'a Page,
@@ -154,11 +154,12 @@ impl Core {
     pub(crate) fn find(&self, key: u64) -> Result<Option<Found<'_>>, TornRead> {
         let hash = self.hash(key);
         let table = &self.table[hash.sub];
+
         let mut bucket = table.home(hash.tag);
         for _ in 0..table.bucket_count() {
             let scan = table.scan(bucket, hash.tag);
-            for at in scan.candidates() {
-                if let Some(found) = self.follow(table, at, (hash.tag, key))? {
+            for position in scan.candidates() {
+                if let Some(found) = self.follow(table, position, hash.tag, key)? {
                     return Ok(Some(found));
                 }
             }
@@ -175,17 +176,19 @@ impl Core {
     fn follow(
         &self,
         table: &SubTable,
-        at: usize,
-        (tag, key): (u32, u64),
+        position: usize,
+        tag: u32,
+        key: u64,
     ) -> Result<Option<Found<'_>>, TornRead> {
         loop {
-            let entry = table.get(at);
+            let entry = table.get(position);
             if entry.tag != tag {
                 return Ok(None);
             }
+
             let found = self.block_at(entry.slot, key)?;
-            // If the entry has changed the block has just been moved.
-            if found.is_some() || table.get(at) == entry {
+            // If the entry has changed, the block has just moved, and the next round follows it.
+            if found.is_some() || table.get(position) == entry {
                 return Ok(found);
             }
         }
@@ -250,10 +253,11 @@ impl Core {
             .and_then(OnceLock::get)
             .ok_or(TornRead)?
             .0;
-        let begin = record as usize % SET_PAGE;
-        let lanes = words[begin].load(Ordering::Acquire) & 0xffff;
+
+        let header = record as usize % SET_PAGE;
+        let lane_count = words[header].load(Ordering::Acquire) & 0xffff;
         words
-            .get(begin + 1..begin + 1 + lanes as usize)
+            .get(header + 1..header + 1 + lane_count as usize)
             .ok_or(TornRead)
     }
 
@@ -278,6 +282,7 @@ impl Core {
         if let Some(found) = self.find(key)? {
             self.read_set(found.set, &mut lanes)?;
         }
+
         let mut media = BTreeMap::new();
         for lane in lanes {
             let medium = Medium::ALL[lanes::medium(lane)];
@@ -286,8 +291,11 @@ impl Core {
                 *held = held.with(medium);
             }
         }
-        let live_holder = |(slot, media)| Some((self.holder(slot)?, media));
-        Ok(media.into_iter().filter_map(live_holder).collect())
+
+        Ok(media
+            .into_iter()
+            .filter_map(|(slot, media)| Some((self.holder(slot)?, media)))
+            .collect())
     }
 
     /// The holder in a slot, unless it has ended.
@@ -302,12 +310,14 @@ impl Core {
         self.roster.get(first as usize..).unwrap_or_default()
     }
 
+    /// Shows readers the holder of a slot, or with `None` that the slot's holder has ended.
     pub(crate) fn put_holder(&self, slot: u32, holder: Option<Holder>) {
         let mut slots = self.slots.write();
         if let Some(ended) = self.holder(slot) {
             slots.remove(&ended);
         }
         slots.extend(holder.map(|holder| (holder, slot)));
+
         let word = holder.map_or(0, |holder| LIVE | u64::from(holder.0));
         self.roster[slot as usize].store(word, Ordering::Release);
     }

@@ -33,48 +33,74 @@ pub struct SharedBlocks {
     pub holders: Vec<Holder>,
 }
 
+/// A group of shared blocks, with the number by which groups are ranked.
+struct RankedGroup {
+    /// The (holder, medium, block) triples of the group.
+    copies: u64,
+    group: SharedBlocks,
+}
+
 /// Counts the sets of these records, as if they had only the holders that `counts` accepts.
 pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> bool) -> Sharing {
-    let mut shared = vec![0; core.roster.len()];
-    let mut groups: Vec<(u64, SharedBlocks)> = Vec::new();
-    let mut members = Vec::new();
+    let mut shared_by_slot = vec![0; core.roster.len()];
+    let mut ranking: Vec<RankedGroup> = Vec::new();
+    let mut slots = Vec::new();
+
     for record in records {
         let blocks = references(core, *record);
-        let set = core.lanes(*record).unwrap_or_default().iter();
-        let slots = set.flat_map(|lane| lanes::members(lane.load(Ordering::Relaxed)));
-        members.clear();
+        let set = core.lanes(*record).unwrap_or_default();
+
         // Ended holders stay in sets until the sweep removes them.
-        members.extend(slots.filter(|slot| core.holder(*slot).is_some_and(counts)));
-        // One holder may have its blocks on several media.
-        if blocks == 0 || members.iter().all(|slot| *slot == members[0]) {
+        slots.clear();
+        slots.extend(
+            set.iter()
+                .flat_map(|lane| lanes::members(lane.load(Ordering::Relaxed)))
+                .filter(|slot| core.holder(*slot).is_some_and(counts)),
+        );
+
+        // A single holder that has the blocks on several media shares nothing.
+        if blocks == 0 || slots.iter().all(|slot| *slot == slots[0]) {
             continue;
         }
-        for slot in &members {
-            shared[*slot as usize] += blocks;
+        for slot in &slots {
+            shared_by_slot[*slot as usize] += blocks;
         }
-        let copies = blocks * members.len() as u64;
-        if groups.partition_point(|(more, _)| *more >= copies) < MAX_GROUPS {
-            members.sort_unstable();
-            members.dedup();
-            let holders = members.iter().filter_map(|slot| core.holder(*slot));
-            let holders: Vec<_> = holders.collect();
-            // Sets that differ only in media, or in holders that do not count, are one group.
-            match groups
-                .iter_mut()
-                .find(|(_, group)| group.holders == holders)
-            {
-                Some((all, group)) => (*all, group.blocks) = (*all + copies, group.blocks + blocks),
-                None => groups.push((copies, SharedBlocks { blocks, holders })),
-            }
-            groups.sort_by_key(|(copies, _)| std::cmp::Reverse(*copies));
-            groups.truncate(MAX_GROUPS);
+
+        let copies = blocks * slots.len() as u64;
+        if ranking.partition_point(|ranked| ranked.copies >= copies) < MAX_GROUPS {
+            slots.sort_unstable();
+            slots.dedup();
+            let holders = slots.iter().filter_map(|slot| core.holder(*slot)).collect();
+            add_to_ranking(&mut ranking, copies, SharedBlocks { blocks, holders });
         }
     }
-    let by_holder = (0_u32..).zip(shared).filter(|(_, copies)| *copies > 0);
-    let by_holder = by_holder.filter_map(|(slot, copies)| Some((core.holder(slot)?, copies)));
+
+    let shared = (0_u32..)
+        .zip(shared_by_slot)
+        .filter(|(_, copies)| *copies > 0)
+        .filter_map(|(slot, copies)| Some((core.holder(slot)?, copies)))
+        .collect();
     Sharing {
-        shared: by_holder.collect(),
-        groups: groups.into_iter().map(|(_, group)| group).collect(),
+        shared,
+        groups: ranking.into_iter().map(|ranked| ranked.group).collect(),
         is_partial: false,
     }
+}
+
+/// Adds a group, and keeps the [`MAX_GROUPS`] groups with the most copies.
+fn add_to_ranking(ranking: &mut Vec<RankedGroup>, copies: u64, group: SharedBlocks) {
+    // Sets that differ only in media, or in holders that do not count, are one group.
+    let existing = ranking
+        .iter_mut()
+        .find(|ranked| ranked.group.holders == group.holders);
+    match existing {
+        Some(ranked) => {
+            ranked.copies += copies;
+            ranked.group.blocks += group.blocks;
+        }
+        None => ranking.push(RankedGroup { copies, group }),
+    }
+
+    ranking.sort_by_key(|ranked| std::cmp::Reverse(ranked.copies));
+    ranking.truncate(MAX_GROUPS);
 }

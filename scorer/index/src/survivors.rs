@@ -41,15 +41,15 @@ pub(crate) struct Step<'a> {
     core: &'a Core,
     /// The number of blocks before the current one.
     position: u32,
-    report: &'a mut MatchCollector,
+    collector: &'a mut MatchCollector,
 }
 
 impl<'a> Step<'a> {
-    pub(crate) fn new(core: &'a Core, position: usize, report: &'a mut MatchCollector) -> Self {
+    pub(crate) fn new(core: &'a Core, position: usize, collector: &'a mut MatchCollector) -> Self {
         Self {
             core,
             position: position as u32,
-            report,
+            collector,
         }
     }
 }
@@ -69,11 +69,13 @@ impl Survivors {
     ) -> Result<(), TornRead> {
         self.changes.slots.clear();
         core.read_set(set, &mut self.lanes)?;
+
         let media = self.lanes.iter().fold(0, |media, lane| media | lane);
         self.is_mixed = media & SLOWER != 0;
         if self.is_mixed {
             self.keep_fastest();
         }
+
         if let Some(candidates) = candidates {
             self.restrict(core, candidates);
         }
@@ -85,6 +87,7 @@ impl Survivors {
         let spans = self.lanes.last().map_or(0, |last| lanes::span(*last) + 1);
         self.allowed.clear();
         self.allowed.resize(spans as usize, 0);
+
         let slots = core.slots.read();
         for slot in candidates.iter().filter_map(|holder| slots.get(holder)) {
             let (span, bit) = lanes::locate(*slot);
@@ -92,6 +95,7 @@ impl Survivors {
                 *allowed |= bit;
             }
         }
+
         self.lanes.retain_mut(|lane| {
             let allowed = self.allowed.get(lanes::span(*lane) as usize);
             *lane &= allowed.copied().unwrap_or(0) | !lanes::SLOTS;
@@ -101,11 +105,13 @@ impl Survivors {
 
     /// Keeps each holder only in the lane of its fastest medium.
     fn keep_fastest(&mut self) {
-        let (mut span, mut seen) = (u32::MAX, 0);
+        let mut span = u32::MAX;
+        let mut seen = 0;
         self.lanes.retain_mut(|lane| {
             let lane_span = lanes::span(*lane);
             if lane_span != span {
-                (span, seen) = (lane_span, 0);
+                span = lane_span;
+                seen = 0;
             }
             *lane &= !seen;
             seen |= *lane & lanes::SLOTS;
@@ -123,74 +129,89 @@ impl Survivors {
                 self.intersect_lanes(&[AtomicU64::new(fastest)], step);
             }
             SetView::Record(record) => {
-                let theirs = step.core.lanes(record)?;
-                self.intersect_lanes(theirs, step);
+                let block_lanes = step.core.lanes(record)?;
+                self.intersect_lanes(block_lanes, step);
             }
         }
         Ok(())
     }
 
-    fn intersect_lanes(&mut self, mut theirs: &[AtomicU64], step: &mut Step<'_>) {
+    /// Merges two sorted lists of lanes. The survivors' lanes are rewritten in place: `read` is the
+    /// next lane to examine, and `kept` lanes have been written.
+    fn intersect_lanes(&mut self, mut block_lanes: &[AtomicU64], step: &mut Step<'_>) {
         let was_mixed = self.is_mixed;
-        let (mut at, mut kept) = (0, 0);
-        while let Some(&mine) = self.lanes.get(at) {
-            let span = lanes::span(mine);
-            while lanes::span(lane_at(theirs, 0)) < span {
-                theirs = &theirs[1..];
+        let mut read = 0;
+        let mut kept = 0;
+
+        while let Some(&lane) = self.lanes.get(read) {
+            let span = lanes::span(lane);
+            while lanes::span(lane_at(block_lanes, 0)) < span {
+                block_lanes = &block_lanes[1..];
             }
-            if !was_mixed && let Some(lost) = lost_from_gpu(mine, theirs) {
+
+            // The fast path: only the GPU matters in this span.
+            if !was_mixed && let Some(lost) = lost_from_gpu(lane, block_lanes) {
                 if lost != 0 {
-                    self.report(span, (lost, Medium::Gpu), step);
+                    self.report(span, lost, Medium::Gpu, step);
                 }
-                let left = mine & !lost;
-                self.lanes[kept] = left;
-                kept += usize::from(left & lanes::SLOTS != 0);
-                at += 1;
+                // An emptied lane is overwritten by the next one, which avoids a branch.
+                let remaining = lane & !lost;
+                self.lanes[kept] = remaining;
+                kept += usize::from(remaining & lanes::SLOTS != 0);
+                read += 1;
                 continue;
             }
-            let mine = self.lanes[at..].iter().copied();
-            let (mine, consumed) = fastest(span, mine);
-            let theirs = theirs.iter().map(|lane| lane.load(Ordering::Relaxed));
-            let (their, _) = fastest(span, theirs);
-            let left = self.narrow(span, (mine, their), step);
-            at += consumed;
-            self.put(span, left, (&mut kept, &mut at));
+
+            let (surviving, consumed) = fastest(span, self.lanes[read..].iter().copied());
+            let loaded = block_lanes.iter().map(|lane| lane.load(Ordering::Relaxed));
+            let (holding, _) = fastest(span, loaded);
+            let remaining = self.narrow(span, surviving, holding, step);
+            read += consumed;
+            self.put(span, remaining, &mut kept, &mut read);
         }
+
         self.lanes.truncate(kept);
     }
 
-    /// Intersects one span. Reports the holders that lack the block, notes changes of medium, and
-    /// returns the remaining holders.
+    /// Intersects one span's survivors with the holders of the block. Reports the survivors that
+    /// lack the block, notes changes of medium, and returns the remaining survivors.
     fn narrow(
         &mut self,
         span: u32,
-        (mine, their): (Fastest, Fastest),
+        surviving: Fastest,
+        holding: Fastest,
         step: &mut Step<'_>,
     ) -> Fastest {
-        let all = |slots: Fastest| slots.iter().fold(0, |all, slots| all | slots);
-        let held = all(their);
-        for (medium, (mine, their)) in Medium::ALL.into_iter().zip(mine.into_iter().zip(their)) {
-            if mine & !held != 0 {
-                self.report(span, (mine & !held, medium), step);
+        let on_any_medium = |slots: Fastest| slots.iter().fold(0, |all, slots| all | slots);
+        let held = on_any_medium(holding);
+
+        let by_medium = surviving.into_iter().zip(holding);
+        for (medium, (surviving, holding)) in Medium::ALL.into_iter().zip(by_medium) {
+            let lost = surviving & !held;
+            if lost != 0 {
+                self.report(span, lost, medium, step);
             }
-            for slot in lanes::slots(span, mine & held & !their) {
+            for slot in lanes::slots(span, surviving & held & !holding) {
                 self.changes.note(slot, medium, step.position);
             }
         }
-        their.map(|slots| slots & all(mine))
+
+        holding.map(|slots| slots & on_any_medium(surviving))
     }
 
-    /// Writes a span's lanes at `kept`. Inserts if the span has more lanes than before.
-    fn put(&mut self, span: u32, slots: Fastest, (kept, at): (&mut usize, &mut usize)) {
+    /// Writes a span's lanes at `kept`. If the span has more lanes than before, they are inserted,
+    /// so that no unread lane is overwritten.
+    fn put(&mut self, span: u32, slots: Fastest, kept: &mut usize, read: &mut usize) {
         for (medium, slots) in Medium::ALL.into_iter().zip(slots) {
             if slots == 0 {
                 continue;
             }
             self.is_mixed |= medium != Medium::Gpu;
+
             let lane = lanes::lane(span, medium, slots);
-            if *kept == *at {
-                self.lanes.insert(*at, lane);
-                *at += 1;
+            if *kept == *read {
+                self.lanes.insert(*read, lane);
+                *read += 1;
             } else {
                 self.lanes[*kept] = lane;
             }
@@ -200,34 +221,33 @@ impl Survivors {
 
     /// Reports all remaining holders as matching up to the step's position.
     pub(crate) fn finish(&mut self, step: &mut Step<'_>) {
-        for at in 0..self.lanes.len() {
-            let lane = self.lanes[at];
+        for &lane in &self.lanes {
             let medium = Medium::ALL[lanes::medium(lane)];
-            self.report(lanes::span(lane), (lane & lanes::SLOTS, medium), step);
+            self.report(lanes::span(lane), lane & lanes::SLOTS, medium, step);
         }
         self.lanes.clear();
     }
 
     /// Reports holders that drop out. `medium` is the fastest one of their last block.
     #[inline]
-    fn report(&self, span: u32, (slots, medium): (u64, Medium), step: &mut Step<'_>) {
+    fn report(&self, span: u32, slots: u64, medium: Medium, step: &mut Step<'_>) {
         let roster = step.core.roster_from(span * lanes::SPAN);
         let changed = slots & self.changes.slots(span);
-        step.report
-            .push_uniform(roster, slots & !changed, (step.position, medium));
+        step.collector
+            .push_uniform(roster, slots & !changed, step.position, medium);
         if changed != 0 {
-            self.report_changed(span, (changed, medium), step);
+            self.report_changed(span, changed, medium, step);
         }
     }
 
     /// Like `report`, for holders whose fastest medium has changed earlier in the walk.
     #[cold]
-    fn report_changed(&self, span: u32, (slots, medium): (u64, Medium), step: &mut Step<'_>) {
+    fn report_changed(&self, span: u32, slots: u64, medium: Medium, step: &mut Step<'_>) {
         for slot in lanes::slots(span, slots) {
             if let Some(holder) = step.core.holder(slot) {
                 let mut matched = self.changes.matches[slot as usize].with_holder(holder);
                 matched.extend(medium, step.position);
-                step.report.push_mixed(matched);
+                step.collector.push_mixed(matched);
             }
         }
     }
@@ -256,10 +276,11 @@ impl Changes {
         if self.slots.len() < spans {
             self.slots.resize(spans, 0);
         }
-        let room = spans * lanes::SPAN as usize;
-        if self.matches.len() < room {
-            self.matches.resize(room, Match::new(Holder(0)));
+        let slot_count = spans * lanes::SPAN as usize;
+        if self.matches.len() < slot_count {
+            self.matches.resize(slot_count, Match::new(Holder(0)));
         }
+
         let changed = &mut self.slots[span as usize];
         let matched = &mut self.matches[slot as usize];
         if *changed & bit == 0 {
@@ -272,30 +293,33 @@ impl Changes {
 
 /// A lane of a list, or [`NO_LANE`].
 #[inline]
-fn lane_at(lanes: &[AtomicU64], at: usize) -> u64 {
+fn lane_at(lanes: &[AtomicU64], index: usize) -> u64 {
     lanes
-        .get(at)
+        .get(index)
         .map_or(NO_LANE, |lane| lane.load(Ordering::Relaxed))
 }
 
-/// Fast path for a GPU lane: its slots that are missing from `theirs`. `None` if some of them may
+/// The slots of a GPU lane that are missing from `block_lanes`. `None` if some of these slots may
 /// be in a lane of a slower medium.
 #[inline]
-fn lost_from_gpu(mine: u64, theirs: &[AtomicU64]) -> Option<u64> {
-    let their = lane_at(theirs, 0);
-    if lanes::head(their) == lanes::head(mine) {
-        let lost = mine & !their;
-        let is_all = lost == 0 || lanes::span(lane_at(theirs, 1)) != lanes::span(mine);
-        is_all.then_some(lost)
+fn lost_from_gpu(lane: u64, block_lanes: &[AtomicU64]) -> Option<u64> {
+    let first = lane_at(block_lanes, 0);
+    if lanes::head(first) == lanes::head(lane) {
+        let lost = lane & !first;
+        let is_certain = lost == 0 || lanes::span(lane_at(block_lanes, 1)) != lanes::span(lane);
+        is_certain.then_some(lost)
     } else {
-        (lanes::span(their) != lanes::span(mine)).then_some(mine & lanes::SLOTS)
+        let lacks_span = lanes::span(first) != lanes::span(lane);
+        lacks_span.then_some(lane & lanes::SLOTS)
     }
 }
 
 /// The slots of the span that `lanes` begins with, by fastest medium, and the span's number of
 /// lanes.
 fn fastest(span: u32, lanes: impl Iterator<Item = u64>) -> (Fastest, usize) {
-    let (mut slots, mut seen, mut count) = ([0; lanes::MEDIA], 0, 0);
+    let mut slots = [0; lanes::MEDIA];
+    let mut seen = 0;
+    let mut count = 0;
     for lane in lanes.take_while(|lane| lanes::span(*lane) == span) {
         let unseen = lane & lanes::SLOTS & !seen;
         slots[lanes::medium(lane)] = unseen;

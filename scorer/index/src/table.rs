@@ -159,32 +159,34 @@ impl SubTable {
     }
 
     #[inline]
-    pub(crate) fn get(&self, at: usize) -> Entry {
-        self.word(at).load(Ordering::Acquire).into()
+    pub(crate) fn get(&self, position: usize) -> Entry {
+        self.word(position).load(Ordering::Acquire).into()
     }
 
     /// The slot of the first entry with the tag in its home bucket. This is nearly always the right
     /// one.
     #[inline]
     pub(crate) fn likely_slot(&self, tag: u32) -> Option<u32> {
-        let candidates = self.scan(self.home(tag), tag).candidates();
-        let mut entries = candidates.map(|at| self.get(at));
-        let entry = entries.find(|entry| entry.tag == tag)?;
-        Some(entry.slot)
+        self.scan(self.home(tag), tag)
+            .candidates()
+            .map(|position| self.get(position))
+            .find(|entry| entry.tag == tag)
+            .map(|entry| entry.slot)
     }
 
     /// The position of the first entry that has the tag and whose slot `accepts` accepts.
     #[inline]
     pub(crate) fn find(&self, tag: u32, accepts: impl Fn(u32) -> bool) -> Option<usize> {
-        let is_wanted = |at: &usize| {
-            let entry = self.get(*at);
+        let is_wanted = |position: &usize| {
+            let entry = self.get(*position);
             entry.tag == tag && accepts(entry.slot)
         };
+
         let mut bucket = self.home(tag);
         for _ in 0..self.bucket_count() {
             let scan = self.scan(bucket, tag);
-            if let Some(at) = scan.candidates().find(is_wanted) {
-                return Some(at);
+            if let Some(position) = scan.candidates().find(is_wanted) {
+                return Some(position);
             }
             if scan.is_last() {
                 return None;
@@ -207,9 +209,9 @@ impl SubTable {
 
     /// Points the entry at another slot.
     #[inline]
-    pub(crate) fn set(&self, at: usize, tag: u32, slot: u32) {
+    pub(crate) fn set(&self, position: usize, tag: u32, slot: u32) {
         let entry = Entry { tag, slot };
-        self.word(at).store(entry.into(), Ordering::Release);
+        self.word(position).store(entry.into(), Ordering::Release);
     }
 
     /// Adds an entry in the first bucket with a vacancy, starting at its home. The table must not
@@ -227,6 +229,8 @@ impl SubTable {
                 marks.store(before | mark(tag) << (index * 8), Ordering::Release);
                 return;
             }
+
+            // The bucket is full, so searches must learn to go beyond it.
             if before & OVERFLOW_MAX != OVERFLOW_MAX {
                 marks.store(before + OVERFLOW_ONE, Ordering::Release);
             }
@@ -234,14 +238,16 @@ impl SubTable {
         }
     }
 
-    /// Removes the entry at `at`, which must have this tag.
+    /// Removes the entry at `position`, which must have this tag.
     #[inline]
-    pub(crate) fn remove(&self, at: usize, tag: u32) {
-        let marks = &self.buckets[at / BUCKET].marks;
-        let others = !(0xff << (at % BUCKET * 8));
+    pub(crate) fn remove(&self, position: usize, tag: u32) {
+        let marks = &self.buckets[position / BUCKET].marks;
+        let others = !(0xff << (position % BUCKET * 8));
         marks.store(marks.load(Ordering::Relaxed) & others, Ordering::Release);
+
+        // Every bucket that the entry overflowed has counted it.
         let mut bucket = self.home(tag);
-        while bucket != at / BUCKET {
+        while bucket != position / BUCKET {
             let marks = &self.buckets[bucket].marks;
             let before = marks.load(Ordering::Relaxed);
             if before & OVERFLOW_MAX != OVERFLOW_MAX {
@@ -278,22 +284,25 @@ impl SubTable {
     /// The capacity to shrink to, if any. An `idle` writer shrinks sooner.
     #[inline]
     pub(crate) fn shrink_to(&self, live: u32, idle: bool) -> Option<usize> {
-        let (live, part) = (live as usize, if idle { 2 } else { 4 });
-        (self.len() > 4 * MIN_LEN && live < self.len() / part).then_some(live * 3 / 2)
+        let live = live as usize;
+        let divisor = if idle { 2 } else { 4 };
+        (self.len() > 4 * MIN_LEN && live < self.len() / divisor).then_some(live * 3 / 2)
     }
 
     /// Positions of all entries.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> impl Iterator<Item = usize> {
-        (0..self.len()).filter(|at| {
-            let marks = self.buckets[at / BUCKET].marks.load(Ordering::Relaxed);
-            marks >> (at % BUCKET * 8) & 0xff != 0
+        (0..self.len()).filter(|position| {
+            let marks = self.buckets[position / BUCKET]
+                .marks
+                .load(Ordering::Relaxed);
+            marks >> (position % BUCKET * 8) & 0xff != 0
         })
     }
 
     #[inline]
-    fn word(&self, at: usize) -> &AtomicU64 {
-        &self.buckets[at / BUCKET].entries[at % BUCKET]
+    fn word(&self, position: usize) -> &AtomicU64 {
+        &self.buckets[position / BUCKET].entries[position % BUCKET]
     }
 }
 

@@ -43,9 +43,9 @@ use sweep::Round;
 /// Keys handled between two calls of [`Writer::maintain`].
 const CHUNK: usize = 64;
 
-/// The most slots that the sweep visits per key stored. It visits one, plus one each time the ended
-/// holders' memberships amount to a quarter of all blocks. A round must end before memory grows,
-/// even without idle time. Per key removed the sweep visits one slot.
+/// The most slots that the sweep visits per key stored. The sweep visits one slot, plus one each
+/// time the ended holders' memberships amount to a quarter of all blocks. So a round ends before
+/// memory grows, even without idle time. Per key removed the sweep visits one slot.
 const SWEEP_PER_STORE: usize = 4;
 
 /// Retired slots and records needed before the epoch advances. A higher value wastes memory; a
@@ -67,6 +67,7 @@ pub(crate) struct Writer {
     arena: Arena,
     sets: Interner,
     roster: Roster,
+    /// The sweep's current round.
     round: Option<Round>,
     /// The page being emptied, and the next offset in it.
     victim: Option<(u32, usize)>,
@@ -143,6 +144,7 @@ impl Writer {
                 break;
             }
         }
+
         if self.has_retired() {
             self.reclaim();
         }
@@ -175,19 +177,25 @@ impl Writer {
         if self.roster.slot(holder).is_some() {
             return;
         }
+
         self.maintain_for_store(CHUNK);
         let Some(slot) = self.roster.begin(holder) else {
             self.refuse(1);
             return;
         };
+
         if slot as usize >= self.core.roster.len() {
-            let mut core = (*self.core).clone();
-            let known = core.roster.iter().map(|word| word.load(Ordering::Relaxed));
-            let room = std::iter::repeat_n(0, core.roster.len());
-            core.roster = known.chain(room).map(Into::into).collect();
-            self.publish(core);
+            self.double_roster();
         }
         self.core.put_holder(slot, Some(holder));
+    }
+
+    fn double_roster(&mut self) {
+        let mut core = (*self.core).clone();
+        let existing = core.roster.iter().map(|word| word.load(Ordering::Relaxed));
+        let vacant = std::iter::repeat_n(0, core.roster.len());
+        core.roster = existing.chain(vacant).map(Into::into).collect();
+        self.publish(core);
     }
 
     /// Hides the holder from lookups at once. The sweep removes its memberships later.
@@ -201,11 +209,11 @@ impl Writer {
 
     /// Does the share of deferred work that is due for storing `keys` keys.
     fn maintain_for_store(&mut self, keys: usize) {
-        let left = self.ended_memberships + self.round.as_ref().map_or(0, Round::memberships);
-        let quarters = 4 * left / (self.blocks as u64).max(1);
-        let more = usize::try_from(quarters).unwrap_or(usize::MAX);
-        let per_key = more.saturating_add(1).min(SWEEP_PER_STORE);
-        self.maintain(keys * per_key, keys);
+        let unswept = self.ended_memberships + self.round.as_ref().map_or(0, Round::memberships);
+        let quarters = 4 * unswept / (self.blocks as u64).max(1);
+        let extra_slots = usize::try_from(quarters).unwrap_or(usize::MAX);
+        let slots_per_key = extra_slots.saturating_add(1).min(SWEEP_PER_STORE);
+        self.maintain(keys * slots_per_key, keys);
     }
 
     /// Runs before each chunk of work. Sweeps up to `slots` slots, compacts up to `moves` blocks,
@@ -213,10 +221,11 @@ impl Writer {
     fn maintain(&mut self, slots: usize, moves: usize) {
         let threshold = RETIRED_MIN.max(self.arena.present() * PAGE / 64);
         let retired = self.arena.retired() + self.sets.retired();
-        let short = self.arena.usable() < CHUNK && self.bytes_left() < PAGE * 64;
-        if retired >= threshold || (short && retired > 0) {
+        let is_nearly_full = self.arena.usable() < CHUNK && self.bytes_left() < PAGE * 64;
+        if retired >= threshold || (is_nearly_full && retired > 0) {
             self.reclaim();
         }
+
         self.sweep(slots);
         self.compact(moves, false);
         self.widen_directories();
@@ -243,18 +252,24 @@ impl Writer {
             || self.sets.is_sparse()
     }
 
+    /// Doubles each directory that lacks spare entries for the next chunk of work.
     fn widen_directories(&mut self) {
         let pages = self.core.pages.len();
-        let sets = self.core.set_pages.len();
-        let more_pages = self.arena.high_water_mark() + SPARE_PAGES > pages;
-        let more_sets = self.sets.high_water_mark() + SPARE_SET_PAGES > sets;
-        if more_pages || more_sets {
-            let mut core = (*self.core).clone();
-            let wide = |len: usize, more: bool| if more { len * 2 } else { len };
-            core.pages = directory(&core.pages, wide(pages, more_pages), |_| true);
-            core.set_pages = directory(&core.set_pages, wide(sets, more_sets), |_| true);
-            self.publish(core);
+        let set_pages = self.core.set_pages.len();
+        let needs_pages = self.arena.high_water_mark() + SPARE_PAGES > pages;
+        let needs_set_pages = self.sets.high_water_mark() + SPARE_SET_PAGES > set_pages;
+        if !needs_pages && !needs_set_pages {
+            return;
         }
+
+        let doubled_if = |needed: bool, len: usize| if needed { len * 2 } else { len };
+        let pages = doubled_if(needs_pages, pages);
+        let set_pages = doubled_if(needs_set_pages, set_pages);
+
+        let mut core = (*self.core).clone();
+        core.pages = directory(&core.pages, pages, |_| true);
+        core.set_pages = directory(&core.set_pages, set_pages, |_| true);
+        self.publish(core);
     }
 
     fn drop_empty_pages(&mut self, idle: bool) {
@@ -272,6 +287,7 @@ impl Writer {
         self.shared.publish(&self.core);
     }
 
+    /// Counts memberships that the index could not keep.
     fn refuse(&self, memberships: u64) {
         self.shared
             .overflowed

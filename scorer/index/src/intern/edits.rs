@@ -27,21 +27,24 @@ impl Edit {
                 let (span, bit) = lanes::locate(slot);
                 let lane = lanes::lane(span, medium, bit);
                 match find(set, lane) {
-                    Ok(at) if set[at] & bit != 0 => return false,
-                    Ok(at) => set[at] |= bit,
-                    Err(at) => set.insert(at, lane),
+                    Ok(index) if set[index] & bit != 0 => return false,
+                    Ok(index) => set[index] |= bit,
+                    Err(index) => set.insert(index, lane),
                 }
                 true
             }
             Self::Remove { slot, medium } => {
                 let (span, bit) = lanes::locate(slot);
-                let at = find(set, lanes::lane(span, medium, bit));
-                let Some(at) = at.ok().filter(|at| set[*at] & bit != 0) else {
+                let Ok(index) = find(set, lanes::lane(span, medium, bit)) else {
                     return false;
                 };
-                set[at] &= !bit;
-                if set[at] & lanes::SLOTS == 0 {
-                    set.remove(at);
+                if set[index] & bit == 0 {
+                    return false;
+                }
+
+                set[index] &= !bit;
+                if set[index] & lanes::SLOTS == 0 {
+                    set.remove(index);
                 }
                 true
             }
@@ -49,6 +52,7 @@ impl Edit {
         }
     }
 
+    /// The edit as one number, for the key of the cache.
     fn code(self) -> u32 {
         match self {
             Self::Add { slot, medium } => slot << 3 | (medium as u32) << 1,
@@ -66,7 +70,9 @@ fn find(set: &[u64], lane: u64) -> Result<usize, usize> {
 /// A direct-mapped cache from (set, edit) to the resulting set.
 #[derive(Debug)]
 pub(super) struct EditCache {
+    /// The set before, the edit's code, and the set after.
     entries: Box<[(SetId, u32, SetId)]>,
+    /// Whether an entry was written since the cache was last cleared.
     used: bool,
 }
 
@@ -86,8 +92,8 @@ impl EditCache {
 
     /// Must not be called with the empty set, which marks unused entries.
     pub(super) fn get(&self, set: SetId, edit: Edit) -> Option<SetId> {
-        let (key, code, after) = self.entries[cache_index(set, edit.code())];
-        (key == set && code == edit.code()).then_some(after)
+        let (before, code, after) = self.entries[cache_index(set, edit.code())];
+        (before == set && code == edit.code()).then_some(after)
     }
 
     pub(super) fn put(&mut self, set: SetId, edit: Edit, after: SetId) {

@@ -14,8 +14,9 @@ const MIN_PAGES: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     free: Vec<Vec<u32>>,
-    /// The next unused word and how many are left in its page.
+    /// The next unused word.
     frontier: u32,
+    /// Unused words in the frontier's page.
     left: usize,
     /// For each page ever used, whether it is condemned: being emptied, and then dropped.
     condemned: Vec<bool>,
@@ -23,17 +24,15 @@ pub(crate) struct Space {
     absent: Vec<u32>,
     /// Words on the free lists.
     free_words: usize,
+    /// The number of pages that exist.
     present: usize,
 }
 
 impl Space {
     pub(crate) fn bytes(&self) -> usize {
+        let free_lists: usize = self.free.iter().map(|list| list.capacity() * 4).sum();
         self.present * (PAGE_BYTES + 48)
-            + self
-                .free
-                .iter()
-                .map(|class| class.capacity() * 4)
-                .sum::<usize>()
+            + free_lists
             + self.free.capacity() * size_of::<Vec<u32>>()
             + self.condemned.capacity()
             + self.absent.capacity() * 4
@@ -59,10 +58,12 @@ impl Space {
         if words > RECORD_MAX {
             return None;
         }
+
         if let Some(record) = self.free.get_mut(class).and_then(Vec::pop) {
             self.free_words -= size;
             return Some(record);
         }
+
         if self.left < size {
             *budget = budget.checked_sub(PAGE_BYTES)?;
             let page = self
@@ -75,6 +76,7 @@ impl Space {
             }
             self.begin_page(page);
         }
+
         let record = self.frontier;
         self.frontier += size as u32;
         self.left -= size;
@@ -103,6 +105,7 @@ impl Space {
         if !self.is_sparse() {
             return false;
         }
+
         for page in 0..self.condemned.len() {
             self.condemned[page] = !self.absent.contains(&(page as u32));
         }
@@ -114,10 +117,12 @@ impl Space {
 
     /// Marks the condemned pages absent and returns them.
     pub(crate) fn take_condemned(&mut self) -> Vec<u32> {
-        let condemned = (0_u32..)
+        let pages: Vec<u32> = (0_u32..)
             .zip(&self.condemned)
-            .filter(|(_, condemned)| **condemned);
-        let pages: Vec<u32> = condemned.map(|(page, _)| page).collect();
+            .filter(|(_, condemned)| **condemned)
+            .map(|(page, _)| page)
+            .collect();
+
         self.condemned.fill(false);
         self.present -= pages.len();
         self.absent.extend_from_slice(&pages);
@@ -129,7 +134,8 @@ impl Space {
         if self.absent.pop().is_none() {
             self.condemned.push(false);
         }
-        // Word 0 of page 0 would be the empty set's id; leave it out everywhere.
+
+        // Word 0 of page 0 would be the empty set's id, so no page uses its first word.
         self.frontier = page * SET_PAGE as u32 + 1;
         self.left = SET_PAGE - 1;
         self.present += 1;
@@ -138,9 +144,11 @@ impl Space {
     /// Puts the unused end of the current page on the free lists.
     fn free_page_tail(&mut self) {
         while self.left >= 2 {
+            // Rounds down to the largest size class that fits.
             let shift = self.left.ilog2().saturating_sub(2);
             let size = self.left >> shift << shift;
             let (class, _) = class_of(size);
+
             let record = self.frontier;
             self.list(class).push(record);
             self.free_words += size;

@@ -35,7 +35,8 @@ fn a_block_that_moves_between_entry_and_slot_is_followed() {
             .set(Arc::new(Page::new(&core.checksum)))
             .is_ok()
     );
-    let (key, set) = (42, SetId::one(3, MediumSet::EMPTY.with(Medium::Gpu)));
+    let key = 42;
+    let set = SetId::one(3, MediumSet::EMPTY.with(Medium::Gpu));
     let hash = core.hash(key);
     let put = move |core: &Core, slot: u32| {
         let (page, offset) = core.page(slot).expect("just set");
@@ -43,14 +44,17 @@ fn a_block_that_moves_between_entry_and_slot_is_followed() {
     };
     put(&core, 10);
     core.table[hash.sub].insert(hash.tag, 10);
-    let at = core.table[hash.sub].find(hash.tag, |_| true);
-    let at = at.expect("just added");
+    let position = core.table[hash.sub]
+        .find(hash.tag, |_| true)
+        .expect("just added");
+
     once(move |core| {
         put(core, 20);
-        core.table[hash.sub].set(at, hash.tag, 20);
+        core.table[hash.sub].set(position, hash.tag, 20);
         let (page, offset) = core.page(10).expect("just set");
         page.put_set(offset, SetId::EMPTY);
     });
+
     let found = core.find(key).expect("whole").expect("held all the time");
     assert_eq!((found.offset, found.set), (20, set));
 }

@@ -18,11 +18,12 @@ impl Writer {
     #[inline]
     pub(super) fn find(&self, key: BlockKey, hash: KeyHash) -> Option<BlockRun> {
         let table = &self.core.table[hash.sub];
-        let at = table.find(hash.tag, |slot| {
-            let page = self.core.page(slot);
-            page.is_ok_and(|(page, offset)| page.key(offset) == key.0)
+        let position = table.find(hash.tag, |slot| {
+            self.core
+                .page(slot)
+                .is_ok_and(|(page, offset)| page.key(offset) == key.0)
         })?;
-        Some(BlockRun::one(table.get(at).slot))
+        Some(BlockRun::one(table.get(position).slot))
     }
 
     /// Adds a new block, right after the slot `after` if possible, otherwise as `seek` says.
@@ -30,15 +31,18 @@ impl Writer {
     #[inline]
     pub(super) fn add(
         &mut self,
-        (key, hash): (BlockKey, KeyHash),
+        key: BlockKey,
+        hash: KeyHash,
         edit: Edit,
-        (after, seek): (Option<u32>, Seek),
+        after: Option<u32>,
+        seek: Seek,
     ) -> Option<u32> {
         let set = self.sets.edit(&self.core, SetId::EMPTY, edit).ok()?;
-        if !self.make_entry_room(hash.sub) {
+        if !self.reserve_entry(hash.sub) {
             return None;
         }
         let slot = self.take_slot(after, seek)?;
+
         self.put(slot, key.0, set);
         self.core.table[hash.sub].insert(hash.tag, slot);
         self.counts[hash.sub] += 1;
@@ -49,10 +53,11 @@ impl Writer {
     #[inline]
     pub(super) fn remove_entry(&mut self, slot: u32, hash: KeyHash) {
         let table = &self.core.table[hash.sub];
-        let Some(at) = table.find(hash.tag, |other| other == slot) else {
+        let Some(position) = table.find(hash.tag, |other| other == slot) else {
             return;
         };
-        table.remove(at, hash.tag);
+        table.remove(position, hash.tag);
+
         let live = &mut self.counts[hash.sub];
         *live -= 1;
         if let Some(len) = table.shrink_to(*live, false) {
@@ -75,6 +80,7 @@ impl Writer {
                 }
             }
         }
+
         self.sets.release(&self.core, set, 1);
         self.drop_runs(&[BlockRun::one(slot)]);
     }
@@ -129,6 +135,7 @@ impl Writer {
         if let Some(slot) = self.arena.take(after, seek) {
             return Some(slot);
         }
+
         let number = self.arena.next_page() as usize;
         let budget = self.sets.budget.checked_sub(size_of::<Page>() + 256);
         let entry = self.core.pages.get(number);
@@ -141,19 +148,22 @@ impl Writer {
                 return Some(slot);
             }
         }
+
+        // Without a new page, any free slot will do.
         self.arena.take(None, Seek::Any)
     }
 
     /// Grows a sub-table if needed. Returns whether it can take one more entry.
     #[inline]
-    fn make_entry_room(&mut self, sub: usize) -> bool {
+    fn reserve_entry(&mut self, sub: usize) -> bool {
         let table = &self.core.table[sub];
         let Some(len) = table.grow_to(self.counts[sub]) else {
             return true;
         };
+
         if len > table.len() {
             let Some(budget) = self.sets.budget.checked_sub(len * 10) else {
-                // Without memory to grow, go on until it is full.
+                // Without memory to grow, the sub-table takes entries until it is full.
                 return (self.counts[sub] as usize) < table.len();
             };
             self.sets.budget = budget;
@@ -168,14 +178,16 @@ impl Writer {
         let mut left = budget;
         for sub in 0..self.core.table.len() {
             let table = &self.core.table[sub];
-            let len = table.len();
-            if let Some(fit) = table.shrink_to(self.counts[sub], true) {
-                self.rebuild(sub, fit);
-                let Some(rest) = left.checked_sub(len) else {
-                    return true;
-                };
-                left = rest;
+            let old_len = table.len();
+            let Some(new_len) = table.shrink_to(self.counts[sub], true) else {
+                continue;
+            };
+
+            self.rebuild(sub, new_len);
+            if old_len > left {
+                return true;
             }
+            left -= old_len;
         }
         false
     }
@@ -183,6 +195,7 @@ impl Writer {
     fn rebuild(&mut self, sub: usize, len: usize) {
         let table = self.core.table[sub].rebuilt(len);
         self.table_bytes = self.table_bytes + table.bytes() - self.core.table[sub].bytes();
+
         let mut core = (*self.core).clone();
         core.table[sub] = table;
         self.publish(core);

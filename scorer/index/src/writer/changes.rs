@@ -1,4 +1,4 @@
-//! `Stored` and `Removed`.
+//! Applies the deltas `Stored` and `Removed`.
 //!
 //! Adjacent blocks mostly have the same set, so the last set change is cached, and a run of such
 //! blocks needs one edit. A group with a common set is changed as a whole.
@@ -17,92 +17,114 @@ use crate::table::KeyHash;
 /// A run of this many new blocks starts at a group boundary, even if that leaves slots unused.
 const LONG_RUN: usize = 64;
 
-/// The last change of a set, as (before, after), and the number of blocks that it was applied to.
+/// The last change of a set.
 #[derive(Debug, Default)]
 pub(super) struct SetChange {
+    /// The set before the change, and the set after it.
     known: Option<(SetId, SetId)>,
+    /// The changed blocks, whose references are still counted at the set before.
     pub(super) blocks: u32,
 }
 
 impl Writer {
     pub(super) fn store(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
         let edit = Edit::Add { slot, medium };
-        let (mut last, mut prefetcher) = (None, Prefetcher::new(keys));
-        let (mut at, mut is_fresh) = (0, false);
-        while at < keys.len() {
-            let end = keys.len().min(at + CHUNK);
-            self.maintain_for_store(end - at);
-            let (mut change, mut stored) = (SetChange::default(), 0);
-            while at < end {
-                let group = self.adjacent_group(&keys[at..], last);
+        let mut prefetcher = Prefetcher::new(keys);
+        let mut last_slot = None;
+        let mut last_was_new = false;
+        let mut index = 0;
+
+        while index < keys.len() {
+            let chunk_end = keys.len().min(index + CHUNK);
+            self.maintain_for_store(chunk_end - index);
+
+            let mut change = SetChange::default();
+            let mut stored = 0;
+            while index < chunk_end {
+                // The keys after a new block are probably new too, and are added eight at a time.
+                let group = self.adjacent_group(&keys[index..], last_slot);
                 if group.is_none()
-                    && is_fresh
-                    && let Some(end) = self.store_group(&mut prefetcher, (keys, at), edit, last)
+                    && last_was_new
+                    && let Some(end) =
+                        self.store_group(&mut prefetcher, keys, index, edit, last_slot)
                 {
                     stored += GROUP as i64;
-                    last = Some(end);
-                    at += GROUP;
+                    last_slot = Some(end);
+                    index += GROUP;
                     continue;
                 }
-                let mut found = group.or_else(|| self.adjacent(keys[at], last));
-                is_fresh = false;
+
+                // The table is searched only for a block that is not adjacent to the last one.
+                let key = keys[index];
+                let mut found = group.or_else(|| self.adjacent(key, last_slot));
+                last_was_new = false;
                 if found.is_none() {
-                    let hash = prefetcher.hash(self.core(), at);
-                    found = self.find(keys[at], hash);
-                    is_fresh = found.is_none();
-                    prefetcher.expect_blocks(!is_fresh);
-                    if is_fresh {
-                        let position = (last, seek(keys.len() - at));
-                        match self.add((keys[at], hash), edit, position) {
-                            Some(slot) => {
+                    let hash = prefetcher.hash(self.core(), index);
+                    found = self.find(key, hash);
+                    last_was_new = found.is_none();
+                    prefetcher.expect_blocks(!last_was_new);
+                    if last_was_new {
+                        match self.add(key, hash, edit, last_slot, seek(keys.len() - index)) {
+                            Some(new_slot) => {
                                 stored += 1;
-                                last = Some(slot);
+                                last_slot = Some(new_slot);
                             }
                             None => self.refuse(1),
                         }
-                        at += 1;
+                        index += 1;
                     }
                 }
+
                 if let Some(run) = found {
                     stored += self.join(run, edit, &mut change);
-                    last = Some(run.end());
-                    at += run.blocks as usize;
+                    last_slot = Some(run.end());
+                    index += run.blocks as usize;
                 }
             }
+
             self.move_references(&mut change);
             self.count(slot, medium, stored);
         }
+
         self.close_group();
     }
 
     pub(super) fn remove(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
         let edit = Edit::Remove { slot, medium };
-        let (mut last, mut prefetcher) = (None, Prefetcher::new(keys));
-        let mut at = 0;
-        while at < keys.len() {
-            let end = keys.len().min(at + CHUNK);
-            self.maintain(end - at, end - at);
-            let (mut change, mut removed) = (SetChange::default(), 0);
-            while at < end {
-                let group = self.adjacent_group(&keys[at..], last);
-                let adjacent = group.or_else(|| self.adjacent(keys[at], last));
+        let mut prefetcher = Prefetcher::new(keys);
+        let mut last_slot = None;
+        let mut index = 0;
+
+        while index < keys.len() {
+            let chunk_end = keys.len().min(index + CHUNK);
+            self.maintain(chunk_end - index, chunk_end - index);
+
+            let mut change = SetChange::default();
+            let mut removed = 0;
+            while index < chunk_end {
+                let adjacent = self
+                    .adjacent_group(&keys[index..], last_slot)
+                    .or_else(|| self.adjacent(keys[index], last_slot));
                 prefetcher.expect_blocks(adjacent.is_none());
                 let found = adjacent.or_else(|| {
-                    let hash = prefetcher.hash(self.core(), at);
-                    self.find(keys[at], hash)
+                    let hash = prefetcher.hash(self.core(), index);
+                    self.find(keys[index], hash)
                 });
                 let Some(run) = found else {
-                    at += 1;
+                    index += 1;
                     continue;
                 };
-                let hash = |core: &Core, key: usize| prefetcher.hash(core, at + key);
+
+                let hash = |core: &Core, offset: usize| prefetcher.hash(core, index + offset);
                 removed += self.leave(run, edit, &mut change, hash);
-                last = Some(run.end());
-                at += run.blocks as usize;
+                last_slot = Some(run.end());
+                index += run.blocks as usize;
             }
+
             self.move_references(&mut change);
             self.count(slot, medium, -removed);
         }
+
         self.close_group();
     }
 
@@ -117,6 +139,7 @@ impl Writer {
         if after == before {
             return 0;
         }
+
         self.put_sets(run, after);
         change.blocks += run.blocks;
         run.blocks.into()
@@ -143,6 +166,7 @@ impl Writer {
         if after == before {
             return 0;
         }
+
         change.blocks += run.blocks;
         if after == SetId::EMPTY {
             self.drop_run(run, hash);
@@ -152,6 +176,7 @@ impl Writer {
         run.blocks.into()
     }
 
+    /// The set after an edit, taken from `change` if the previous blocks had the same set.
     #[inline]
     pub(super) fn edited(
         &mut self,
@@ -159,9 +184,12 @@ impl Writer {
         edit: Edit,
         change: &mut SetChange,
     ) -> Result<SetId, SetsFull> {
-        if let Some((_, after)) = change.known.filter(|(known, _)| *known == before) {
+        if let Some((known_before, after)) = change.known
+            && known_before == before
+        {
             return Ok(after);
         }
+
         self.move_references(change);
         let after = self.sets.edit(&self.core, before, edit)?;
         change.known = Some((before, after));
@@ -171,7 +199,9 @@ impl Writer {
     /// Moves the blocks' references from the set before to the set after.
     fn move_references(&mut self, change: &mut SetChange) {
         let blocks = std::mem::take(&mut change.blocks);
-        if let Some((before, after)) = change.known.take().filter(|_| blocks > 0) {
+        if let Some((before, after)) = change.known.take()
+            && blocks > 0
+        {
             self.sets.refer(&self.core, after, blocks);
             self.sets.release(&self.core, before, blocks);
         }
@@ -183,10 +213,10 @@ impl Writer {
     }
 }
 
-/// Where a new run begins.
+/// Where a new run of this many keys may begin.
 fn seek(keys: usize) -> Seek {
     if keys < LONG_RUN {
-        Seek::Roomy
+        Seek::Sparse
     } else {
         Seek::Aligned
     }
@@ -196,6 +226,7 @@ fn seek(keys: usize) -> Seek {
 const ENTRY_DISTANCE: usize = 24;
 /// How many keys ahead the entry's block is prefetched.
 const BLOCK_DISTANCE: usize = ENTRY_DISTANCE / 2;
+/// The size of the ring buffer of hashes, which must cover [`ENTRY_DISTANCE`].
 const RING: usize = 32;
 
 /// Hashes and prefetches ahead of the writer in a delta's keys. It starts at the first key that
@@ -228,24 +259,26 @@ impl<'a> Prefetcher<'a> {
         self.expects_blocks = expects;
     }
 
-    /// The hash of the key at index `at`, which must not decrease between calls.
+    /// The hash of the key at `index`, which must not decrease between calls.
     #[inline]
-    pub(super) fn hash(&mut self, core: &Core, at: usize) -> KeyHash {
-        self.entries = self.entries.max(at);
-        let end = self.keys.len().min(at + ENTRY_DISTANCE);
+    pub(super) fn hash(&mut self, core: &Core, index: usize) -> KeyHash {
+        self.entries = self.entries.max(index);
+        let end = self.keys.len().min(index + ENTRY_DISTANCE);
         while self.entries < end {
             let hash = core.prefetch_entry_to_write(self.keys[self.entries].0);
             self.hashes[self.entries % RING] = hash;
             self.entries += 1;
         }
+
         if self.expects_blocks {
-            self.blocks = self.blocks.max(at);
-            let end = self.keys.len().min(at + BLOCK_DISTANCE);
+            self.blocks = self.blocks.max(index);
+            let end = self.keys.len().min(index + BLOCK_DISTANCE);
             while self.blocks < end {
                 core.prefetch_block(self.hashes[self.blocks % RING]);
                 self.blocks += 1;
             }
         }
-        self.hashes[at % RING]
+
+        self.hashes[index % RING]
     }
 }

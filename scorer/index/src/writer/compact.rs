@@ -19,12 +19,14 @@ impl Writer {
         let Some((page, begin)) = self.victim else {
             return;
         };
+
         let end = (begin + steps.min(CHUNK)).min(PAGE);
         if !self.move_blocks(page, begin, end) {
             self.arena.reopen(page);
             self.victim = None;
             return;
         }
+
         self.victim = if end < PAGE {
             Some((page, end))
         } else {
@@ -32,38 +34,46 @@ impl Writer {
         };
     }
 
-    /// Whether all blocks could be moved.
+    /// Moves the blocks at the offsets `begin..end` of a page. Returns whether all could be moved.
     fn move_blocks(&mut self, page: u32, begin: usize, end: usize) -> bool {
-        let (mut runs, mut count) = ([BlockRun::default(); CHUNK], 0);
+        // The first pass lists the occupied runs and prefetches their table entries.
+        let mut runs = [BlockRun::default(); CHUNK];
+        let mut run_count = 0;
         let mut hashes = [KeyHash::default(); CHUNK];
         let mut offset = begin;
         while offset < end {
             let first = (page as usize * PAGE + offset) as u32;
             let (_, run) = self.run_at(first, end - offset);
             self.clean_before_move(run);
-            let page = self.core.page(first).ok().map(|(page, _)| page);
-            if let Some(page) = page.filter(|page| page.set(offset) != SetId::EMPTY) {
-                for at in offset..offset + run.blocks as usize {
-                    hashes[at - begin] = self.core.prefetch_entry_to_write(page.key(at));
+
+            if let Ok((page, _)) = self.core.page(first)
+                && page.set(offset) != SetId::EMPTY
+            {
+                for block in offset..offset + run.blocks as usize {
+                    hashes[block - begin] = self.core.prefetch_entry_to_write(page.key(block));
                 }
-                runs[count] = run;
-                count += 1;
+                runs[run_count] = run;
+                run_count += 1;
             }
             offset += run.blocks as usize;
         }
         self.close_group();
-        let (mut last, mut moved) = (None, true);
-        for &BlockRun { first, blocks, .. } in &runs[..count] {
-            let at = first as usize % PAGE - begin;
-            let hashes = &hashes[at..at + blocks as usize];
-            let group = hashes.first_chunk();
-            let end = group.and_then(|hashes| self.move_group(first, hashes, last));
-            let end = end.or_else(|| self.move_singly(first, hashes, last));
-            moved &= end.is_some();
-            last = end;
+
+        // The second pass moves each run, as a whole group if possible.
+        let mut last_slot = None;
+        let mut all_moved = true;
+        for &BlockRun { first, blocks, .. } in &runs[..run_count] {
+            let index = first as usize % PAGE - begin;
+            let hashes = &hashes[index..index + blocks as usize];
+            last_slot = hashes
+                .first_chunk()
+                .and_then(|group| self.move_group(first, group, last_slot))
+                .or_else(|| self.move_singly(first, hashes, last_slot));
+            all_moved &= last_slot.is_some();
         }
         self.close_group();
-        moved
+
+        all_moved
     }
 
     /// Moves a group with a common set to a free group. Returns the last block's new slot, or
@@ -80,36 +90,47 @@ impl Writer {
         for (position, (hash, slot)) in positions.iter_mut().zip(entries) {
             *position = self.core.table[hash.sub].find(hash.tag, |other| other == slot)?;
         }
+
+        // The order of the stores is that of `move_block`.
         let (page, offset) = self.core.page(from).ok()?;
-        let keys = std::array::from_fn(|at| BlockKey(page.key(offset + at)));
+        let keys = std::array::from_fn(|index| BlockKey(page.key(offset + index)));
         let set = page.set(offset);
         let (target, target_offset) = self.core.page(to).ok()?;
         target.put_new_group(target_offset, &keys, set, &self.core.checksum);
         self.arena.take_group(to);
+
         for ((hash, position), slot) in hashes.iter().zip(positions).zip(to..) {
             self.core.table[hash.sub].set(position, hash.tag, slot);
         }
+
         page.put_group(offset, SetId::EMPTY);
         self.arena.retire(from, GROUP as u32);
         Some(to + GROUP as u32 - 1)
     }
 
-    fn move_singly(&mut self, from: u32, hashes: &[KeyHash], last: Option<u32>) -> Option<u32> {
-        let mut blocks = (from..).zip(hashes);
-        blocks.try_fold(last, |last, (slot, hash)| {
-            self.move_block(slot, *hash, last).map(Some)
-        })?
+    /// Moves blocks one by one. Returns the last block's new slot, or `None` at the first block
+    /// that cannot be moved.
+    fn move_singly(&mut self, from: u32, hashes: &[KeyHash], after: Option<u32>) -> Option<u32> {
+        let mut last_slot = after;
+        for (slot, hash) in (from..).zip(hashes) {
+            last_slot = Some(self.move_block(slot, *hash, last_slot)?);
+        }
+        last_slot
     }
 
-    /// A reader of the old slot sees either the block or an empty slot. In the second case it finds
+    /// Writes the new slot, redirects the table entry, and only then clears the old slot. A reader
+    /// of the old slot sees either the block or an empty slot. In the second case the reader finds
     /// that the table entry has changed, and follows it.
     fn move_block(&mut self, from: u32, hash: KeyHash, after: Option<u32>) -> Option<u32> {
         let (page, offset) = self.core.page(from).ok()?;
-        let (key, set) = (page.key(offset), page.set(offset));
-        let at = self.core.table[hash.sub].find(hash.tag, |other| other == from)?;
+        let key = page.key(offset);
+        let set = page.set(offset);
+        let position = self.core.table[hash.sub].find(hash.tag, |other| other == from)?;
+
         let to = self.take_slot(after, Seek::Packed)?;
         self.put(to, key, set);
-        self.core.table[hash.sub].set(at, hash.tag, to);
+        self.core.table[hash.sub].set(position, hash.tag, to);
+
         if let Ok((page, offset)) = self.core.page(from) {
             page.put_set(offset, SetId::EMPTY);
         }

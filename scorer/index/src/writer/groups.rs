@@ -43,12 +43,13 @@ impl BlockRun {
         }
     }
 
-    /// The slot of a key.
+    /// The slot of the run's key with this index.
     #[inline]
-    fn slot(self, key: u32) -> u32 {
-        match self.backwards {
-            false => self.first + key,
-            true => self.first + self.blocks - 1 - key,
+    fn slot(self, index: u32) -> u32 {
+        if self.backwards {
+            self.first + self.blocks - 1 - index
+        } else {
+            self.first + index
         }
     }
 
@@ -64,18 +65,24 @@ impl Writer {
     /// keys.
     #[inline]
     pub(super) fn adjacent_group(&self, keys: &[BlockKey], last: Option<u32>) -> Option<BlockRun> {
-        let (last, keys) = (last?, keys.first_chunk()?);
+        let last = last?;
+        let keys = keys.first_chunk()?;
         let (first, backwards) = match last as usize % GROUP {
             0 => (last.checked_sub(GROUP as u32)?, true),
             LAST => (last.checked_add(1)?, false),
             _ => return None,
         };
+
         let (page, offset) = self.core.page(first).ok()?;
         let checksum = &self.core.checksum;
-        page.group_set(offset, || match backwards {
-            false => checksum.sum(keys),
-            true => checksum.sum_reversed(keys),
+        page.group_set(offset, || {
+            if backwards {
+                checksum.sum_reversed(keys)
+            } else {
+                checksum.sum(keys)
+            }
         })?;
+
         Some(BlockRun {
             backwards,
             ..BlockRun::group(first)
@@ -85,12 +92,15 @@ impl Writer {
     /// The block right after or before the slot `last`, if it has this key.
     #[inline]
     pub(super) fn adjacent(&self, key: BlockKey, last: Option<u32>) -> Option<BlockRun> {
-        let holds = |slot: &u32| {
-            let page = self.core.page(*slot);
-            page.is_ok_and(|(page, offset)| page.set_of(offset, key.0).is_some())
+        let last = last?;
+        let has_key = |slot: &u32| {
+            self.core
+                .page(*slot)
+                .is_ok_and(|(page, offset)| page.set_of(offset, key.0).is_some())
         };
-        let behind = last?.checked_add(1).filter(holds);
-        let adjacent = behind.or_else(|| last?.checked_sub(1).filter(holds));
+
+        let next = last.checked_add(1).filter(has_key);
+        let adjacent = next.or_else(|| last.checked_sub(1).filter(has_key));
         adjacent.map(BlockRun::one)
     }
 
@@ -103,27 +113,30 @@ impl Writer {
         }
     }
 
-    /// Adds the next eight keys as one group, after the slot `last` if possible, and returns the
-    /// last slot. Returns `None` unless all keys are new and a group is free; the caller then
-    /// stores key by key.
+    /// Adds the eight keys from `start` on as one group, after the slot `last` if possible, and
+    /// returns the last slot. Returns `None` unless all keys are new and a group is free; the
+    /// caller then stores key by key.
     #[inline]
     pub(super) fn store_group(
         &mut self,
         prefetcher: &mut Prefetcher<'_>,
-        (keys, at): (&[BlockKey], usize),
+        keys: &[BlockKey],
+        start: usize,
         edit: Edit,
         last: Option<u32>,
     ) -> Option<u32> {
-        let keys = keys.get(at..)?.first_chunk()?;
+        let keys = keys.get(start..)?.first_chunk()?;
         let slot = self.arena.next_group(Some(last?), Seek::Aligned)?;
-        let hashes = std::array::from_fn(|key| prefetcher.hash(&self.core, at + key));
+        let hashes = std::array::from_fn(|index| prefetcher.hash(&self.core, start + index));
         if !self.are_new(&hashes) {
             return None;
         }
+
         let set = self.sets.edit(&self.core, SetId::EMPTY, edit).ok()?;
         let (page, offset) = self.core.page(slot).ok()?;
         page.put_new_group(offset, keys, set, &self.core.checksum);
         self.arena.take_group(slot);
+
         for (slot, hash) in (slot..).zip(hashes) {
             self.core.table[hash.sub].insert(hash.tag, slot);
             self.counts[hash.sub] += 1;
@@ -141,7 +154,7 @@ impl Writer {
             let most = self.counts[hash.sub] + GROUP as u32;
             table.grow_to(most).is_none() && table.find(hash.tag, |_| true).is_none()
         });
-        are_absent && (1..GROUP).all(|key| !hashes[..key].contains(&hashes[key]))
+        are_absent && (1..GROUP).all(|index| !hashes[..index].contains(&hashes[index]))
     }
 
     /// Drops blocks whose set has become empty. `hash` gives the hash of each key.
@@ -157,10 +170,12 @@ impl Writer {
                 _ => page.put_group(offset, SetId::EMPTY),
             }
         }
-        for key in 0..run.blocks {
-            let hash = hash(&self.core, key as usize);
-            self.remove_entry(run.slot(key), hash);
+
+        for index in 0..run.blocks {
+            let hash = hash(&self.core, index as usize);
+            self.remove_entry(run.slot(index), hash);
         }
+
         self.arena.retire(run.first, run.blocks);
         self.blocks -= run.blocks as usize;
     }
@@ -176,8 +191,9 @@ impl Writer {
                     *hash = self.core.prefetch_entry_to_write(key);
                 }
             }
+
             for (hashes, run) in hashes.iter().zip(runs) {
-                self.drop_run(*run, |_, key| hashes[key]);
+                self.drop_run(*run, |_, index| hashes[index]);
             }
         }
     }

@@ -16,9 +16,11 @@ use crate::shared::directory;
 pub(super) struct Round {
     /// The holder slots to remove, one word per span.
     ended: Vec<u64>,
+    /// The same slots as a list.
     slots: Vec<u32>,
     /// The number of memberships that these holders had.
     memberships: u64,
+    /// The page and the offset of the next block slot to visit.
     page: usize,
     offset: usize,
     /// Whether set pages are being emptied.
@@ -38,11 +40,16 @@ impl Round {
 impl Writer {
     /// Slots still to be visited on behalf of ended holders.
     pub(super) fn pending_sweep(&self) -> usize {
-        let all = self.arena.high_water_mark() * PAGE;
-        let round = self.round.as_ref().map_or(0, |round| {
-            all.saturating_sub(round.page * PAGE + round.offset)
+        let all_slots = self.arena.high_water_mark() * PAGE;
+        let this_round = self.round.as_ref().map_or(0, |round| {
+            all_slots.saturating_sub(round.page * PAGE + round.offset)
         });
-        round + if self.roster.has_ended() { all } else { 0 }
+        let next_round = if self.roster.has_ended() {
+            all_slots
+        } else {
+            0
+        };
+        this_round + next_round
     }
 
     /// Continues the round, or begins one if there is work.
@@ -53,24 +60,30 @@ impl Writer {
         let Some(mut round) = self.round.take() else {
             return;
         };
+
         while steps > 0 {
             if round.page >= self.arena.high_water_mark() {
                 self.end_round(round);
                 return;
             }
-            steps -= 1;
+
+            // Each slot costs one step, and so does a whole absent page.
             if self.arena.is_present(round.page) {
-                let end = (round.offset + steps + 1).min(PAGE);
-                steps -= end - round.offset - 1;
+                let end = (round.offset + steps).min(PAGE);
+                steps -= end - round.offset;
                 self.clean_page(&round, end);
                 round.offset = end;
             } else {
+                steps -= 1;
                 round.offset = PAGE;
             }
+
             if round.offset == PAGE {
-                (round.page, round.offset) = (round.page + 1, 0);
+                round.page += 1;
+                round.offset = 0;
             }
         }
+
         self.round = Some(round);
     }
 
@@ -79,12 +92,14 @@ impl Writer {
         if !repack && !self.roster.has_ended() {
             return;
         }
+
         let slots = self.roster.take_ended();
         let mut ended = vec![0; self.roster.high_water_mark().div_ceil(lanes::SPAN as usize)];
         for slot in &slots {
             let (span, bit) = lanes::locate(*slot);
             ended[span as usize] |= bit;
         }
+
         self.sets.forget_edits();
         self.round = Some(Round {
             ended,
@@ -100,6 +115,7 @@ impl Writer {
         self.sets.forget_edits();
         self.roster.retire(&round.slots);
         self.reclaim();
+
         if round.repack {
             let emptied = self.sets.take_emptied();
             let mut core = (*self.core).clone();
@@ -118,6 +134,7 @@ impl Writer {
             self.clean_blocks(round, run, before, &mut dropped);
             offset += run.blocks as usize;
         }
+
         self.close_group();
         self.drop_runs(&dropped);
     }
@@ -129,6 +146,7 @@ impl Writer {
         let Ok((page, offset)) = self.core.page(first) else {
             return (SetId::EMPTY, BlockRun::one(first));
         };
+
         if offset.is_multiple_of(GROUP) && limit >= GROUP {
             let set = page.common_set(offset);
             if set != SetId::EMPTY {
@@ -161,6 +179,7 @@ impl Writer {
         if before == SetId::EMPTY {
             return;
         }
+
         let Ok(after) = self.sets.clean(&self.core, before, &round.ended) else {
             for slot in run.first..run.first + run.blocks {
                 self.forget_block(slot, before);
@@ -170,6 +189,7 @@ impl Writer {
         if after == before {
             return;
         }
+
         self.sets.refer(&self.core, after, run.blocks);
         self.sets.release(&self.core, before, run.blocks);
         if after == SetId::EMPTY {
