@@ -7,7 +7,7 @@
 //!  key ──hash──▶ table            pages: blocks in prefix order    intern: holder sets
 //!               tag │ slot ─────▶ key │ set id ──────────────────▶ lanes: medium │ 48 holders
 //! ```
-//! `lookup` walks along a prompt's keys, and `survivors` tracks the holders that have matched so
+//! `lookup` walks along a prompt's keys, and tracks the holders that have matched so
 //! far. `writer` applies deltas and states the rules that make lock-free reads correct.
 //!
 //! - The index is exact: a holder that lost block 7 and kept block 8 matches 7 blocks.
@@ -22,25 +22,20 @@
 //! - An index has at most 98,256 holders, 2³² − 1 blocks and 16 GiB of holder sets. Each rank of an
 //!   endpoint takes up to three holders: events, speculative and estimated routes.
 
-mod arena;
 #[cfg(test)]
 mod audit;
 mod index;
 mod intern;
 mod lanes;
 mod lookup;
-mod matching;
-mod media;
 #[cfg(test)]
 mod model_tests;
 mod page;
-mod roster;
 mod shared;
 mod sharing;
-mod survivors;
 mod table;
 mod writer;
 
 pub use index::{HolderFilter, IndexLimits, IndexStats, PrefixIndex};
-pub use matching::{Match, Matches, Scratch};
+pub use lookup::{Match, Matches, Scratch};
 pub use sharing::{SharedBlocks, Sharing};

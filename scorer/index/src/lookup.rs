@@ -4,14 +4,20 @@
 //! with eight blocks that have the same set as the previous ones, without a table search or a set
 //! operation. No block is skipped, because any holder may have lost any block.
 
+mod matching;
+mod media;
+mod survivors;
+
+pub use matching::{Match, Matches, Scratch};
+
 use std::ops::Range;
 
 use proto_model::BlockKey;
 
+use crate::HolderFilter;
 use crate::page::{GROUP, PAGE};
 use crate::shared::{Core, Found, PREFETCH_BATCH, TornRead};
-use crate::survivors::Step;
-use crate::{HolderFilter, Scratch};
+use survivors::Step;
 
 /// After a run shorter than this, the next blocks are assumed to be scattered in memory.
 const SCATTERED: usize = 4;

@@ -18,10 +18,12 @@
 //! If a removal has no memory for the resulting set, the whole block is dropped. Matches may then
 //! be too short, but never too long.
 
+mod arena;
 mod blocks;
 mod changes;
 mod compact;
 mod groups;
+mod roster;
 mod sweep;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -30,14 +32,14 @@ use std::sync::atomic::Ordering;
 
 use proto_model::{Delta, Holder};
 
-use crate::arena::Arena;
 use crate::intern::Interner;
 use crate::lanes::MEDIA;
 use crate::page::{PAGE, Page};
-use crate::roster::Roster;
 use crate::shared::{Core, SharedIndex, directory};
 use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
+use arena::Arena;
+use roster::Roster;
 use sweep::Round;
 
 /// Keys handled between two calls of [`Writer::maintain`].

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use proto_model::{BlockKey, Medium};
 
 use super::Writer;
+use super::arena::Seek;
 use super::groups::BlockRun;
-use crate::arena::Seek;
 use crate::intern::Edit;
 use crate::lanes;
 use crate::lanes::SetId;

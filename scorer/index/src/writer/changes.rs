@@ -5,9 +5,9 @@
 
 use proto_model::{BlockKey, Medium};
 
+use super::arena::Seek;
 use super::groups::BlockRun;
 use super::{CHUNK, Writer};
-use crate::arena::Seek;
 use crate::intern::{Edit, SetsFull};
 use crate::lanes::SetId;
 use crate::page::GROUP;

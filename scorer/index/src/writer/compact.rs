@@ -2,9 +2,9 @@
 
 use proto_model::BlockKey;
 
+use super::arena::Seek;
 use super::groups::BlockRun;
 use super::{CHUNK, Writer};
-use crate::arena::Seek;
 use crate::lanes::SetId;
 use crate::page::{GROUP, PAGE};
 use crate::table::KeyHash;

@@ -3,8 +3,8 @@
 use proto_model::BlockKey;
 
 use super::Writer;
+use super::arena::Seek;
 use super::changes::Prefetcher;
-use crate::arena::Seek;
 use crate::intern::Edit;
 use crate::lanes::SetId;
 use crate::page::GROUP;

@@ -4,9 +4,9 @@ use std::sync::atomic::AtomicU64;
 
 use proto_model::{Holder, Medium};
 
+use super::survivors::Survivors;
 use crate::lanes::SPAN;
 use crate::shared::live_holder;
-use crate::survivors::Survivors;
 
 /// How much of the prompt one holder holds, from the first block on, without a
 /// hole. At least one block.

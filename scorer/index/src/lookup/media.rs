@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use proto_model::{BlockKey, Holder, Medium};
 
-use crate::lookup::visit_runs;
+use super::visit_runs;
 use crate::{HolderFilter, PrefixIndex, lanes};
 
 impl PrefixIndex {

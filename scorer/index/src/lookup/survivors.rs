@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use proto_model::{Holder, Medium};
 
+use super::matching::MatchCollector;
 use crate::lanes::{SetId, SetView};
-use crate::matching::MatchCollector;
 use crate::shared::{Core, TornRead};
 use crate::{HolderFilter, Match, lanes};
 
