@@ -1,6 +1,6 @@
 //! An LRU cache of models by name. Each is loaded once, on first use.
 
-mod described;
+mod location;
 mod slot;
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,7 +17,7 @@ use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
 use crate::model::{LoadError, Model, ServingSettings};
 use crate::with_causes;
-use described::Described;
+use location::Described;
 use slot::ModelSlot;
 
 #[derive(Clone)]

@@ -15,6 +15,7 @@ mod message;
 mod messages;
 mod plain;
 mod responses;
+mod responses_tools;
 mod sglang;
 mod tools;
 

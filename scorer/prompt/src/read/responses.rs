@@ -4,11 +4,8 @@ use serde_json::{Map, Value, json};
 
 use super::BodyError;
 use super::fields::{ObjectFields, Path, within, wrong_type};
+use super::responses_tools as tools;
 use crate::limits::RequestLimits;
-
-mod tools;
-
-pub(super) use tools::custom_schema;
 
 /// The message field for a reasoning summary, which substitutes for the full reasoning.
 const SUMMARY: &str = "reasoning_content";

@@ -6,7 +6,8 @@ use super::{Messages, SglangRules, into_fields, lines, named_choice, take, text_
 use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::ObjectFields;
-use crate::read::responses::{called, custom_schema, input_items};
+use crate::read::responses::{called, input_items};
+use crate::read::responses_tools::custom_schema;
 
 /// The first line of a developer's message, which becomes a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:";

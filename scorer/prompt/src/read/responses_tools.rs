@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::BodyError;
-use super::super::fields::{Path, within};
+use super::BodyError;
+use super::fields::{Path, within};
 use crate::limits::RequestLimits;
 
 /// The function name of a client-side tool search.
@@ -132,7 +132,7 @@ fn search(mut tool: Value) -> Value {
     function(json!({ "name": SEARCH, "description": description, "parameters": parameters }))
 }
 
-pub(in crate::read) fn custom_schema() -> Value {
+pub(super) fn custom_schema() -> Value {
     schema(CUSTOM_SCHEMA)
 }
 
