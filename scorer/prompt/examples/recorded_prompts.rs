@@ -29,8 +29,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [recordings, tokenizers, case @ ..] = &arguments[..] else {
         return Err("give the folder of the recordings and that of the tokenizers".into());
     };
+
     let mut files: Vec<_> = fs::read_dir(recordings)?.collect::<Result<_, _>>()?;
     files.sort_by_key(fs::DirEntry::file_name);
+
     let mut differ = 0;
     for file in files {
         let name = file.file_name().to_string_lossy().into_owned();
@@ -40,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         else {
             continue;
         };
+
         let options = ServingSettings {
             engine: Engine::Vllm(Some(version.parse()?)),
             clock: Clock::from_fn(|| RECORDED),
@@ -48,12 +51,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         };
         let directory = Path::new(tokenizers).join(model);
         let model = Model::from_directory(model, &directory, options)?;
+
         let lines = fs::read_to_string(file.path())?;
         match case.first() {
             Some(case) => show(&name, &model, &lines, case, &vocabulary(&directory)?)?,
             None => differ += compare(&name, &model, &lines)?,
         }
     }
+
     if differ > 0 {
         return Err(format!("{differ} prompts differ").into());
     }
@@ -99,7 +104,10 @@ fn error_chain(error: &(dyn Error + 'static)) -> String {
 /// How many prompts of a file differ.
 fn compare(file: &str, model: &Model, lines: &str) -> Result<usize, Box<dyn Error>> {
     let mut equal: BTreeMap<String, usize> = BTreeMap::new();
-    let (mut differ, mut refused, mut answered) = (0, 0, 0);
+    let mut differ = 0;
+    let mut refused = 0;
+    let mut answered = 0;
+
     for outcome in outcomes(model, lines) {
         let Outcome {
             path,
@@ -131,6 +139,7 @@ fn compare(file: &str, model: &Model, lines: &str) -> Result<usize, Box<dyn Erro
         differ += 1;
         println!("{file} {path} {case}: {difference}");
     }
+
     println!(
         "{file}: {equal:?} equal, {differ} differ; refused by the engine: {refused} refused here, {answered} answered"
     );
@@ -156,6 +165,7 @@ fn show(
             .replace('\u{120}', " ")
             .replace('\u{10a}', "\n")
     };
+
     for outcome in outcomes(model, lines) {
         let outcome = outcome?;
         if outcome.case == case {
@@ -170,10 +180,15 @@ fn show(
 /// Token ids to tokens.
 fn vocabulary(directory: &Path) -> Result<HashMap<u64, String>, Box<dyn Error>> {
     let file: Value = serde_json::from_slice(&fs::read(directory.join("tokenizer.json"))?)?;
-    let own = file["model"]["vocab"].as_object().into_iter().flatten();
-    let own = own.filter_map(|(token, id)| Some((id.as_u64()?, token.clone())));
-    let added = file["added_tokens"].as_array().into_iter().flatten();
-    let added = added
+    let own = file["model"]["vocab"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(token, id)| Some((id.as_u64()?, token.clone())));
+    let added = file["added_tokens"]
+        .as_array()
+        .into_iter()
+        .flatten()
         .filter_map(|token| Some((token["id"].as_u64()?, token["content"].as_str()?.to_owned())));
     Ok(own.chain(added).collect())
 }

@@ -107,43 +107,56 @@ impl Conversation {
 
     /// Bytes of all messages, with what templates commonly put around each.
     pub(crate) fn text_bytes(&self) -> usize {
-        let texts = self.turns.iter().map(|turn| match &turn.content {
-            TurnContent::Text(text) => text.len(),
-            TurnContent::Parts(parts) => {
-                let text = |part: &Value| part.get_attr("text").ok()?.as_str().map(str::len);
-                parts.iter().filter_map(text).sum()
-            }
-        });
-        texts.map(|bytes| bytes + TURN_BYTES).sum::<usize>() + TURN_BYTES
+        let turn_bytes = |turn: &Turn| turn.content.text_bytes() + TURN_BYTES;
+        self.turns.iter().map(turn_bytes).sum::<usize>() + TURN_BYTES
     }
 
-    pub(crate) fn messages(&mut self) -> Value {
-        let turns = std::mem::take(&mut self.turns).into_iter();
-        let values = turns.map(|turn| {
-            let content = match turn.content {
-                TurnContent::Text(text) => Value::from(text),
-                TurnContent::Parts(parts) => Value::from(parts),
-            };
-            let fields = [("role", Value::from(turn.role)), ("content", content)];
-            Value::from_pairs(fields.into_iter().chain(turn.fields))
-        });
-        values.collect()
+    /// Takes the messages out, as the template's variable `messages`.
+    pub(crate) fn take_messages(&mut self) -> Value {
+        std::mem::take(&mut self.turns)
+            .into_iter()
+            .map(Turn::into_value)
+            .collect()
+    }
+}
+
+impl Turn {
+    fn into_value(self) -> Value {
+        let content = match self.content {
+            TurnContent::Text(text) => Value::from(text),
+            TurnContent::Parts(parts) => Value::from(parts),
+        };
+        let fields = [("role", Value::from(self.role)), ("content", content)];
+        Value::from_pairs(fields.into_iter().chain(self.fields))
+    }
+}
+
+impl TurnContent {
+    fn text_bytes(&self) -> usize {
+        match self {
+            Self::Text(text) => text.len(),
+            Self::Parts(parts) => parts
+                .iter()
+                .filter_map(|part| part.get_attr("text").ok()?.as_str().map(str::len))
+                .sum(),
+        }
     }
 }
 
 /// Joins the system texts of `/v1/messages` as vLLM does: within each message, or, with
-/// `all`, into one message at the front.
-fn with_joined_system(mut messages: Vec<Message>, all: bool) -> Vec<Message> {
+/// `into_one`, into one message at the front.
+fn with_joined_system(mut messages: Vec<Message>, into_one: bool) -> Vec<Message> {
     let is_system = |message: &Message| message.role == "system";
-    if all {
+    if into_one {
         // The sort is stable, so system messages and the others each keep their order.
         messages.sort_by_key(|message| !is_system(message));
     }
+
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for mut message in messages {
         if is_system(&message) {
             let mut texts = std::mem::replace(&mut message.content, Content::Absent).into_texts();
-            if let Some(first) = joined.pop_if(|first| all && is_system(first)) {
+            if into_one && let Some(first) = joined.pop_if(|first| is_system(first)) {
                 texts.splice(..0, first.content.into_texts());
             }
             message.content = Content::Text(texts.concat());

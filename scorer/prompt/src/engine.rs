@@ -22,6 +22,7 @@ impl Engine {
         version.is_some()
     }
 
+    /// Whether the engine has this version or a later one. An engine without a version has.
     pub fn since(self, major: u16, minor: u16, patch: u16) -> bool {
         let (Self::Vllm(version) | Self::Sglang(version)) = self;
         version.is_none_or(|version| version >= EngineVersion::new(major, minor, patch))
@@ -48,8 +49,12 @@ impl fmt::Display for Engine {
             Self::Vllm(version) => ("vllm", version),
             Self::Sglang(version) => ("sglang", version),
         };
+
         f.write_str(name)?;
-        version.map_or(Ok(()), |version| write!(f, " {version}"))
+        if let Some(version) = version {
+            write!(f, " {version}")?;
+        }
+        Ok(())
     }
 }
 
@@ -75,6 +80,7 @@ impl FromStr for Engine {
             "" => Ok(None),
             version => version.parse().map(Some),
         };
+
         match (&*name.to_ascii_lowercase(), version) {
             ("vllm", Ok(version)) => Ok(Self::Vllm(version)),
             ("sglang", Ok(version)) => Ok(Self::Sglang(version)),

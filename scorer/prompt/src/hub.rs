@@ -41,6 +41,7 @@ impl HubSettings {
         download::fetch(self, model)
     }
 
+    /// Like [`fetch`](Self::fetch), but never uses the network.
     pub fn cached(&self, model: &HubModel) -> Result<PathBuf, HubError> {
         cache::find(&self.cache, model)
             .map(|snapshot| snapshot.path)
@@ -109,6 +110,7 @@ impl HubModel {
                 revision: shorten(revision),
             });
         }
+
         Ok(Self {
             name: name.to_owned(),
             revision: revision.to_owned(),
@@ -129,8 +131,8 @@ impl HubModel {
     }
 }
 
-/// Letters, digits, `-`, `_` and `.`, no two dots in a row and none first: the
-/// hub's rule for names.
+/// The hub's rule for names: only letters, digits, `-`, `_` and `.`, with no dot at the start and
+/// no two dots in a row.
 fn is_plain(part: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     (1..=96).contains(&part.len())

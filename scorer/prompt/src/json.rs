@@ -28,11 +28,12 @@ pub(crate) fn parse(text: &[u8]) -> Result<Value, JsonError> {
 
 /// Refuses `value`, which was parsed from `text`, if an integer was rounded.
 pub(crate) fn exact(value: Value, text: &[u8]) -> Result<Value, JsonError> {
-    let integer = has_large_float(&value).then(|| oversized_integer(text));
-    match integer.flatten() {
-        Some(at) => Err(JsonError::Integer { at }),
-        None => Ok(value),
+    if has_large_float(&value)
+        && let Some(offset) = oversized_integer(text)
+    {
+        return Err(JsonError::Integer { at: offset });
     }
+    Ok(value)
 }
 
 /// Whether any float is large enough to have been an integer beyond 64 bits.
@@ -64,41 +65,41 @@ fn syntax(error: &serde_json::Error) -> JsonError {
 /// The position of the first integer in valid JSON that fits neither `u64` nor `i64`. The parser
 /// silently rounds such integers to floats.
 fn oversized_integer(text: &[u8]) -> Option<usize> {
-    let mut at = 0;
-    while let Some(&byte) = text.get(at) {
+    let mut offset = 0;
+    while let Some(&byte) = text.get(offset) {
         match byte {
-            b'"' => at = string_end(text, at + 1),
+            b'"' => offset = string_end(text, offset + 1),
             b'-' | b'0'..=b'9' => {
-                let end = number_end(text, at);
-                if is_oversized(&text[at..end]) {
-                    return Some(at);
+                let end = number_end(text, offset);
+                if is_oversized(&text[offset..end]) {
+                    return Some(offset);
                 }
-                at = end;
+                offset = end;
             }
-            _ => at += 1,
+            _ => offset += 1,
         }
     }
     None
 }
 
-fn string_end(text: &[u8], mut at: usize) -> usize {
-    while let Some(&byte) = text.get(at) {
+/// The offset after the closing quote of the string whose content begins at `offset`.
+fn string_end(text: &[u8], mut offset: usize) -> usize {
+    while let Some(&byte) = text.get(offset) {
         match byte {
-            b'\\' => at += 2,
-            b'"' => return at + 1,
-            _ => at += 1,
+            b'\\' => offset += 2,
+            b'"' => return offset + 1,
+            _ => offset += 1,
         }
     }
-    at
+    offset
 }
 
 fn number_end(text: &[u8], start: usize) -> usize {
-    let is_number = |byte: &u8| matches!(byte, b'-' | b'+' | b'.' | b'e' | b'E' | b'0'..=b'9');
-    start
-        + text[start..]
-            .iter()
-            .take_while(|byte| is_number(byte))
-            .count()
+    let length = text[start..]
+        .iter()
+        .take_while(|byte| matches!(byte, b'-' | b'+' | b'.' | b'e' | b'E' | b'0'..=b'9'))
+        .count();
+    start + length
 }
 
 fn is_oversized(number: &[u8]) -> bool {

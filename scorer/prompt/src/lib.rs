@@ -38,6 +38,9 @@ pub use render::{Clock, ContentFormat, RenderError, Template, TemplateError};
 
 /// The error and its chain of causes in one line, for logs and statuses.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| (*cause).source()) {
+        text = format!("{text}: {cause}");
+    }
+    text
 }

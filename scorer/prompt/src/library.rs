@@ -142,11 +142,13 @@ impl ModelLibrary {
     /// The model, loaded first if necessary. Blocks on files and, if downloads are allowed, on the
     /// network. Concurrent calls for one model load it once.
     pub fn get(&self, name: &str) -> Result<Arc<Model>, LibraryError> {
-        let location = self.location(name)?;
+        let (location, options) = self.location(name)?;
         let slot = self.slot(name)?;
+
         let loaded = slot.get_or_load(self.config.failure_ttl, self.config.now, |previous| {
-            let loaded = self.load(name, location);
+            let loaded = self.load(name, location, options);
             if let Err(error) = &loaded {
+                // A retry that fails in the same way is not logged again.
                 let reason = with_causes(error);
                 if previous.is_none_or(|previous| with_causes(&previous) != reason) {
                     tracing::warn!(
@@ -193,18 +195,24 @@ impl ModelLibrary {
         if !slot.is_due((self.config.now)()) {
             return Ok(());
         }
-        if let Some(claim) = slot.claim() {
-            let (library, name) = (Arc::clone(self), name.to_owned());
-            let load = move || {
-                let _claim = claim;
-                // The slot keeps the result.
-                let _ = library.get(&name);
-            };
-            let thread = thread::Builder::new().name("load model".to_owned());
-            thread.spawn(load).map_err(|_| LibraryError::Busy {
+        let Some(claim) = slot.claim() else {
+            return Ok(());
+        };
+
+        let library = Arc::clone(self);
+        let name = name.to_owned();
+        let load = move || {
+            let _claim = claim;
+            // The slot keeps the result.
+            let _ = library.get(&name);
+        };
+
+        thread::Builder::new()
+            .name("load model".to_owned())
+            .spawn(load)
+            .map_err(|_| LibraryError::Busy {
                 loading: self.config.capacity,
             })?;
-        }
         Ok(())
     }
 
@@ -214,13 +222,16 @@ impl ModelLibrary {
         self.describe(name, None, Some(engine));
         let (_, options) = self.location(name)?;
         let engine = options.engine;
-        let slot = self.slots.lock().touch(name);
-        let known = slot.as_ref().and_then(|slot| slot.known());
-        let (Some(slot), Some(Ok(mut loaded))) = (slot, known) else {
+
+        let Some(slot) = self.slots.lock().touch(name) else {
             return Ok(());
         };
+        let Some(Ok(mut loaded)) = slot.known() else {
+            return Ok(());
+        };
+
         if loaded.model.engine() != engine {
-            loaded.model = load(name, &loaded.directory, options)?;
+            loaded.model = load_directory(name, &loaded.directory, options)?;
             slot.replace(loaded);
             tracing::info!(model = name, %engine, "prompts are made as the model's engine makes them");
         }
@@ -252,31 +263,28 @@ impl ModelLibrary {
     fn load(
         &self,
         name: &str,
-        from: (ModelLocation, ServingSettings),
+        location: ModelLocation,
+        options: ServingSettings,
     ) -> Result<LoadedModel, LibraryError> {
-        let (location, options) = from;
         let mut commit = None;
         let directory = match location {
             ModelLocation::Directory(directory) => directory,
             ModelLocation::Hub(model) => {
-                let listed = self.is_listed(name);
-                let may_download = listed || self.config.unlisted == Unlisted::Download;
-                let found = if may_download {
-                    self.config.hub.fetch(&model)
-                } else {
-                    self.config.hub.cached(&model)
-                };
-                let found = found.map_err(|error| LibraryError::Hub(Arc::new(error)))?;
+                let snapshot = self.find_snapshot(name, &model)?;
                 // Snapshots are named after their commits.
-                commit = found.file_name().map(|name| name.to_string_lossy().into());
-                found
+                commit = snapshot
+                    .file_name()
+                    .map(|name| name.to_string_lossy().into());
+                snapshot
             }
         };
+
         tracing::info!(model = name, directory = %directory.display(), "loading tokenizer and chat template");
-        let model = load(name, &directory, options)?;
+        let model = load_directory(name, &directory, options)?;
         if let Some(reason) = model.chat_error() {
             tracing::warn!(model = name, %reason, "chats of the model have no tokens here");
         }
+
         Ok(LoadedModel {
             model,
             directory: directory.into(),
@@ -284,14 +292,28 @@ impl ModelLibrary {
         })
     }
 
+    /// The directory of a hub model, which is downloaded only if the operator allows that.
+    fn find_snapshot(&self, name: &str, model: &HubModel) -> Result<PathBuf, LibraryError> {
+        let may_download = self.is_listed(name) || self.config.unlisted == Unlisted::Download;
+        let found = if may_download {
+            self.config.hub.fetch(model)
+        } else {
+            self.config.hub.cached(model)
+        };
+        found.map_err(|error| LibraryError::Hub(Arc::new(error)))
+    }
+
+    /// The slot of this name. A new slot may evict another.
     fn slot(&self, name: &str) -> Result<Arc<ModelSlot>, LibraryError> {
         let mut slots = self.slots.lock();
         if let Some(slot) = slots.touch(name) {
             return Ok(slot);
         }
+
         if slots.by_name.len() >= self.config.capacity.max(1) {
             slots.evict(self.config.capacity)?;
         }
+
         let slot = Arc::new(ModelSlot::default());
         let entry = LibraryEntry {
             slot: Arc::clone(&slot),
@@ -302,7 +324,7 @@ impl ModelLibrary {
     }
 }
 
-fn load(
+fn load_directory(
     name: &str,
     directory: &Path,
     options: ServingSettings,
@@ -329,12 +351,15 @@ impl Slots {
 
     /// Drops a remembered failure, or else the least recently used model.
     fn evict(&mut self, capacity: usize) -> Result<(), LibraryError> {
-        let idle = self
+        let victim = self
             .by_name
             .iter()
-            .filter(|(_, entry)| !entry.slot.is_loading());
-        let victim = idle
-            .min_by_key(|(_, entry)| (matches!(entry.slot.known(), Some(Ok(_))), entry.last_use));
+            .filter(|(_, entry)| !entry.slot.is_loading())
+            .min_by_key(|(_, entry)| {
+                let is_loaded = matches!(entry.slot.known(), Some(Ok(_)));
+                (is_loaded, entry.last_use)
+            });
+
         let Some(name) = victim.map(|(name, _)| name.clone()) else {
             return Err(LibraryError::Busy { loading: capacity });
         };

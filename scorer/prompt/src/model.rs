@@ -92,28 +92,38 @@ impl Model {
         let mut config = files.tokenizer_config()?;
         if options.engine.has_transformers_5() {
             // Only `tokenizer.json` decides whether these tokens are added.
-            (config.add_bos_token, config.add_eos_token) = (None, None);
+            config.add_bos_token = None;
+            config.add_eos_token = None;
         }
+
         let special_tokens = SpecialTokens::of(&config, &files)?;
         let tokenizer = ModelTokenizer::load(&files, &config, &special_tokens)?;
         let templates = Templates::load(&files, &config, &options)?;
-        let own_renderer = templates::own_renderer(&files, options.engine)?;
+
+        let mut own_renderer = templates::own_renderer(&files, options.engine)?;
         // A tokenizer without the format's tokens belongs to another model.
         let is_gpt_oss = own_renderer
             .as_ref()
             .is_some_and(|kind| kind.starts_with("GptOss"))
             && tokenizer.is_added_token("<|channel|>");
+        let harmony = if is_gpt_oss {
+            Some(templates::harmony(&options)?)
+        } else {
+            None
+        };
+        if options.chat_template.is_some() {
+            own_renderer = None;
+        }
+
         Ok(Self {
             name: name.to_owned(),
-            harmony: is_gpt_oss
-                .then(|| templates::harmony(&options))
-                .transpose()?,
+            harmony,
             tokenizer,
             segments: SegmentCache::new(),
             templates,
             special_tokens: special_tokens.into_variables(),
             least_effort: OnceLock::new(),
-            own_renderer: own_renderer.filter(|_| options.chat_template.is_none()),
+            own_renderer,
             options,
         })
     }
@@ -133,14 +143,21 @@ impl Model {
 
     /// Converts a body of any interface to a chat, as the model's engine does.
     pub fn read_chat(&self, body: ChatBody) -> Result<ChatRequest, BodyError> {
-        let template = self.templates.pick(false).filter(|_| self.is_sglang());
+        if !self.is_sglang() {
+            return body.into_chat();
+        }
+
+        let template = self.templates.pick(false);
         body.into_chat_by(template.map(|template| template.sglang_rules(self.engine())))
     }
 
     pub fn chat(&self, request: ChatRequest) -> Result<TokenizedPrompt, PromptError> {
-        let (model, salt) = (request.common.model.clone(), request.common.salt.clone());
+        let model = request.common.model.clone();
+        let salt = request.common.salt.clone();
+
         let mut prompt = self.begin_chat(request, salt.as_ref())?;
         self.read(&mut prompt, usize::MAX)?;
+
         Ok(TokenizedPrompt {
             until_media: prompt.until_media(),
             token_ids: prompt.into_ids(),
@@ -167,15 +184,19 @@ impl Model {
                 return Ok(PromptText::of_ids(Vec::new()).before_media());
             }
         }
+
         let mut options = request.common.tokenize;
         if self.harmony.is_some() || self.is_sglang() {
-            (options.truncate, options.add_special_tokens) = (None, false);
+            options.truncate = None;
+            options.add_special_tokens = false;
         }
+
         let rendered = self.prompt_text(request)?;
         let until_media = rendered.until_media;
         if until_media && options.truncate.is_some() {
             return Err(PromptError::TruncatedMedia);
         }
+
         let prompt = self
             .begin(rendered.text, options, salt)?
             .cut_at(rendered.cuts);
@@ -204,19 +225,22 @@ impl Model {
         if !engine.since(0, 33, 0) {
             return engine.since(0, 31, 0).then_some("none");
         }
+
         let prompt = |effort: &str| {
             let messages = json!([{ "role": "user", "content": "Hi" }]);
             let body = json!({ "messages": messages, "reasoning_effort": effort }).to_string();
             let chat = ChatRequest::parse(body.as_bytes(), &RequestLimits::default());
             self.render(chat.ok()?).ok()
         };
-        let least = self.least_effort.get_or_init(|| match prompt("none") {
-            Some(none) => {
-                let mut efforts = ["low", "medium", "high", "xhigh", "max"].into_iter();
-                let same = |effort| prompt(effort).is_some_and(|prompt| prompt == none);
-                if efforts.any(same) { "low" } else { "none" }
-            }
-            None => "low",
+
+        let least = self.least_effort.get_or_init(|| {
+            let Some(without_effort) = prompt("none") else {
+                return "low";
+            };
+            let is_ambiguous = ["low", "medium", "high", "xhigh", "max"]
+                .into_iter()
+                .any(|effort| prompt(effort).as_ref() == Some(&without_effort));
+            if is_ambiguous { "low" } else { "none" }
         });
         Some(least)
     }
@@ -232,9 +256,11 @@ impl Model {
         {
             parts.reasoning_effort = Some(effort.to_owned());
         }
+
         if let Some(template) = &self.harmony {
             return harmony::render(template, parts, &self.options).map_err(PromptError::Render);
         }
+
         // SGLang uses the template of gpt-oss for its other interfaces only.
         if parts.interface == ChatInterface::Responses
             && self.is_sglang()
@@ -246,12 +272,16 @@ impl Model {
                 engine: self.engine(),
             });
         }
-        if let Some(source) = template.filter(|_| !self.is_sglang()) {
+
+        if !self.is_sglang()
+            && let Some(source) = template
+        {
             let template = self.compile(&source.map_err(PromptError::Body)?)?;
             return template
                 .render_untrusted(parts, &self.special_tokens, &self.options)
                 .map_err(PromptError::Render);
         }
+
         self.template(parts.tools.is_some())?
             .render(parts, &self.special_tokens, &self.options)
             .map_err(PromptError::Render)
@@ -259,26 +289,30 @@ impl Model {
 
     /// The error that prevents rendering any chat of this model, if there is one.
     pub fn chat_error(&self) -> Option<PromptError> {
-        self.template(false)
-            .err()
-            .filter(|_| self.harmony.is_none())
+        if self.harmony.is_some() {
+            return None;
+        }
+        self.template(false).err()
     }
 
-    fn template(&self, tools: bool) -> Result<&Template, PromptError> {
-        let model = || self.name.clone();
-        match (&self.own_renderer, self.templates.pick(tools)) {
-            (Some(kind), _) => Err(PromptError::OwnRenderer {
-                model: model(),
+    fn template(&self, has_tools: bool) -> Result<&Template, PromptError> {
+        if let Some(kind) = &self.own_renderer {
+            return Err(PromptError::OwnRenderer {
+                model: self.name.clone(),
                 kind: kind.clone(),
                 engine: self.options.engine,
-            }),
-            (None, template) => template.ok_or_else(|| PromptError::NoTemplate {
-                model: model(),
-                tools,
-            }),
+            });
         }
+
+        self.templates
+            .pick(has_tools)
+            .ok_or_else(|| PromptError::NoTemplate {
+                model: self.name.clone(),
+                tools: has_tools,
+            })
     }
 
+    /// The options with which the engine tokenises a completion. SGLang ignores the request's.
     pub fn completion_options(&self, asked: TokenizeOptions) -> TokenizeOptions {
         if self.is_sglang() {
             return TokenizeOptions {
@@ -307,10 +341,9 @@ impl Model {
         request: CompletionRequest,
     ) -> Result<Vec<TokenizedPrompt>, PromptError> {
         let options = self.completion_options(request.common.tokenize);
-        let (model, salt) = (
-            request.common.model.unwrap_or_else(|| self.name.clone()),
-            request.common.salt,
-        );
+        let model = request.common.model.unwrap_or_else(|| self.name.clone());
+        let salt = request.common.salt;
+
         let prompts = request.prompts.into_iter().map(|prompt| {
             let token_ids = match prompt {
                 CompletionPrompt::Text(text) => {
@@ -348,6 +381,7 @@ impl Model {
                 reason: format!("{} bytes are more than {limit}", source.len()),
             }));
         }
+
         let limits = self.options.render.for_request();
         Template::compile(source, limits, &self.options).map_err(PromptError::Template)
     }
@@ -363,30 +397,37 @@ impl Model {
         Ok(tokens)
     }
 
-    /// Which tokens of a prompt the request keeps; `None`: all.
+    /// Which tokens of a prompt the request keeps; `None` if it keeps all.
     fn truncation(&self, options: TokenizeOptions) -> Result<Option<Truncation>, PromptError> {
         let limit = match options.truncate {
             None => return Ok(None),
             Some(Truncate::To(limit)) => limit,
-            Some(Truncate::ToContext { output_tokens }) => {
-                let Some(context) = self.options.max_model_len else {
-                    let model = self.name.clone();
-                    return Err(PromptError::ContextUnknown { model });
-                };
-                let output = output_tokens.unwrap_or(0);
-                let Some(rest) = context.checked_sub(output) else {
-                    return Err(PromptError::ContextTooSmall { context, output });
-                };
-                match output_tokens {
-                    _ if !self.options.engine.since(0, 32, 0) => rest,
-                    Some(0) => context,
-                    _ => context.saturating_sub(1),
-                }
-            }
+            Some(Truncate::ToContext { output_tokens }) => self.context_limit(output_tokens)?,
         };
         Ok(Some(Truncation {
             limit,
-            first: options.truncate_right,
+            keeps_first: options.truncate_right,
         }))
+    }
+
+    /// The most prompt tokens of a request that truncates to the model's context.
+    fn context_limit(&self, output_tokens: Option<usize>) -> Result<usize, PromptError> {
+        let Some(context) = self.options.max_model_len else {
+            let model = self.name.clone();
+            return Err(PromptError::ContextUnknown { model });
+        };
+        let output = output_tokens.unwrap_or(0);
+        let Some(rest) = context.checked_sub(output) else {
+            return Err(PromptError::ContextTooSmall { context, output });
+        };
+
+        // From 0.32 on, vLLM reserves only one token for the output.
+        if !self.options.engine.since(0, 32, 0) {
+            Ok(rest)
+        } else if output_tokens == Some(0) {
+            Ok(context)
+        } else {
+            Ok(context.saturating_sub(1))
+        }
     }
 }

@@ -42,8 +42,10 @@ pub struct Body<'a> {
 
 impl<'a> From<&'a [u8]> for Body<'a> {
     fn from(bytes: &'a [u8]) -> Self {
-        let document = None;
-        Self { bytes, document }
+        Self {
+            bytes,
+            document: None,
+        }
     }
 }
 
@@ -69,6 +71,7 @@ pub enum Truncate {
     },
 }
 
+/// The fields that chat and completion bodies share.
 #[derive(Debug, Clone)]
 pub(crate) struct Common {
     pub(crate) model: Option<String>,
@@ -86,7 +89,8 @@ pub struct PromptLogprobs {
 }
 
 impl PromptLogprobs {
-    /// Whether the engine computes the whole prompt for them, whatever its cache holds.
+    /// Whether the engine computes the whole prompt for the log probabilities, whatever its cache
+    /// holds.
     pub fn bypass_cache_of(self, engine: Engine) -> bool {
         match engine {
             Engine::Vllm(_) => self.vllm,

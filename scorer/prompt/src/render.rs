@@ -62,11 +62,13 @@ impl Template {
     ) -> Result<Self, TemplateError> {
         let prepared = source::prepare(source);
         shape::check(&prepared)?;
+
         let mut template = shape::with_stack(shape::COMPILE, || {
             Self::compile_shallow(prepared, limits, options)
         })
         .map_err(|reason| TemplateError { line: 0, reason })??;
-        // SGLang's test runs in a Jinja that lacks this tag, and so fails.
+
+        // SGLang tests for late system messages in a Jinja that lacks this tag, so its test fails.
         if matches!(options.engine, Engine::Sglang(_)) && source.contains("endgeneration") {
             template.takes_late_system = false.into();
         }
@@ -82,10 +84,12 @@ impl Template {
         let format = options.content_format.unwrap_or_else(detect);
         let mentions_content = source.contains("content");
         let knows_developer = source.contains("'developer'") || source.contains("\"developer\"");
+
         let mut environment = environment::new(limits, options.clock.clone());
         environment
             .add_template_owned(NAME, source::split_sums(&operators::rewrite(&source)))
             .map_err(|error| TemplateError::new(&error))?;
+
         Ok(Self {
             environment,
             format,
@@ -124,13 +128,19 @@ impl Template {
         options: &ServingSettings,
     ) -> Result<Rendered, RenderError> {
         let render = |parts, media| self.render_with(parts, special_tokens, options, media);
+
+        // The text ends where it begins to depend on how media parts are passed.
         let until_media = parts.has_media();
-        let marked = until_media.then(|| render(parts.clone(), Media::Marked));
-        let marked = marked.transpose()?;
+        let marked = if until_media {
+            Some(render(parts.clone(), Media::Marked)?)
+        } else {
+            None
+        };
         let (mut text, cut) = render(parts, Media::Given)?;
         if let Some((marked, _)) = marked {
             text.truncate(common_length(&text, &marked));
         }
+
         let cuts = cut.filter(|cut| *cut < text.len()).into_iter().collect();
         Ok(Rendered {
             text,
@@ -139,6 +149,7 @@ impl Template {
         })
     }
 
+    /// The prompt's text, and the byte offset that no token may span, if there is one.
     fn render_with(
         &self,
         parts: ChatParts,
@@ -155,55 +166,33 @@ impl Template {
                 || self.takes_late_system(options.engine),
         };
         let mut conversation = Conversation::new(parts, rules);
-        if let Ending::LastMessage(text) = &conversation.ending {
-            let begins_another = conversation.variables.get("add_generation_prompt");
-            let reason = match text {
-                _ if begins_another == Some(&true.into()) => {
-                    "add_generation_prompt has to be false, and its default is true"
-                }
-                _ if !self.mentions_content => "the template does not use the field \"content\"",
-                None => "the last message has no text",
-                Some(_) => "",
-            };
-            if !reason.is_empty() {
-                return Err(RenderError::NothingToContinue { reason });
-            }
-        }
-        let expected = conversation.text_bytes();
-        let messages = conversation.messages();
-        let Conversation {
-            tools,
-            variables,
-            ending,
-            ..
-        } = conversation;
-        let json = |(name, json)| (name, from_json(json));
-        let tools = tools.map(|tools| tools.into_iter().map(from_json).collect::<Value>());
-        let none = || Value::from(());
-        let mut given: Vec<(String, Value)> = special_tokens.to_vec();
-        given.extend(options.template_variables.clone().into_iter().map(json));
-        given.push(("documents".to_owned(), none()));
-        given.extend(variables.into_iter().map(json));
-        given.push(("messages".to_owned(), messages));
-        let run = |tools: Value| {
-            let given = given.iter().cloned().chain([("tools".to_owned(), tools)]);
-            self.run(Value::from_pairs(given), expected)
-        };
-        let rendered = match (
-            run(tools.clone().unwrap_or_else(none)),
-            tools,
+        self.check_continuation(&conversation)?;
+
+        let expected_bytes = conversation.text_bytes();
+        let messages = conversation.take_messages();
+
+        // Of two variables with the same name, the later one counts.
+        let converted = |(name, json)| (name, from_json(json));
+        let mut variables: Vec<(String, Value)> = special_tokens.to_vec();
+        variables.extend(
+            options
+                .template_variables
+                .clone()
+                .into_iter()
+                .map(converted),
+        );
+        variables.push(("documents".to_owned(), Value::from(())));
+        variables.extend(conversation.variables.into_iter().map(converted));
+        variables.push(("messages".to_owned(), messages));
+
+        let rendered = self.run_with_tools(
+            &variables,
+            conversation.tools,
             options.engine,
-        ) {
-            // SGLang tries again with the bare functions.
-            (Err(_), Some(tools), Engine::Sglang(_)) => {
-                let tools = tools.try_iter().into_iter().flatten();
-                run(tools
-                    .filter_map(|tool| tool.get_attr("function").ok())
-                    .collect())?
-            }
-            (result, ..) => result?,
-        };
-        match ending {
+            expected_bytes,
+        )?;
+
+        match conversation.ending {
             Ending::Template => Ok((rendered, None)),
             Ending::LastMessage(text) => {
                 cut_at_tag(rendered, &text.unwrap_or_default()).map(|text| (text, None))
@@ -213,6 +202,60 @@ impl Template {
                 Ok((rendered + &text, Some(cut)))
             }
         }
+    }
+
+    /// Refuses a request to continue the last message where `transformers` refuses it.
+    fn check_continuation(&self, conversation: &Conversation) -> Result<(), RenderError> {
+        let Ending::LastMessage(text) = &conversation.ending else {
+            return Ok(());
+        };
+
+        let generation_prompt = conversation.variables.get("add_generation_prompt");
+        let reason = if generation_prompt == Some(&Json::Bool(true)) {
+            "add_generation_prompt has to be false, and its default is true"
+        } else if !self.mentions_content {
+            "the template does not use the field \"content\""
+        } else if text.is_none() {
+            "the last message has no text"
+        } else {
+            return Ok(());
+        };
+        Err(RenderError::NothingToContinue { reason })
+    }
+
+    /// Runs the template with these variables and `tools`.
+    fn run_with_tools(
+        &self,
+        variables: &[(String, Value)],
+        tools: Option<Vec<Json>>,
+        engine: Engine,
+        expected_bytes: usize,
+    ) -> Result<String, RenderError> {
+        let run = |tools: Value| {
+            let context = variables
+                .iter()
+                .cloned()
+                .chain([("tools".to_owned(), tools)]);
+            self.run(Value::from_pairs(context), expected_bytes)
+        };
+        let Some(tools) = tools else {
+            return run(Value::from(()));
+        };
+
+        let tools: Value = tools.into_iter().map(from_json).collect();
+        let result = run(tools.clone());
+        if result.is_ok() || !matches!(engine, Engine::Sglang(_)) {
+            return result;
+        }
+
+        // SGLang tries again with the bare functions.
+        let functions = tools
+            .try_iter()
+            .into_iter()
+            .flatten()
+            .filter_map(|tool| tool.get_attr("function").ok())
+            .collect();
+        run(functions)
     }
 
     /// Whether the template accepts system messages after other messages. Like the engines, this
@@ -229,6 +272,7 @@ impl Template {
             ]
             .map(turn);
             let given = Value::from_pairs([("messages", Value::from(turns.to_vec()))]);
+
             let mut environment = self.environment.clone();
             environment.remove_global("strftime_now");
             let template = environment.get_template(NAME);
@@ -261,8 +305,11 @@ impl Template {
             .environment
             .get_template(NAME)
             .map_err(|error| self.failure(&error))?;
+
         let mut output = BoundedOutput::new(self.limits.output_bytes, expected);
         let result = template.render_captured_to(context, &mut output);
+
+        // An overflow also fails the rendering, but with a less helpful error.
         if output.overflowed {
             return Err(RenderError::TooLong {
                 limit: self.limits.output_bytes,
@@ -275,23 +322,29 @@ impl Template {
 
 /// The length in bytes of the common prefix of two texts, in whole characters.
 fn common_length(one: &str, other: &str) -> usize {
-    let mut pairs = one.char_indices().zip(other.chars());
-    pairs
-        .find(|((_, one), other)| one != other)
-        .map_or_else(|| one.len().min(other.len()), |((at, _), _)| at)
+    for ((offset, character), other_character) in one.char_indices().zip(other.chars()) {
+        if character != other_character {
+            return offset;
+        }
+    }
+    one.len().min(other.len())
 }
 
 /// Ends the prompt where the message to continue ends, dropping what the
 /// template puts after it.
 fn cut_at_tag(mut rendered: String, last_text: &str) -> Result<String, RenderError> {
-    let at = rendered.rfind(CONTINUE_TAG.trim_end());
-    let (Some(at), true) = (at, rendered.contains(python::strip(last_text))) else {
-        return Err(RenderError::NothingToContinue {
-            reason: "the template changes or drops the last message",
-        });
+    let tag_start = match rendered.rfind(CONTINUE_TAG.trim_end()) {
+        Some(offset) if rendered.contains(python::strip(last_text)) => offset,
+        _ => {
+            return Err(RenderError::NothingToContinue {
+                reason: "the template changes or drops the last message",
+            });
+        }
     };
-    let keeps_spaces = rendered[at..].starts_with(CONTINUE_TAG);
-    rendered.truncate(at);
+
+    // A template that trims the tag's space would have trimmed the message's white space too.
+    let keeps_spaces = rendered[tag_start..].starts_with(CONTINUE_TAG);
+    rendered.truncate(tag_start);
     if !keeps_spaces {
         rendered.truncate(python::rstrip(&rendered).len());
     }

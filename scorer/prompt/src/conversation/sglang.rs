@@ -17,9 +17,14 @@ use crate::render::ContentFormat;
 pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
     let engine = rules.options.engine;
     let variables = variables(&mut parts, rules.options);
-    let turns = parts.messages.into_iter();
-    let mut turns: Vec<_> = turns.map(|message| turn(message, rules)).collect();
-    let ending = end(&mut turns, parts.continue_final_message, engine);
+
+    let mut turns: Vec<_> = parts
+        .messages
+        .into_iter()
+        .map(|message| turn(message, rules))
+        .collect();
+    let ending = ending(&mut turns, parts.continue_final_message, engine);
+
     let mut tools = parts.tools.unwrap_or_default();
     match parts.tool_choice {
         ToolChoice::Any => {}
@@ -32,6 +37,7 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
         .into_iter()
         .map(|tool| definition(tool, engine))
         .collect();
+
     Conversation {
         turns,
         tools: (!tools.is_empty()).then_some(tools),
@@ -43,6 +49,7 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
 /// Variables that the request sets take precedence over those derived from its other fields.
 fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Json> {
     let (effort, thinking) = effort_and_thinking(parts, options.engine);
+
     let mut variables = std::mem::take(&mut parts.variables);
     variables.insert("add_generation_prompt".to_owned(), Json::Bool(true));
     if let Some(thinking) = thinking {
@@ -50,6 +57,7 @@ fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Js
             variables.entry(name).or_insert(Json::Bool(thinking));
         }
     }
+
     // The engine's default variables take precedence over the request's effort too.
     if !options.template_variables.contains_key("reasoning_effort")
         && let Some(effort) = effort
@@ -65,34 +73,42 @@ fn effort_and_thinking(parts: &ChatParts, engine: Engine) -> (Option<Json>, Opti
     if parts.interface == ChatInterface::Messages {
         return (effort, None);
     }
+
+    // SGLang reads the object `thinking` from 1.0 on.
     let reasoning = &parts.sglang.reasoning;
-    let config =
-        Some(&parts.sglang.thinking).filter(|one| one.is_object() && engine.since(1, 0, 0));
-    let config_field = |name: &str| config?.get(name).filter(|value| !value.is_null());
-    let nested = [&reasoning["effort"], &reasoning["reasoning_effort"]];
-    let nested = config_field("effort").or_else(|| nested.into_iter().find(|one| !one.is_null()));
-    if let Some(nested) = nested {
-        effort = Some(if nested == "off" {
-            "none".into()
-        } else {
-            nested.clone()
-        });
+    let thinking = &parts.sglang.thinking;
+    let thinking = (thinking.is_object() && engine.since(1, 0, 0)).then_some(thinking);
+    let thinking_field = |name: &str| thinking?.get(name).filter(|value| !value.is_null());
+
+    // An effort within `thinking` or `reasoning` takes precedence over `reasoning_effort`.
+    let nested_effort = thinking_field("effort").or_else(|| {
+        [&reasoning["effort"], &reasoning["reasoning_effort"]]
+            .into_iter()
+            .find(|value| !value.is_null())
+    });
+    match nested_effort {
+        Some(nested) if nested == "off" => effort = Some("none".into()),
+        Some(nested) => effort = Some(nested.clone()),
+        None => {}
     }
-    let by_effort = effort.as_ref().map(|effort| effort != "none");
-    let by_effort =
-        by_effort.filter(|on| engine.since(0, 5, 18) || (!on && engine.since(0, 5, 10)));
-    let enabled = reasoning["enabled"] == true || reasoning["enable"] == true || config.is_some();
-    let by_type = config_field("type").map(|kind| kind != "disabled");
-    (
-        effort,
-        by_type.or(by_effort).or_else(|| enabled.then_some(true)),
-    )
+
+    let by_type = thinking_field("type").map(|kind| kind != "disabled");
+    let by_effort = match &effort {
+        Some(effort) if effort == "none" && engine.since(0, 5, 10) => Some(false),
+        Some(effort) if effort != "none" && engine.since(0, 5, 18) => Some(true),
+        _ => None,
+    };
+    let is_enabled =
+        reasoning["enabled"] == true || reasoning["enable"] == true || thinking.is_some();
+    let by_flag = is_enabled.then_some(true);
+    (effort, by_type.or(by_effort).or(by_flag))
 }
 
-/// Handles a final text message of the assistant. It is removed if the prompt is to continue it,
-/// and otherwise becomes a user message. From 1.0 on, a message with reasoning stays as it is.
-fn end(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> Ending {
-    let Some(last) = turns.pop_if(|turn| {
+/// Handles a final text message of the assistant. The message is removed if the prompt is to
+/// continue it, and otherwise becomes a user message. From 1.0 on, a message with reasoning stays
+/// as it is.
+fn ending(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> Ending {
+    let is_final_text = |turn: &mut Turn| {
         let has_reasoning = turn
             .fields
             .iter()
@@ -100,9 +116,11 @@ fn end(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> E
         turn.role == "assistant"
             && matches!(turn.content, TurnContent::Text(_))
             && (continue_final_message || !has_reasoning || !engine.since(1, 0, 0))
-    }) else {
+    };
+    let Some(last) = turns.pop_if(is_final_text) else {
         return Ending::Template;
     };
+
     match last.content {
         TurnContent::Text(text) if continue_final_message => Ending::Text(text),
         content => {
@@ -121,36 +139,40 @@ fn thinking_of(content: &Content) -> Option<Json> {
     let Content::Parts(parts) = content else {
         return None;
     };
-    let texts = parts.iter().filter_map(|part| match part {
-        Part::ThinkingOrRefusal(text) => Some(text.as_str()),
-        _ => None,
-    });
-    let texts: Vec<_> = texts.collect();
+
+    let texts: Vec<_> = parts
+        .iter()
+        .filter_map(|part| match part {
+            Part::ThinkingOrRefusal(text) => Some(text.as_str()),
+            _ => None,
+        })
+        .collect();
     (!texts.is_empty()).then(|| texts.concat().into())
 }
 
 fn turn(mut message: Message, rules: ChatRules<'_>) -> Turn {
     if message.reasoning_content.is_none() && rules.options.engine.since(1, 0, 0) {
-        let named = message.reasoning.take();
-        message.reasoning_content = named.or_else(|| thinking_of(&message.content));
+        let reasoning = message.reasoning.take();
+        message.reasoning_content = reasoning.or_else(|| thinking_of(&message.content));
     }
+
     let fields = if message.role == "user" {
         Vec::new()
     } else {
-        let calls = message.tool_calls;
+        let calls = message
+            .tool_calls
+            .map(|calls| calls.into_iter().map(call).collect());
         let fields = [
             field("tool_call_id", message.tool_call_id),
             field("name", message.name.map(Json::String)),
             field("phase", message.phase.map(Json::String)),
             field("reasoning_content", message.reasoning_content),
-            field(
-                "tool_calls",
-                calls.map(|calls| calls.into_iter().map(call).collect()),
-            ),
+            field("tool_calls", calls),
             field("tools", message.tools),
         ];
         fields.into_iter().flatten().collect()
     };
+
     Turn {
         content: content(message.content, &message.role, rules),
         role: message.role,
@@ -166,17 +188,23 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
     };
     // Reasoning and refusal parts are left out.
     parts.retain(|part| !matches!(part, Part::ThinkingOrRefusal(_)));
+
     let only_text = parts.iter().all(|part| matches!(part, Part::Text(_)));
-    let joins = role == "tool" && only_text && rules.options.engine.since(0, 5, 11);
-    if rules.format == ContentFormat::String || joins {
-        let with_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
-        let mut texts: Vec<_> = with_media.then(|| rules.media.text()).into_iter().collect();
+    let is_tool_text = role == "tool" && only_text && rules.options.engine.since(0, 5, 11);
+    if rules.format == ContentFormat::String || is_tool_text {
+        let has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
+        let mut texts = if has_media {
+            vec![rules.media.text()]
+        } else {
+            Vec::new()
+        };
         texts.extend(parts.into_iter().filter_map(|part| match part {
             Part::Text(text) => Some(text),
             _ => None,
         }));
         return TurnContent::Text(texts.join(" "));
     }
+
     let parts = parts.into_iter().filter_map(|part| match part {
         Part::Text(text) => Some(text_part(text)),
         Part::ThinkingOrRefusal(_) => None,
@@ -195,43 +223,61 @@ fn call(call: ToolCall) -> Json {
     })
 }
 
-/// A tool with the fields that SGLang knows: from 0.5.23 on in the client's order.
+/// A tool with the fields that SGLang knows.
 fn definition(tool: Tool, engine: Engine) -> Json {
     let Tool { function, extra } = tool;
-    let deferred = extra.get("defer_loading").cloned().unwrap_or_default();
-    let field = |name: &str| function.get(name).cloned().unwrap_or_default();
+    let mut known = known_function_fields(&function, engine);
+
+    // A function without a `defer_loading` of its own inherits the tool's.
+    let knows_deferral = engine.since(0, 5, 11);
+    let outer_deferred = extra.get("defer_loading").cloned().unwrap_or_default();
+    let deferred = function
+        .get("defer_loading")
+        .filter(|value| !value.is_null())
+        .unwrap_or(&outer_deferred);
+    if knows_deferral && !deferred.is_null() {
+        known
+            .entry("defer_loading")
+            .or_insert_with(|| deferred.clone());
+    }
+
+    let mut fields = Map::new();
+    fields.insert("type".to_owned(), json!("function"));
+    fields.insert("function".to_owned(), Json::Object(known));
+    if knows_deferral && (!outer_deferred.is_null() || !engine.since(1, 0, 0)) {
+        fields.insert("defer_loading".to_owned(), outer_deferred);
+    }
+    Json::Object(fields)
+}
+
+/// The fields of a tool's function that SGLang knows: from 0.5.23 on in the client's order.
+fn known_function_fields(function: &Map<String, Json>, engine: Engine) -> Map<String, Json> {
+    const ALWAYS: [&str; 3] = ["description", "name", "parameters"];
+    const IF_GIVEN: [&str; 2] = ["strict", "defer_loading"];
+
+    let keeps_order = engine.since(0, 5, 23);
     let mut known = Map::new();
-    if engine.since(0, 5, 23) {
-        for (name, value) in &function {
-            let always = ["description", "name", "parameters"].contains(&name.as_str());
-            let given = ["strict", "defer_loading"].contains(&name.as_str()) && !value.is_null();
-            if always || given {
+    if keeps_order {
+        for (name, value) in function {
+            let is_given = IF_GIVEN.contains(&name.as_str()) && !value.is_null();
+            if ALWAYS.contains(&name.as_str()) || is_given {
                 known.insert(name.clone(), value.clone());
             }
         }
     }
-    for name in ["description", "name", "parameters"] {
-        known.entry(name).or_insert_with(|| field(name));
+
+    for name in ALWAYS {
+        known
+            .entry(name)
+            .or_insert_with(|| function.get(name).cloned().unwrap_or_default());
     }
-    if !engine.since(0, 5, 23) {
-        let strict = field("strict").as_bool().unwrap_or(false);
+
+    if !keeps_order {
+        let strict = function
+            .get("strict")
+            .and_then(Json::as_bool)
+            .unwrap_or(false);
         known.insert("strict".to_owned(), Json::Bool(strict));
     }
-    let mut fields = Map::new();
-    fields.insert("type".to_owned(), json!("function"));
-    if engine.since(0, 5, 11) {
-        let inner = Some(field("defer_loading")).filter(|value| !value.is_null());
-        if let Some(inner) =
-            inner.or_else(|| Some(deferred.clone()).filter(|value| !value.is_null()))
-        {
-            known.entry("defer_loading").or_insert(inner);
-        }
-        fields.insert("function".to_owned(), Json::Object(known));
-        if !deferred.is_null() || !engine.since(1, 0, 0) {
-            fields.insert("defer_loading".to_owned(), deferred);
-        }
-    } else {
-        fields.insert("function".to_owned(), Json::Object(known));
-    }
-    Json::Object(fields)
+    known
 }

@@ -11,76 +11,89 @@ use super::{
     tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
+use crate::model::ServingSettings;
 use crate::read::{
     ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice,
     without_billing_line,
 };
 use crate::render::ContentFormat;
 
-pub(super) fn conversation(parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
-    let (options, engine) = (rules.options, rules.options.engine);
-    let developer = parts
-        .messages
-        .iter()
-        .any(|message| message.role == "developer");
-    let messages = match parts.interface {
-        ChatInterface::Messages => {
-            let all_first = !rules.late_system || !engine.since(0, 24, 0);
-            with_joined_system(parts.messages, all_first)
-        }
-        _ => parts.messages,
+pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
+    let tools = tools(&mut parts, rules.options);
+    let variables = variables(&mut parts, rules.options);
+
+    let mut turns = turns(parts.messages, parts.interface, rules);
+    let ending = if parts.continue_final_message {
+        Ending::LastMessage(turns.last_mut().and_then(tag_last_text))
+    } else {
+        Ending::Template
     };
-    let turns = messages.into_iter();
-    let mut turns: Vec<_> = turns.map(|message| turn(message, rules)).collect();
-    if developer && !rules.knows_developer && engine.since(0, 23, 0) {
-        turns = with_one_system_message(turns);
+
+    Conversation {
+        turns,
+        tools,
+        variables,
+        ending,
     }
-    let flat_tools = parts.interface == ChatInterface::Responses && !engine.since(0, 27, 0);
-    let excluded =
-        (options.exclude_unused_tools || flat_tools) && parts.tool_choice == ToolChoice::None;
-    let tools = parts.tools.filter(|_| !excluded);
-    let mut variables = parts.variables;
+}
+
+fn tools(parts: &mut ChatParts, options: &ServingSettings) -> Option<Vec<Json>> {
+    let engine = options.engine;
+    let are_flat = parts.interface == ChatInterface::Responses && !engine.since(0, 27, 0);
+    if parts.tool_choice == ToolChoice::None && (options.exclude_unused_tools || are_flat) {
+        return None;
+    }
+
+    let tools = parts.tools.take()?.into_iter();
+    if are_flat {
+        Some(tools.map(flat_definition).collect())
+    } else {
+        Some(tools.map(|tool| definition(tool, engine)).collect())
+    }
+}
+
+fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Json> {
+    let mut variables = std::mem::take(&mut parts.variables);
     variables.insert(
         "add_generation_prompt".to_owned(),
         parts.add_generation_prompt.into(),
     );
-    if let Some(documents) = parts.documents {
+    if let Some(documents) = parts.documents.take() {
         variables.insert("documents".to_owned(), documents);
     }
-    if let Some(effort) = parts.reasoning_effort {
+
+    if let Some(effort) = parts.reasoning_effort.take() {
         let effort = options
             .reasoning_efforts
             .get(&effort)
             .cloned()
             .unwrap_or(effort);
         // A reasoning effort also enables thinking, for templates that need the flag.
-        if engine.since(0, 22, 0) {
+        if options.engine.since(0, 22, 0) {
             let thinking = Json::Bool(effort != "none");
             variables.entry("enable_thinking").or_insert(thinking);
         }
         variables.insert("reasoning_effort".to_owned(), Json::String(effort));
     }
-    Conversation {
-        ending: if parts.continue_final_message {
-            Ending::LastMessage(turns.last_mut().and_then(tag_last_text))
-        } else {
-            Ending::Template
-        },
-        turns,
-        tools: tools.map(|tools| {
-            tools
-                .into_iter()
-                .map(|tool| {
-                    if flat_tools {
-                        flat_definition(tool)
-                    } else {
-                        definition(tool, engine)
-                    }
-                })
-                .collect()
-        }),
-        variables,
+    variables
+}
+
+fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<'_>) -> Vec<Turn> {
+    let engine = rules.options.engine;
+    if interface == ChatInterface::Messages {
+        let into_one = !rules.late_system || !engine.since(0, 24, 0);
+        messages = with_joined_system(messages, into_one);
     }
+
+    let has_developer = messages.iter().any(|message| message.role == "developer");
+    let turns = messages
+        .into_iter()
+        .map(|message| turn(message, rules))
+        .collect();
+    if has_developer && !rules.knows_developer && engine.since(0, 23, 0) {
+        return with_one_system_message(turns);
+    }
+    turns
 }
 
 fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
@@ -93,6 +106,8 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     if message.role == "system" && engine.since(0, 32, 0) {
         parts = parts.into_iter().filter_map(strip_billing_line).collect();
     }
+
+    // A refusal stands in for empty content.
     let is_empty = parts.is_empty() || matches!(&parts[..], [Part::Text(text)] if text.is_empty());
     if let Some(refusal) = message.refusal.filter(|refusal| !refusal.is_empty())
         && is_empty
@@ -100,10 +115,11 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
     {
         parts = vec![Part::Text(refusal)];
     }
+
     let arguments_are_objects = engine.since(0, 29, 0);
     let calls = message.tool_calls.map(|calls| {
-        let calls = calls.into_iter();
         calls
+            .into_iter()
             .map(|tool_call| call(tool_call, arguments_are_objects))
             .collect()
     });
@@ -117,6 +133,7 @@ fn turn(message: Message, rules: ChatRules<'_>) -> Turn {
         field("task", message.task.map(Json::String)),
         field("tools", message.tools),
     ];
+
     Turn {
         content: content(parts, &message.role, rules),
         role: message.role,
@@ -162,12 +179,16 @@ fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
 /// Joins the non-empty texts with newlines, after a placeholder if there are media. A single text
 /// is moved, not copied.
 fn joined(parts: Vec<Part>, media: Media) -> String {
-    let with_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
-    let texts = parts.into_iter().filter_map(text);
-    let mut texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
-    if with_media {
+    let has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
+    let mut texts: Vec<_> = parts
+        .into_iter()
+        .filter_map(text)
+        .filter(|text| !text.is_empty())
+        .collect();
+    if has_media {
         texts.insert(0, media.text());
     }
+
     match texts.len() {
         1 => texts.remove(0),
         _ => texts.join("\n"),
@@ -191,28 +212,36 @@ fn with_one_system_message(mut turns: Vec<Turn>) -> Vec<Turn> {
     if turns.iter().skip(1).all(|turn| turn.role != "system") {
         return turns;
     }
+
     let (system, mut others): (Vec<_>, Vec<_>) =
         turns.into_iter().partition(|turn| turn.role == "system");
-    let texts = system.into_iter().map(|turn| match turn.content {
+    let texts: Vec<_> = system
+        .into_iter()
+        .map(|turn| into_text(turn.content))
+        .filter(|text| !text.is_empty())
+        .collect();
+
+    let merged = Turn {
+        role: "system".to_owned(),
+        content: TurnContent::Text(texts.join("\n\n")),
+        fields: Vec::new(),
+    };
+    others.insert(0, merged);
+    others
+}
+
+/// The content as one text, with a line for each text part.
+fn into_text(content: TurnContent) -> String {
+    match content {
         TurnContent::Text(text) => text,
         TurnContent::Parts(parts) => {
-            let texts = parts.iter().filter_map(|part| part.get_attr("text").ok());
-            let texts: Vec<_> = texts
-                .filter_map(|text| text.as_str().map(str::to_owned))
+            let texts: Vec<_> = parts
+                .iter()
+                .filter_map(|part| part.get_attr("text").ok()?.as_str().map(str::to_owned))
                 .collect();
             texts.join("\n")
         }
-    });
-    let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
-    others.insert(
-        0,
-        Turn {
-            role: "system".to_owned(),
-            content: TurnContent::Text(texts.join("\n\n")),
-            fields: Vec::new(),
-        },
-    );
-    others
+    }
 }
 
 /// Marks the end of the message's last text, and returns that text.
@@ -238,6 +267,7 @@ fn call(call: ToolCall, arguments_are_objects: bool) -> Json {
     if arguments_are_objects && !arguments.is_object() {
         arguments = json!({});
     }
+
     let mut fields = Map::new();
     if let Some(id) = call.id {
         fields.insert("id".to_owned(), id);
@@ -266,38 +296,47 @@ fn definition(tool: Tool, engine: Engine) -> Json {
         mut function,
         mut extra,
     } = tool;
+
     let mut known = Map::new();
     for name in ["name", "description", "parameters"] {
         let value = function.get_mut(name).map_or(Json::Null, Json::take);
         known.insert(name.to_owned(), value);
     }
-    let optional = |from: &mut Map<String, Json>, name: &str, into: &mut Map<String, Json>| {
-        if let Some(value) = from.shift_remove(name).filter(|value| !value.is_null()) {
-            into.insert(name.to_owned(), value);
-        }
-    };
     if engine.since(0, 24, 0) {
-        optional(&mut function, "strict", &mut known);
+        move_if_given("strict", &mut function, &mut known);
     }
+
+    // A function without a `defer_loading` of its own inherits the tool's.
     let mut outer = Map::new();
     if engine.since(0, 21, 0) {
-        optional(&mut extra, "defer_loading", &mut outer);
-        optional(&mut function, "defer_loading", &mut known);
+        move_if_given("defer_loading", &mut extra, &mut outer);
+        move_if_given("defer_loading", &mut function, &mut known);
         if let Some(deferred) = outer.get("defer_loading") {
             known
                 .entry("defer_loading")
                 .or_insert_with(|| deferred.clone());
         }
     }
+
     if !engine.since(0, 27, 0) {
         for (name, value) in function {
             known.entry(name).or_insert(value);
         }
         outer.extend(extra);
     }
+
     let mut fields = Map::new();
     fields.insert("type".to_owned(), json!("function"));
     fields.insert("function".to_owned(), Json::Object(known));
     fields.extend(outer);
     Json::Object(fields)
+}
+
+/// Moves a field to another object. A field that is null is only removed.
+fn move_if_given(name: &str, from: &mut Map<String, Json>, into: &mut Map<String, Json>) {
+    if let Some(value) = from.shift_remove(name)
+        && !value.is_null()
+    {
+        into.insert(name.to_owned(), value);
+    }
 }

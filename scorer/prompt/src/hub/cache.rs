@@ -22,9 +22,9 @@ pub(super) struct Snapshot {
 
 /// The snapshot that the revision was last resolved to, if it has the tokenizer.
 pub(super) fn find(cache: &Path, model: &HubModel) -> Option<Snapshot> {
-    let commit = read_ref(&directory(cache, model), model.revision());
     // A revision that is a commit has no file of its own among the refs.
-    let commit = commit.unwrap_or_else(|| model.revision().to_owned());
+    let commit = read_ref(&directory(cache, model), model.revision())
+        .unwrap_or_else(|| model.revision().to_owned());
     let snapshot = Snapshot::at(cache, model, &commit)?;
     snapshot.has(TOKENIZER_FILE).then_some(snapshot)
 }
@@ -48,8 +48,12 @@ impl Snapshot {
     pub(super) fn at(cache: &Path, model: &HubModel, commit: &str) -> Option<Self> {
         let is_commit = (1..=COMMIT_BYTES).contains(&(commit.len() as u64))
             && commit.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        if !is_commit {
+            return None;
+        }
+
         let model = directory(cache, model);
-        is_commit.then(|| Self {
+        Some(Self {
             path: model.join("snapshots").join(commit),
             model,
             commit: commit.to_owned(),
@@ -82,12 +86,15 @@ impl Snapshot {
         if !blob.exists() {
             write_atomically(&blob, content)?;
         }
+
         let target = Path::new("../../blobs").join(identity);
         let link = self.path.join(file);
         let create_link = || {
             fs::create_dir_all(&self.path)?;
-            let part = temp_file_builder().make_in(&self.path, |part| symlink(&target, part))?;
-            part.into_temp_path()
+            let temporary =
+                temp_file_builder().make_in(&self.path, |path| symlink(&target, path))?;
+            temporary
+                .into_temp_path()
                 .persist(&link)
                 .map_err(io::Error::from)
         };
@@ -130,10 +137,11 @@ fn write_atomically(path: &Path, content: &[u8]) -> Result<(), HubError> {
     let write = || {
         let folder = path.parent().unwrap_or(path);
         fs::create_dir_all(folder)?;
-        let mut part = temp_file_builder().tempfile_in(folder)?;
-        part.write_all(content)?;
-        part.as_file().sync_all()?;
-        part.persist(path).map_err(io::Error::from).map(drop)
+
+        let mut temporary = temp_file_builder().tempfile_in(folder)?;
+        temporary.write_all(content)?;
+        temporary.as_file().sync_all()?;
+        temporary.persist(path).map_err(io::Error::from).map(drop)
     };
     write().map_err(|source| HubError::Write {
         path: path.to_owned(),

@@ -53,6 +53,7 @@ impl Client {
         if !matches!(endpoint.scheme_str(), Some("http" | "https")) || endpoint.host().is_none() {
             return Err(bad("it needs http or https and a host"));
         }
+
         let settings = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -102,10 +103,13 @@ impl Client {
         for _ in 0..=MAX_REDIRECTS {
             let response = self.send(method, &url, timeout)?;
             let headers = response.headers();
-            sha256 =
-                sha256.or_else(|| header(headers, "x-linked-etag").and_then(|etag| digest(&etag)));
+            if sha256.is_none() {
+                sha256 = header(headers, "x-linked-etag").and_then(|etag| digest(&etag));
+            }
+
             let has_commit = method == Method::HEAD && headers.contains_key(COMMIT);
-            if has_commit || !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
+            let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+            if has_commit || !is_redirect {
                 return Ok(HubResponse {
                     response,
                     url,
@@ -138,18 +142,18 @@ impl Client {
             url: redacted(url),
             source: Box::new(source),
         };
-        let mut request = Request::builder().method(method).uri(url);
         let uri = url
             .parse::<Uri>()
             .map_err(|error| failed(ureq::http::Error::from(error).into()))?;
-        if let Some(token) = self
-            .token
-            .as_deref()
-            .filter(|_| same_origin(&uri, &self.endpoint))
+
+        let mut request = Request::builder().method(method).uri(url);
+        if let Some(token) = &self.token
+            && same_origin(&uri, &self.endpoint)
         {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(()).map_err(|error| failed(error.into()))?;
+
         let proxy = self.proxies.for_uri(&uri).map_err(failed)?;
         let request = self
             .agent
@@ -166,6 +170,7 @@ impl Client {
         let url = redacted(&reply.url);
         let status = reply.response.status().as_u16();
         let code = header(reply.response.headers(), "x-error-code");
+
         let reason = match (code.as_deref(), status) {
             (Some("RepoNotFound"), _) if self.token.is_some() => {
                 ": no such model that the token may read; check its spelling"
@@ -192,12 +197,13 @@ fn redirect_target(url: &str, headers: &HeaderMap) -> Result<String, HubError> {
     let refuse = |reason| redirect_error(url, reason);
     let location = header(headers, "location").unwrap_or_default();
     let from: Uri = url.parse().unwrap_or_default();
-    let (scheme, authority) = (from.scheme_str().unwrap_or("https"), from.authority());
-    let target = match authority {
+    let scheme = from.scheme_str().unwrap_or("https");
+    let target = match from.authority() {
         _ if location.starts_with("//") => format!("{scheme}:{location}"),
         Some(authority) if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
         _ => location,
     };
+
     let to: Uri = target.parse().map_err(|_| refuse(": not an address"))?;
     match (scheme, to.scheme_str()) {
         (_, Some("https")) | ("http", Some("http")) => Ok(target),
@@ -224,8 +230,11 @@ fn authorities() -> RootCerts {
     if found.certs.is_empty() {
         return RootCerts::WebPki;
     }
-    let der = found.certs.iter();
-    let certificates = der.map(|der| Certificate::from_der(der).to_owned());
+
+    let certificates = found
+        .certs
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned());
     RootCerts::Specific(Arc::new(certificates.collect()))
 }
 
@@ -233,19 +242,21 @@ fn authorities() -> RootCerts {
 /// secrets often have.
 fn token(config: &HubSettings) -> Result<Option<String>, HubError> {
     let mut token = config.token.clone().unwrap_or_default();
-    if let (true, Some(path)) = (token.trim().is_empty(), &config.token_file) {
+    if token.trim().is_empty()
+        && let Some(path) = &config.token_file
+    {
         let read =
             File::open(path).and_then(|file| file.take(TOKEN_LIMIT).read_to_string(&mut token));
-        match read {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                return Err(HubError::Token {
-                    path: path.clone(),
-                    source,
-                });
-            }
-            _ => {}
+        if let Err(source) = read
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(HubError::Token {
+                path: path.clone(),
+                source,
+            });
         }
     }
+
     let token = token.trim();
     Ok((!token.is_empty()).then(|| token.to_owned()))
 }
@@ -257,11 +268,12 @@ fn same_origin(a: &Uri, b: &Uri) -> bool {
 impl HubResponse {
     fn read(self, limit: u64) -> Result<Fetched, HubError> {
         let url = redacted(&self.url);
-        let length = header(self.response.headers(), "content-length");
-        let length = length.and_then(|length| length.parse::<u64>().ok());
+        let length = header(self.response.headers(), "content-length")
+            .and_then(|length| length.parse::<u64>().ok());
         if length.is_some_and(|length| length > limit) {
             return Err(HubError::TooLarge { url, limit });
         }
+
         let body = self.response.into_body().into_with_config().limit(limit);
         match body.read_to_vec() {
             Ok(content) => Ok(Fetched {
@@ -301,8 +313,8 @@ fn redacted(url: &str) -> String {
 /// An address without the user name and password before its host.
 pub(super) fn without_credentials(url: &str) -> String {
     match (url.find("://"), url.rfind('@')) {
-        (Some(scheme), Some(at)) if at > scheme => {
-            format!("{}{}", &url[..scheme + 3], &url[at + 1..])
+        (Some(scheme_end), Some(at_sign)) if at_sign > scheme_end => {
+            format!("{}{}", &url[..scheme_end + 3], &url[at_sign + 1..])
         }
         _ => url.to_owned(),
     }

@@ -16,23 +16,24 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn fetch(config: &HubSettings, model: &HubModel) -> Result<PathBuf, HubError> {
     let cached = cache::find(&config.cache, model).filter(Snapshot::is_usable);
-    match download_missing(config, model, cached.as_ref()) {
-        Ok(snapshot) => Ok(snapshot.path),
-        Err(error) => match cached {
-            // A cached copy must not hide that the model or revision does not exist.
-            Some(cached) if !matches!(error, HubError::NotFound { .. }) => {
-                tracing::warn!(
-                    model = model.name(),
-                    revision = model.revision(),
-                    commit = cached.commit,
-                    error = with_causes(&error),
-                    "the hub cannot be asked for the model's newest commit; the cache's is used"
-                );
-                Ok(cached.path)
-            }
-            _ => Err(error),
-        },
-    }
+    let error = match download_missing(config, model, cached.as_ref()) {
+        Ok(snapshot) => return Ok(snapshot.path),
+        // A cached copy must not hide that the model or revision does not exist.
+        Err(error @ HubError::NotFound { .. }) => return Err(error),
+        Err(error) => error,
+    };
+    let Some(cached) = cached else {
+        return Err(error);
+    };
+
+    tracing::warn!(
+        model = model.name(),
+        revision = model.revision(),
+        commit = cached.commit,
+        error = with_causes(&error),
+        "the hub cannot be asked for the model's newest commit; the cache's is used"
+    );
+    Ok(cached.path)
 }
 
 fn download_missing(
@@ -48,26 +49,30 @@ fn download_missing(
     {
         return Ok(snapshot.clone());
     }
+
     let client = Client::new(config)?;
-    let url = |revision: &str, file: &str| format!("/{}/resolve/{revision}/{file}", model.name());
     let timeout = match cached {
         Some(_) => COMMIT_TIMEOUT.min(config.timeout),
         None => config.timeout,
     };
-    let tokenizer_url = url(model.revision(), TOKENIZER_FILE);
-    let named = match model.is_commit() {
-        true => Some(model.revision().to_owned()),
-        false => client.commit(&tokenizer_url, timeout)?,
+    let tokenizer_url = file_url(model, model.revision(), TOKENIZER_FILE);
+    let named_commit = if model.is_commit() {
+        Some(model.revision().to_owned())
+    } else {
+        client.commit(&tokenizer_url, timeout)?
     };
+
     let mut tokenizer = None;
-    let commit = match (&named, cached) {
+    let commit = match (&named_commit, cached) {
         (Some(commit), _) => commit.clone(),
         // A mirror that names no commit cannot say whether there is a newer one.
         (None, Some(cached)) => return Ok(cached.clone()),
+        // The tokenizer's hash stands in for the commit.
         (None, None) => {
             let (_, limit) = FILES[0];
-            let fetched = client.get(&tokenizer_url, limit)?;
-            let fetched = fetched.ok_or_else(|| client.not_found(&tokenizer_url))?;
+            let fetched = client
+                .get(&tokenizer_url, limit)?
+                .ok_or_else(|| client.not_found(&tokenizer_url))?;
             let identity = sha256(&fetched.content);
             tokenizer = Some(fetched);
             identity
@@ -78,24 +83,13 @@ fn download_missing(
             url: tokenizer_url.clone(),
             reason: "the hub names a commit that is none",
         })?;
-    let revision = named.as_deref().unwrap_or_else(|| model.revision());
-    let mut added = 0;
-    for (file, limit) in FILES.iter().filter(|(file, _)| !snapshot.knows(file)) {
-        let url = url(revision, file);
-        let fetched = match tokenizer.take() {
-            Some(fetched) => Some(fetched),
-            None => client.get(&url, *limit)?,
-        };
-        match fetched {
-            Some(fetched) => add(&snapshot, &url, file, &fetched)?,
-            None if *file == TOKENIZER_FILE => return Err(client.not_found(&url)),
-            None => snapshot.add_absent(file)?,
-        }
-        added += 1;
-    }
+
+    let revision = named_commit.as_deref().unwrap_or_else(|| model.revision());
+    let added = add_missing_files(&client, model, revision, &snapshot, tokenizer)?;
     if added > 0 {
         tracing::info!(model = model.name(), commit, "model files downloaded");
     }
+
     if let Err(error) = snapshot.finish(model.revision()) {
         tracing::warn!(
             model = model.name(),
@@ -104,6 +98,38 @@ fn download_missing(
         );
     }
     Ok(snapshot)
+}
+
+/// Downloads the files that the snapshot does not know, and returns their number. `tokenizer` is
+/// the first of [`FILES`], if the caller has downloaded it already.
+fn add_missing_files(
+    client: &Client,
+    model: &HubModel,
+    revision: &str,
+    snapshot: &Snapshot,
+    mut tokenizer: Option<Fetched>,
+) -> Result<usize, HubError> {
+    let mut added = 0;
+    for (file, limit) in FILES.iter().filter(|(file, _)| !snapshot.knows(file)) {
+        let url = file_url(model, revision, file);
+        let fetched = match tokenizer.take() {
+            Some(fetched) => Some(fetched),
+            None => client.get(&url, *limit)?,
+        };
+
+        match fetched {
+            Some(fetched) => add(snapshot, &url, file, &fetched)?,
+            None if *file == TOKENIZER_FILE => return Err(client.not_found(&url)),
+            None => snapshot.add_absent(file)?,
+        }
+        added += 1;
+    }
+    Ok(added)
+}
+
+/// A file's path below the hub's endpoint.
+fn file_url(model: &HubModel, revision: &str, file: &str) -> String {
+    format!("/{}/resolve/{revision}/{file}", model.name())
 }
 
 fn add(snapshot: &Snapshot, url: &str, file: &str, fetched: &Fetched) -> Result<(), HubError> {

@@ -20,32 +20,38 @@ pub struct Proxies {
 
 impl Proxies {
     pub(super) fn for_uri(&self, address: &Uri) -> Result<Option<Proxy>, Error> {
+        if self.is_bypassed_for(address) {
+            return Ok(None);
+        }
+
+        let proxy = match address.scheme_str() {
+            Some("http") => &self.http,
+            _ => &self.https,
+        };
+        proxy.as_deref().map(Proxy::new).transpose()
+    }
+
+    fn is_bypassed_for(&self, address: &Uri) -> bool {
         let host = address.host().unwrap_or_default().to_ascii_lowercase();
-        let default = if address.scheme_str() == Some("http") {
+        let default_port = if address.scheme_str() == Some("http") {
             80
         } else {
             443
         };
-        let with_port = format!("{host}:{}", address.port_u16().unwrap_or(default));
-        let is_direct = |name: &String| {
-            let name = name.trim_start_matches('*').trim_start_matches('.');
+        let with_port = format!("{host}:{}", address.port_u16().unwrap_or(default_port));
+
+        self.none_for.iter().any(|pattern| {
+            let name = pattern.trim_start_matches('*').trim_start_matches('.');
             let target = if name.contains(':') {
                 &with_port
             } else {
                 &host
             };
-            let before = target.strip_suffix(&name.to_ascii_lowercase());
-            before
-                .is_some_and(|before| name.is_empty() || before.is_empty() || before.ends_with('.'))
-        };
-        let proxy = match address.scheme_str() {
-            Some("http") => &self.http,
-            _ => &self.https,
-        };
-        let proxy = proxy
-            .as_deref()
-            .filter(|_| !self.none_for.iter().any(is_direct));
-        proxy.map(Proxy::new).transpose()
+            let Some(subdomain) = target.strip_suffix(&name.to_ascii_lowercase()) else {
+                return false;
+            };
+            name.is_empty() || subdomain.is_empty() || subdomain.ends_with('.')
+        })
     }
 }
 
@@ -56,40 +62,44 @@ impl HubSettings {
     /// `HUGGING_FACE_HUB_TOKEN`, `HF_TOKEN_PATH`, `HF_HUB_OFFLINE`,
     /// `TRANSFORMERS_OFFLINE`, and those of [`Proxies`].
     pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Self {
+        // The value of the first of these variables that is not blank.
         let first = |names: &[&str]| {
-            let set = names.iter().filter_map(|name| variable(name));
-            set.map(|value| value.trim().to_owned())
+            names
+                .iter()
+                .filter_map(|name| variable(name))
+                .map(|value| value.trim().to_owned())
                 .find(|value| !value.is_empty())
         };
-        let home = first(&["HF_HOME"]).map_or_else(
-            || {
-                let cache = first(&["XDG_CACHE_HOME"]).map(PathBuf::from);
-                let user = PathBuf::from(first(&["HOME"]).unwrap_or_default());
-                cache
-                    .unwrap_or_else(|| user.join(".cache"))
-                    .join("huggingface")
-            },
-            PathBuf::from,
-        );
+        let first_path = |names: &[&str]| first(names).map(PathBuf::from);
+
+        let home = first_path(&["HF_HOME"]).unwrap_or_else(|| {
+            let cache = first_path(&["XDG_CACHE_HOME"]);
+            let user = first_path(&["HOME"]).unwrap_or_default();
+            cache
+                .unwrap_or_else(|| user.join(".cache"))
+                .join("huggingface")
+        });
+
         let proxy = |names: [&str; 2]| first(&names).or_else(|| first(&["all_proxy", "ALL_PROXY"]));
-        let none_for = first(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
-        let none_for = none_for.split(',').map(str::trim);
+        let proxies = Proxies {
+            http: proxy(["http_proxy", "HTTP_PROXY"]),
+            https: proxy(["https_proxy", "HTTPS_PROXY"]),
+            none_for: first(&["no_proxy", "NO_PROXY"])
+                .unwrap_or_default()
+                .split(',')
+                .map(str::trim)
+                .filter(|host| !host.is_empty())
+                .map(str::to_owned)
+                .collect(),
+        };
+
         Self {
-            cache: first(&["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"])
-                .map_or_else(|| home.join("hub"), PathBuf::from),
+            cache: first_path(&["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"])
+                .unwrap_or_else(|| home.join("hub")),
             endpoint: first(&["HF_ENDPOINT"]).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned()),
             token: first(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]),
-            token_file: first(&["HF_TOKEN_PATH"])
-                .map(PathBuf::from)
-                .or_else(|| Some(home.join("token"))),
-            proxies: Proxies {
-                http: proxy(["http_proxy", "HTTP_PROXY"]),
-                https: proxy(["https_proxy", "HTTPS_PROXY"]),
-                none_for: none_for
-                    .filter(|host| !host.is_empty())
-                    .map(str::to_owned)
-                    .collect(),
-            },
+            token_file: Some(first_path(&["HF_TOKEN_PATH"]).unwrap_or_else(|| home.join("token"))),
+            proxies,
             offline: first(&["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
                 .is_some_and(|value| is_on(&value)),
             timeout: DEFAULT_TIMEOUT,

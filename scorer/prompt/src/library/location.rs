@@ -8,17 +8,19 @@ use crate::engine::Engine;
 use crate::hub::HubModel;
 use crate::model::ServingSettings;
 
-/// Beyond this many names, those whose files were never asked for are forgotten.
+/// Beyond this many names, the descriptions of models that have no slot in the library are dropped.
 const DESCRIBED_MAX: usize = 16_384;
 
-/// What engines and policies have said of a model.
+/// A model as its engines and traffic policies describe it.
 #[derive(Debug, Default)]
 pub(super) struct Described {
+    /// The directory or hub name from which an engine loaded the model.
     root: Option<String>,
     /// `None` if the root is not on this machine.
     location: Option<ModelLocation>,
     engine: Option<Engine>,
-    /// What a traffic policy says. It goes before `location`, and may be downloaded.
+    /// The location that a traffic policy names. It takes precedence over `location`, and the model
+    /// may be downloaded from there.
     assigned: Option<ModelLocation>,
 }
 
@@ -31,6 +33,7 @@ impl ModelLibrary {
             let slots = self.slots.lock();
             all.retain(|name, _| slots.by_name.contains_key(name));
         }
+
         let described = all.entry(name.to_owned()).or_default();
         described.engine = engine.or(described.engine);
         let Some(root) = root.filter(|root| described.root.as_deref() != Some(root)) else {
@@ -38,6 +41,8 @@ impl ModelLibrary {
         };
         described.root = Some(root.to_owned());
         drop(all);
+
+        // The file system is searched without the lock.
         let location = self.find_root(root);
         let is_found = location.is_some();
         self.described
@@ -45,8 +50,9 @@ impl ModelLibrary {
             .entry(name.to_owned())
             .or_default()
             .location = location;
+
         if is_found && !self.is_listed(name) {
-            // What is known of the name is from other files.
+            // The model or failure in this name's slot came from other files.
             self.slots.lock().by_name.remove(name);
         }
     }
@@ -57,6 +63,7 @@ impl ModelLibrary {
         let assigned = &mut all.entry(name.to_owned()).or_default().assigned;
         let is_new = assigned.replace(location.clone()) != Some(location);
         drop(all);
+
         if is_new && !self.config.models.contains_key(name) {
             self.slots.lock().by_name.remove(name);
             // The library logs the reason of a failure.
@@ -66,7 +73,7 @@ impl ModelLibrary {
 
     /// Whether an operator has named the model's source.
     pub(super) fn is_listed(&self, name: &str) -> bool {
-        let is_assigned = |it: &Described| it.assigned.is_some();
+        let is_assigned = |described: &Described| described.assigned.is_some();
         self.config.models.contains_key(name)
             || self.described.lock().get(name).is_some_and(is_assigned)
     }
@@ -82,11 +89,19 @@ impl ModelLibrary {
 
     /// The engine by whose rules the model is to be rendered.
     pub fn engine(&self, name: &str) -> Engine {
-        let configured = self.config.models.get(name);
-        let configured = configured.map_or_else(Engine::default, |source| source.options.engine);
-        let described = self.described.lock().get(name).and_then(|it| it.engine);
+        let configured = self
+            .config
+            .models
+            .get(name)
+            .map_or_else(Engine::default, |source| source.options.engine);
+        let described = self
+            .described
+            .lock()
+            .get(name)
+            .and_then(|described| described.engine);
+
         match (configured, described) {
-            // vLLM without a version is also what nobody has configured.
+            // vLLM without a version is the default, so it yields to any described engine.
             (Engine::Vllm(None), Some(engine))
             | (Engine::Sglang(None), Some(engine @ Engine::Sglang(_))) => engine,
             _ => configured,
@@ -106,17 +121,23 @@ impl ModelLibrary {
     }
 
     fn unlisted_location(&self, name: &str) -> Result<ModelLocation, LibraryError> {
-        let described = self
-            .described
-            .lock()
-            .get(name)
-            .and_then(|it| it.assigned.clone().or_else(|| it.location.clone()));
-        let by_name = || match self.config.unlisted {
-            Unlisted::Refuse => None,
-            Unlisted::FromCache | Unlisted::Download => HubModel::named(name).ok(),
-        };
-        let location = described.or_else(|| by_name().map(ModelLocation::Hub));
-        location.ok_or_else(|| LibraryError::Unknown {
+        let described = self.described.lock().get(name).and_then(|described| {
+            described
+                .assigned
+                .clone()
+                .or_else(|| described.location.clone())
+        });
+        if let Some(location) = described {
+            return Ok(location);
+        }
+
+        if self.config.unlisted != Unlisted::Refuse
+            && let Ok(model) = HubModel::named(name)
+        {
+            return Ok(ModelLocation::Hub(model));
+        }
+
+        Err(LibraryError::Unknown {
             model: name.chars().take(128).collect(),
         })
     }

@@ -59,6 +59,7 @@ impl ModelSlot {
         {
             return known.clone();
         }
+
         let result = load(previous.and_then(Result::err));
         *self.state.lock() = match &result {
             Ok(loaded) => LoadState::Loaded(loaded.clone()),

@@ -105,6 +105,8 @@ impl ModelFiles {
             let directory = directory.to_owned();
             return Err(LoadError::NoDirectory { directory });
         }
+
+        // Each call of `next` reads one file, so the fields below are in the order of `FILES`.
         let mut read = FILES
             .iter()
             .map(|(file, limit)| read_bounded(&directory.join(file), *limit));
@@ -115,6 +117,7 @@ impl ModelFiles {
                 file: TOKENIZER_FILE,
             });
         };
+
         Ok(Self {
             tokenizer,
             tokenizer_config: next()?,
@@ -190,6 +193,7 @@ fn read_bounded(path: &Path, limit: u64) -> Result<Option<Vec<u8>>, LoadError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
+
     let too_large = || LoadError::TooLarge {
         path: path.to_owned(),
         limit,
@@ -197,6 +201,7 @@ fn read_bounded(path: &Path, limit: u64) -> Result<Option<Vec<u8>>, LoadError> {
     if file.metadata().map_err(failed)?.len() > limit {
         return Err(too_large());
     }
+
     // The file may still grow while it is read.
     let mut content = Vec::new();
     file.take(limit + 1)
@@ -205,6 +210,7 @@ fn read_bounded(path: &Path, limit: u64) -> Result<Option<Vec<u8>>, LoadError> {
     if content.len() as u64 > limit {
         return Err(too_large());
     }
+
     if content.starts_with(b"version https://git-lfs") {
         let path = path.to_owned();
         return Err(LoadError::NotFetched { path });
@@ -217,6 +223,7 @@ fn read_additional(directory: &Path) -> Result<Vec<(String, Vec<u8>)>, LoadError
     let Ok(entries) = directory.read_dir() else {
         return Ok(Vec::new());
     };
+
     let mut paths: Vec<_> = entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .collect();
@@ -226,12 +233,15 @@ fn read_additional(directory: &Path) -> Result<Vec<(String, Vec<u8>)>, LoadError
     });
     paths.sort();
     paths.truncate(64);
+
     let mut templates = Vec::with_capacity(paths.len());
     for path in paths {
         let name = path
             .file_stem()
             .map(|stem| stem.to_string_lossy().into_owned());
-        if let (Some(name), Some(content)) = (name, read_bounded(&path, 4 << 20)?) {
+        if let Some(content) = read_bounded(&path, 4 << 20)?
+            && let Some(name) = name
+        {
             templates.push((name, content));
         }
     }

@@ -115,19 +115,20 @@ impl PromptText {
         if self.complete {
             return self.ids.len();
         }
-        let rest = self.text.len() - self.read;
-        let rest = match self.read {
-            0 => rest / BYTES_PER_TOKEN,
-            read => rest * self.ids.len() / read,
+
+        let unread_bytes = self.text.len() - self.read;
+        let unread_tokens = match self.read {
+            0 => unread_bytes / BYTES_PER_TOKEN,
+            read => unread_bytes * self.ids.len() / read,
         };
-        self.ids.len() + rest.max(1)
+        self.ids.len() + unread_tokens.max(1)
     }
 
     fn finish(&mut self) {
         if let Some(truncation) = self.truncation {
-            let mut own = self.ids.split_off(self.before);
-            truncation.truncate(&mut own);
-            self.ids.append(&mut own);
+            let mut text_ids = self.ids.split_off(self.before);
+            truncation.truncate(&mut text_ids);
+            self.ids.append(&mut text_ids);
         }
         self.ids.append(&mut self.after);
         self.complete = true;
@@ -148,11 +149,14 @@ impl Model {
         } else {
             Default::default()
         };
+
+        // The special tokens count towards the limit, but are never cut off.
         let added = before.len() + after.len();
         let truncation = self.truncation(options)?.map(|truncation| Truncation {
             limit: truncation.limit.saturating_sub(added),
             ..truncation
         });
+
         Ok(PromptText {
             text,
             read: 0,
@@ -177,8 +181,13 @@ impl Model {
         if prompt.complete {
             return Ok(());
         }
+
         // Truncation needs all ids.
-        let tokens = prompt.truncation.map_or(tokens, |_| usize::MAX);
+        let tokens = if prompt.truncation.is_some() {
+            usize::MAX
+        } else {
+            tokens
+        };
         while prompt.read < prompt.text.len() {
             if prompt.read == prompt.segment.end && self.next_segment(prompt) {
                 continue;
@@ -187,10 +196,10 @@ impl Model {
             if missing == 0 {
                 return Ok(());
             }
+
             let before_media = prompt.is_before_media();
             let bytes = missing.saturating_mul(BYTES_PER_TOKEN).max(SEGMENT_BYTES);
-            let (from, end) = (prompt.read, prompt.segment.end);
-            let text = &prompt.text[from..end];
+            let text = &prompt.text[prompt.read..prompt.segment.end];
             let read = self
                 .tokenizer
                 .encode_start(text, bytes, before_media, &mut prompt.ids);
@@ -198,11 +207,14 @@ impl Model {
                 model: self.name.clone(),
                 reason,
             })?;
+
+            // The ids of a segment before a media item are incomplete, and so are not cached.
             if prompt.read == prompt.segment.end && !before_media {
                 let Segment { key, first, .. } = prompt.segment;
                 self.segments.insert(key, &prompt.ids[first..]);
             }
         }
+
         prompt.finish();
         Ok(())
     }
@@ -214,6 +226,7 @@ impl Model {
         let limit = prompt.cuts.last().copied().unwrap_or(prompt.text.len());
         let whole = &prompt.text[..limit];
         let end = self.tokenizer.next_cut(whole, start, SEGMENT_BYTES);
+
         let text = &prompt.text[start..end];
         prompt.segment = Segment {
             key: self.segments.after(prompt.segment.key, text),
@@ -223,12 +236,13 @@ impl Model {
         if prompt.is_before_media() {
             return false;
         }
-        let known = self.segments.get(prompt.segment.key);
-        if let Some(ids) = &known {
-            prompt.ids.extend_from_slice(ids);
-            prompt.read = end;
-        }
-        known.is_some()
+
+        let Some(ids) = self.segments.get(prompt.segment.key) else {
+            return false;
+        };
+        prompt.ids.extend_from_slice(&ids);
+        prompt.read = end;
+        true
     }
 }
 

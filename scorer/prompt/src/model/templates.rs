@@ -31,10 +31,12 @@ impl Templates {
                 ..Self::default()
             });
         }
+
         let mut loaded = Self::default();
         if let Some(source) = processor_source(files)? {
             loaded.processor = Some(compile("processor", "default", &source, options)?);
         }
+
         for (file, name, source) in tokenizer_sources(files, config)? {
             let target = match name.as_str() {
                 "default" => &mut loaded.default,
@@ -52,13 +54,11 @@ impl Templates {
         } else {
             &self.processor
         };
-        let first = self
-            .configured
-            .as_ref()
-            .or(preferred.as_ref())
-            .or(self.default.as_ref());
+
         // A model whose only template is the processor's serves tools with it.
-        first.or(self.processor.as_ref())
+        [&self.configured, preferred, &self.default, &self.processor]
+            .into_iter()
+            .find_map(Option::as_ref)
     }
 }
 
@@ -89,11 +89,13 @@ fn tokenizer_sources(
 ) -> Result<Vec<(&'static str, String, String)>, LoadError> {
     const FILE: &str = "chat_template.jinja";
     let Some(content) = &files.chat_template else {
-        let named = config.chat_templates.iter();
-        return Ok(named
+        return Ok(config
+            .chat_templates
+            .iter()
             .map(|(name, source)| ("tokenizer_config.json", name.clone(), source.clone()))
             .collect());
     };
+
     let mut sources = vec![(FILE, "default".to_owned(), text(content, FILE)?)];
     for (name, content) in &files.additional_templates {
         sources.push((
@@ -155,15 +157,16 @@ pub(super) fn own_renderer(
     files: &ModelFiles,
     engine: Engine,
 ) -> Result<Option<String>, LoadError> {
-    let own: &[&str] = match engine {
+    let prefixes: &[&str] = match engine {
         Engine::Vllm(_) if files.mistral_params.is_some() => {
             return Ok(Some("Mistral's own format".to_owned()));
         }
         Engine::Vllm(_) => &VLLM_OWN_RENDERERS,
         Engine::Sglang(_) => &SGLANG_OWN_RENDERERS,
     };
+
     let config = files.config()?.unwrap_or_default();
     let class = config.pointer("/architectures/0").and_then(Value::as_str);
-    let found = class.filter(|class| own.iter().any(|name| class.starts_with(name)));
+    let found = class.filter(|class| prefixes.iter().any(|prefix| class.starts_with(prefix)));
     Ok(found.map(str::to_owned))
 }

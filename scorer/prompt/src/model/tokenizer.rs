@@ -45,12 +45,12 @@ impl fmt::Debug for ModelTokenizer {
 pub(super) struct Truncation {
     pub(super) limit: usize,
     /// Keep the first ids instead of the last.
-    pub(super) first: bool,
+    pub(super) keeps_first: bool,
 }
 
 impl Truncation {
     pub(super) fn truncate(self, ids: &mut Vec<u32>) {
-        if self.first {
+        if self.keeps_first {
             ids.truncate(self.limit);
         } else {
             ids.drain(..ids.len().saturating_sub(self.limit));
@@ -67,6 +67,7 @@ impl ModelTokenizer {
         let missing = missing_tokens(files, config, special)?;
         let (inner, unknown) =
             read(&files.tokenizer, &missing).map_err(|reason| LoadError::Tokenizer { reason })?;
+
         let single = &inner.get_post_processor().single;
         let around =
             [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
@@ -76,6 +77,7 @@ impl ModelTokenizer {
             unknown,
             around,
         };
+
         if config.add_bos_token.is_some() || config.add_eos_token.is_some() {
             tokenizer.around = tokenizer.bos_and_eos(config, special);
         }
@@ -96,12 +98,13 @@ impl ModelTokenizer {
         if self.cuts == Cuts::None {
             return text.len();
         }
-        let mut at = from;
-        while let Some((start, end)) = self.added_token(text, at, false) {
+
+        let mut offset = from;
+        while let Some((start, end)) = self.added_token(text, offset, false) {
             if start >= from + least {
                 return start;
             }
-            at = end;
+            offset = end;
         }
         text.len()
     }
@@ -109,13 +112,19 @@ impl ModelTokenizer {
     pub(super) fn encode(&self, text: &str) -> Result<Vec<u32>, String> {
         // Common texts have three to five bytes a token.
         let mut ids: Vec<PipelineToken> = Vec::with_capacity(text.len() / 3);
-        let encoded = self.inner.encode_into(text, &PLAIN, &mut ids);
-        encoded.map_err(|error| error.to_string())?;
+        self.inner
+            .encode_into(text, &PLAIN, &mut ids)
+            .map_err(|error| error.to_string())?;
         let mut ids: Vec<u32> = ids.into_iter().map(PipelineToken::id).collect();
+
+        // Engines skip the bytes that `add_bytes` added, and those bytes have shifted the later ids.
         if !self.unknown.is_empty() {
             ids.retain(|id| !self.unknown.contains(id));
-            let behind = ids.iter_mut().filter(|id| **id >= self.unknown.end);
-            behind.for_each(|id| *id -= self.unknown.end - self.unknown.start);
+            for id in &mut ids {
+                if *id >= self.unknown.end {
+                    *id -= self.unknown.end - self.unknown.start;
+                }
+            }
         }
         Ok(ids)
     }
@@ -144,11 +153,18 @@ impl ModelTokenizer {
             }
             bytes *= 2;
         }
+
         if before_media {
-            // A media placeholder begins with a special token, punctuation or a word.
-            let [one, other] = ["<", "a"].map(|next| self.encode(&format!("{text}{next}")));
-            let both = one?.into_iter().zip(other?);
-            ids.extend(both.take_while(|(a, b)| a == b).map(|(id, _)| id));
+            // A media placeholder begins with a special token, punctuation or a word. Only the ids
+            // that are the same before a `<` and before a letter are certain.
+            let before_sign = self.encode(&format!("{text}<"))?;
+            let before_letter = self.encode(&format!("{text}a"))?;
+            let pairs = before_sign.into_iter().zip(before_letter);
+            ids.extend(
+                pairs
+                    .take_while(|(one, other)| one == other)
+                    .map(|(id, _)| id),
+            );
         } else {
             ids.extend(self.encode(text)?);
         }
@@ -159,33 +175,36 @@ impl ModelTokenizer {
     /// them. Later text may merge both: `we` and `'l`, or a line feed and an indentation.
     fn last_pre_tokens(&self, text: &str, bytes: usize) -> Result<Option<(usize, usize)>, String> {
         let end = boundary(text, bytes);
+
         // Added tokens are not pre-tokenised, and one may extend beyond `end`.
         let window = &text[..boundary(text, end + LONGEST_TOKEN)];
-        let mut plain = 0;
+        let mut plain_start = 0;
         for normalized in [false, true] {
-            while let Some((start, after)) = self.added_token(window, plain, normalized)
+            while let Some((start, after)) = self.added_token(window, plain_start, normalized)
                 && start < end
             {
-                plain = after;
+                plain_start = after;
             }
         }
-        if plain >= end {
-            return Ok(Some((plain, plain)));
+        if plain_start >= end {
+            return Ok(Some((plain_start, plain_start)));
         }
-        let text = &text[plain..end];
+
+        let plain = &text[plain_start..end];
         let failed = |error: tokenizers::Error| error.to_string();
-        let normal = normalize_all(self.inner.get_normalizers(), text, 1).map_err(failed)?;
+        let normalized = normalize_all(self.inner.get_normalizers(), plain, 1).map_err(failed)?;
         let mut spans = Vec::new();
-        let scratch = &mut PreTokenizerScratch::default();
-        let pre_tokenizer = self.inner.get_pre_tokenizer();
-        pre_tokenizer
-            .pre_tokenize(text, scratch, &mut spans)
+        self.inner
+            .get_pre_tokenizer()
+            .pre_tokenize(plain, &mut PreTokenizerScratch::default(), &mut spans)
             .map_err(failed)?;
-        let last = spans.get(spans.len().saturating_sub(2));
-        let last = last.map(|span| plain + span.start as usize);
-        Ok(last
-            .filter(|last| *last > 0 && normal == text)
-            .map(|last| (last, end)))
+
+        // The spans are those of the tokenizer only if normalising leaves the text as it is.
+        let Some(span) = spans.get(spans.len().saturating_sub(2)) else {
+            return Ok(None);
+        };
+        let start = plain_start + span.start as usize;
+        Ok((start > 0 && normalized == plain).then_some((start, end)))
     }
 
     /// The ids around a text if the configuration says whether to add `bos_token` and `eos_token`,
@@ -196,11 +215,17 @@ impl ModelTokenizer {
             .as_deref()
             .map(|class| class.trim_end_matches("Fast"));
         let adds_bos = class.is_some_and(|class| CLASSES_WITH_BOS.contains(&class));
+
         // A special token's text encodes to exactly that token.
         let token = |wanted: bool, name: &str| {
-            let token = special.get(name).filter(|_| wanted);
-            let ids = token.and_then(|token| self.encode(token).ok());
-            ids.filter(|ids| ids.len() == 1).unwrap_or_default()
+            if wanted
+                && let Some(token) = special.get(name)
+                && let Ok(ids) = self.encode(token)
+                && ids.len() == 1
+            {
+                return ids;
+            }
+            Vec::new()
         };
         [
             token(config.add_bos_token.unwrap_or(adds_bos), "bos_token"),
@@ -208,22 +233,22 @@ impl ModelTokenizer {
         ]
     }
 
+    /// The byte range of the first added token at or after `from`.
     fn added_token(&self, text: &str, from: usize, normalized: bool) -> Option<(usize, usize)> {
         let added = self.inner.get_added_vocabulary();
         let found = added.extract_next(text.as_bytes(), from, normalized, false);
-        found.map(|(place, _)| place)
+        found.map(|(range, _)| range)
     }
 }
 
 /// The length limit of added tokens, in bytes. Tokenizers with longer ones never cut a text.
 const LONGEST_TOKEN: usize = 1024;
 
-/// The last character boundary at or before `at`.
-fn boundary(text: &str, at: usize) -> usize {
-    let at = at.min(text.len());
-    (0..=at)
+/// The last character boundary at or before `limit`.
+fn boundary(text: &str, limit: usize) -> usize {
+    (0..=limit.min(text.len()))
         .rev()
-        .find(|at| text.is_char_boundary(*at))
+        .find(|offset| text.is_char_boundary(*offset))
         .unwrap_or(0)
 }
 
@@ -241,16 +266,26 @@ impl Cuts {
     fn of(tokenizer: &PipelineTokenizer) -> Self {
         let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         let normalizers = tokenizer.get_normalizers();
-        let at_start_only = |normalizer: &PipelineNormalizer| matches!(normalizer, PipelineNormalizer::Metaspace(metaspace) if metaspace.prepend() == PrependBehavior::First);
-        if added.values().any(|token| {
+
+        // In these cases the ids on one side of a cut would depend on the text on the other side.
+        let has_context_token = added.values().any(|token| {
             token.lstrip || token.rstrip || token.single_word || token.content.len() > LONGEST_TOKEN
-        }) || normalizers.iter().any(at_start_only)
-        {
+        });
+        let prepends_at_start = normalizers.iter().any(|normalizer| match normalizer {
+            PipelineNormalizer::Metaspace(metaspace) => {
+                metaspace.prepend() == PrependBehavior::First
+            }
+            _ => false,
+        });
+        if has_context_token || prepends_at_start {
             return Self::None;
         }
-        let composes = |normalizer| matches!(normalizer, &PipelineNormalizer::NFC(_));
-        let leaves_text = normalizers.is_empty()
-            || normalizers.iter().all(composes) && !added.values().any(|token| token.normalized);
+
+        let only_nfc = normalizers
+            .iter()
+            .all(|normalizer| matches!(normalizer, PipelineNormalizer::NFC(_)));
+        let has_normalized_token = added.values().any(|token| token.normalized);
+        let leaves_text = normalizers.is_empty() || (only_nfc && !has_normalized_token);
         if leaves_text && has_short_lookahead(tokenizer.get_pre_tokenizer()) {
             Self::Anywhere
         } else {
@@ -264,12 +299,16 @@ impl Cuts {
 fn has_short_lookahead(pre_tokenizer: &PipelinePreTokenizer) -> bool {
     match pre_tokenizer {
         PipelinePreTokenizer::Split(split) => split.grammar().is_some(),
+        PipelinePreTokenizer::Sequence(sequence) if sequence.is_deepseek() => true,
         PipelinePreTokenizer::Sequence(sequence) => {
-            let mut parts = sequence.pre_tokenizers().iter();
-            let real = |part: &&_| !matches!(part, PipelinePreTokenizer::None);
-            sequence.is_deepseek()
-                || parts.clone().filter(real).count() == 1
-                    && parts.find(real).is_some_and(has_short_lookahead)
+            let mut parts = sequence
+                .pre_tokenizers()
+                .iter()
+                .filter(|part| !matches!(part, PipelinePreTokenizer::None));
+            match (parts.next(), parts.next()) {
+                (Some(only), None) => has_short_lookahead(only),
+                _ => false,
+            }
         }
         _ => false,
     }
@@ -279,29 +318,45 @@ fn has_short_lookahead(pre_tokenizer: &PipelinePreTokenizer) -> bool {
 /// [`add_bytes`].
 fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>), String> {
     let mut json: Value = serde_json::from_slice(file).map_err(|error| error.to_string())?;
-    if let Some(fields) = json.as_object_mut()
-        && let Value::Array(added) = fields.entry("added_tokens").or_insert_with(|| json!([]))
-    {
-        let content = |token: &Value| Some(token.get("content")?.as_str()?.to_owned());
-        let mut known: HashSet<String> = added.iter().filter_map(content).collect();
-        let missing = missing
-            .iter()
-            .filter(|token| !token.content.is_empty() && known.insert(token.content.clone()));
-        // The library renumbers added tokens in the order of these ids.
-        added.extend(missing.map(|token| {
-            json!({
-                "id": u32::MAX, "content": token.content, "special": token.special,
-                "single_word": token.single_word, "lstrip": token.lstrip,
-                "rstrip": token.rstrip, "normalized": token.normalized,
-            })
-        }));
-    }
+    append_tokens(&mut json, missing);
     tokenizers::canonicalize_value(&mut json).map_err(|error| error.to_string())?;
     let unknown = add_bytes(&mut json);
+
+    // The document is large, so it is freed before the library builds its own form.
     let text = json.to_string();
     drop(json);
     let tokenizer = tokenizers::from_json(&text).map_err(|error| error.to_string())?;
     Ok((tokenizer, unknown))
+}
+
+/// Appends the tokens that `added_tokens` lacks.
+fn append_tokens(json: &mut Value, tokens: &[Token]) {
+    let Some(fields) = json.as_object_mut() else {
+        return;
+    };
+    let Value::Array(added) = fields.entry("added_tokens").or_insert_with(|| json!([])) else {
+        return;
+    };
+
+    let mut known: HashSet<String> = added
+        .iter()
+        .filter_map(|token| Some(token.get("content")?.as_str()?.to_owned()))
+        .collect();
+    for token in tokens {
+        if token.content.is_empty() || !known.insert(token.content.clone()) {
+            continue;
+        }
+        // The library renumbers added tokens in the order of these ids.
+        added.push(json!({
+            "id": u32::MAX,
+            "content": token.content,
+            "special": token.special,
+            "single_word": token.single_word,
+            "lstrip": token.lstrip,
+            "rstrip": token.rstrip,
+            "normalized": token.normalized,
+        }));
+    }
 }
 
 /// Gives ids to the bytes that a byte-level vocabulary lacks. The library refuses an incomplete
@@ -309,10 +364,12 @@ fn read(file: &[u8], missing: &[Token]) -> Result<(PipelineTokenizer, Range<u32>
 /// Unicode planes.
 fn add_bytes(json: &mut Value) -> Range<u32> {
     let is_byte_level = json["model"]["byte_level"] == true;
-    let vocabulary = json["model"]["vocab"].as_object_mut();
-    let Some(vocabulary) = vocabulary.filter(|_| is_byte_level) else {
-        return 0..0;
+    let vocabulary = match json["model"]["vocab"].as_object_mut() {
+        Some(vocabulary) if is_byte_level => vocabulary,
+        _ => return 0..0,
     };
+
+    // New ids follow the vocabulary's, which must have no gaps for that.
     let first = vocabulary.len();
     if vocabulary
         .values()
@@ -320,7 +377,8 @@ fn add_bytes(json: &mut Value) -> Range<u32> {
     {
         return 0..0;
     }
-    // The characters that stand for the 256 bytes.
+
+    // These characters stand for the 256 bytes.
     for byte in ('!'..='~').chain('¡'..='¬').chain('®'..='\u{143}') {
         let next = vocabulary.len();
         vocabulary
@@ -353,11 +411,13 @@ fn older_added_tokens(
     let Some(map) = file.as_ref().and_then(Value::as_object) else {
         return Ok(Vec::new());
     };
+
     let mut tokens: Vec<_> = map
         .iter()
         .filter_map(|(token, id)| Some((id.as_u64()?, token)))
         .collect();
     tokens.sort();
+
     let is_special = |content: &str| special.tokens.iter().any(|token| token.content == content);
     let tokens = tokens.into_iter().map(|(_, content)| {
         let special = is_special(content);

@@ -42,17 +42,21 @@ impl TokenizerConfig {
                 .map(Value::take)
                 .filter(|value| !value.is_null())
         };
+
+        let chat_templates = match take("chat_template") {
+            Some(given) => templates(given, CONFIG_FILE)?,
+            None => Vec::new(),
+        };
+        let decoder = take("added_tokens_decoder");
+
         Ok(Self {
-            chat_templates: take("chat_template")
-                .map_or(Ok(Vec::new()), |given| templates(given, CONFIG_FILE))?,
+            chat_templates,
             tokenizer_class: take("tokenizer_class")
                 .and_then(|value| value.as_str().map(str::to_owned)),
             add_bos_token: take("add_bos_token").and_then(|value| value.as_bool()),
             add_eos_token: take("add_eos_token").and_then(|value| value.as_bool()),
-            lists_added_tokens: fields
-                .get("added_tokens_decoder")
-                .is_some_and(Value::is_object),
-            added_tokens: added_tokens(fields.get_mut("added_tokens_decoder").map(Value::take))?,
+            lists_added_tokens: decoder.as_ref().is_some_and(Value::is_object),
+            added_tokens: added_tokens(decoder)?,
             special_tokens: fields,
         })
     }
@@ -96,6 +100,7 @@ fn added_tokens(given: Option<Value>) -> Result<Vec<Token>, LoadError> {
         Some(Value::Object(entries)) => entries,
         Some(other) => return Err(bad(&other, "an object of tokens by id")),
     };
+
     let mut tokens = Vec::with_capacity(entries.len());
     for (id, token) in entries {
         let Ok(id) = id.parse::<u32>() else {
@@ -106,6 +111,7 @@ fn added_tokens(given: Option<Value>) -> Result<Vec<Token>, LoadError> {
         };
         tokens.push((id, token));
     }
+
     tokens.sort_by_key(|(id, _)| *id);
     Ok(tokens.into_iter().map(|(_, token)| token).collect())
 }
@@ -116,6 +122,7 @@ impl Token {
         if let Some(content) = value.as_str() {
             return Some(Self::special(content));
         }
+
         let flag = |name: &str| value.get(name).and_then(Value::as_bool);
         let special = flag("special").unwrap_or(false);
         Some(Self {
@@ -172,12 +179,14 @@ impl SpecialTokens {
             old.filter(|value| !value.is_null())
                 .or_else(|| config.special_tokens.get(name))
         };
+
         let mut found = Self::default();
         for name in NAMES {
             if let Some(token) = field(name).and_then(Token::from_json) {
                 found.add_named(name, token);
             }
         }
+
         for name in ADDITIONAL {
             match field(name) {
                 Some(Value::Array(tokens)) => found.add_additional(tokens),

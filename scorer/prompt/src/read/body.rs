@@ -69,8 +69,10 @@ impl ChatBody {
 
     /// The adapter that SGLang's field `lora_path` names. Only chat completions have the field.
     pub fn lora_path(&self) -> Option<&str> {
-        let name = self.rest.lora_path();
-        name.filter(|_| self.interface == ChatInterface::Completions)
+        if self.interface != ChatInterface::Completions {
+            return None;
+        }
+        self.rest.lora_path()
     }
 
     /// The chat as vLLM converts it. For a prompt use [`Model::read_chat`](crate::Model::read_chat),
@@ -83,7 +85,10 @@ impl ChatBody {
         self,
         sglang: Option<SglangRules>,
     ) -> Result<ChatRequest, BodyError> {
-        let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
+        let model = self.model.clone();
+        let salt = self.salt.clone();
+        let limits = self.limits;
+
         let (fields, paths) = self.into_fields(sglang)?;
         let mut chat = ChatRequest::from_fields(fields, &paths, &limits)?;
         chat.common.model = model;
@@ -93,18 +98,19 @@ impl ChatBody {
 
     /// The first `max_bytes` of the chat as plain bytes.
     pub fn into_plain(self, max_bytes: usize) -> Result<PlainPrompt, BodyError> {
-        let (model, salt, limits) = (self.model.clone(), self.salt.clone(), self.limits);
+        let model = self.model.clone();
+        let salt = self.salt.clone();
+        let limits = self.limits;
+
         let (fields, paths) = self.into_fields(None)?;
-        PlainPrompt::of_chat(fields, &paths, (model, salt), &limits, max_bytes)
+        PlainPrompt::of_chat(fields, &paths, model, salt, &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that the engine converts this one to, without the model's
     /// name and the salt. Where that depends on the template, a common one is assumed.
     pub fn into_completions_body(self, engine: Engine) -> Result<Map<String, Value>, BodyError> {
-        let mut fields = self
-            .into_fields(SglangRules::assumed(engine))?
-            .0
-            .into_rest();
+        let (fields, _) = self.into_fields(SglangRules::assumed(engine))?;
+        let mut fields = fields.into_rest();
         fields.retain(|_, value| !value.is_null());
         Ok(fields)
     }
@@ -116,7 +122,9 @@ impl ChatBody {
         rules: Option<SglangRules>,
     ) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
         use ChatInterface::{Completions, Messages, Responses};
-        let (body, limits) = (self.rest, &self.limits);
+
+        let body = self.rest;
+        let limits = &self.limits;
         let (fields, messages) = match (self.interface, rules) {
             (Completions, _) => (body, Vec::new()),
             (Responses, None) => responses::to_chat(body, limits)?,
@@ -124,14 +132,12 @@ impl ChatBody {
             (Responses, Some(rules)) => sglang::responses::to_chat(body, rules, limits)?,
             (Messages, Some(rules)) => sglang::messages::to_chat(body, rules, limits)?,
         };
-        let interface = self.interface;
-        Ok((
-            fields,
-            BodyPaths {
-                interface,
-                messages,
-            },
-        ))
+
+        let paths = BodyPaths {
+            interface: self.interface,
+            messages,
+        };
+        Ok((fields, paths))
     }
 }
 
@@ -156,10 +162,8 @@ impl BodyPaths {
             ChatInterface::Responses => "input",
             _ => "messages",
         };
-        let (list, index) = (
-            Path::Root.field(name),
-            self.messages.get(index).unwrap_or(&index),
-        );
+        let list = Path::Root.field(name);
+        let index = self.messages.get(index).unwrap_or(&index);
         self.read(list.index(*index), read)
     }
 

@@ -1,3 +1,5 @@
+//! `/v1/chat/completions` bodies. The other chat interfaces are converted to this one.
+
 use serde_json::{Map, Value};
 
 use super::body::BodyPaths;
@@ -57,8 +59,9 @@ impl SglangFields {
 
 impl ChatParts {
     pub(crate) fn has_media(&self) -> bool {
-        let mut messages = self.messages.iter();
-        messages.any(|message| message.content.has_media())
+        self.messages
+            .iter()
+            .any(|message| message.content.has_media())
     }
 }
 
@@ -77,6 +80,7 @@ impl ChatRequest {
         let template = parse_template(&mut fields, limits)?;
         let messages = parse_messages(&mut fields, paths, limits)?;
         let tools = tools::definitions(&mut fields, paths, limits)?;
+
         let interface = paths.interface;
         Ok(Self {
             common,
@@ -111,9 +115,12 @@ fn parse_template(
     limits: &RequestLimits,
 ) -> Result<Option<Result<String, BodyError>>, BodyError> {
     // vLLM falls back to the model's template if this one is empty.
-    let template = fields.string("chat_template")?;
-    let template = template.filter(|template| !template.is_empty());
-    Ok(template.map(|template| match limits.template_bytes {
+    let template = match fields.string("chat_template")? {
+        Some(template) if !template.is_empty() => template,
+        _ => return Ok(None),
+    };
+
+    let checked = match limits.template_bytes {
         0 => Err(BodyError::TemplateNotAllowed),
         limit if template.len() > limit => Err(BodyError::TooMany {
             path: "chat_template (in bytes)".to_owned(),
@@ -121,7 +128,8 @@ fn parse_template(
             limit,
         }),
         _ => Ok(template),
-    }))
+    };
+    Ok(Some(checked))
 }
 
 fn parse_messages(
@@ -132,11 +140,12 @@ fn parse_messages(
     let Some(messages) = fields.array("messages", limits.messages)? else {
         return Err(fields.missing("messages", "an array of messages"));
     };
-    let messages = messages
+
+    messages
         .into_iter()
         .enumerate()
-        .map(|(index, message)| paths.message(index, |path| Message::parse(message, path, limits)));
-    messages.collect()
+        .map(|(index, message)| paths.message(index, |path| Message::parse(message, path, limits)))
+        .collect()
 }
 
 /// Names that `chat_template_kwargs` cannot set, because the engine sets them.
@@ -157,6 +166,7 @@ fn parse_variables(fields: &mut ObjectFields<'_>) -> Result<Map<String, Value>, 
             reason: "the engine sets this itself; use the body's own field",
         });
     }
+
     variables.shift_remove("continue_final_message");
     Ok(variables)
 }
@@ -168,6 +178,7 @@ fn parse_documents(
     let Some(documents) = fields.array("documents", limits.items)? else {
         return Ok(None);
     };
+
     let path = Path::Root.field("documents");
     for (index, document) in documents.iter().enumerate() {
         if !document.is_object() {

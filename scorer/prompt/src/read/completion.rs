@@ -1,9 +1,11 @@
+//! `/v1/completions` bodies.
+
+use proto_model::CacheSalt;
 use serde_json::Value;
 
 use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
 use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions};
 use crate::limits::RequestLimits;
-use proto_model::CacheSalt;
 
 /// A `/v1/completions` body, as far as it decides the prompts.
 #[derive(Debug, Clone)]
@@ -34,6 +36,7 @@ impl CompletionRequest {
                 kind,
             });
         }
+
         let Some(prompt) = fields.take("prompt") else {
             return Err(fields.missing("prompt", ALLOWED));
         };
@@ -68,8 +71,11 @@ impl CompletionRequest {
 
     /// The first prompt, and the text that is to follow the answer.
     pub fn into_first_prompt(self) -> (CompletionPrompt, Option<String>) {
-        let first = self.prompts.into_iter().next();
-        let first = first.unwrap_or_else(|| CompletionPrompt::Tokens(Vec::new()));
+        let first = self
+            .prompts
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| CompletionPrompt::Tokens(Vec::new()));
         (first, self.suffix)
     }
 
@@ -91,6 +97,7 @@ fn parse_prompts(
         Value::Array(values) => values,
         other => return Err(wrong_type(path, &other, ALLOWED)),
     };
+
     let mut budget = limits.token_ids;
     match values.first() {
         None => Err(BodyError::BadValue {
@@ -99,14 +106,11 @@ fn parse_prompts(
             allowed: ALLOWED,
         }),
         Some(Value::Number(_)) => Ok(vec![parse_tokens(values, path, &mut budget, limits)?]),
-        Some(_) => {
-            let values = within(path, values, limits.prompts)?
-                .into_iter()
-                .enumerate();
-            values
-                .map(|(index, value)| parse_one(value, path.index(index), &mut budget, limits))
-                .collect()
-        }
+        Some(_) => within(path, values, limits.prompts)?
+            .into_iter()
+            .enumerate()
+            .map(|(index, value)| parse_one(value, path.index(index), &mut budget, limits))
+            .collect(),
     }
 }
 
@@ -127,6 +131,7 @@ fn parse_one(
     }
 }
 
+/// A prompt of token ids. `budget` is the number of ids that the request may still have.
 fn parse_tokens(
     values: Vec<Value>,
     path: Path<'_>,
@@ -135,13 +140,13 @@ fn parse_tokens(
 ) -> Result<CompletionPrompt, BodyError> {
     let count = values.len();
     if count == 0 {
-        let (path, found) = (path.to_string(), "an empty array".to_owned());
         return Err(BodyError::BadValue {
-            path,
-            found,
+            path: path.to_string(),
+            found: "an empty array".to_owned(),
             allowed: "at least one token id",
         });
     }
+
     *budget = budget
         .checked_sub(count)
         .ok_or_else(|| BodyError::TooMany {
@@ -149,18 +154,14 @@ fn parse_tokens(
             count: limits.token_ids - *budget + count,
             limit: limits.token_ids,
         })?;
+
     let mut tokens = Vec::with_capacity(count);
     for (index, value) in values.iter().enumerate() {
-        match value.as_u64().and_then(|value| u32::try_from(value).ok()) {
-            Some(token) => tokens.push(token),
-            None => {
-                return Err(bad_number(
-                    path.index(index),
-                    value,
-                    "a token id, an integer from 0 to 4294967295",
-                ));
-            }
-        }
+        let Some(token) = value.as_u64().and_then(|value| u32::try_from(value).ok()) else {
+            let allowed = "a token id, an integer from 0 to 4294967295";
+            return Err(bad_number(path.index(index), value, allowed));
+        };
+        tokens.push(token);
     }
     Ok(CompletionPrompt::Tokens(tokens))
 }

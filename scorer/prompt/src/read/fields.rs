@@ -2,12 +2,12 @@
 
 use std::fmt;
 
+use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions, Truncate};
 use crate::json;
 use crate::limits::RequestLimits;
-use proto_model::CacheSalt;
 
 /// An object of the body whose fields are taken out one by one.
 pub(super) struct ObjectFields<'a> {
@@ -17,21 +17,19 @@ pub(super) struct ObjectFields<'a> {
 
 impl<'a> ObjectFields<'a> {
     pub(super) fn of_body(
-        Body {
-            bytes: body,
-            document,
-        }: Body<'_>,
+        body: Body<'_>,
         limits: &RequestLimits,
     ) -> Result<ObjectFields<'static>, BodyError> {
-        if body.len() > limits.body_bytes {
+        if body.bytes.len() > limits.body_bytes {
             return Err(BodyError::TooLarge {
-                bytes: body.len(),
+                bytes: body.bytes.len(),
                 limit: limits.body_bytes,
             });
         }
-        let parsed = match document {
-            Some(document) => json::exact(Value::Object(document), body),
-            None => json::parse(body),
+
+        let parsed = match body.document {
+            Some(document) => json::exact(Value::Object(document), body.bytes),
+            None => json::parse(body.bytes),
         };
         match parsed.map_err(BodyError::Json)? {
             Value::Object(map) => Ok(ObjectFields {
@@ -64,10 +62,12 @@ impl<'a> ObjectFields<'a> {
 
     /// The field's value; a null counts as absent.
     pub(super) fn take(&mut self, name: &str) -> Option<Value> {
-        let mut fields = self.map.iter_mut();
         // Most objects have two fields, so a linear search is faster than hashing the name.
-        let value = fields.find(|(field, _)| *field == name)?.1.take();
-        Some(value).filter(|value| !value.is_null())
+        let (_, value) = self.map.iter_mut().find(|(field, _)| *field == name)?;
+        if value.is_null() {
+            return None;
+        }
+        Some(value.take())
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -81,10 +81,12 @@ impl<'a> ObjectFields<'a> {
         }
     }
 
+    /// A boolean in any form that engines accept, including `1` and `"yes"`.
     pub(super) fn bool(&mut self, name: &str) -> Result<Option<bool>, BodyError> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
+
         let text = value.as_str().map(str::to_ascii_lowercase);
         match (value.as_bool(), integer(&value), text.as_deref()) {
             (Some(value), ..) => Ok(Some(value)),
@@ -148,16 +150,20 @@ impl<'a> ObjectFields<'a> {
 
     fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobs {
         let echo = self.bool("echo") == Ok(Some(true));
-        let count = match self.map.get(if is_completion {
+        let name = if is_completion {
             "logprobs"
         } else {
             "top_logprobs"
-        }) {
-            Some(count) => integer(count),
-            // vLLM's default for chats is 0, which counts as asking.
-            None => (!is_completion).then_some(0),
         };
-        let count = count.filter(|_| echo);
+        let count = match self.map.get(name) {
+            Some(count) => integer(count),
+            None if is_completion => None,
+            // vLLM's default for chats is 0, which counts as asking.
+            None => Some(0),
+        };
+
+        // The count applies to the prompt only if the prompt is echoed.
+        let count = if echo { count } else { None };
         PromptLogprobs {
             vllm: count.is_some() || self.has("prompt_logprobs"),
             sglang: is_completion && count.is_some_and(|count| count != 0),
@@ -180,20 +186,11 @@ impl<'a> ObjectFields<'a> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
+
         match integer(&value) {
-            Some(-1) => {
-                let default = if self.map.contains_key("max_tokens") {
-                    0
-                } else {
-                    16
-                };
-                let names = ["max_completion_tokens", "max_tokens"];
-                let given = names.iter().find_map(|name| integer(&self.take(name)?));
-                let output_tokens = given.and_then(|count| usize::try_from(count).ok());
-                Ok(Some(Truncate::ToContext {
-                    output_tokens: output_tokens.or_else(|| is_completion.then_some(default)),
-                }))
-            }
+            Some(-1) => Ok(Some(Truncate::ToContext {
+                output_tokens: self.output_tokens(is_completion),
+            })),
             Some(count) if count >= 0 => Ok(Some(Truncate::To(
                 usize::try_from(count).unwrap_or(usize::MAX),
             ))),
@@ -202,6 +199,26 @@ impl<'a> ObjectFields<'a> {
                 &value,
                 "-1 (what the context leaves) or an integer from 0",
             )),
+        }
+    }
+
+    /// The most tokens of the answer; `None` for a chat without a limit.
+    fn output_tokens(&mut self, is_completion: bool) -> Option<usize> {
+        // A completion has 16 tokens by default, but an explicit null reserves none.
+        let default = if self.map.contains_key("max_tokens") {
+            0
+        } else {
+            16
+        };
+
+        let given = ["max_completion_tokens", "max_tokens"]
+            .iter()
+            .find_map(|name| integer(&self.take(name)?))
+            .and_then(|count| usize::try_from(count).ok());
+        if is_completion {
+            Some(given.unwrap_or(default))
+        } else {
+            given
         }
     }
 
@@ -233,6 +250,7 @@ fn integer(value: &Value) -> Option<i64> {
     }
 }
 
+/// The values, unless there are more than `limit`.
 pub(super) fn within(
     path: Path<'_>,
     values: Vec<Value>,

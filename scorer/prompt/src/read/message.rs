@@ -66,11 +66,14 @@ impl Content {
             Self::Text(text) => return vec![text],
             Self::Parts(parts) => parts,
         };
-        let parts = parts.into_iter().map(|part| match part {
-            Part::Text(text) => text,
-            _ => String::new(),
-        });
-        parts.collect()
+
+        parts
+            .into_iter()
+            .map(|part| match part {
+                Part::Text(text) => text,
+                _ => String::new(),
+            })
+            .collect()
     }
 
     pub(crate) fn has_media(&self) -> bool {
@@ -92,26 +95,33 @@ impl Message {
             return Err(fields.missing("role", "a string such as \"user\""));
         };
         let content = parse_content(fields.take("content"), path.field("content"), limits)?;
-        let assistant = role == "assistant";
-        let tool_calls = if assistant {
-            tools::calls(&mut fields, limits)?
-        } else {
-            None
-        };
-        let mut only = |condition: bool, name| fields.take(name).filter(|_| condition);
-        Ok(Self {
-            content,
-            refusal: text_or_nothing(only(assistant, "refusal")),
-            tool_calls,
-            reasoning: only(assistant, "reasoning"),
-            reasoning_content: only(assistant, "reasoning_content"),
-            tool_call_id: only(role == "tool", "tool_call_id"),
-            name: text_or_nothing(only(true, "name")),
-            task: text_or_nothing(only(true, "task")),
-            phase: text_or_nothing(only(true, "phase")),
-            tools: only(role == "developer", "tools"),
+
+        let mut message = Self {
             role,
-        })
+            content,
+            refusal: None,
+            tool_calls: None,
+            reasoning: None,
+            reasoning_content: None,
+            tool_call_id: None,
+            name: text_or_nothing(fields.take("name")),
+            task: text_or_nothing(fields.take("task")),
+            phase: text_or_nothing(fields.take("phase")),
+            tools: None,
+        };
+
+        match message.role.as_str() {
+            "assistant" => {
+                message.tool_calls = tools::calls(&mut fields, limits)?;
+                message.refusal = text_or_nothing(fields.take("refusal"));
+                message.reasoning = fields.take("reasoning");
+                message.reasoning_content = fields.take("reasoning_content");
+            }
+            "tool" => message.tool_call_id = fields.take("tool_call_id"),
+            "developer" => message.tools = fields.take("tools"),
+            _ => {}
+        }
+        Ok(message)
     }
 }
 
@@ -174,6 +184,7 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     if let Value::String(text) = part {
         return Ok(Some(Part::Text(text)));
     }
+
     let mut fields = ObjectFields::of(part, path)?;
     let kind = match fields.string("type")? {
         Some(kind) => kind,
@@ -183,6 +194,7 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
             None => return Err(fields.missing("type", "\"text\" or another part type")),
         },
     };
+
     if TEXT_PARTS.contains(&kind.as_str()) {
         return Ok(fields.string("text")?.map(Part::Text));
     }
@@ -195,6 +207,7 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     if let Some((_, medium)) = MEDIA_PARTS.iter().find(|(name, _)| *name == kind) {
         return Ok(Some(Part::Media(medium)));
     }
+
     Err(bad_value(
         path.field("type"),
         &kind,

@@ -17,19 +17,18 @@ pub(super) fn to_chat(
     if let Some(system) = body.take("system") {
         push_system(&mut messages, system);
     }
+
     let Some(turns) = body.array("messages", limits.messages)? else {
         return Err(body.missing("messages", "an array of messages"));
     };
     let path = Path::Root.field("messages");
     let mut origins = vec![0; messages.len()];
     for (index, turn) in turns.into_iter().enumerate() {
-        push_turn(
-            &mut messages,
-            ObjectFields::of(turn, path.index(index))?,
-            limits,
-        )?;
+        let turn = ObjectFields::of(turn, path.index(index))?;
+        push_turn(&mut messages, turn, limits)?;
         origins.resize(messages.len(), index);
     }
+
     let mut chat = Map::new();
     if let Some(variables) = body.take("chat_template_kwargs") {
         chat.insert("chat_template_kwargs".to_owned(), variables);
@@ -39,17 +38,19 @@ pub(super) fn to_chat(
     {
         chat.insert("reasoning_effort".to_owned(), effort.take());
     }
-    let named = |field: Option<Value>| Some(field?.get("type")?.as_str()?.to_owned());
-    if let Some("disabled" | "between_tools") = named(body.take("thinking")).as_deref() {
+
+    let type_of = |field: Option<Value>| Some(field?.get("type")?.as_str()?.to_owned());
+    if let Some("disabled" | "between_tools") = type_of(body.take("thinking")).as_deref() {
         chat.insert("thinking_off".to_owned(), true.into());
     }
-    if let Some("none") = named(body.take("tool_choice")).as_deref() {
+    if let Some("none") = type_of(body.take("tool_choice")).as_deref() {
         chat.insert("tool_choice".to_owned(), "none".into());
     }
     if let Some(tools) = body.array("tools", limits.items)? {
         let tools = tools.into_iter().map(tool).collect();
         chat.insert("tools".to_owned(), Value::Array(tools));
     }
+
     chat.insert("messages".to_owned(), Value::Array(messages));
     Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, origins))
 }
@@ -65,6 +66,7 @@ fn push_system(messages: &mut Vec<Value>, content: Value) {
         Value::String(text) if !text.is_empty() => vec![text],
         _ => return,
     };
+
     if !texts.is_empty() {
         messages.push(json!({ "role": "system", "content": texts }));
     }
@@ -86,26 +88,25 @@ fn push_turn(
         return Err(turn.missing("role", "\"user\", \"assistant\" or \"system\""));
     };
     let content = turn.take("content").unwrap_or_default();
-    if role == "system" {
-        if !content
-            .as_str()
-            .is_some_and(|text| text.starts_with(BILLING))
-        {
-            push_system(messages, content);
+
+    match content {
+        Value::String(text) if role == "system" && text.starts_with(BILLING) => {}
+        content if role == "system" => push_system(messages, content),
+        Value::Array(blocks) => {
+            let blocks = within(turn.path().field("content"), blocks, limits.items)?;
+            push_blocks(messages, role, blocks);
         }
-        return Ok(());
+        content => messages.push(json!({ "role": role, "content": content })),
     }
-    let blocks = match content {
-        Value::Array(blocks) => blocks,
-        content => {
-            messages.push(json!({ "role": role, "content": content }));
-            return Ok(());
-        }
-    };
-    let path = turn.path();
-    let mut message = Map::new();
-    let (mut parts, mut calls, mut reasoning) = (Vec::new(), Vec::new(), None::<String>);
-    for block in within(path.field("content"), blocks, limits.items)? {
+    Ok(())
+}
+
+/// Adds the messages of one turn: first its tool results, then one message with all other blocks.
+fn push_blocks(messages: &mut Vec<Value>, role: String, blocks: Vec<Value>) {
+    let mut parts = Vec::new();
+    let mut calls = Vec::new();
+    let mut reasoning: Option<String> = None;
+    for block in blocks {
         match block.get("type").and_then(Value::as_str) {
             Some("text") => {
                 if let Some(text) = text_of(block, "text").filter(|text| !text.is_empty()) {
@@ -125,6 +126,8 @@ fn push_turn(
             _ => parts.push(block),
         }
     }
+
+    let mut message = Map::new();
     if let Some(reasoning) = reasoning {
         message.insert("reasoning".to_owned(), Value::String(reasoning));
     }
@@ -134,11 +137,10 @@ fn push_turn(
     if !parts.is_empty() {
         message.insert("content".to_owned(), content_of(parts));
     } else if role == "user" {
-        return Ok(());
+        return;
     }
     message.insert("role".to_owned(), Value::String(role));
     messages.push(Value::Object(message));
-    Ok(())
 }
 
 /// A lone text is the content itself.
@@ -170,7 +172,9 @@ pub(super) fn call(mut block: Value) -> Value {
 
 /// A tool result becomes a `tool` message, and its images a `user` message.
 fn push_result(messages: &mut Vec<Value>, mut block: Value) {
-    let (mut texts, mut content, mut images) = (Vec::new(), Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut parts = Vec::new();
+    let mut images = Vec::new();
     match block.get_mut("content").map(Value::take) {
         Some(Value::String(text)) => texts.push(text),
         Some(Value::Array(items)) => {
@@ -182,7 +186,7 @@ fn push_result(messages: &mut Vec<Value>, mut block: Value) {
                         let name = ["tool_name", "name"]
                             .into_iter()
                             .find_map(|name| item.get_mut(name).map(Value::take));
-                        content.push(json!({ "type": "tool_reference", "name": name }));
+                        parts.push(json!({ "type": "tool_reference", "name": name }));
                     }
                     _ => {}
                 }
@@ -190,15 +194,18 @@ fn push_result(messages: &mut Vec<Value>, mut block: Value) {
         }
         _ => {}
     }
+
+    // The content is a list only if the result refers to tools.
     let text = texts.join("\n");
-    let content = if content.is_empty() {
+    let content = if parts.is_empty() {
         Value::String(text)
     } else {
         if !text.is_empty() {
-            content.push(json!({ "type": "text", "text": text }));
+            parts.push(json!({ "type": "text", "text": text }));
         }
-        Value::Array(content)
+        Value::Array(parts)
     };
+
     let id = block.get_mut("tool_use_id").map(Value::take);
     messages.push(json!({
         "role": "tool",
@@ -212,10 +219,13 @@ fn push_result(messages: &mut Vec<Value>, mut block: Value) {
 
 fn tool(mut tool: Value) -> Value {
     let mut take = |name| tool.get_mut(name).map(Value::take).unwrap_or_default();
-    let (name, description, mut schema) = (take("name"), take("description"), take("input_schema"));
+    let name = take("name");
+    let description = take("description");
+    let mut schema = take("input_schema");
     if let Value::Object(schema) = &mut schema {
         schema.entry("type").or_insert_with(|| "object".into());
     }
+
     let mut function = json!({ "name": name, "description": description, "parameters": schema });
     for name in ["strict", "defer_loading"] {
         let value = take(name);

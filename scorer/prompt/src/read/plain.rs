@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! chat        tool FD tool FD … FF   message FF message FF …
-//! message     role FE part FD part … (FA mark value)…
+//! message     role FE part FD part … (FA tag value)…
 //! part        text, or FB kind FE its JSON, or the name of a medium for 4,096 bytes
 //! completion  the prompt, or its token ids as u32 each, little-endian
 //! ```
@@ -39,7 +39,7 @@ const NAME_BYTES: usize = 256;
 /// The bytes that a media item counts as, whatever its size: about 1,024 tokens.
 const MEDIUM_BYTES: usize = 4096;
 
-/// The other fields of a message that templates print, each with its mark.
+/// The other fields of a message that templates print, each with its tag.
 const FIELDS: [(&str, u8); 3] = [("name", b'n'), ("tool_calls", b'c'), ("tool_call_id", b'i')];
 
 /// The bytes by which bodies are compared if no tokenizer or template is known. Contains prompt
@@ -57,14 +57,15 @@ impl PlainPrompt {
     pub(super) fn of_chat(
         mut fields: ObjectFields<'_>,
         paths: &BodyPaths,
-        (model, salt): (Option<String>, Option<CacheSalt>),
+        model: Option<String>,
+        salt: Option<CacheSalt>,
         limits: &RequestLimits,
         max_bytes: usize,
     ) -> Result<Self, BodyError> {
-        let messages = fields.array("messages", limits.messages)?;
-        let Some(messages) = messages else {
+        let Some(messages) = fields.array("messages", limits.messages)? else {
             return Err(fields.missing("messages", "an array of messages"));
         };
+
         let mut bytes = Vec::new();
         if let Some(tools) = fields.array("tools", limits.items)?
             && !tools.is_empty()
@@ -75,11 +76,13 @@ impl PlainPrompt {
             }
             bytes.push(END);
         }
+
         for (index, message) in messages.into_iter().enumerate() {
             paths.message(index, |path| {
                 push_message(&mut bytes, message, path, limits)
             })?;
         }
+
         bytes.truncate(max_bytes);
         Ok(Self { model, salt, bytes })
     }
@@ -96,6 +99,7 @@ impl PlainPrompt {
             }
             None => Vec::new(),
         };
+
         bytes.truncate(max_bytes);
         Self {
             model: common.model,
@@ -141,6 +145,7 @@ fn push_message(
     };
     bytes.extend_from_slice(role.as_bytes());
     bytes.push(END_OF_NAME);
+
     match fields.take("content") {
         None => {}
         Some(Value::String(text)) => {
@@ -160,9 +165,10 @@ fn push_message(
             return Err(wrong_type(path.field("content"), &other, allowed));
         }
     }
-    for (name, mark) in FIELDS {
+
+    for (name, tag) in FIELDS {
         if let Some(value) = fields.take(name) {
-            bytes.extend_from_slice(&[FIELD, mark]);
+            bytes.extend_from_slice(&[FIELD, tag]);
             push_json(bytes, &value);
         }
     }
@@ -178,10 +184,12 @@ fn push_part(bytes: &mut Vec<u8>, part: &Value) {
         bytes.extend_from_slice(without_billing_line(text).as_bytes());
         return;
     }
+
     let kind = text("type").unwrap_or_default();
     bytes.push(REFERENCE);
     bytes.extend_from_slice(kind.as_bytes());
     bytes.push(END_OF_NAME);
+
     match text("uuid").or_else(|| locator(part.get(kind)?)) {
         Some(name) => {
             let name = shortened(name.as_bytes());
@@ -193,8 +201,11 @@ fn push_part(bytes: &mut Vec<u8>, part: &Value) {
 
 /// The URL or data of a media item: `{"url": …}`, a bare URL, or `{"data": …}` for audio.
 fn locator(media: &Value) -> Option<&str> {
-    let of = |name| media.get(name).and_then(Value::as_str);
-    media.as_str().or_else(|| of("url")).or_else(|| of("data"))
+    let field = |name| media.get(name).and_then(Value::as_str);
+    media
+        .as_str()
+        .or_else(|| field("url"))
+        .or_else(|| field("data"))
 }
 
 fn shortened(name: &[u8]) -> Cow<'_, [u8]> {

@@ -19,27 +19,31 @@ pub(super) fn to_chat(
     let items = input_items(&mut body, limits)?;
     let mut tools = body.array("tools", limits.items)?.unwrap_or_default();
     let items = tools::hoist(items, &mut tools, limits)?;
+
     let mut chat = Map::new();
     if items.last().is_some_and(|(_, item)| is_unfinished(item)) {
         chat.insert("add_generation_prompt".to_owned(), false.into());
         chat.insert("continue_final_message".to_owned(), true.into());
     }
+
     let mut messages = Vec::with_capacity(items.len() + 1);
     if let Some(text) = body.string("instructions")?.filter(|text| !text.is_empty()) {
         messages.push(json!({ "role": "system", "content": text }));
     }
     let mut origins = vec![0; messages.len()];
     for (index, item) in items {
-        push(&mut messages, item);
+        push_item(&mut messages, item);
         origins.resize(messages.len(), index);
     }
     chat.insert("messages".to_owned(), Value::Array(messages));
+
     if !tools.is_empty() {
         chat.insert("tools".to_owned(), tools::functions(tools));
     }
     if let Some(choice) = body.take("tool_choice") {
         chat.insert("tool_choice".to_owned(), choice);
     }
+
     if let Some(mut reasoning) = body.object("reasoning")?
         && let Some(effort) = reasoning.get_mut("effort")
     {
@@ -48,6 +52,7 @@ pub(super) fn to_chat(
     if let Some(variables) = body.take("chat_template_kwargs") {
         chat.insert("chat_template_kwargs".to_owned(), variables);
     }
+
     // Unlike for chats, the engine lets the tokenizer add its special tokens.
     chat.insert("add_special_tokens".to_owned(), true.into());
     Ok((ObjectFields::of(Value::Object(chat), Path::Root)?, origins))
@@ -60,6 +65,7 @@ pub(super) fn input_items(
     if body.has("previous_response_id") {
         return Err(BodyError::EarlierTurnsElsewhere);
     }
+
     let path = Path::Root.field("input");
     match body.take("input") {
         Some(Value::Array(items)) => within(path, items, limits.messages),
@@ -78,14 +84,15 @@ fn is_unfinished(item: &Value) -> bool {
 
 /// Adds an item. The calls, reasoning and text of one assistant turn are separate items, but become
 /// one chat message.
-fn push(messages: &mut Vec<Value>, mut item: Value) {
+fn push_item(messages: &mut Vec<Value>, mut item: Value) {
     let kind = item
         .get("type")
         .and_then(Value::as_str)
-        .unwrap_or("message");
+        .unwrap_or("message")
+        .to_owned();
     let is_assistant = item.get("role").is_some_and(|role| role == "assistant");
-    let kind = kind.to_owned();
     let mut take = |name| item.get_mut(name).map(Value::take).unwrap_or_default();
+
     match kind.as_str() {
         "function_call" | "custom_tool_call" | "tool_search_call" => {
             let call = json!({
@@ -133,7 +140,8 @@ pub(super) fn called(kind: &str, mut take: impl FnMut(&'static str) -> Value) ->
         }),
         "tool_search_call" => json!({ "name": tools::SEARCH, "arguments": take("arguments") }),
         _ => {
-            let (name, namespace) = (take("name"), take("namespace"));
+            let name = take("name");
+            let namespace = take("namespace");
             let name = match (namespace.as_str(), name.as_str()) {
                 (Some(namespace), Some(name)) => tools::name_within(namespace, name).into(),
                 _ => name,

@@ -43,6 +43,7 @@ pub(super) fn hoist(
             rest.push((index, item));
             continue;
         }
+
         if let Some(Value::Array(added)) = item.get_mut("tools").map(Value::take) {
             merge(tools, added);
             *tools = within(
@@ -57,25 +58,26 @@ pub(super) fn hoist(
 
 fn merge(tools: &mut Vec<Value>, added: Vec<Value>) {
     for mut tool in added {
-        let same =
+        let is_same =
             |known: &&mut Value| known["type"] == tool["type"] && known["name"] == tool["name"];
-        let known = tools
-            .iter_mut()
-            .find(same)
-            .filter(|_| tool["name"].is_string());
-        match known {
-            Some(known) => {
-                if let (Some(Value::Array(mut members)), Some(Value::Array(new))) = (
-                    known.get_mut("tools").map(Value::take),
-                    tool.get_mut("tools").map(Value::take),
-                ) {
-                    merge(&mut members, new);
-                    tool["tools"] = Value::Array(members);
-                }
-                *known = tool;
+        let known = match tools.iter_mut().find(is_same) {
+            Some(known) if tool["name"].is_string() => known,
+            _ => {
+                tools.push(tool);
+                continue;
             }
-            None => tools.push(tool),
+        };
+
+        // A namespace keeps the members that the later one does not replace.
+        let old_members = known.get_mut("tools").map(Value::take);
+        let new_members = tool.get_mut("tools").map(Value::take);
+        if let Some(Value::Array(mut members)) = old_members
+            && let Some(Value::Array(new_members)) = new_members
+        {
+            merge(&mut members, new_members);
+            tool["tools"] = Value::Array(members);
         }
+        *known = tool;
     }
 }
 
@@ -91,24 +93,27 @@ pub(super) fn functions(tools: Vec<Value>) -> Value {
                 "parameters": custom_schema(),
             }))),
             Some("tool_search") if tool["execution"] == "client" => functions.push(search(tool)),
-            Some("namespace") => {
-                let namespace = tool["name"].as_str().unwrap_or_default().to_owned();
-                let Some(Value::Array(members)) = tool.get_mut("tools").map(Value::take) else {
-                    continue;
-                };
-                let members = members
-                    .into_iter()
-                    .filter(|tool| tool["type"] == "function");
-                functions.extend(members.map(|mut tool| {
-                    let name = tool["name"].as_str().unwrap_or_default();
-                    tool["name"] = name_within(&namespace, name).into();
-                    function(tool)
-                }));
-            }
+            Some("namespace") => push_namespace(&mut functions, tool),
             _ => {}
         }
     }
     Value::Array(functions)
+}
+
+/// Adds the functions of a namespace, each with the namespace's name before its own.
+fn push_namespace(functions: &mut Vec<Value>, mut tool: Value) {
+    let namespace = tool["name"].as_str().unwrap_or_default().to_owned();
+    let Some(Value::Array(members)) = tool.get_mut("tools").map(Value::take) else {
+        return;
+    };
+
+    for mut member in members {
+        if member["type"] == "function" {
+            let name = member["name"].as_str().unwrap_or_default();
+            member["name"] = name_within(&namespace, name).into();
+            functions.push(function(member));
+        }
+    }
 }
 
 fn function(mut tool: Value) -> Value {
@@ -125,10 +130,14 @@ fn function(mut tool: Value) -> Value {
 }
 
 fn search(mut tool: Value) -> Value {
-    let given = |value: Value| Some(value).filter(|value| !value.is_null());
-    let description =
-        given(tool["description"].take()).unwrap_or_else(|| SEARCH_DESCRIPTION.into());
-    let parameters = given(tool["parameters"].take()).unwrap_or_else(|| schema(SEARCH_SCHEMA));
+    let description = match tool["description"].take() {
+        Value::Null => SEARCH_DESCRIPTION.into(),
+        description => description,
+    };
+    let parameters = match tool["parameters"].take() {
+        Value::Null => schema(SEARCH_SCHEMA),
+        parameters => parameters,
+    };
     function(json!({ "name": SEARCH, "description": description, "parameters": parameters }))
 }
 

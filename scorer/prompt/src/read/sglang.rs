@@ -59,8 +59,11 @@ fn text_part(text: impl Into<Value>) -> Value {
 
 /// The content itself if it is a text, or else the texts of its parts.
 fn texts(content: &Value) -> impl Iterator<Item = &str> {
-    let parts = content.as_array().into_iter().flatten();
-    let parts = parts.filter_map(|part| part["text"].as_str());
+    let parts = content
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|part| part["text"].as_str());
     content.as_str().into_iter().chain(parts)
 }
 

@@ -45,14 +45,15 @@ pub(super) fn calls(
     let Some(calls) = fields.array("tool_calls", limits.items)? else {
         return Ok(None);
     };
+
     let message = fields.path();
     let path = message.field("tool_calls");
     let calls = calls
         .into_iter()
         .enumerate()
-        .map(|(index, call)| parse_call(call, path.index(index)));
-    let calls = calls.collect::<Result<Vec<_>, _>>()?;
-    Ok(Some(calls).filter(|calls| !calls.is_empty()))
+        .map(|(index, call)| parse_call(call, path.index(index)))
+        .collect::<Result<Vec<_>, _>>()?;
+    Ok((!calls.is_empty()).then_some(calls))
 }
 
 fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
@@ -61,6 +62,7 @@ fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
     let Some(function) = fields.take("function") else {
         return Err(fields.missing("function", "an object with name and arguments"));
     };
+
     let function_path = path.field("function");
     let mut function = ObjectFields::of(function, function_path)?;
     let Some(name) = function.string("name")? else {
@@ -68,6 +70,7 @@ fn parse_call(call: Value, path: Path<'_>) -> Result<ToolCall, BodyError> {
     };
     let (arguments, text) =
         arguments(function.take("arguments"), function_path.field("arguments"))?;
+
     Ok(ToolCall {
         id: fields.take("id"),
         name,
@@ -94,6 +97,7 @@ fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<Stri
         Some(other) => return Err(wrong_type(path, &other, "a string of JSON, or an object")),
         None => String::new(),
     };
+
     let value = match json::parse(text.as_bytes()) {
         Ok(Value::Null) | Err(JsonError::Syntax { .. }) => Value::Object(Map::new()),
         Ok(value) => value,
@@ -114,11 +118,13 @@ pub(super) fn definitions(
     let Some(tools) = fields.array("tools", limits.items)? else {
         return Ok(None);
     };
+
     let tools = tools
         .into_iter()
         .enumerate()
-        .map(|(index, tool)| paths.tool(index, |path| parse_definition(tool, path)));
-    tools.collect::<Result<_, _>>().map(Some)
+        .map(|(index, tool)| paths.tool(index, |path| parse_definition(tool, path)))
+        .collect::<Result<_, _>>()?;
+    Ok(Some(tools))
 }
 
 fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
@@ -130,6 +136,7 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
             "an object with name, description and parameters",
         ));
     };
+
     let function_path = path.field("function");
     for (name, required, allowed) in [
         ("name", true, "a string"),
@@ -145,6 +152,7 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
             return Err(wrong_type(function_path.field(name), value, allowed));
         }
     }
+
     let mut extra = fields.into_rest();
     extra.retain(|name, _| name != "type" && name != "function");
     Ok(Tool { function, extra })

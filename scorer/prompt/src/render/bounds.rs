@@ -67,11 +67,13 @@ fn indent(
     };
     let width = width.unwrap_or(4);
     check("indent", width, WIDTH, "spaces")?;
+
     let lines = value
         .as_str()
         .map_or(0, |text| text.bytes().filter(|byte| *byte == b'\n').count());
     let added = (lines + 1).saturating_mul(width);
     check("indent", added, TEXT, "bytes")?;
+
     let mut all = vec![value.clone()];
     all.extend(args.0);
     all.push(Value::from(named));
@@ -88,6 +90,7 @@ fn join_filter(
     let separator = argument(separator, &named, "d")?;
     let attribute = argument(attribute, &named, "attribute")?;
     named.assert_all_used()?;
+
     let separator = separator.map_or(Ok(String::new()), |value| python::str_of(&value))?;
     join(value, &separator, attribute.as_deref())
 }
@@ -107,6 +110,7 @@ pub(super) fn join(
         joined.push_str(item);
         Ok::<(), Error>(())
     };
+
     if let Some(text) = values.as_str() {
         for (index, c) in text.chars().enumerate() {
             add(index, c.encode_utf8(&mut [0; 4]))?;
@@ -125,6 +129,7 @@ pub(super) fn join(
             }
         }
     }
+
     Ok(joined)
 }
 
@@ -140,6 +145,7 @@ fn format(
     if named.args().next().is_some() {
         all.push(Value::from(named));
     }
+
     check_format(pattern, '%', &all[1..])?;
     Value::from_function(filters::format).call(state, &all)
 }
@@ -149,6 +155,7 @@ fn format(
 pub(super) fn check_format(pattern: &str, opener: char, args: &[Value]) -> Result<(), Error> {
     let escape = [opener; 2].iter().collect::<String>();
     let plain = pattern.replace(&escape, "");
+
     let mut fields = 0_usize;
     for field in plain.split(opener).skip(1) {
         fields += 1;
@@ -162,10 +169,13 @@ pub(super) fn check_format(pattern: &str, opener: char, args: &[Value]) -> Resul
                 "format: only fields with a fixed width are supported",
             ));
         };
+
         let numbers = spec.split(|c: char| !c.is_ascii_digit());
         let digits = numbers.map(str::len).max().unwrap_or(0);
         check("format", digits, 3, "digits of a width")?;
     }
+
+    // A width has at most three digits, so padding alone stays below this length.
     let mut longest = 1_024;
     for arg in args {
         longest = longest.max(python::str_of(arg)?.len());

@@ -30,26 +30,21 @@ impl ContentFormat {
         {
             return Self::Parts;
         }
+
         let root = parse(source, "chat_template", environment::syntax()).ok();
         let Some(root) = root.and_then(|root| serde_json::to_value(&root).ok()) else {
             return Self::String;
         };
-        let root = Syntax {
+        let syntax = Syntax {
             root: &root,
             engine,
         };
-        let found = match engine {
-            Engine::Vllm(_) => root.loops_over_content(),
-            Engine::Sglang(_) => {
-                let names = ["message", "msg", "m"];
-                Ok(root.loops().any(|(_, over)| {
-                    names
-                        .iter()
-                        .any(|name| root.refers_to(over, name, Some("content")))
-                }))
-            }
+
+        let wants_parts = match engine {
+            Engine::Vllm(_) => syntax.loops_over_content().unwrap_or(false),
+            Engine::Sglang(_) => syntax.loops_over_content_by_name(),
         };
-        if found.unwrap_or(false) {
+        if wants_parts {
             Self::Parts
         } else {
             Self::String
@@ -68,15 +63,25 @@ struct Syntax<'a> {
 }
 
 impl<'a> Syntax<'a> {
-    /// Whether there is a loop over the content of a message, where a message is the
+    /// SGLang's rule: whether there is a loop over the content of a variable that has one of the
+    /// usual names for a message.
+    fn loops_over_content_by_name(self) -> bool {
+        self.loops().any(|(_, iterated)| {
+            ["message", "msg", "m"]
+                .iter()
+                .any(|name| self.refers_to(iterated, name, Some("content")))
+        })
+    }
+
+    /// vLLM's rule: whether there is a loop over the content of a message, where a message is the
     /// variable of a loop over the messages.
     fn loops_over_content(self) -> Result<bool, NotAName> {
         let conversations = self.names_for_messages()?;
         let mut messages = Vec::new();
-        for (target, over) in self.loops() {
+        for (target, iterated) in self.loops() {
             if conversations
                 .iter()
-                .any(|name| self.refers_to(over, name, None))
+                .any(|name| self.refers_to(iterated, name, None))
             {
                 messages.push(name_of(target)?);
             }
@@ -86,42 +91,50 @@ impl<'a> Syntax<'a> {
                 .iter()
                 .any(|name| self.refers_to(expr, name, Some("content")))
         };
+
         // Since 0.30, vLLM follows the content into the parameters of macros. Before, any loop over
         // a variable named `content` counted.
-        let follows = self.engine.since(0, 30, 0);
-        let mut within_macros: Vec<(&Json, Vec<&str>)> = Vec::new();
-        if follows {
+        let mut loops_in_macros: Vec<(&Json, Vec<&str>)> = Vec::new();
+        if self.engine.since(0, 30, 0) {
             for definition in nodes(self.root, "stmt", "Macro") {
-                let given = self.arguments(definition, &is_content);
-                let loops = nodes(&definition["body"], "stmt", "ForLoop");
-                within_macros.extend(loops.into_iter().map(|found| (found, given.clone())));
+                let parameters = self.content_parameters(definition, &is_content);
+                for for_loop in nodes(&definition["body"], "stmt", "ForLoop") {
+                    loops_in_macros.push((for_loop, parameters.clone()));
+                }
             }
         }
-        for found in nodes(self.root, "stmt", "ForLoop") {
-            let (target, over) = (&found["target"], &found["iter"]);
-            let name = variable(over);
-            let within = within_macros
+
+        for for_loop in nodes(self.root, "stmt", "ForLoop") {
+            let iterated = &for_loop["iter"];
+            let name = variable(iterated);
+            let in_macro = loops_in_macros
                 .iter()
-                .find(|(inner, _)| std::ptr::eq(*inner, found));
-            let named = match within {
-                Some((_, given)) => name.is_some_and(|name| given.contains(&name)),
+                .find(|(other, _)| std::ptr::eq(*other, for_loop));
+            let names_content = match in_macro {
+                Some((_, parameters)) => name.is_some_and(|name| parameters.contains(&name)),
                 None => name == Some("content") && self.engine.since(0, 22, 0),
             };
-            if is_content(over) || named {
-                return name_of(target).map(|_| true);
+            if is_content(iterated) || names_content {
+                name_of(&for_loop["target"])?;
+                return Ok(true);
             }
         }
         Ok(false)
     }
 
     /// A macro's parameters that any call binds to an expression for which `is_content` holds.
-    fn arguments(
+    fn content_parameters(
         self,
         definition: &'a Json,
         is_content: &impl Fn(&'a Json) -> bool,
     ) -> Vec<&'a str> {
-        let parameters = definition["args"].as_array().into_iter().flatten();
-        let parameters: Vec<_> = parameters.filter_map(variable).collect();
+        let parameters = definition["args"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(variable)
+            .collect::<Vec<_>>();
+
         let mut given = Vec::new();
         for call in nodes(self.root, "expr", "Call") {
             if variable(&call["expr"]) != definition["name"].as_str() {
@@ -141,35 +154,14 @@ impl<'a> Syntax<'a> {
     /// `messages` and every variable set from one of these names; since 0.33 also
     /// fields of namespaces, as `namespace.field`.
     fn names_for_messages(self) -> Result<Vec<String>, NotAName> {
-        let namespaces = self.engine.since(0, 33, 0);
+        // The list grows while it is searched, until no assignment adds a name.
         let mut names = vec!["messages".to_owned()];
         let mut next = 0;
         while let Some(name) = names.get(next).cloned() {
-            for set in nodes(self.root, "stmt", "Set") {
-                let (target, value) = (&set["target"], &set["expr"]);
-                let mut found = Vec::new();
-                if self.refers_to(value, &name, None) {
-                    match (name_of(target), dotted(target)) {
-                        (Ok(name), _) => found.push(name.to_owned()),
-                        (Err(_), Some(name)) if namespaces => found.push(name),
-                        (Err(_), _) if namespaces => {}
-                        (Err(error), _) => return Err(error),
-                    }
-                }
-                if namespaces
-                    && let (Some(call), Ok(target)) = (inner(value, "Call"), name_of(target))
-                    && variable(&call["expr"]) == Some("namespace")
-                {
-                    let fields = call["args"].as_array().into_iter().flatten();
-                    let fields = fields.filter_map(|argument| argument.get("Kwarg"));
-                    let fields = fields.filter(|field| self.refers_to(&field[1], &name, None));
-                    found.extend(fields.map(|field| {
-                        format!("{target}.{}", field[0].as_str().unwrap_or_default())
-                    }));
-                }
-                for name in found {
-                    if !names.contains(&name) {
-                        names.push(name);
+            for assignment in nodes(self.root, "stmt", "Set") {
+                for alias in self.aliases(assignment, &name)? {
+                    if !names.contains(&alias) {
+                        names.push(alias);
                     }
                 }
             }
@@ -178,10 +170,45 @@ impl<'a> Syntax<'a> {
         Ok(names)
     }
 
+    /// The names that a `set` statement gives to the variable `name`.
+    fn aliases(self, assignment: &Json, name: &str) -> Result<Vec<String>, NotAName> {
+        let follows_namespaces = self.engine.since(0, 33, 0);
+        let target = &assignment["target"];
+        let value = &assignment["expr"];
+        let mut aliases = Vec::new();
+
+        // `set alias = name` and `set namespace.field = name`.
+        if self.refers_to(value, name, None) {
+            match variable(target) {
+                Some(alias) => aliases.push(alias.to_owned()),
+                None if follows_namespaces => aliases.extend(dotted(target)),
+                None => return Err(NotAName),
+            }
+        }
+
+        // `set target = namespace(field=name)`.
+        if follows_namespaces
+            && let Some(call) = inner(value, "Call")
+            && let Some(target) = variable(target)
+            && variable(&call["expr"]) == Some("namespace")
+        {
+            for argument in call["args"].as_array().into_iter().flatten() {
+                if let Some(keyword) = argument.get("Kwarg")
+                    && self.refers_to(&keyword[1], name, None)
+                {
+                    let field = keyword[0].as_str().unwrap_or_default();
+                    aliases.push(format!("{target}.{field}"));
+                }
+            }
+        }
+        Ok(aliases)
+    }
+
     /// Target and iterated expression of every loop.
     fn loops(self) -> impl Iterator<Item = (&'a Json, &'a Json)> {
-        let loops = nodes(self.root, "stmt", "ForLoop").into_iter();
-        loops.map(|found| (&found["target"], &found["iter"]))
+        nodes(self.root, "stmt", "ForLoop")
+            .into_iter()
+            .map(|for_loop| (&for_loop["target"], &for_loop["iter"]))
     }
 
     /// Whether `expr` is the variable (or its field `key`), seen through filters, tests
@@ -191,10 +218,12 @@ impl<'a> Syntax<'a> {
         if let Some(node) = through.iter().find_map(|kind| inner(expr, kind)) {
             return self.refers_to(&node["expr"], name, key);
         }
+
         let is_named = |expr| variable(expr) == Some(name) || dotted(expr).as_deref() == Some(name);
         let Some(key) = key else {
             return is_named(expr);
         };
+
         let field = inner(expr, "GetAttr").map(|node| (node, &node["name"]));
         let item = inner(expr, "GetItem")
             .and_then(|node| Some((node, &inner(&node["subscript_expr"], "Const")?["value"])));
@@ -206,8 +235,10 @@ impl<'a> Syntax<'a> {
 
 /// All nodes of a kind below `tree`, in source order. `tag` is `stmt` or `expr`.
 fn nodes<'a>(tree: &'a Json, tag: &str, kind: &str) -> Vec<&'a Json> {
-    let found = tagged(tree, tag, kind).into_iter();
-    found.map(|node| &node["inner"][0]).collect()
+    tagged(tree, tag, kind)
+        .into_iter()
+        .map(|node| &node["inner"][0])
+        .collect()
 }
 
 /// Like [`nodes`], but each with its tag and its span.
@@ -216,6 +247,7 @@ pub(super) fn tagged<'a>(tree: &'a Json, tag: &str, kind: &str) -> Vec<&'a Json>
     if tree.get(tag).and_then(Json::as_str) == Some(kind) {
         found.push(tree);
     }
+
     match tree {
         Json::Array(values) => {
             found.extend(values.iter().flat_map(|value| tagged(value, tag, kind)))

@@ -67,6 +67,7 @@ pub(super) fn new(limits: RenderLimits, clock: Clock) -> Environment<'static> {
         Some(text) => out.write_str(text).map_err(Error::from),
         None => out.write_str(&python::str_of(value)?).map_err(Error::from),
     });
+
     filters::install(&mut environment);
     environment.add_function("raise_exception", raise_exception);
     environment.add_function("strftime_now", move |format: &str| {

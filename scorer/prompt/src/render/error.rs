@@ -66,6 +66,7 @@ impl RenderError {
             }
             cause = current.source();
         }
+
         Self::Failed {
             line: error.line().unwrap_or(0),
             reason: describe(error),

@@ -30,6 +30,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("escape", escape);
     environment.add_filter("e", escape);
     environment.add_filter("only_text", only_text);
+
     environment.add_test("sequence", |value: &Value| {
         matches!(
             value.kind(),
@@ -40,8 +41,10 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         // An undefined value loops as an empty list does; none does not loop.
         value.is_undefined() || (!value.is_none() && value.try_iter().is_ok())
     });
+
     bounds::install(environment);
     operators::install(environment);
+
     // Python's line breaking is not reproduced, and an error is better than a wrong prompt.
     environment.remove_filter("pprint");
 }
@@ -86,6 +89,7 @@ fn default(
     let other = argument(other, &named, "default_value")?.unwrap_or_else(|| Value::from(""));
     let falsy = argument(falsy, &named, "boolean")?.unwrap_or(false);
     named.assert_all_used()?;
+
     Ok(if value.is_undefined() || (falsy && !value.is_true()) {
         other
     } else {
@@ -106,6 +110,7 @@ fn replace(value: &Value, old: &str, new: &str, count: Option<i64>) -> Result<St
 fn int(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
     let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0));
     named.assert_all_used()?;
+
     Ok(match value.kind() {
         ValueKind::Bool => Value::from(i64::from(value.is_true())),
         ValueKind::Number if value.is_integer() => value.clone(),
@@ -130,6 +135,7 @@ fn truncated(value: f64) -> Option<Value> {
 fn float(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
     let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0.0));
     named.assert_all_used()?;
+
     Ok(match value.kind() {
         ValueKind::Bool | ValueKind::Number => Value::from(float_of(value)?),
         ValueKind::String => {
@@ -149,20 +155,19 @@ pub(super) fn float_of(value: &Value) -> Result<f64, Error> {
 }
 
 fn length(value: &Value) -> Result<usize, Error> {
-    match (value.is_undefined(), value.len()) {
-        (true, _) => Ok(0),
-        (false, Some(length)) => Ok(length),
-        (false, None) => {
-            let reason = format!("a value of kind {} has no length", value.kind());
-            Err(invalid(reason))
-        }
+    if value.is_undefined() {
+        return Ok(0);
     }
+    value
+        .len()
+        .ok_or_else(|| invalid(format!("a value of kind {} has no length", value.kind())))
 }
 
 pub(super) fn escape(value: &Value) -> Result<Value, Error> {
     if value.is_safe() {
         return Ok(value.clone());
     }
+
     let text = python::str_of(value)?;
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

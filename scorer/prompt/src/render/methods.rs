@@ -18,23 +18,27 @@ pub(super) fn call(
             "{method} of a text marked safe is not supported"
         )));
     }
-    let found = match value.kind() {
+
+    let result = match value.kind() {
         ValueKind::String => string_method(value.as_str().unwrap_or_default(), method, args)?,
         ValueKind::Seq if method == "index" => Some(index_of(value, args)?),
         ValueKind::Map | ValueKind::Seq if method == "copy" => Some(value.clone()),
         _ => None,
     };
-    match found {
-        Some(result) => Ok(match result.as_str() {
-            Some(text) if value.is_safe() => Value::from_safe_string(text.to_owned()),
-            _ => result,
-        }),
-        None => minijinja_contrib::pycompat::unknown_method_callback(state, value, method, args),
+    let Some(result) = result else {
+        return minijinja_contrib::pycompat::unknown_method_callback(state, value, method, args);
+    };
+
+    // A text that is made from a safe one is safe too.
+    match result.as_str() {
+        Some(text) if value.is_safe() => Ok(Value::from_safe_string(text.to_owned())),
+        _ => Ok(result),
     }
 }
 
+/// The result of a string's method; `None` leaves the method to `minijinja-contrib`.
 fn string_method(text: &str, method: &str, args: &[Value]) -> Result<Option<Value>, Error> {
-    Ok(Some(match method {
+    let result = match method {
         "center" | "ljust" | "rjust" | "zfill" => Value::from(pad(text, method, args)?),
         "title" => Value::from(title(text)),
         "strip" | "lstrip" | "rstrip" => Value::from(strip(text, method, args)?),
@@ -70,7 +74,9 @@ fn string_method(text: &str, method: &str, args: &[Value]) -> Result<Option<Valu
         }
         "casefold" => Value::from(text.to_lowercase()),
         _ => return Ok(None),
-    }))
+    };
+
+    Ok(Some(result))
 }
 
 fn texts(texts: Vec<&str>) -> Value {
@@ -86,6 +92,7 @@ fn strip<'a>(text: &'a str, method: &str, args: &[Value]) -> Result<&'a str, Err
             _ => python::strip(text),
         });
     };
+
     let is_listed = |c: char| chars.contains(c);
     Ok(match method {
         "lstrip" => text.trim_start_matches(is_listed),
@@ -104,13 +111,14 @@ fn split_args(args: &[Value]) -> Result<(Option<String>, Option<usize>), Error> 
         .or(named.get("maxsplit")?)
         .and_then(|limit| usize::try_from(limit).ok());
     named.assert_all_used()?;
-    match separator {
-        None => Ok((None, limit)),
-        Some(separator) => match separator.as_str() {
-            Some("") => Err(invalid("empty separator")),
-            Some(text) => Ok((Some(text.to_owned()), limit)),
-            None => Err(invalid("separator must be a string")),
-        },
+
+    let Some(separator) = separator else {
+        return Ok((None, limit));
+    };
+    match separator.as_str() {
+        Some("") => Err(invalid("empty separator")),
+        Some(text) => Ok((Some(text.to_owned()), limit)),
+        None => Err(invalid("separator must be a string")),
     }
 }
 
@@ -129,6 +137,7 @@ fn rsplit(text: &str, args: &[Value]) -> Result<Value, Error> {
     let Some(separator) = separator else {
         return Ok(texts(python::rsplit_space(text, limit)));
     };
+
     let mut parts: Vec<&str> = match limit {
         None => text.rsplit(&separator).collect(),
         Some(limit) => text.rsplitn(limit.saturating_add(1), &separator).collect(),
@@ -139,15 +148,16 @@ fn rsplit(text: &str, args: &[Value]) -> Result<Value, Error> {
 
 fn partition(text: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     let (separator,): (&str,) = from_args(args)?;
-    let first = method == "partition";
-    let found = if first {
+    let from_left = method == "partition";
+    let found = if from_left {
         text.split_once(separator)
     } else {
         text.rsplit_once(separator)
     };
+
     Ok(Value::from(match found {
         Some((before, after)) => (before, separator, after),
-        None if first => (text, "", ""),
+        None if from_left => (text, "", ""),
         None => ("", "", text),
     }))
 }
@@ -160,7 +170,7 @@ fn index(text: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
         text.rfind(part)
     };
     match found {
-        Some(at) => Ok(Value::from(text[..at].chars().count())),
+        Some(offset) => Ok(Value::from(text[..offset].chars().count())),
         None => Err(invalid("substring not found")),
     }
 }
@@ -172,12 +182,14 @@ fn pad(text: &str, method: &str, args: &[Value]) -> Result<String, Error> {
     if missing > MAX_PADDING {
         return Err(invalid("padding is too wide"));
     }
+
     let fill = |count: usize| fill.unwrap_or(" ").repeat(count);
     Ok(match method {
         "ljust" => format!("{text}{}", fill(missing)),
         "rjust" => format!("{}{text}", fill(missing)),
         "zfill" => {
-            let (sign, digits) = text.split_at(usize::from(text.starts_with(['+', '-'])));
+            let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
+            let sign = &text[..text.len() - digits.len()];
             format!("{sign}{}{digits}", "0".repeat(missing))
         }
         // Python puts an odd fill character on the left only if the width is odd.
@@ -208,7 +220,7 @@ fn title(text: &str) -> String {
 fn index_of(list: &Value, args: &[Value]) -> Result<Value, Error> {
     let (item,): (&Value,) = from_args(args)?;
     match list.try_iter()?.position(|candidate| candidate == *item) {
-        Some(at) => Ok(Value::from(at)),
+        Some(index) => Ok(Value::from(index)),
         None => Err(invalid("value is not in list")),
     }
 }

@@ -1,7 +1,7 @@
 //! The operators `~` and `+` as in Python's Jinja. minijinja cannot override an operator, so the
 //! source is rewritten to call filters.
 
-use minijinja::machinery::{Token, parse, tokenize};
+use minijinja::machinery::{Span, Token, parse, tokenize};
 use minijinja::value::ValueKind;
 use minijinja::{Environment, Error, Value};
 use serde_json::Value as Json;
@@ -21,9 +21,37 @@ pub(super) fn rewrite(source: &str) -> String {
     rewritten(source).unwrap_or_else(|| source.to_owned())
 }
 
+/// A change to a template's source. Edits are applied in their derived order, so an insertion comes
+/// before the replacement at the same offset.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourceEdit {
+    offset: usize,
+    replaced_bytes: usize,
+    text: &'static str,
+}
+
+impl SourceEdit {
+    fn insert(offset: usize, text: &'static str) -> Self {
+        Self {
+            offset,
+            replaced_bytes: 0,
+            text,
+        }
+    }
+
+    fn replace_operator(offset: usize, text: &'static str) -> Self {
+        Self {
+            offset,
+            replaced_bytes: 1,
+            text,
+        }
+    }
+}
+
 fn rewritten(source: &str) -> Option<String> {
-    let tokens = tokenize(source, false, environment::syntax());
-    let tokens: Vec<_> = tokens.collect::<Result<_, _>>().ok()?;
+    let tokens: Vec<_> = tokenize(source, false, environment::syntax())
+        .collect::<Result<_, _>>()
+        .ok()?;
     let marks_safe = tokens.windows(2).any(|pair| {
         matches!(
             pair,
@@ -32,39 +60,64 @@ fn rewritten(source: &str) -> Option<String> {
     });
     let root = parse(source, "chat_template", environment::syntax()).ok()?;
     let root = serde_json::to_value(&root).ok()?;
-    // Each edit has its offset, the bytes that it replaces, and its text.
+
     let mut edits = Vec::new();
     for operation in tagged(&root, "expr", "BinOp") {
-        let (node, span) = (&operation["inner"][0], &operation["inner"][1]);
+        let node = &operation["inner"][0];
+        let span = &operation["inner"][1];
         let (call, is_operator): (_, fn(&Token<'_>) -> bool) = match node["op"].as_str() {
             Some("Concat") => ("|joined_with(", |token| matches!(token, Token::Tilde)),
             Some("Add") if marks_safe => ("|added_to(", |token| matches!(token, Token::Plus)),
             _ => continue,
         };
-        let (start, end) = (offset(&span["start_offset"])?, offset(&span["end_offset"])?);
-        let within = tokens.partition_point(|(_, span)| (span.start_offset as usize) < end);
-        let mut depth = 0;
-        let (_, operator) = tokens[..within].iter().rfind(|(token, _)| {
-            match token {
-                Token::BracketClose | Token::ParenClose | Token::BraceClose => depth += 1,
-                Token::BracketOpen | Token::ParenOpen | Token::BraceOpen => depth -= 1,
-                _ => {}
-            }
-            depth == 0 && is_operator(token)
-        })?;
-        let at = operator.start_offset as usize;
+
+        let start = offset(&span["start_offset"])?;
+        let end = offset(&span["end_offset"])?;
+        let operator = last_operator_before(&tokens, end, is_operator)?;
+
         // A chain becomes a chain of filters, which nests no brackets.
         if node["left"]["inner"][0]["op"] != node["op"] {
-            edits.extend([(start, 0, "("), (at, 0, ")")]);
+            edits.push(SourceEdit::insert(start, "("));
+            edits.push(SourceEdit::insert(operator, ")"));
         }
-        edits.extend([(at, 1, call), (end, 0, ")")]);
+        edits.push(SourceEdit::replace_operator(operator, call));
+        edits.push(SourceEdit::insert(end, ")"));
     }
+
+    apply(source, edits)
+}
+
+/// The offset of the last operator before `end` that is not within brackets.
+fn last_operator_before(
+    tokens: &[(Token<'_>, Span)],
+    end: usize,
+    is_operator: fn(&Token<'_>) -> bool,
+) -> Option<usize> {
+    let count = tokens.partition_point(|(_, span)| (span.start_offset as usize) < end);
+
+    let mut depth = 0;
+    for (token, span) in tokens[..count].iter().rev() {
+        match token {
+            Token::BracketClose | Token::ParenClose | Token::BraceClose => depth += 1,
+            Token::BracketOpen | Token::ParenOpen | Token::BraceOpen => depth -= 1,
+            _ => {}
+        }
+        if depth == 0 && is_operator(token) {
+            return Some(span.start_offset as usize);
+        }
+    }
+    None
+}
+
+fn apply(source: &str, mut edits: Vec<SourceEdit>) -> Option<String> {
     edits.sort_unstable();
-    let (mut result, mut copied) = (String::with_capacity(source.len()), 0);
-    for (at, replaced, text) in edits {
-        result.push_str(source.get(copied..at)?);
-        result.push_str(text);
-        copied = at + replaced;
+
+    let mut result = String::with_capacity(source.len());
+    let mut copied = 0;
+    for edit in edits {
+        result.push_str(source.get(copied..edit.offset)?);
+        result.push_str(edit.text);
+        copied = edit.offset + edit.replaced_bytes;
     }
     Some(result + source.get(copied..)?)
 }

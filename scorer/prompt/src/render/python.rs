@@ -26,12 +26,16 @@ pub(super) fn write_float(out: &mut String, value: f64, nan: &str, infinity: &st
         return out.push_str(nan);
     }
     if value.is_infinite() {
-        out.push_str(if value < 0.0 { "-" } else { "" });
+        if value < 0.0 {
+            out.push('-');
+        }
         return out.push_str(infinity);
     }
+
     let scientific = format!("{value:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
+
     // Writing to a string cannot fail.
     let _ = if value == 0.0 || (-4..16).contains(&exponent) {
         write!(out, "{value:?}")
@@ -71,6 +75,7 @@ pub(super) fn check_growth(out: &str, depth: usize) -> Result<(), Error> {
 
 fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error> {
     check_growth(out, depth)?;
+
     match value.kind() {
         ValueKind::String => write_quoted(out, value.as_str().unwrap_or_default()),
         ValueKind::Undefined => out.push_str("Undefined"),
@@ -90,7 +95,9 @@ fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error
         ValueKind::Map => {
             out.push('{');
             for (index, key) in value.try_iter()?.enumerate() {
-                out.push_str(if index == 0 { "" } else { ", " });
+                if index > 0 {
+                    out.push_str(", ");
+                }
                 write_repr(out, &key, depth + 1)?;
                 out.push_str(": ");
                 write_repr(out, &value.get_item(&key)?, depth + 1)?;
@@ -107,7 +114,9 @@ fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error
 
 fn write_items(out: &mut String, value: &Value, depth: usize) -> Result<(), Error> {
     for (index, item) in value.try_iter()?.enumerate() {
-        out.push_str(if index == 0 { "" } else { ", " });
+        if index > 0 {
+            out.push_str(", ");
+        }
         write_repr(out, &item, depth)?;
     }
     Ok(())
@@ -120,6 +129,7 @@ fn write_quoted(out: &mut String, text: &str) {
     } else {
         '\''
     };
+
     out.push(quote);
     for c in text.chars() {
         match c {
@@ -189,10 +199,11 @@ pub(super) fn rsplit_space(text: &str, limit: Option<usize>) -> Vec<&str> {
             .char_indices()
             .rev()
             .find(|(_, c)| is_space(*c))
-            .map_or(0, |(at, c)| at + c.len_utf8());
+            .map_or(0, |(offset, space)| offset + space.len_utf8());
         words.push(&rest[start..]);
         rest = rstrip(&rest[..start]);
     }
+
     words.reverse();
     words
 }
@@ -206,19 +217,20 @@ pub(super) fn lines(text: &str, keep_ends: bool) -> Vec<&str> {
                 ..='\u{1e}' | '\u{85}' | '\u{2028}' | '\u{2029}'
         )
     };
+
     let mut lines = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
-        let at = rest.find(is_end).unwrap_or(rest.len());
-        let end = rest[at..].chars().next().map_or(0, |c| {
-            if rest[at..].starts_with("\r\n") {
-                2
-            } else {
-                c.len_utf8()
-            }
-        });
-        lines.push(&rest[..if keep_ends { at + end } else { at }]);
-        rest = &rest[at + end..];
+        let text_end = rest.find(is_end).unwrap_or(rest.len());
+        let terminator_bytes = if rest[text_end..].starts_with("\r\n") {
+            2
+        } else {
+            rest[text_end..].chars().next().map_or(0, char::len_utf8)
+        };
+
+        let (line, after) = rest.split_at(text_end + terminator_bytes);
+        lines.push(if keep_ends { line } else { &line[..text_end] });
+        rest = after;
     }
     lines
 }

@@ -22,19 +22,22 @@ pub(super) fn check(source: &str) -> Result<(), TemplateError> {
     let mut block = Block::default();
     let mut branches = 0;
     let mut after_block_start = false;
+
     for item in tokenize(source, false, environment::syntax()) {
         let Ok((token, span)) = item else {
             return Ok(());
         };
-        let error = |reason: String| TemplateError {
-            line: usize::from(span.start_line),
-            reason,
-        };
+
         if after_block_start && matches!(token, Token::Ident("elif" | "else")) {
             branches += 1;
         }
         after_block_start = matches!(token, Token::BlockStart);
         block.push(&token);
+
+        let error = |reason: String| TemplateError {
+            line: usize::from(span.start_line),
+            reason,
+        };
         if block.chains.len() > BRACKETS {
             return Err(error(format!(
                 "more than {BRACKETS} brackets within each other; set variables for the parts"
@@ -59,6 +62,7 @@ struct Block {
     chains: Vec<usize>,
     /// The sum of `chains` and `outside`.
     total: usize,
+    /// Tokens since the last comma outside of all brackets.
     outside: usize,
 }
 

@@ -10,6 +10,7 @@ use super::environment;
 /// because minijinja trims one there and Python does not.
 pub(super) fn prepare(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
+
     let mut prepared = String::with_capacity(source.len());
     let mut rest = source.as_str();
     while let Some(start) = rest.find("{%") {
@@ -26,21 +27,23 @@ pub(super) fn prepare(source: &str) -> String {
             }
         }
     }
+
     prepared.push_str(rest);
     prepared
 }
 
-/// The replacement for the tag that `tag` begins with, if any, and the old tag's length. Marks for
-/// white space control are kept.
+/// The replacement for the tag that `tag` begins with, if any, and the old tag's length. The signs
+/// for white space control are kept.
 fn replaced_tag(tag: &str) -> Option<(String, usize)> {
     let end = tag.find("%}")?;
     let inner = tag.get(2..end)?;
-    let (open, inner) = split_mark(inner);
+    let (open, inner) = split_control_sign(inner);
     let close = if inner.ends_with(['-', '+']) {
         &inner[inner.len() - 1..]
     } else {
         ""
     };
+
     let keyword = match inner[..inner.len() - close.len()].trim() {
         "generation" => "with",
         "endgeneration" => "endwith",
@@ -52,7 +55,7 @@ fn replaced_tag(tag: &str) -> Option<(String, usize)> {
     Some((format!("{{%{open} {keyword} {close}%}}"), end + 2))
 }
 
-fn split_mark(inner: &str) -> (&str, &str) {
+fn split_control_sign(inner: &str) -> (&str, &str) {
     if inner.starts_with(['-', '+']) {
         inner.split_at(1)
     } else {
@@ -64,7 +67,9 @@ fn split_mark(inner: &str) -> (&str, &str) {
 /// before it. An operand that is not text still fails the rendering, as it does in Python.
 pub(super) fn split_sums(source: &str) -> String {
     let mut split = String::with_capacity(source.len());
-    let (mut copied, mut sum) = (0, Sum::default());
+    let mut copied = 0;
+    let mut sum = Sum::default();
+
     for item in tokenize(source, false, environment::syntax()) {
         let Ok((token, span)) = item else {
             return source.to_owned();
@@ -74,20 +79,21 @@ pub(super) fn split_sums(source: &str) -> String {
             Token::VariableStart => sum = Sum::default(),
             Token::VariableEnd if sum.is_text() => {
                 let last = sum.summands.len() - 1;
-                for (at, summand) in sum.summands.drain(..).enumerate() {
+                for (index, summand) in sum.summands.drain(..).enumerate() {
                     split.push_str(&source[copied..summand.end]);
-                    split.push_str(if summand.is_literal() {
-                        ""
-                    } else {
-                        "|only_text"
-                    });
-                    split.push_str(if at < last { " }}{{ " } else { "" });
+                    if !summand.is_literal() {
+                        split.push_str("|only_text");
+                    }
+                    if index < last {
+                        split.push_str(" }}{{ ");
+                    }
                     copied = summand.next;
                 }
             }
             token => sum.push(&token, end),
         }
     }
+
     split + &source[copied..]
 }
 
@@ -103,7 +109,9 @@ struct Sum {
 #[derive(Default)]
 struct Summand {
     tokens: usize,
+    /// How many of the tokens are string literals.
     texts: usize,
+    /// The offset after the last token.
     end: usize,
     /// The offset after the following `+`.
     next: usize,
@@ -135,24 +143,27 @@ impl Sum {
             Token::Ident(_) | Token::Str(_) | Token::String(_) | Token::Dot | Token::Pipe => {}
             _ => self.has_others = true,
         }
+
         if self.summands.is_empty() {
             self.summands.push(Summand::default());
         }
         if let Some(summand) = self.summands.last_mut() {
             summand.tokens += 1;
-            summand.texts += usize::from(matches!(token, Token::Str(_) | Token::String(_)));
-            (summand.end, summand.next) = (end, end);
+            if matches!(token, Token::Str(_) | Token::String(_)) {
+                summand.texts += 1;
+            }
+            summand.end = end;
+            summand.next = end;
         }
     }
 
     /// Whether the expression is a concatenation of texts. One literal text among the operands
     /// implies that.
     fn is_text(&self) -> bool {
-        let mut summands = self.summands.iter();
         self.summands.len() > 1
             && !self.has_others
-            && summands.clone().all(|summand| summand.tokens > 0)
-            && summands.any(Summand::is_literal)
+            && self.summands.iter().all(|summand| summand.tokens > 0)
+            && self.summands.iter().any(Summand::is_literal)
     }
 }
 

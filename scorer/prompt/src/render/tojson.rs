@@ -13,8 +13,8 @@ use super::python::{check_growth, write_float};
 struct Style {
     ascii: bool,
     indent: Option<String>,
-    item: String,
-    key: String,
+    item_separator: String,
+    key_separator: String,
     sorted: bool,
 }
 
@@ -32,24 +32,23 @@ pub(super) fn tojson(
                 .map(|value| value.unwrap_or_else(|| Value::from(()))),
         }
     };
+
     let ascii = argument(0, "ensure_ascii")?.is_true();
     let indent = indent(&argument(1, "indent")?)?;
-    let (item, key) = separators(&argument(2, "separators")?, indent.is_some())?;
+    let (item_separator, key_separator) =
+        separators(&argument(2, "separators")?, indent.is_some())?;
     let sorted = argument(3, "sort_keys")?.is_true();
     named.assert_all_used()?;
+
+    let style = Style {
+        ascii,
+        indent,
+        item_separator,
+        key_separator,
+        sorted,
+    };
     let mut out = String::new();
-    write_value(
-        &mut out,
-        value,
-        &Style {
-            ascii,
-            indent,
-            item,
-            key,
-            sorted,
-        },
-        0,
-    )?;
+    write_value(&mut out, value, &style, 0)?;
     Ok(Value::from(out))
 }
 
@@ -60,24 +59,23 @@ fn indent(value: &Value) -> Result<Option<String>, Error> {
     if let Some(text) = value.as_str() {
         return Ok(Some(text.to_owned()));
     }
+
     // A bool is an integer in Python.
     let width = if value.kind() == ValueKind::Bool {
         i64::from(value.is_true())
     } else {
         i64::try_from(value.clone())?
     };
-    Ok(Some(
-        " ".repeat(usize::try_from(width).unwrap_or(0).min(64)),
-    ))
+    let spaces = usize::try_from(width).unwrap_or(0).min(64);
+    Ok(Some(" ".repeat(spaces)))
 }
 
 fn separators(value: &Value, indented: bool) -> Result<(String, String), Error> {
     if value.is_none() || value.is_undefined() {
-        return Ok((
-            if indented { "," } else { ", " }.to_owned(),
-            ": ".to_owned(),
-        ));
+        let item_separator = if indented { "," } else { ", " };
+        return Ok((item_separator.to_owned(), ": ".to_owned()));
     }
+
     let parts = value
         .try_iter()?
         .map(|part| part.as_str().map(str::to_owned))
@@ -127,6 +125,7 @@ fn write_map(out: &mut String, value: &Value, style: &Style, depth: usize) -> Re
     if style.sorted {
         keys.sort();
     }
+
     let mut first = true;
     out.push('{');
     for key in keys {
@@ -140,7 +139,7 @@ fn write_map(out: &mut String, value: &Value, style: &Style, depth: usize) -> Re
                 out.push('"');
             }
         }
-        out.push_str(&style.key);
+        out.push_str(&style.key_separator);
         write_value(out, &value.get_item(&key)?, style, depth + 1)?;
     }
     close(out, first, style, depth, '}');
@@ -148,9 +147,10 @@ fn write_map(out: &mut String, value: &Value, style: &Style, depth: usize) -> Re
 }
 
 fn separate(out: &mut String, first: &mut bool, style: &Style, depth: usize) {
-    if !std::mem::replace(first, false) {
-        out.push_str(&style.item);
+    if !*first {
+        out.push_str(&style.item_separator);
     }
+    *first = false;
     new_line(out, style, depth);
 }
 

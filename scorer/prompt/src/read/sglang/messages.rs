@@ -21,20 +21,20 @@ pub(in crate::read) fn to_chat(
     };
     let system = body.take("system").unwrap_or_default();
     let messages = convert_turns(&system, turns, rules, limits)?;
+
     let mut chat = Map::new();
     if let Some(thinking) = body.take("thinking") {
         let variables = json!({ rules.thinking_switch: thinking["type"] != "disabled" });
         chat.insert("chat_template_kwargs".to_owned(), variables);
     }
     if let Some(mut output) = body.take("output_config") {
-        let effort = take(&mut output, "effort");
-        let effort = if effort == "xhigh" {
-            "max".into()
-        } else {
-            effort
-        };
+        let mut effort = take(&mut output, "effort");
+        if effort == "xhigh" {
+            effort = "max".into();
+        }
         chat.insert("reasoning_effort".to_owned(), effort);
     }
+
     if let Some(mut choice) = body.take("tool_choice") {
         let choice = match take(&mut choice, "type") {
             kind if kind == "tool" => named_choice(&choice["name"]),
@@ -44,9 +44,12 @@ pub(in crate::read) fn to_chat(
         chat.insert("tool_choice".to_owned(), choice);
     }
     if let Some(tools) = body.array("tools", limits.items)? {
-        let tools = tools.into_iter().filter_map(|one| tool(one, rules));
+        let tools = tools
+            .into_iter()
+            .filter_map(|definition| tool(definition, rules));
         chat.insert("tools".to_owned(), tools.collect());
     }
+
     into_fields(chat, messages)
 }
 
@@ -56,25 +59,34 @@ fn convert_turns(
     rules: SglangRules,
     limits: &RequestLimits,
 ) -> Result<Messages, BodyError> {
-    let since_1 = rules.engine.since(1, 0, 0);
     let is_blank = system.as_str().is_some_and(|text| text.trim().is_empty());
-    let mut system = vec![lines(texts(system).filter(|_| !is_blank))];
+    let first_system = if is_blank {
+        String::new()
+    } else {
+        lines(texts(system))
+    };
+    let mut system = vec![first_system];
+
+    let since_1_0 = rules.engine.since(1, 0, 0);
     let last_user = turns.iter().rposition(|turn| turn["role"] == "user");
     let list = Path::Root.field("messages");
     let mut messages = Messages::with_capacity(turns.len() + 1);
     for (index, turn) in turns.into_iter().enumerate() {
-        if since_1 && turn["clear_at"] == "next_user_message" && Some(index) < last_user {
+        let precedes_user = last_user.is_some_and(|last_user| index < last_user);
+        if since_1_0 && turn["clear_at"] == "next_user_message" && precedes_user {
             continue;
         }
+
         let path = list.index(index);
         let mut turn = ObjectFields::of(turn, path)?;
         let Some(role) = turn.string("role")? else {
             return Err(turn.missing("role", "\"user\", \"assistant\" or \"system\""));
         };
+
         match turn.take("content").unwrap_or_default() {
             content if role == "system" && !rules.late_system => {
                 let text = lines(texts(&content).map(str::trim));
-                if messages.is_empty() || !since_1 {
+                if messages.is_empty() || !since_1_0 {
                     system.push(text);
                 } else if !text.is_empty() {
                     attach_system(&mut messages, index, &text);
@@ -88,6 +100,7 @@ fn convert_turns(
             content => messages.push((index, json!({ "role": role, "content": content }))),
         }
     }
+
     let system = lines(system.iter().map(String::as_str));
     if !system.is_empty() {
         messages.insert(0, (0, json!({ "role": "system", "content": system })));
@@ -98,11 +111,16 @@ fn convert_turns(
 /// Adds a late system text to the user's or tool's message before it, or as a user's message.
 fn attach_system(messages: &mut Messages, index: usize, text: &str) {
     let note = format!("<system>{text}</system>");
-    let last = messages.last_mut().map(|(_, last)| last);
-    let last = last.filter(|last| last["role"] == "user" || last["role"] == "tool");
-    match last.and_then(|last| last.get_mut("content")) {
+    let last_content = messages
+        .last_mut()
+        .filter(|(_, last)| last["role"] == "user" || last["role"] == "tool")
+        .and_then(|(_, last)| last.get_mut("content"));
+
+    match last_content {
         Some(Value::String(content)) => {
-            content.push_str(if content.is_empty() { "" } else { "\n\n" });
+            if !content.is_empty() {
+                content.push_str("\n\n");
+            }
             content.push_str(&note);
         }
         Some(Value::Array(parts)) => parts.push(text_part(note)),
@@ -112,8 +130,11 @@ fn attach_system(messages: &mut Messages, index: usize, text: &str) {
 
 /// The messages of one turn. Tool results keep their position among the user's texts.
 fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Value> {
-    let (mut messages, mut parts, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut parts = Vec::new();
+    let mut calls = Vec::new();
     let mut message = json!({ "role": role });
+
     let thinking = lines(blocks.iter().filter_map(|block| block["thinking"].as_str()));
     if role == "assistant" && !thinking.is_empty() {
         if rules.reads_reasoning && rules.engine.since(1, 0, 0) {
@@ -122,6 +143,7 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Val
             parts.push(text_part(format!("<think>{thinking}\n</think>")));
         }
     }
+
     for mut block in blocks {
         match block["type"].as_str() {
             Some("thinking" | "redacted_thinking" | "tool_reference") => {}
@@ -144,6 +166,7 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Val
             _ => parts.push(block),
         }
     }
+
     if role != "user" || !parts.is_empty() {
         if !parts.is_empty() {
             message["content"] = content_of(parts);
@@ -159,7 +182,7 @@ fn result_contents(content: Value) -> Vec<Value> {
     let Value::Array(items) = content else {
         return vec![content];
     };
-    let is_reference = |part: &Value| part["type"] == "tool_reference";
+
     let parts = items
         .into_iter()
         .filter_map(|item| match item["type"].as_str()? {
@@ -172,6 +195,8 @@ fn result_contents(content: Value) -> Vec<Value> {
             }
             _ => None,
         });
+
+    let is_reference = |part: &Value| part["type"] == "tool_reference";
     let mut groups: Vec<Vec<Value>> = Vec::new();
     for part in parts {
         match groups.last_mut() {
@@ -179,6 +204,7 @@ fn result_contents(content: Value) -> Vec<Value> {
             _ => groups.push(vec![part]),
         }
     }
+
     if groups.is_empty() {
         return vec![Value::Null];
     }
@@ -197,14 +223,16 @@ fn search_result(block: &Value) -> Option<Value> {
         ("Source", sources.into_iter().find_map(Value::as_str)),
         ("Content", Some(content.as_str())),
     ];
-    let fields = fields.into_iter().filter_map(|(label, text)| {
-        Some(format!(
-            "{label}: {}",
-            text.filter(|text| !text.is_empty())?
-        ))
-    });
-    let fields: Vec<_> = fields.collect();
-    (!fields.is_empty()).then(|| text_part(fields.join("\n")))
+
+    let mut labelled = Vec::new();
+    for (label, text) in fields {
+        if let Some(text) = text
+            && !text.is_empty()
+        {
+            labelled.push(format!("{label}: {text}"));
+        }
+    }
+    (!labelled.is_empty()).then(|| text_part(labelled.join("\n")))
 }
 
 fn tool(mut tool: Value, rules: SglangRules) -> Option<Value> {
@@ -212,6 +240,7 @@ fn tool(mut tool: Value, rules: SglangRules) -> Option<Value> {
     if SERVER_TOOLS.iter().any(|prefix| kind.starts_with(prefix)) {
         return None;
     }
+
     let mut function = json!({ "name": take(&mut tool, "name") });
     match take(&mut tool, "description") {
         Value::Null if rules.engine.since(1, 0, 0) => {}
@@ -223,6 +252,7 @@ fn tool(mut tool: Value, rules: SglangRules) -> Option<Value> {
         schema.entry("type").or_insert_with(|| "object".into());
     }
     function["strict"] = (tool["strict"] == true).into();
+
     let mut converted = json!({ "defer_loading": tool["defer_loading"] });
     converted["function"] = function;
     Some(converted)

@@ -20,6 +20,7 @@ pub(in crate::read) fn to_chat(
     limits: &RequestLimits,
 ) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     let items = input_items(&mut body, limits)?;
+
     let mut messages = Messages::with_capacity(items.len() + 1);
     if let Some(text) = body.string("instructions")?.filter(|text| !text.is_empty()) {
         messages.push((0, json!({ "role": "system", "content": text })));
@@ -36,6 +37,7 @@ pub(in crate::read) fn to_chat(
     if !rules.late_system {
         messages = with_one_system_message(messages);
     }
+
     let mut chat = Map::new();
     if let Some(tools) = body.array("tools", limits.items)? {
         let tools = tools.into_iter().filter_map(tool);
@@ -46,13 +48,15 @@ pub(in crate::read) fn to_chat(
         chat.insert("tool_choice".to_owned(), named.unwrap_or(choice));
     }
     if let Some(mut reasoning) = body.object("reasoning")? {
-        let effort = reasoning.shift_remove("effort");
-        let effort = effort.unwrap_or_else(|| "medium".into());
+        let effort = reasoning
+            .shift_remove("effort")
+            .unwrap_or_else(|| "medium".into());
         chat.insert("reasoning_effort".to_owned(), effort);
     }
     if let Some(variables) = body.take("chat_template_kwargs") {
         chat.insert("chat_template_kwargs".to_owned(), variables);
     }
+
     into_fields(chat, messages)
 }
 
@@ -60,6 +64,7 @@ pub(in crate::read) fn to_chat(
 fn convert_item(index: usize, mut item: Value) -> Result<Option<Value>, BodyError> {
     let kind = item["type"].as_str().unwrap_or("message").to_owned();
     let mut message = json!({ "role": "assistant" });
+
     match kind.as_str() {
         "function_call" | "custom_tool_call" => {
             // Tools in namespaces are not shown, and calls have their bare names.
@@ -104,9 +109,11 @@ fn convert_item(index: usize, mut item: Value) -> Result<Option<Value>, BodyErro
         // Parsing the chat refuses the item's type.
         _ => message = json!({ "role": "user", "content": [item] }),
     }
+
     Ok(Some(message))
 }
 
+/// Puts [`DEVELOPER_LABEL`] before the first text of a message's content.
 fn label(content: &mut Value) {
     match content {
         Value::String(text) => *text = format!("{DEVELOPER_LABEL}\n{text}"),
@@ -133,6 +140,7 @@ fn merge(last: &mut Value, mut next: Value) {
     if !next["phase"].is_null() {
         last["phase"] = next["phase"].take();
     }
+
     let fields = [
         ("content", "\n\n"),
         ("reasoning_content", "\n"),
@@ -164,10 +172,13 @@ fn with_one_system_message(messages: Messages) -> Messages {
     let (system, mut others): (Messages, Messages) = messages
         .into_iter()
         .partition(|(_, message)| message["role"] == "system");
-    let all = system.iter().flat_map(|(_, one)| texts(&one["content"]));
-    let all: Vec<_> = all.collect();
-    if !all.is_empty() {
-        let message = json!({ "role": "system", "content": all.join("\n\n") });
+
+    let system_texts: Vec<_> = system
+        .iter()
+        .flat_map(|(_, message)| texts(&message["content"]))
+        .collect();
+    if !system_texts.is_empty() {
+        let message = json!({ "role": "system", "content": system_texts.join("\n\n") });
         others.insert(0, (0, message));
     }
     others
@@ -183,6 +194,7 @@ fn tool(mut tool: Value) -> Option<Value> {
         "custom" => (custom_description(&tool), custom_schema()),
         _ => return None,
     };
+
     let mut converted = json!({ "function": { "name": tool["name"] } });
     let function = &mut converted["function"];
     function["description"] = description;
@@ -198,6 +210,7 @@ fn custom_description(tool: &Value) -> Value {
         let definition = format["definition"].as_str().unwrap_or_default();
         format!("The payload must conform to this {syntax} grammar:\n{definition}")
     });
+
     let own = tool["description"].as_str().filter(|text| !text.is_empty());
     let texts: Vec<_> = own.into_iter().chain(grammar.as_deref()).collect();
     (!texts.is_empty()).then(|| texts.join("\n\n")).into()
