@@ -58,6 +58,7 @@ impl TcpAddress {
         if self.port == 0 {
             return Ok(self.clone());
         }
+
         let port = u32::from(self.port)
             .checked_add(rank)
             .and_then(|port| u16::try_from(port).ok())
@@ -106,13 +107,17 @@ impl FromStr for TcpAddress {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let seen = || text.chars().take(64).collect::<String>();
         let typed = text.trim().trim_end_matches('/');
-        let rest = typed.strip_prefix("tcp://").unwrap_or(typed);
+
+        // A port alone binds every interface.
         if let Ok(port) = typed.trim_start_matches(':').parse() {
             return Self::new("*", port);
         }
+
+        let rest = typed.strip_prefix("tcp://").unwrap_or(typed);
         if rest.contains("://") {
             return Err(AddressError::NotTcp { seen: seen() });
         }
+
         let (host, port) = rest
             .rsplit_once(':')
             .ok_or_else(|| AddressError::Port { seen: seen() })?;

@@ -62,6 +62,7 @@ pub(crate) async fn append_until_known(
                     let error = &error as &dyn std::error::Error;
                     tracing::warn!(error, "append failed; trying again");
                 }
+
                 health.retrying.store(true, Ordering::Relaxed);
                 tokio::time::sleep(backoff.delay(failures)).await;
             }

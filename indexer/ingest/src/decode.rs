@@ -49,7 +49,7 @@ pub(crate) use topic::{unclear_port, with_brackets};
 
 /// Bounds on what [`decode_batch`] accepts.
 ///
-/// The defaults leave room for a prompt of a million tokens in blocks of one token. There is no
+/// The defaults allow for a prompt of a million tokens in blocks of one token. There is no
 /// limit on nesting: unknown values are passed over with a counter, never by recursion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use crate::TcpAddress;
 use crate::findings::{Description, FindingKind};
 use crate::receive::{HANDSHAKE_TIMEOUT, ReceiveContext};
-use crate::source::Source;
+use crate::source::PublisherResolver;
 use crate::zmtp::ZmtpError;
 
 /// How often names are looked up again.
@@ -27,7 +27,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct DialTarget {
     pub(crate) address: TcpAddress,
-    pub(crate) source: Source,
+    pub(crate) resolver: PublisherResolver,
     pub(crate) backoff: Backoff,
 }
 
@@ -41,30 +41,37 @@ pub(crate) async fn dial_engines(
     target: DialTarget,
     tasks: TaskTracker,
 ) {
-    let (subject, target) = (target.address.to_string(), Arc::new(target));
+    let subject = target.address.to_string();
+    let target = Arc::new(target);
     let mut is_resolved = true;
     let (listing, _) = watch::channel(Vec::new());
     let mut dialled: HashMap<EngineAddresses, JoinHandle<()>> = HashMap::new();
+
     loop {
         let looking_up = tokio::time::timeout(HANDSHAKE_TIMEOUT, target.address.resolve());
         let Some(found) = context.stop.run_until_cancelled(looking_up).await else {
             return;
         };
+
         match found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(found) => {
-                if !std::mem::replace(&mut is_resolved, true) {
+                if !is_resolved {
+                    is_resolved = true;
                     context.findings.clear(FindingKind::NotConnected, &subject);
                 }
-                let is_one_engine = target.source.names_one_engine();
+
+                let is_one_engine = target.resolver.names_one_engine();
                 if is_one_engine && engines_at(found.clone(), false).len() > 1 {
                     context.report_many_addresses(&subject, &found);
                 }
+
                 let engines = engines_at(found, is_one_engine);
                 listing.send_replace(engines.clone());
                 dialled.retain(|_, dialling| !dialling.is_finished());
                 for engine in engines {
                     dialled.entry(engine.clone()).or_insert_with(|| {
-                        let (context, target) = (Arc::clone(&context), Arc::clone(&target));
+                        let context = Arc::clone(&context);
+                        let target = Arc::clone(&target);
                         tasks.spawn(dial_engine(context, target, engine, listing.subscribe()))
                     });
                 }
@@ -72,9 +79,10 @@ pub(crate) async fn dial_engines(
             // Connections to the engines found earlier stay open.
             Err(error) => {
                 is_resolved = false;
-                context.report_not_connected(&subject, &target.source, &error);
+                context.report_not_connected(&subject, &target.resolver, &error);
             }
         }
+
         let pause = tokio::time::sleep(LOOKUP_INTERVAL);
         if context.stop.run_until_cancelled(pause).await.is_none() {
             return;
@@ -87,8 +95,9 @@ pub(crate) async fn dial_engines(
 fn engines_at(mut found: Vec<SocketAddr>, is_one_engine: bool) -> Vec<EngineAddresses> {
     found.sort_unstable();
     found.dedup();
+
     let (v4, v6): (Vec<_>, Vec<_>) = found.iter().copied().partition(SocketAddr::is_ipv4);
-    if is_one_engine || v4.len() <= 1 && v6.len() <= 1 {
+    if is_one_engine || (v4.len() <= 1 && v6.len() <= 1) {
         return vec![found];
     }
     let engines = if v4.is_empty() { v6 } else { v4 };
@@ -104,9 +113,18 @@ async fn dial_engine(
     listed: watch::Receiver<Vec<EngineAddresses>>,
 ) {
     context.configured.send_modify(|all| all.extend(&engine));
+
     let is_listed = || listed.borrow().contains(&engine);
-    let (source, stop) = (&target.source, &context.stop);
-    stay_connected(&context, source, &engine, target.backoff, stop, is_listed).await;
+    stay_connected(
+        &context,
+        &target.resolver,
+        &engine,
+        target.backoff,
+        &context.stop,
+        is_listed,
+    )
+    .await;
+
     context
         .configured
         .send_modify(|all| all.retain(|address| !engine.contains(address)));
@@ -115,7 +133,7 @@ async fn dial_engine(
 /// Connects to an engine again and again while it `is_wanted`. `stop` also ends an open connection.
 pub(crate) async fn stay_connected(
     context: &ReceiveContext,
-    source: &Source,
+    resolver: &PublisherResolver,
     engine: &[SocketAddr],
     backoff: Backoff,
     stop: &CancellationToken,
@@ -124,28 +142,33 @@ pub(crate) async fn stay_connected(
     let addresses: Vec<_> = engine.iter().map(ToString::to_string).collect();
     let subject = format!("tcp://{}", addresses.join(" or "));
     let mut failures = 0_u32;
+
     while !stop.is_cancelled() && is_wanted() {
         let opening = async {
             let stream = connect(engine).await?;
-            let peer = stream.peer_addr()?;
-            Ok::<_, ZmtpError>((context.open(stream, source).await?, peer))
+            let remote = stream.peer_addr()?;
+            Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
         };
         match stop.run_until_cancelled(opening).await {
             None => break,
-            Some(Ok((connection, peer))) => {
+            Some(Ok((connection, remote))) => {
                 failures = 1;
                 context.findings.clear(FindingKind::NotConnected, &subject);
-                context.receive_all(connection, source, peer, stop).await;
+                context
+                    .receive_all(connection, resolver, remote, stop)
+                    .await;
             }
             Some(Err(error)) => {
                 failures = failures.saturating_add(1);
                 context.metrics.connection_errors.add(error.label(), 1);
-                context.report_not_connected(&subject, source, &error);
+                context.report_not_connected(&subject, resolver, &error);
             }
         }
+
         let pause = tokio::time::sleep(backoff.delay(failures));
         stop.run_until_cancelled(pause).await;
     }
+
     context.findings.clear(FindingKind::NotConnected, &subject);
 }
 
@@ -158,24 +181,22 @@ async fn connect(engine: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 impl ReceiveContext {
-    fn report_not_connected(&self, subject: &str, source: &Source, error: &dyn Error) {
-        let advice = match source.is_pooled() {
-            true => {
-                "the engine names this port itself: let KVAtlas reach it, under the same number"
-            }
-            false => {
-                "start the engine with publisher zmq and an endpoint tcp://*:PORT, or correct \
-                 --connect (ingest.connect)"
-            }
+    fn report_not_connected(&self, subject: &str, resolver: &PublisherResolver, error: &dyn Error) {
+        let advice = if resolver.is_pooled() {
+            "the engine names this port itself: let KVAtlas reach it, under the same number"
+        } else {
+            "start the engine with publisher zmq and an endpoint tcp://*:PORT, or correct \
+             --connect (ingest.connect)"
         };
+
         let cause = error.source().map(|cause| format!(": {cause}"));
         let describe = || Description {
             seen: format!("{error}{}", cause.unwrap_or_default()),
             expected: "an engine that publishes its KV events there".to_owned(),
             advice: advice.to_owned(),
         };
-        let kind = FindingKind::NotConnected;
-        self.findings.add(kind, subject, describe);
+        self.findings
+            .add(FindingKind::NotConnected, subject, describe);
     }
 
     fn report_many_addresses(&self, subject: &str, found: &[SocketAddr]) {
@@ -186,8 +207,8 @@ impl ReceiveContext {
                      kv@IP:PORT@MODEL"
                 .to_owned(),
         };
-        let kind = FindingKind::UnknownSource;
-        self.findings.add(kind, subject, describe);
+        self.findings
+            .add(FindingKind::UnknownSource, subject, describe);
     }
 }
 

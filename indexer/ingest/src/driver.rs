@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::pending::PendingMessage;
 use crate::publisher::PublisherView;
 use crate::publishers::{PublisherWork, Publishers};
 use crate::queue::{Inbound, yield_if_slice_used};
@@ -41,7 +40,7 @@ const LOSSES_CHECK: Duration = Duration::from_secs(1);
 /// What a [`Monitor`](crate::Monitor) asks.
 pub(crate) enum MonitorRequest {
     Publishers(oneshot::Sender<Vec<PublisherView>>),
-    SilentPeers(oneshot::Sender<Vec<IpAddr>>),
+    SilentHosts(oneshot::Sender<Vec<IpAddr>>),
     Forget(Publisher),
 }
 
@@ -66,7 +65,7 @@ pub(crate) struct Driver {
 struct FinishedAppend {
     works: Vec<PublisherWork>,
     answer: Result<Appended, AppendError>,
-    since: Instant,
+    started_at: Instant,
 }
 
 impl Driver {
@@ -92,53 +91,79 @@ impl Driver {
 
     /// Runs until the queue is closed and everything in it has been appended.
     pub(crate) async fn run(mut self, mut inputs: DriverInputs) {
-        let mut open = true;
-        let (mut losses, mut check) = (self.writer.losses(), tokio::time::interval(LOSSES_CHECK));
-        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        while open || !self.appends.is_empty() || self.publishers.has_ready() {
-            if self.closed() && !open {
+        let mut is_queue_open = true;
+        let mut known_losses = self.writer.losses();
+        let mut losses_check = tokio::time::interval(LOSSES_CHECK);
+        losses_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
+        while is_queue_open || !self.appends.is_empty() || self.publishers.has_ready() {
+            if self.is_store_closed() && !is_queue_open {
                 return;
             }
             self.append_if_due();
             yield_if_slice_used();
-            let room = !self.closed() && self.publishers.pending_bytes() < PENDING_BYTES;
-            let due = self.publishers.due().filter(|_| self.may_append());
+
+            let has_capacity =
+                !self.is_store_closed() && self.publishers.pending_bytes() < PENDING_BYTES;
+            let due = if self.may_append() {
+                self.publishers.due()
+            } else {
+                None
+            };
+
             tokio::select! {
-                Some(end) = self.appends.next() => self.finish_append(end),
-                _ = check.tick(), if open => {
-                    if std::mem::replace(&mut losses, self.writer.losses()) != losses {
+                Some(finished) = self.appends.next() => self.finish_append(finished),
+                _ = losses_check.tick(), if is_queue_open => {
+                    let losses = self.writer.losses();
+                    if losses != known_losses {
+                        known_losses = losses;
                         tracing::info!("the store may have lost batches; checking all publishers");
                         self.publishers.verify();
                     }
                 }
                 () = sleep_until(due), if due.is_some() => {}
-                inbound = inputs.inbound.recv(), if open && room => match inbound {
-                    Some(Inbound::Opened { connection, stream }) => {
-                        self.publishers.opened(connection, stream.as_deref());
-                    }
-                    Some(Inbound::Replaced(endpoint)) => self.publishers.replaced(&endpoint),
-                    Some(Inbound::Live(live)) => self.publishers.live(*live),
-                    Some(Inbound::Closed { connection }) => self.publishers.closed(connection),
-                    None => open = false,
+                inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
+                    Some(inbound) => self.handle_inbound(inbound),
+                    None => is_queue_open = false,
                 },
-                Some(replayed) = inputs.replayed.recv(), if room => {
+                Some(replayed) = inputs.replayed.recv(), if has_capacity => {
                     self.publishers.replayed(replayed);
                 }
-                Some(request) = inputs.monitor.recv() => match request {
-                    MonitorRequest::Publishers(answer) => {
-                        answer.send(self.publishers.views()).ok();
-                    }
-                    MonitorRequest::SilentPeers(answer) => {
-                        answer.send(self.publishers.silent_peers()).ok();
-                    }
-                    MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
-                },
-                () = self.stop.cancelled(), if open && !room && self.closed() => open = false,
+                Some(request) = inputs.monitor.recv() => self.answer_monitor(request),
+                // With a closed store the queue is not read, so its end would never be seen.
+                () = self.stop.cancelled(),
+                    if is_queue_open && !has_capacity && self.is_store_closed() =>
+                {
+                    is_queue_open = false;
+                }
             }
         }
     }
 
-    fn closed(&self) -> bool {
+    fn handle_inbound(&mut self, inbound: Inbound) {
+        match inbound {
+            Inbound::Opened { connection, stream } => {
+                self.publishers.opened(connection, stream.as_deref());
+            }
+            Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
+            Inbound::Live(live) => self.publishers.live(*live),
+            Inbound::Closed { connection } => self.publishers.closed(connection),
+        }
+    }
+
+    fn answer_monitor(&mut self, request: MonitorRequest) {
+        match request {
+            MonitorRequest::Publishers(answer) => {
+                answer.send(self.publishers.views()).ok();
+            }
+            MonitorRequest::SilentHosts(answer) => {
+                answer.send(self.publishers.silent_hosts()).ok();
+            }
+            MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
+        }
+    }
+
+    fn is_store_closed(&self) -> bool {
         self.health.closed.load(Ordering::Relaxed)
     }
 
@@ -148,19 +173,27 @@ impl Driver {
 
     /// Starts an append if [`APPENDS`] allows one more and the batch is large or old enough.
     fn append_if_due(&mut self) {
-        if !self.may_append() || !self.publishers.has_ready() || self.closed() {
+        if !self.may_append() || !self.publishers.has_ready() || self.is_store_closed() {
             return;
         }
-        let full = self.publishers.pending_bytes() >= self.limits.bytes;
-        let early = |due| Instant::now() < due;
-        if !full && self.publishers.due().is_some_and(early) {
+        let is_full = self.publishers.pending_bytes() >= self.limits.bytes;
+        if !is_full
+            && self
+                .publishers
+                .due()
+                .is_some_and(|due| Instant::now() < due)
+        {
             return;
         }
+
         let (batch, works) = self.publishers.take_batch(self.limits);
         if batch.commands.is_empty() {
             return;
         }
-        self.metrics.batch_messages.observe(messages(&works) as f64);
+        self.metrics
+            .batch_messages
+            .observe(message_count(&works) as f64);
+
         let appending = append_until_known(
             Arc::clone(&self.writer),
             batch,
@@ -168,7 +201,8 @@ impl Driver {
             Arc::clone(&self.health),
             self.metrics.clone(),
         );
-        let since = Instant::now();
+        let started_at = Instant::now();
+
         // A separate task makes progress while the driver translates messages.
         let answer = tokio::spawn(appending);
         self.appends.push(Box::pin(async move {
@@ -180,20 +214,21 @@ impl Driver {
             FinishedAppend {
                 works,
                 answer,
-                since,
+                started_at,
             }
         }));
     }
 
     /// Passes the outcome of each command to its publisher.
-    fn finish_append(&mut self, end: FinishedAppend) {
-        let seconds = end.since.elapsed().as_secs_f64();
+    fn finish_append(&mut self, finished: FinishedAppend) {
+        let seconds = finished.started_at.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
-        match end.answer {
+
+        match finished.answer {
             Ok(appended) => {
                 self.metrics.appends.add("done", 1);
                 let mut outcomes = appended.outcomes.into_iter();
-                for work in end.works {
+                for work in finished.works {
                     match outcomes.next() {
                         Some(outcome) => self.publishers.done(work, &outcome),
                         None => self.publishers.put_back(work),
@@ -202,7 +237,7 @@ impl Driver {
             }
             Err(error) => {
                 self.metrics.appends.add("failed", 1);
-                self.finish_failed(end.works, &error);
+                self.finish_failed(finished.works, &error);
             }
         }
     }
@@ -212,27 +247,28 @@ impl Driver {
         if !matches!(error, AppendError::TooLarge { .. }) {
             tracing::error!(error = source, "the store takes no more batches");
             self.health.closed.store(true, Ordering::Relaxed);
-        } else if messages(&works) <= 1 {
+        } else if message_count(&works) <= 1 {
             tracing::error!(error = source, "one message exceeds what the store takes");
             self.metrics.messages.add("too_large", 1);
             for (_, work) in &mut works {
                 if let Work::Messages(messages) = work {
-                    messages
-                        .iter_mut()
-                        .for_each(PendingMessage::make_unreadable);
+                    for message in messages {
+                        message.make_unreadable();
+                    }
                 }
             }
         } else {
             tracing::warn!(error = source, "splitting batches");
             self.limits.halve();
         }
+
         for work in works {
             self.publishers.put_back(work);
         }
     }
 }
 
-fn messages(works: &[PublisherWork]) -> usize {
+fn message_count(works: &[PublisherWork]) -> usize {
     works.iter().map(|(_, work)| work.messages().len()).sum()
 }
 

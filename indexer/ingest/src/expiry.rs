@@ -53,11 +53,13 @@ impl Expiry {
             absent.extend(stored().into_iter().map(|known| (known, None)));
         }
         for view in monitor.publishers().await {
-            match view.connections {
-                0 => absent.insert(view.publisher, view.cursor.map(position)),
-                _ => absent.remove(&view.publisher),
-            };
+            if view.connections == 0 {
+                absent.insert(view.publisher, view.cursor.map(position));
+            } else {
+                absent.remove(&view.publisher);
+            }
         }
+
         for publisher in self.due(absent, Instant::now()) {
             match self.forget(&publisher, store).await {
                 Ok(true) => monitor.forget(publisher).await,
@@ -73,18 +75,21 @@ impl Expiry {
     fn due(&mut self, absent: BTreeMap<Publisher, KnownPosition>, now: Instant) -> Vec<Publisher> {
         self.absent.retain(|known, _| absent.contains_key(known));
         for (publisher, position) in absent {
-            let since = now;
-            let absence = Absence { since, position };
+            let absence = Absence {
+                since: now,
+                position,
+            };
             self.absent.entry(publisher).or_insert(absence);
         }
-        let after = self.after;
-        let absent = self.absent.iter_mut();
-        let due = absent.filter(|(_, absence)| now - absence.since >= after);
-        due.map(|(publisher, absence)| {
-            absence.since = now;
-            publisher.clone()
-        })
-        .collect()
+
+        let mut due = Vec::new();
+        for (publisher, absence) in &mut self.absent {
+            if now - absence.since >= self.after {
+                absence.since = now;
+                due.push(publisher.clone());
+            }
+        }
+        due
     }
 
     /// Returns `false` if another ingestor still receives the publisher's messages.
@@ -95,15 +100,21 @@ impl Expiry {
     ) -> Result<bool, AppendError> {
         if self.stored.is_none() {
             let cursors = cursors(vec![publisher.clone()], store).await?;
-            let now = cursors.into_iter().next().flatten().map(position);
+            let current = cursors.into_iter().next().flatten().map(position);
             let Some(absence) = self.absent.get_mut(publisher) else {
                 return Ok(false);
             };
-            let before = std::mem::replace(&mut absence.position, now);
-            if now.is_none() || now != before {
-                return Ok(now.is_none());
+
+            let before = std::mem::replace(&mut absence.position, current);
+            if current.is_none() {
+                // The store has nothing to remove.
+                return Ok(true);
+            }
+            if current != before {
+                return Ok(false);
             }
         }
+
         let removal = Command::EndpointRemoved {
             endpoint: publisher.endpoint.clone(),
             rank: Some(publisher.rank),
@@ -124,7 +135,7 @@ pub async fn cursors(
     publishers: Vec<Publisher>,
     store: &dyn IndexWriter,
 ) -> Result<Vec<Option<Cursor>>, AppendError> {
-    let question = |publisher| {
+    let empty_command = |publisher| {
         Command::Events(EventsCommand {
             publisher,
             model: String::new(),
@@ -132,10 +143,14 @@ pub async fn cursors(
             messages: Vec::new(),
         })
     };
-    let commands = publishers.into_iter().map(question).collect();
+    let commands = publishers.into_iter().map(empty_command).collect();
+
     let appended = store.append(&Batch { commands }).await?;
-    let outcomes = appended.outcomes.iter();
-    Ok(outcomes.map(|outcome| outcome.cursor).collect())
+    Ok(appended
+        .outcomes
+        .iter()
+        .map(|outcome| outcome.cursor)
+        .collect())
 }
 
 #[cfg(test)]

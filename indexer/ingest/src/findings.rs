@@ -1,6 +1,6 @@
 //! Problems with publishers, kept for the operator.
 //!
-//! Each finding is logged once, counted once in the metric, and listed. Untrusted peers choose the
+//! Each finding is logged once, counted once in the metric, and listed. Untrusted senders choose the
 //! subjects, so every kind has its own capacity, which one connection cannot fill. A kind's
 //! findings beyond that capacity share one entry. Log lines beyond [`LOG_LINES`] a minute are only
 //! counted.
@@ -84,7 +84,7 @@ impl FindingKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub kind: FindingKind,
-    /// The publisher (`cluster/address#rank`), or the peer's address if the publisher is unknown.
+    /// The publisher (`cluster/address#rank`), or the remote address if the publisher is unknown.
     pub subject: String,
     /// The first observation.
     pub seen: String,
@@ -132,10 +132,11 @@ impl Findings {
     #[must_use]
     pub fn list(&self) -> Vec<Finding> {
         let by_kind = self.by_kind.lock();
-        let findings = by_kind
+        by_kind
             .values()
-            .flat_map(|kind| kind.by_subject.values().chain(&kind.others));
-        findings.cloned().collect()
+            .flat_map(|kind| kind.by_subject.values().chain(&kind.others))
+            .cloned()
+            .collect()
     }
 
     /// Counts a finding, and logs it if it is new. `describe` is called only for a new finding.
@@ -146,15 +147,17 @@ impl Findings {
             finding.count = finding.count.saturating_add(1);
             return;
         }
+
         self.metric.add(kind.as_str(), 1);
         let not_logged = known.log.admit(Instant::now());
         let fits = known.by_subject.len() < self.per_kind;
-        if let (Some(others), false) = (&mut known.others, fits) {
+        if !fits && let Some(others) = &mut known.others {
             others.count = others.count.saturating_add(1);
             if not_logged.is_none() {
                 return;
             }
         }
+
         let Description {
             seen,
             expected,
@@ -164,6 +167,7 @@ impl Findings {
             let kind = kind.as_str();
             tracing::warn!(kind, subject, seen, expected, advice, not_logged, "finding");
         }
+
         let finding = Finding {
             kind,
             subject: subject.to_owned(),
@@ -222,8 +226,10 @@ impl LogRate {
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let ended = |since| now.saturating_duration_since(since) >= LOG_PERIOD;
         if self.since.is_none_or(ended) {
-            (self.since, self.lines) = (Some(now), 0);
+            self.since = Some(now);
+            self.lines = 0;
         }
+
         if self.lines >= LOG_LINES {
             self.not_logged += 1;
             return None;

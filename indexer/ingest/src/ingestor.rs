@@ -26,7 +26,7 @@ use crate::queue::QueueSender;
 use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
-use crate::source::Source;
+use crate::source::PublisherResolver;
 use crate::translate::{OffloadedLimits, PayloadSettings, SettingsProbe, TranslateContext};
 use crate::zmtp::{Budget, MessageLimits};
 use crate::{AddressError, TcpAddress, decode};
@@ -76,13 +76,13 @@ impl Monitor {
         views.await.unwrap_or_default()
     }
 
-    /// The peer of each connection that has not named a publisher yet. An engine publishes nothing
-    /// before its first request.
+    /// The remote address of each connection that has not named a publisher yet. An engine
+    /// publishes nothing before its first request.
     pub async fn silent_peers(&self) -> Vec<IpAddr> {
-        let (answer, peers) = oneshot::channel();
-        let request = MonitorRequest::SilentPeers(answer);
+        let (answer, hosts) = oneshot::channel();
+        let request = MonitorRequest::SilentHosts(answer);
         self.requests.send(request).await.ok();
-        peers.await.unwrap_or_default()
+        hosts.await.unwrap_or_default()
     }
 
     /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
@@ -128,11 +128,14 @@ impl Ingestor {
         let mut mistakes = Mistakes::new();
         mistakes.below("ingest", |mistakes| config.validate(true, mistakes));
         mistakes.into_result()?;
+
         let metrics = IngestMetrics::register(registry);
-        let per_kind = config.findings_per_kind();
-        let findings = Findings::new(per_kind, metrics.findings.clone());
+        let findings = Findings::new(config.findings_per_kind(), metrics.findings.clone());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
+
+        // The connections' tasks fill the queue.
         let (queue, inbound) = QueueSender::new(&config, &metrics);
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let payloads = payload_settings(&config);
         let receive = Arc::new(ReceiveContext {
             queue,
@@ -147,14 +150,12 @@ impl Ingestor {
         });
         let bound = listen(&config, &receive, &tasks).await?;
         dial(&config, &receive, &tasks)?;
+
+        // The driver empties the queue into the store.
         let (replayer, replayed) = Replayer::new(&config, payloads, tasks.clone(), stop.clone());
         let (requests, monitor) = mpsc::channel(MONITOR_REQUESTS);
         let health = Arc::new(StoreHealth::default());
-        let probe = SettingsProbe::new(config.hash_rules());
-        let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
-        let mut context =
-            TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
-        context.older_readers = config.older_readers;
+        let context = translate_context(&config, &findings, &metrics);
         let config = Arc::new(config);
         let driver = Driver::new(
             Arc::clone(&config),
@@ -169,6 +170,8 @@ impl Ingestor {
             replayed,
             monitor,
         }));
+
+        // The pool's follower connects to the engines that `Monitor::follow` names.
         let (following, followed) = watch::channel(Arc::default());
         let (engines, pool) = watch::channel(Arc::default());
         let monitor = Monitor {
@@ -179,6 +182,7 @@ impl Ingestor {
         };
         let follower = PoolFollower::new(receive, config, bound.clone(), monitor.clone());
         tasks.spawn(follower.run(pool, following));
+
         Ok(Self {
             bound,
             monitor,
@@ -257,6 +261,18 @@ fn payload_settings(config: &IngestSettings) -> PayloadSettings {
     }
 }
 
+fn translate_context(
+    config: &IngestSettings,
+    findings: &Findings,
+    metrics: &IngestMetrics,
+) -> TranslateContext {
+    let probe = SettingsProbe::new(config.hash_rules());
+    let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
+    let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
+    context.older_readers = config.older_readers;
+    context
+}
+
 async fn listen(
     config: &IngestSettings,
     context: &Arc<ReceiveContext>,
@@ -272,11 +288,12 @@ async fn listen(
             };
             let listener = address.bind().await.map_err(failed)?;
             bound.push(listener.local_addr().map_err(failed)?);
-            let source = Source::bound(bind, config, rank)?;
+
+            let resolver = PublisherResolver::bound(bind, config, rank)?;
             tasks.spawn(accept_engines(
                 Arc::clone(context),
                 listener,
-                Arc::new(source),
+                Arc::new(resolver),
                 config.connections,
                 tasks.clone(),
             ));
@@ -295,10 +312,10 @@ fn dial(
             let of_rank = |text: &str| text.parse::<TcpAddress>()?.for_rank(rank);
             let address = of_rank(&connect.address)?;
             let replay = connect.replay.as_deref().map(of_rank).transpose()?;
-            let source = Source::connected(connect, config, rank, replay)?;
+
             let target = DialTarget {
                 address,
-                source,
+                resolver: PublisherResolver::connected(connect, config, rank, replay)?,
                 backoff: config.backoff,
             };
             tasks.spawn(dial_engines(Arc::clone(context), target, tasks.clone()));

@@ -64,6 +64,7 @@ impl IngestMetrics {
         let to = registry.sub_registry_with_prefix("kvatlas_ingest");
         let seconds = Histogram::new(exponential_buckets(0.0001, 2.0, 17));
         let messages = Histogram::new(exponential_buckets(1.0, 2.0, 13));
+
         let metrics = Self {
             received: add(to, "received", "Live messages read from sockets"),
             received_bytes: add_bytes(to, "received", "Payload of live messages read from sockets"),
@@ -129,6 +130,7 @@ impl IngestMetrics {
                 messages
             },
         };
+
         // An alert on an increase notices the first one only if the series existed at 0.
         for (family, kind) in [(&metrics.gaps, "lost"), (&metrics.events, "stored")] {
             family.0.get_or_create(&KindLabel { kind }).inc_by(0);

@@ -30,6 +30,7 @@ impl ModelRules {
             .adapters
             .iter()
             .map(|lora| (lora.name.clone(), lora.clone()));
+
         Self {
             name: config.name.as_str().into(),
             profile: config.profile,
@@ -49,11 +50,19 @@ impl ModelRules {
             (Some(name), _) => self.adapters.get(name),
             (None, Some(_)) => self.adapters.values().find(|lora| lora.id == id),
         };
-        Some(configured.cloned().unwrap_or_else(|| Lora {
-            name: name.map_or_else(|| format!("#{}", id.unwrap_or(0)), str::to_owned),
+        if let Some(configured) = configured {
+            return Some(configured.clone());
+        }
+
+        let name = match name {
+            Some(name) => name.to_owned(),
+            None => format!("#{}", id.unwrap_or(0)),
+        };
+        Some(Lora {
+            name,
             id,
             path: None,
-        }))
+        })
     }
 }
 
@@ -78,8 +87,10 @@ impl Models {
     /// The rules of the model that a publisher names; defaults if none are
     /// configured.
     pub(crate) fn resolve(&self, name: &str) -> Arc<ModelRules> {
-        let known = self.by_name.get(name).map(Arc::clone);
-        known.unwrap_or_else(|| Arc::new(ModelRules::new(&ModelSettings::new(name))))
+        match self.by_name.get(name) {
+            Some(rules) => Arc::clone(rules),
+            None => Arc::new(ModelRules::new(&ModelSettings::new(name))),
+        }
     }
 }
 

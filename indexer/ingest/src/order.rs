@@ -159,7 +159,9 @@ pub(crate) struct Sequencer {
     /// Whether the publisher was `exact` until its engine was absent.
     doubted: bool,
     verification: Option<Verification>,
+    /// The number of the newest pause or replay.
     runs: u64,
+    /// The replay and the pause that the driver has yet to start.
     replay: Option<ReplayRequest>,
     pause: Option<u64>,
     notes: Vec<Note>,
@@ -198,6 +200,7 @@ impl Sequencer {
             self.awaits_first_message = true;
             return;
         }
+
         // A running replay and the messages held back for it may belong to an incarnation that has
         // ended since, so all of them are fetched again.
         self.failed_replay = None;
@@ -205,25 +208,30 @@ impl Sequencer {
         if matches!(self.phase, SequencerPhase::Resetting) {
             return;
         }
+
         self.replay = None;
         self.phase = SequencerPhase::Asking { before: None };
     }
 
-    /// Handles a live message. `alone`: it arrived on the publisher's only open connection. `room`:
-    /// there is memory to hold it back.
-    pub(crate) fn live(&mut self, mut pending: PendingMessage, alone: bool, room: bool) {
+    /// Handles a live message. `alone` says that the message arrived on the publisher's only open
+    /// connection, and `has_capacity` that there is memory to hold the message back.
+    pub(crate) fn live(&mut self, mut pending: PendingMessage, alone: bool, has_capacity: bool) {
         let message = &pending.message;
-        let seen = (message.sequence, message.timestamp, message.stream);
         if message.sequence == END_MARK {
             return self.notes.push(Note::EndMark);
         }
+
         self.alone = alone;
         if pending.other_engine {
             self.order = LiveOrder::default();
             self.awaits_first_message = false;
             self.reset();
         }
-        match self.order.classify(seen, alone) {
+
+        match self
+            .order
+            .classify(message.sequence, message.timestamp, message.stream, alone)
+        {
             LiveVerdict::Duplicate => return self.notes.push(Note::LiveDuplicate),
             LiveVerdict::ClockWentBack => {
                 self.awaits_first_message = false;
@@ -235,14 +243,15 @@ impl Sequencer {
                 drop(self.held.take());
             }
             LiveVerdict::Pass => {
-                let first = std::mem::take(&mut self.awaits_first_message);
-                pending.unverified = first && message.sequence > 0;
+                let is_first = std::mem::take(&mut self.awaits_first_message);
+                pending.unverified = is_first && message.sequence > 0;
             }
         }
+
         let limit = self.held_limit();
         if matches!(self.phase, SequencerPhase::Live) {
             self.ready.push_back(AppendStep::Message(pending));
-        } else if !self.held.push(pending, limit, room) {
+        } else if !self.held.push(pending, limit, has_capacity) {
             self.notes.push(Note::HeldDropped);
         }
     }
@@ -258,9 +267,10 @@ impl Sequencer {
 
     /// Messages that no replay can fetch again are dropped only when memory runs out.
     fn held_limit(&self) -> usize {
-        match self.is_replayable() {
-            true => self.settings.held_messages,
-            false => usize::MAX,
+        if self.is_replayable() {
+            self.settings.held_messages
+        } else {
+            usize::MAX
         }
     }
 
@@ -270,12 +280,14 @@ impl Sequencer {
         if outcome.restarted && matches!(work, Work::Messages(_)) {
             self.notes.push(Note::Restarted);
         }
+
         let before = self.cursor();
         self.update_cursor(outcome.cursor);
         if outcome.refused.is_some() {
             self.notes.push(Note::Refused);
             return self.give_up_messages();
         }
+
         match work {
             Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => self.compare_cursor(),
             Work::AskCursor => {
@@ -297,7 +309,8 @@ impl Sequencer {
 
     /// Stores the state's cursor. A failed replay of another incarnation is forgotten.
     fn update_cursor(&mut self, cursor: Option<Cursor>) {
-        if let (Some(old), Some(new)) = (self.cursor(), cursor)
+        if let Some(old) = self.cursor()
+            && let Some(new) = cursor
             && old.incarnation != new.incarnation
         {
             self.failed_replay = None;
@@ -310,13 +323,15 @@ impl Sequencer {
         self.ready.clear();
         self.held.take();
         self.phase = SequencerPhase::Live;
-        (self.replay, self.verification) = (None, None);
+        self.replay = None;
+        self.verification = None;
     }
 
     fn position(&self) -> StoredPosition {
         position(self.cursor())
     }
 
+    /// The next sequence in the state.
     fn expected(&self) -> u64 {
         self.position().1
     }

@@ -53,12 +53,15 @@ impl PendingMessage {
 
     /// The index of a key space in this message.
     pub(crate) fn space_index(&mut self, space: Arc<KeySpace>) -> u16 {
-        let same = |other: &Arc<KeySpace>| Arc::ptr_eq(other, &space);
-        let known = self.spaces.iter().position(same);
-        index(known.unwrap_or_else(|| {
-            self.spaces.push(space);
-            self.spaces.len() - 1
-        }))
+        if let Some(position) = self
+            .spaces
+            .iter()
+            .position(|other| Arc::ptr_eq(other, &space))
+        {
+            return index(position);
+        }
+        self.spaces.push(space);
+        index(self.spaces.len() - 1)
     }
 
     /// An estimate of the message's size, in memory and encoded alike.
@@ -71,12 +74,6 @@ impl PendingMessage {
             Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 24,
         });
         64 + changes.sum::<usize>()
-    }
-
-    /// Whether it names key spaces that the first release cannot read.
-    pub(crate) fn needs_newer_readers(&self) -> bool {
-        let mut spaces = self.spaces.iter();
-        spaces.any(|space| space.needs_second_release())
     }
 
     /// Discards the changes and keeps the sequence.
@@ -95,35 +92,29 @@ pub(crate) fn events_command(
     let model = pending.first().map(|first| &first.model);
     let mut spaces: Vec<Arc<KeySpace>> = Vec::new();
     let mut messages = Vec::with_capacity(pending.len());
+
     for next in pending {
-        let new = next.spaces.iter().filter(|space| !spaces.contains(space));
-        let full = spaces.len() + new.count() > SPACES_PER_COMMAND && !messages.is_empty();
-        if full || Some(&next.model) != model {
+        let new_spaces = next.spaces.iter().filter(|space| !spaces.contains(space));
+        let is_full =
+            spaces.len() + new_spaces.count() > SPACES_PER_COMMAND && !messages.is_empty();
+        if is_full || Some(&next.model) != model {
             break;
         }
+
         let mut indexes = Vec::with_capacity(next.spaces.len());
         for space in &next.spaces {
             let known = spaces.iter().position(|other| other == space);
-            indexes.push(index(known.unwrap_or_else(|| {
+            if known.is_none() {
                 spaces.push(Arc::clone(space));
-                spaces.len() - 1
-            })));
-        }
-        let mut message = next.message.clone();
-        for change in &mut message.changes {
-            match change {
-                Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
-                    let renamed = indexes.get(usize::from(*space));
-                    *space = renamed.copied().unwrap_or(u16::MAX);
-                }
-                Change::Removed { .. }
-                | Change::Cleared { .. }
-                | Change::GroupExcluded { .. }
-                | Change::Unreadable => {}
             }
+            indexes.push(index(known.unwrap_or(spaces.len() - 1)));
         }
+
+        let mut message = next.message.clone();
+        renumber_spaces(&mut message, &indexes);
         messages.push(message);
     }
+
     let taken = messages.len();
     let command = EventsCommand {
         publisher,
@@ -132,6 +123,24 @@ pub(crate) fn events_command(
         messages,
     };
     (command, taken)
+}
+
+/// Replaces the message's own indexes of key spaces by those of the command.
+fn renumber_spaces(message: &mut Message, indexes: &[u16]) {
+    for change in &mut message.changes {
+        match change {
+            Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
+                *space = indexes
+                    .get(usize::from(*space))
+                    .copied()
+                    .unwrap_or(u16::MAX);
+            }
+            Change::Removed { .. }
+            | Change::Cleared { .. }
+            | Change::GroupExcluded { .. }
+            | Change::Unreadable => {}
+        }
+    }
 }
 
 /// An overflow gives an invalid index, so that the state refuses the command.

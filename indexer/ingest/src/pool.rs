@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_model::Publisher;
+use proto_model::{Endpoint, Publisher};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use crate::dial::stay_connected;
 use crate::findings::{Description, FindingKind};
 use crate::queue::Inbound;
 use crate::receive::ReceiveContext;
-use crate::source::Source;
+use crate::source::PublisherResolver;
 use crate::{IngestSettings, Monitor, TcpAddress};
 
 /// How often the ranks that engines have are compared with those that are heard.
@@ -66,7 +66,7 @@ pub(crate) struct PoolFollower {
     monitor: Monitor,
     engines: Arc<[PoolEngine]>,
     connections: HashMap<Subscription, (CancellationToken, JoinHandle<()>)>,
-    /// The subjects of the findings that stand.
+    /// The subjects of the findings that are currently reported.
     reported: BTreeMap<FindingKind, BTreeSet<String>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
     incomplete: BTreeSet<String>,
@@ -101,23 +101,30 @@ impl PoolFollower {
         let stop = self.context.stop.clone();
         let mut tick = tokio::time::interval(RANKS_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {
                     self.check_ranks().await;
-                    self.forget_handed_over().await;
+                    self.forget_engines_of_others().await;
                     continue;
                 }
                 Ok(()) = pool.changed() => {}
                 Ok(()) = configured.changed() => {}
             }
+
             let engines = Arc::clone(&pool.borrow_and_update());
             let taken = configured.borrow_and_update().clone();
             let is_taken = |socket| taken.contains(&socket) || self.is_own(socket);
             let plan = Plan::new(&engines, &self.settings.cluster, is_taken);
-            let replayed = plan.subscriptions.iter().filter(|it| it.replay.is_some());
-            let replayed = replayed.map(|it| it.publisher.clone()).collect();
+
+            let replayed = plan
+                .subscriptions
+                .iter()
+                .filter(|subscription| subscription.replay.is_some())
+                .map(|subscription| subscription.publisher.clone())
+                .collect();
             self.apply(plan, Arc::clone(&engines)).await;
             followed.send_replace(Arc::new(FollowedPool { engines, replayed }));
         }
@@ -126,43 +133,62 @@ impl PoolFollower {
     /// An engine on this host that connects to the ingestor names the ingestor's socket.
     fn is_own(&self, socket: SocketAddr) -> bool {
         let is_local = || std::net::UdpSocket::bind((socket.ip(), 0)).is_ok();
-        let mut bound = self.bound.iter().filter(|own| own.port() == socket.port());
-        bound.any(|own| own.ip() == socket.ip() || own.ip().is_unspecified() && is_local())
+        self.bound
+            .iter()
+            .filter(|own| own.port() == socket.port())
+            .any(|own| own.ip() == socket.ip() || (own.ip().is_unspecified() && is_local()))
     }
 
     async fn apply(&mut self, plan: Plan, engines: Arc<[PoolEngine]>) {
         let mut replaced = BTreeSet::new();
-        let is_over = |it: &Subscription, _: &mut _| !plan.subscriptions.contains(it);
-        let over: Vec<_> = self.connections.extract_if(is_over).collect();
-        for (subscription, (stop, task)) in over {
+        let ended: Vec<_> = self
+            .connections
+            .extract_if(|subscription, _| !plan.subscriptions.contains(subscription))
+            .collect();
+        for (subscription, (stop, task)) in ended {
             stop.cancel();
             // The driver must learn of the end before anything that follows.
             task.await.ok();
+            // The events from a contested socket may have been another engine's.
             if plan.contested.contains_key(&subscription.socket) {
                 replaced.insert(subscription.publisher.endpoint);
             }
         }
-        let runs = self.engines.iter().map(|known| (known.address, known.run));
-        let runs: HashMap<_, _> = runs.collect();
-        for engine in engines.iter().filter(|it| !it.is_left_to_peer) {
-            if runs
-                .get(&engine.address)
-                .is_some_and(|run| *run < engine.run)
-            {
-                replaced.extend(names(engine, &engines, &self.settings.cluster));
-            }
-        }
+
+        replaced.extend(self.restarted_endpoints(&engines));
         self.engines = engines;
         for endpoint in replaced {
             self.context.queue.send(Inbound::Replaced(endpoint)).await;
         }
+
         for subscription in plan.subscriptions {
             if !self.connections.contains_key(&subscription) {
                 let connection = self.connect(&subscription);
                 self.connections.insert(subscription, connection);
             }
         }
+
         self.report(FindingKind::SharedSocket, plan::findings(plan.contested));
+    }
+
+    /// The endpoints of those `engines` that have restarted since the pool was last applied.
+    fn restarted_endpoints(&self, engines: &[PoolEngine]) -> Vec<Endpoint> {
+        let runs: HashMap<_, _> = self
+            .engines
+            .iter()
+            .map(|known| (known.address, known.run))
+            .collect();
+
+        let mut endpoints = Vec::new();
+        for engine in engines {
+            let has_restarted = runs
+                .get(&engine.address)
+                .is_some_and(|run| *run < engine.run);
+            if has_restarted && !engine.is_left_to_peer {
+                endpoints.extend(names(engine, engines, &self.settings.cluster));
+            }
+        }
+        endpoints
     }
 
     fn connect(&self, subscription: &Subscription) -> (CancellationToken, JoinHandle<()>) {
@@ -175,25 +201,33 @@ impl PoolFollower {
             ..
         } = subscription.clone();
         tracing::info!(%publisher, %socket, replay, "connecting to the engine's events");
+
         let replay = replay.and_then(|port| TcpAddress::new(&socket.ip().to_string(), port).ok());
-        let source = Source::pooled(publisher, model, topic, replay);
-        let (context, backoff) = (Arc::clone(&self.context), self.settings.backoff);
+        let resolver = PublisherResolver::pooled(publisher, model, topic, replay);
+        let context = Arc::clone(&self.context);
+        let backoff = self.settings.backoff;
+
         let stop = context.stop.child_token();
         let until = stop.clone();
         let task = tokio::spawn(async move {
-            stay_connected(&context, &source, &[socket], backoff, &until, || true).await;
+            stay_connected(&context, &resolver, &[socket], backoff, &until, || true).await;
         });
         (stop, task)
     }
 
-    /// A publisher that stayed known without a connection would count as gone.
-    async fn forget_handed_over(&self) {
-        let left = self.engines.iter().filter(|engine| engine.is_left_to_peer);
-        let left = left.filter_map(|it| endpoint(&self.settings.cluster, &it.address.to_string()));
-        let left: BTreeSet<_> = left.collect();
+    /// Forgets the publishers that are left to other ingestors. A publisher that stayed known
+    /// without a connection would expire.
+    async fn forget_engines_of_others(&self) {
+        let left: BTreeSet<_> = self
+            .engines
+            .iter()
+            .filter(|engine| engine.is_left_to_peer)
+            .filter_map(|engine| endpoint(&self.settings.cluster, &engine.address.to_string()))
+            .collect();
         if left.is_empty() {
             return;
         }
+
         for view in self.monitor.publishers().await {
             if view.connections == 0 && left.contains(&view.publisher.endpoint) {
                 self.monitor.forget(view.publisher).await;
@@ -209,6 +243,8 @@ impl PoolFollower {
             let silent = self.monitor.silent_peers().await;
             found = ranks_unheard(&self.engines, &self.settings.cluster, &views, &silent);
         }
+
+        // Only an engine that lacks ranks at two checks in a row is reported.
         let before = std::mem::replace(&mut self.incomplete, found.keys().cloned().collect());
         found.retain(|subject, _| before.contains(subject));
         self.report(FindingKind::RanksUnheard, found);
@@ -217,15 +253,18 @@ impl PoolFollower {
     /// Replaces the findings of one kind.
     fn report(&mut self, kind: FindingKind, found: BTreeMap<String, Description>) {
         let findings = &self.context.findings;
-        let before = self.reported.insert(kind, found.keys().cloned().collect());
-        let mut before = before.unwrap_or_default();
+        let mut before = self
+            .reported
+            .insert(kind, found.keys().cloned().collect())
+            .unwrap_or_default();
+
         for (subject, description) in found {
             if !before.remove(&subject) {
                 findings.add(kind, &subject, || description);
             }
         }
-        before
-            .iter()
-            .for_each(|subject| findings.clear(kind, subject));
+        for subject in &before {
+            findings.clear(kind, subject);
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::order::{Note, Sequencer, SequencerSettings};
 use crate::queue::ConnectionId;
 use crate::source::Stream;
 use crate::translate::{TranslateContext, Translator};
-use crate::zmtp::Room;
+use crate::zmtp::Reservation;
 
 /// Tries of a replay before the missing messages are given up as lost.
 const REPLAY_ATTEMPTS: u32 = 4;
@@ -32,8 +32,8 @@ pub struct PublisherView {
     pub model: String,
     /// Open connections that deliver its messages.
     pub connections: usize,
-    /// For each connection, the peer whose topic named the endpoint; `None` if the configuration
-    /// named it.
+    /// For each connection, its remote address if a topic named the endpoint; `None` if the
+    /// configuration named it.
     pub named_by: Vec<Option<IpAddr>>,
     /// Time since its last live message; `None` before the first.
     pub silent_for: Option<Duration>,
@@ -67,8 +67,9 @@ pub(crate) struct TrackedPublisher {
     pub(crate) translator: Translator,
     /// Each with its [`Stream::named_by`].
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
-    /// What its messages take of their connections' shares, until none waits for a batch.
-    pub(crate) shares: Vec<Room>,
+    /// Its messages' reservations in their connections' shares. They are released when no message
+    /// waits for a batch.
+    pub(crate) shares: Vec<Reservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     /// The engine's replay socket.
@@ -86,7 +87,7 @@ pub(crate) struct TrackedPublisher {
     pub(crate) shares_replay: bool,
     /// The connection and sequence of the newest message that was no duplicate, unless a
     /// connection has come since.
-    pub(crate) speaker: Option<(ConnectionId, u64)>,
+    pub(crate) last_sender: Option<(ConnectionId, u64)>,
     /// How often its connections have contradicted each other.
     pub(crate) contradictions: u32,
     /// The newest live sequence, and when it came.
@@ -133,7 +134,7 @@ impl TrackedPublisher {
             topic: None,
             is_pooled: false,
             shares_replay: false,
-            speaker: None,
+            last_sender: None,
             contradictions: 0,
             heard: None,
             refused: false,
@@ -143,7 +144,7 @@ impl TrackedPublisher {
     }
 
     /// Whether two processes publish under its name. One contradiction is a restart.
-    pub(crate) fn has_two_voices(&self) -> bool {
+    pub(crate) fn has_shared_name(&self) -> bool {
         self.contradictions > 1
     }
 
@@ -151,14 +152,18 @@ impl TrackedPublisher {
     pub(crate) fn lose_replay(&mut self) {
         self.replay = None;
         let tasks = [self.replay_task.take(), self.replay_watch.take()];
-        tasks.into_iter().flatten().for_each(|task| task.abort());
+        for task in tasks.into_iter().flatten() {
+            task.abort();
+        }
         self.sequencer.lose_replay(!self.connections.is_empty());
     }
 
     /// Counts and reports what the sequencer noticed.
     pub(crate) fn note(&mut self, note: Note, publisher: &Publisher, context: &TranslateContext) {
         let metrics = &context.metrics;
+        let findings = &context.findings;
         let subject = || publisher.to_string();
+
         match note {
             Note::LiveDuplicate => metrics.messages.add("duplicate", 1),
             Note::HeldDropped => metrics.messages.add("held_dropped", 1),
@@ -166,34 +171,16 @@ impl TrackedPublisher {
             Note::GapGivenUp(count) => {
                 metrics.gaps.add("lost", count.max(1));
                 self.lost = self.lost.saturating_add(count);
-                if self.has_two_voices() {
-                    return;
+                // A shared name causes gaps, and has a finding of its own.
+                if !self.has_shared_name() {
+                    findings.add(FindingKind::Lost, &subject(), || self.describe_loss(count));
                 }
-                let advice = match self.replay {
-                    None if self.is_pooled => "start the engine with a replay_endpoint",
-                    Some(_) => {
-                        "the engine's replay buffer no longer has them: raise its buffer_steps"
-                    }
-                    None => {
-                        "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with \
-                         --replay-port 5558, or replay=tcp://IP:5558 in --connect"
-                    }
-                };
-                let describe = || Description {
-                    seen: format!("{count} messages missing"),
-                    expected: "every message from 0 on".to_owned(),
-                    advice: advice.to_owned(),
-                };
-                context
-                    .findings
-                    .add(FindingKind::Lost, &subject(), describe);
             }
             Note::Restarted => {
                 self.restarts += 1;
                 metrics.restarts.add("state", 1);
                 clear_findings_of_past_engine(&subject(), context);
-                let kind = FindingKind::ClockWentBack;
-                context.findings.clear(kind, &subject());
+                findings.clear(FindingKind::ClockWentBack, &subject());
             }
             Note::ResetNeeded => {
                 self.restarts += 1;
@@ -201,45 +188,48 @@ impl TrackedPublisher {
                 clear_findings_of_past_engine(&subject(), context);
             }
             Note::ClockWentBack => {
-                let describe = || Description {
-                    seen: "messages in order that are older than those before them".to_owned(),
-                    expected: "an engine clock that goes forward".to_owned(),
-                    advice: "keep the engine's clock in step (NTP), and restart the engine: \
-                             without a replay address, what it holds is uncertain until then"
-                        .to_owned(),
-                };
-                let kind = FindingKind::ClockWentBack;
-                context.findings.add(kind, &subject(), describe);
+                findings.add(FindingKind::ClockWentBack, &subject(), describe_clock);
             }
             Note::MarkedSuspect => metrics.gaps.add("doubted", 1),
             Note::EndMark => metrics.messages.add("rejected", 1),
             Note::ReplayGivenUp | Note::ReplayUnanswered => {
                 metrics.replays.add("given_up", 1);
-                let address = self.replay.as_ref().map(ToString::to_string);
-                let describe = || Description {
-                    seen: format!("no replay from {}", address.unwrap_or_default()),
-                    expected: "an answer of the engine's replay socket".to_owned(),
-                    advice: "set the engine's replay_endpoint to this port and let KVAtlas reach \
-                             it, or leave out --replay-port (ingest.replay_port)"
-                        .to_owned(),
-                };
-                context
-                    .findings
-                    .add(FindingKind::NoReplay, &subject(), describe);
+                findings.add(FindingKind::NoReplay, &subject(), || {
+                    self.describe_missing_replay()
+                });
             }
             Note::Refused => {
                 self.refused = true;
                 metrics.messages.add("refused", 1);
-                let describe = || Description {
-                    seen: "the store refused the publisher's messages".to_owned(),
-                    expected: "fewer publishers and key spaces than the store's limits".to_owned(),
-                    advice: "raise the store's limits, or remove endpoints that are gone"
-                        .to_owned(),
-                };
-                context
-                    .findings
-                    .add(FindingKind::Refused, &subject(), describe);
+                findings.add(FindingKind::Refused, &subject(), describe_refusal);
             }
+        }
+    }
+
+    fn describe_loss(&self, count: u64) -> Description {
+        let advice = match self.replay {
+            Some(_) => "the engine's replay buffer no longer has them: raise its buffer_steps",
+            None if self.is_pooled => "start the engine with a replay_endpoint",
+            None => {
+                "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with \
+                 --replay-port 5558, or replay=tcp://IP:5558 in --connect"
+            }
+        };
+        Description {
+            seen: format!("{count} messages missing"),
+            expected: "every message from 0 on".to_owned(),
+            advice: advice.to_owned(),
+        }
+    }
+
+    fn describe_missing_replay(&self) -> Description {
+        let address = self.replay.as_ref().map(ToString::to_string);
+        Description {
+            seen: format!("no replay from {}", address.unwrap_or_default()),
+            expected: "an answer of the engine's replay socket".to_owned(),
+            advice: "set the engine's replay_endpoint to this port and let KVAtlas reach \
+                     it, or leave out --replay-port (ingest.replay_port)"
+                .to_owned(),
         }
     }
 
@@ -248,8 +238,8 @@ impl TrackedPublisher {
             publisher: publisher.clone(),
             model: self.translator.model().name.to_string(),
             connections: self.connections.len(),
-            named_by: self.connections.iter().map(|(_, by)| *by).collect(),
-            silent_for: self.heard.map(|(_, at)| at.elapsed()),
+            named_by: self.connections.iter().map(|(_, remote)| *remote).collect(),
+            silent_for: self.heard.map(|(_, received_at)| received_at.elapsed()),
             heard: self.heard.map(|(sequence, _)| sequence),
             cursor: self.sequencer.cursor(),
             replaying: self.sequencer.recovering(),
@@ -261,11 +251,32 @@ impl TrackedPublisher {
     }
 }
 
+fn describe_clock() -> Description {
+    Description {
+        seen: "messages in order that are older than those before them".to_owned(),
+        expected: "an engine clock that goes forward".to_owned(),
+        advice: "keep the engine's clock in step (NTP), and restart the engine: \
+                 without a replay address, what it holds is uncertain until then"
+            .to_owned(),
+    }
+}
+
+fn describe_refusal() -> Description {
+    Description {
+        seen: "the store refused the publisher's messages".to_owned(),
+        expected: "fewer publishers and key spaces than the store's limits".to_owned(),
+        advice: "raise the store's limits, or remove endpoints that are gone".to_owned(),
+    }
+}
+
 /// Reports an IPv6 address whose last group may be meant as a port.
 pub(crate) fn check_port(publisher: &Publisher, stream: &Stream, findings: &Findings) {
     let address = publisher.endpoint.address();
-    let port = stream.named_by.and_then(|peer| unclear_port(address, peer));
+    let port = stream
+        .named_by
+        .and_then(|remote| unclear_port(address, remote));
     let Some(port) = port else { return };
+
     let describe = || Description {
         seen: format!("an IPv6 address without a port: {address}"),
         expected: "[ip]:port, if requests go to a port".to_owned(),

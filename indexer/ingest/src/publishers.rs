@@ -13,7 +13,7 @@ use crate::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::models::Models;
-use crate::order::{ReplayEnd, Sequencer, Work};
+use crate::order::{ReplayEnd, Work};
 use crate::publisher::{PublisherView, TrackedPublisher};
 use crate::queue::{ConnectionId, LiveMessage};
 use crate::replay::{ReplayNews, Replayed, Replayer};
@@ -30,7 +30,7 @@ const HELD_BYTES: usize = 64 << 20;
 /// Estimated bytes of one publisher in a batch. Others wait while the store applies them.
 const COMMAND_BYTES: usize = 256 << 10;
 
-/// Publishers without a connection that are looked at to make room for a new one.
+/// Publishers without a connection that are examined when one must be evicted.
 const EVICTION_CANDIDATES: usize = 16;
 
 /// All publishers of an ingestor. Only the driver has them.
@@ -54,11 +54,12 @@ pub(crate) struct Publishers {
     held_bytes: usize,
 }
 
-/// There is no room for one more publisher.
+/// A limit that one more publisher would exceed.
 struct PublisherLimit {
     /// The subject of the finding.
     subject: String,
     limit: usize,
+    /// The words after "publishers" in the finding, which say what the limit applies to.
     whose: &'static str,
 }
 
@@ -100,8 +101,11 @@ impl Publishers {
 
     /// In order of their names.
     pub(crate) fn views(&self) -> Vec<PublisherView> {
-        let known = self.known.iter();
-        let mut views: Vec<_> = known.map(|(name, known)| known.view(name)).collect();
+        let mut views: Vec<_> = self
+            .known
+            .iter()
+            .map(|(name, known)| known.view(name))
+            .collect();
         views.sort_by(|a, b| a.publisher.cmp(&b.publisher));
         views
     }
@@ -118,27 +122,32 @@ impl Publishers {
             Ok(publisher) => publisher,
             Err(full) => return self.refuse(&stream, &full),
         };
-        let room = self.held_bytes < HELD_BYTES;
+
+        let has_capacity = self.held_bytes < HELD_BYTES;
         self.update(&publisher, |known, context| {
             let sequence = received.sequence;
             known.heard = Some((sequence, Instant::now()));
+
             let pending = known.translator.translate(received, context);
             let alone = known.connections.len() <= 1;
-            known.sequencer.live(pending, alone, room);
+            known.sequencer.live(pending, alone, has_capacity);
             known.shares.push(share);
-            clashes::check_voice(known, &publisher, (connection, sequence), &context.findings);
+
+            clashes::check_shared_name(known, &publisher, connection, sequence, &context.findings);
         });
         drop(permit);
     }
 
     pub(crate) fn replayed(&mut self, replayed: Replayed) {
         let run = replayed.run;
-        self.update(&replayed.publisher, |known, context| match replayed.news {
+        let publisher = &replayed.publisher;
+
+        self.update(publisher, |known, context| match replayed.news {
             ReplayNews::Message(received, topic) => {
-                let (publisher, findings) = (&replayed.publisher, &context.findings);
-                if !clashes::check_replayed(known, publisher, topic.as_deref(), findings) {
+                if !clashes::check_replayed(known, publisher, topic.as_deref(), &context.findings) {
                     return;
                 }
+
                 context.metrics.replay_messages.inc();
                 let pending = known.translator.translate(*received, context);
                 known.sequencer.replayed(run, pending);
@@ -146,9 +155,10 @@ impl Publishers {
             ReplayNews::Ended(end) => {
                 context.metrics.replays.add(end.label(), 1);
                 if end == ReplayEnd::Complete {
-                    let subject = replayed.publisher.to_string();
+                    let subject = publisher.to_string();
                     context.findings.clear(FindingKind::NoReplay, &subject);
                 }
+
                 known.sequencer.replay_ended(run, end);
                 if end == ReplayEnd::Complete && known.is_pooled {
                     known.sequencer.introduce(&known.translator.model().name);
@@ -169,14 +179,17 @@ impl Publishers {
     pub(crate) fn take_batch(&mut self, limits: BatchLimits) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
         let mut left = limits;
-        let (mut batch, mut works) = (Batch::default(), Vec::new());
+        let mut batch = Batch::default();
+        let mut works = Vec::new();
+
         while left.messages > 0 && left.bytes > 0 {
             let Some(publisher) = self.ready.pop_front() else {
                 break;
             };
             let taken = self.update(&publisher, |known, _| {
                 known.queued = false;
-                let (name, model) = (Publisher::clone(&publisher), &known.translator.model().name);
+                let name = Publisher::clone(&publisher);
+                let model = &known.translator.model().name;
                 let bytes = left.bytes.min(COMMAND_BYTES);
                 known
                     .sequencer
@@ -185,13 +198,17 @@ impl Publishers {
             let Some((command, work)) = taken.flatten() else {
                 continue;
             };
+
+            // A command without messages counts as one message of one byte.
             let messages = work.messages();
             let bytes: usize = messages.iter().map(|message| message.bytes()).sum();
             left.messages = left.messages.saturating_sub(messages.len().max(1));
             left.bytes = left.bytes.saturating_sub(bytes.max(1));
+
             batch.commands.push(command);
             works.push((publisher, work));
         }
+
         (batch, works)
     }
 
@@ -201,6 +218,7 @@ impl Publishers {
         messages.add("applied", u64::from(outcome.applied));
         messages.add("duplicate", u64::from(outcome.duplicates));
         messages.add("stale", u64::from(outcome.stale));
+
         self.update(&publisher, |known, context| {
             if outcome.applied > 0 && std::mem::take(&mut known.refused) {
                 let subject = publisher.to_string();
@@ -222,26 +240,24 @@ impl Publishers {
         stream: &Stream,
     ) -> Result<Arc<Publisher>, PublisherLimit> {
         let known = self.known.get_key_value(&stream.publisher);
-        let same_model = known.is_some_and(|(_, known)| {
+        let has_same_model = known.is_some_and(|(_, known)| {
             let name = &*known.translator.model().name;
             *name == *stream.model || *self.models.resolve(&stream.model).name == *name
         });
-        let mut connections = known.iter().flat_map(|(_, known)| &known.connections);
-        let attached = connections.any(|(attached, _)| *attached == connection);
+        let is_attached = known.is_some_and(|(_, known)| {
+            known
+                .connections
+                .iter()
+                .any(|(other, _)| *other == connection)
+        });
         let known = known.map(|(name, _)| Arc::clone(name));
-        if !attached {
-            let limit = self.settings.publishers_per_connection();
-            let delivered = self.connections.get(&connection);
-            if delivered.is_some_and(|delivered| delivered.len() >= limit) {
-                return Err(PublisherLimit {
-                    subject: connection.peer.to_string(),
-                    limit,
-                    whose: " of one connection",
-                });
-            }
+
+        if !is_attached {
+            self.check_connection_limit(connection)?;
         }
+
         let publisher = match known {
-            Some(known) if same_model => known,
+            Some(known) if has_same_model => known,
             Some(known) => {
                 self.change_model(&known, &stream.model);
                 known
@@ -252,10 +268,25 @@ impl Publishers {
                 whose: "",
             })?,
         };
-        if !attached {
+
+        if !is_attached {
             self.attach(&publisher, connection, stream);
         }
         Ok(publisher)
+    }
+
+    /// Fails if the connection may not deliver one more publisher.
+    fn check_connection_limit(&self, connection: ConnectionId) -> Result<(), PublisherLimit> {
+        let limit = self.settings.publishers_per_connection();
+        let delivered = self.connections.get(&connection).map_or(0, Vec::len);
+        if delivered >= limit {
+            return Err(PublisherLimit {
+                subject: connection.remote.to_string(),
+                limit,
+                whose: " of one connection",
+            });
+        }
+        Ok(())
     }
 
     fn change_model(&mut self, publisher: &Arc<Publisher>, model: &str) {
@@ -268,22 +299,23 @@ impl Publishers {
         }
     }
 
-    /// `None` if there is no room.
+    /// Adds the stream's publisher. `None` if the table is full and no publisher can be evicted.
     fn add(&mut self, stream: &Stream) -> Option<Arc<Publisher>> {
         if self.known.len() >= self.settings.publishers {
-            let idle = |name: &&Arc<Publisher>| {
-                let known = self.known.get(*name);
-                known.is_some_and(|known| known.sequencer.idle())
-            };
-            let mut candidates = self.disconnected.iter().take(EVICTION_CANDIDATES);
-            let evicted = candidates.find(idle).map(Arc::clone)?;
+            let evicted = self
+                .disconnected
+                .iter()
+                .take(EVICTION_CANDIDATES)
+                .find(|name| self.is_idle(name))
+                .map(Arc::clone)?;
             self.remove(&evicted);
         }
+
         let publisher = Arc::new(stream.publisher.clone());
         let model = self.models.resolve(&stream.model);
-        let (name, replay) = (Arc::clone(&publisher), stream.replay.clone());
-        let known = TrackedPublisher::new(name, model, replay);
+        let known = TrackedPublisher::new(Arc::clone(&publisher), model, stream.replay.clone());
         self.known.insert(Arc::clone(&publisher), known);
+
         self.context.metrics.publishers.inc();
         self.context.findings.clear(FindingKind::Refused, INGESTOR);
         Some(publisher)
@@ -291,12 +323,15 @@ impl Publishers {
 
     /// Forgets a publisher with its findings, unless a connection delivers it.
     pub(crate) fn forget(&mut self, publisher: &Publisher) {
-        let known = self.known.get(publisher);
-        if self.disconnected.contains(publisher)
-            && known.is_some_and(|known| known.sequencer.idle())
-        {
+        if self.disconnected.contains(publisher) && self.is_idle(publisher) {
             self.remove(publisher);
         }
+    }
+
+    fn is_idle(&self, publisher: &Publisher) -> bool {
+        self.known
+            .get(publisher)
+            .is_some_and(|known| known.sequencer.idle())
     }
 
     fn remove(&mut self, publisher: &Publisher) {
@@ -307,10 +342,11 @@ impl Publishers {
         self.context.findings.forget(&publisher.to_string());
     }
 
-    /// Reports a full table once for all publishers, because peers choose their names.
+    /// Reports a full table once for all publishers, because senders choose their names.
     fn refuse(&self, stream: &Stream, full: &PublisherLimit) {
         let PublisherLimit { limit, whose, .. } = full;
         self.context.metrics.messages.add("refused", 1);
+
         let describe = || Description {
             seen: format!(
                 "no room for {}; {limit} publishers{whose} are known",
@@ -332,46 +368,35 @@ impl Publishers {
     ) -> Option<R> {
         let known = self.known.get_mut(publisher)?;
         let metrics = &self.context.metrics;
-        let sums = |sequencer: &Sequencer| (sequencer.ready_bytes(), sequencer.held_bytes());
-        let (ready, held) = sums(&known.sequencer);
-        let recovering = known.sequencer.recovering();
+
+        let ready_before = known.sequencer.ready_bytes();
+        let held_before = known.sequencer.held_bytes();
+        let was_recovering = known.sequencer.recovering();
         let result = change(known, &self.context);
-        let (now_ready, now_held) = sums(&known.sequencer);
-        if now_ready == 0 {
+
+        let ready = known.sequencer.ready_bytes();
+        let held = known.sequencer.held_bytes();
+        if ready == 0 {
             known.shares.clear();
         }
-        self.pending_bytes = (self.pending_bytes + now_ready).saturating_sub(ready);
-        self.held_bytes = (self.held_bytes + now_held).saturating_sub(held);
+        self.pending_bytes = (self.pending_bytes + ready).saturating_sub(ready_before);
+        self.held_bytes = (self.held_bytes + held).saturating_sub(held_before);
+
         let gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         metrics.pending_bytes.set(gauge(self.pending_bytes));
         metrics.held_bytes.set(gauge(self.held_bytes));
-        match (recovering, known.sequencer.recovering()) {
-            (false, true) => drop(metrics.replaying.inc()),
-            (true, false) => drop(metrics.replaying.dec()),
-            _ => {}
+        let is_recovering = known.sequencer.recovering();
+        if is_recovering && !was_recovering {
+            metrics.replaying.inc();
+        } else if was_recovering && !is_recovering {
+            metrics.replaying.dec();
         }
+
         for note in known.sequencer.take_notes() {
             known.note(note, publisher, &self.context);
         }
-        let pause = known.sequencer.take_pause();
-        let order = known.sequencer.take_replay().zip(known.replay.as_ref());
-        let task = match (pause, order) {
-            (Some(run), _) => Some(self.replayer.pause(publisher, run)),
-            (None, Some((order, address))) => self.replayer.start(publisher, address, order),
-            (None, None) => None,
-        };
-        if let Some(task) = task
-            && let Some(before) = known.replay_task.replace(task)
-        {
-            before.abort();
-        }
-        if known.sequencer.replay_unanswered()
-            && known.replay_watch.is_none()
-            && !known.connections.is_empty()
-            && let Some(address) = &known.replay
-        {
-            known.replay_watch = Some(self.replayer.watch(publisher, address));
-        }
+        start_replay_tasks(known, publisher, &self.replayer);
+
         if known.sequencer.has_work() && !known.queued {
             known.queued = true;
             if self.ready.is_empty() {
@@ -380,6 +405,35 @@ impl Publishers {
             self.ready.push_back(Arc::clone(publisher));
         }
         Some(result)
+    }
+}
+
+/// Starts the pause or the replay that the sequencer wants, and probes a replay socket that does
+/// not answer.
+fn start_replay_tasks(
+    known: &mut TrackedPublisher,
+    publisher: &Arc<Publisher>,
+    replayer: &Replayer,
+) {
+    let pause = known.sequencer.take_pause();
+    let request = known.sequencer.take_replay();
+    let task = match (pause, request, &known.replay) {
+        (Some(run), _, _) => Some(replayer.pause(publisher, run)),
+        (None, Some(request), Some(address)) => replayer.start(publisher, address, request),
+        _ => None,
+    };
+    if let Some(task) = task
+        && let Some(before) = known.replay_task.replace(task)
+    {
+        before.abort();
+    }
+
+    if known.sequencer.replay_unanswered()
+        && known.replay_watch.is_none()
+        && !known.connections.is_empty()
+        && let Some(address) = &known.replay
+    {
+        known.replay_watch = Some(replayer.watch(publisher, address));
     }
 }
 

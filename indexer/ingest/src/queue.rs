@@ -3,8 +3,8 @@
 //! Each connection has a share. Its messages count against that share until they go into a batch,
 //! so a flood waits in its own socket, and not in front of other connections' messages.
 //!
-//! Engines behind a relay have one connection, and so one share. Replays have no share. What waits in
-//! a socket when its engine reconnects is fetched by replay, or is lost.
+//! Engines behind a relay have one connection, and so one share. Replays have no share. Messages
+//! that wait in a socket when their engine reconnects are fetched by replay, or are lost.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
 use crate::source::Stream;
 use crate::translate::ReceivedMessage;
-use crate::zmtp::{Budget, Room};
+use crate::zmtp::{Budget, Reservation};
 
 /// Bytes on the wire of one connection's messages that wait for a batch. A message counts as 1 KiB
 /// at least, and a larger one than the share waits alone.
@@ -29,7 +29,7 @@ const SHARE_BYTES: usize = 1 << 20;
 pub(crate) struct ConnectionId {
     /// Unique within the ingestor.
     pub(crate) number: u64,
-    pub(crate) peer: IpAddr,
+    pub(crate) remote: IpAddr,
 }
 
 /// What connections tell the driver.
@@ -40,7 +40,7 @@ pub(crate) enum Inbound {
         /// `None` if only its messages tell who publishes.
         stream: Option<Arc<Stream>>,
     },
-    /// The engine's process has restarted, or what was heard of it may be another engine's.
+    /// The engine's process has restarted, or its events may have been another engine's.
     Replaced(Endpoint),
     Live(Box<LiveMessage>),
     Closed {
@@ -55,13 +55,13 @@ pub(crate) struct LiveMessage {
     pub(crate) received: ReceivedMessage,
     pub(crate) permit: QueuePermit,
     /// Its part of the connection's share.
-    pub(crate) share: Room,
+    pub(crate) share: Reservation,
 }
 
 /// Capacity in the queue, released on drop.
 #[derive(Debug)]
 pub(crate) struct QueuePermit {
-    _room: Room,
+    _reservation: Reservation,
     size: i64,
     messages: Gauge,
     bytes: Gauge,
@@ -75,7 +75,7 @@ impl Drop for QueuePermit {
 }
 
 /// The sending side. It applies back-pressure: a connection that waits here does not read its
-/// socket, and then the peer's own limits apply.
+/// socket, and then the sender's own limits apply.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
@@ -104,12 +104,17 @@ impl QueueSender {
         Budget::new(self.share_bytes)
     }
 
-    /// Waits for room for a message of `size` bytes, in its connection's share and in the queue.
-    pub(crate) async fn admit(&self, share: &Budget, size: usize) -> Option<(Room, QueuePermit)> {
+    /// Reserves `size` bytes for a message, in its connection's share and in the queue.
+    pub(crate) async fn admit(
+        &self,
+        share: &Budget,
+        size: usize,
+    ) -> Option<(Reservation, QueuePermit)> {
         let share = self.reserve(share, size).await?;
-        let room = self.reserve(&self.bytes, size).await?;
+        let reservation = self.reserve(&self.bytes, size).await?;
+
         let permit = QueuePermit {
-            _room: room,
+            _reservation: reservation,
             size: i64::try_from(size).unwrap_or(i64::MAX),
             messages: self.metrics.queue_messages.clone(),
             bytes: self.metrics.queue_bytes.clone(),
@@ -119,9 +124,9 @@ impl QueueSender {
         Some((share, permit))
     }
 
-    async fn reserve(&self, budget: &Budget, size: usize) -> Option<Room> {
-        if let Some(room) = budget.try_take(size) {
-            return Some(room);
+    async fn reserve(&self, budget: &Budget, size: usize) -> Option<Reservation> {
+        if let Some(reservation) = budget.try_take(size) {
+            return Some(reservation);
         }
         self.metrics.queue_waits.inc();
         budget.take(size).await
@@ -153,6 +158,7 @@ pub(crate) fn yield_if_slice_used() {
     thread_local! {
         static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     }
+
     if SINCE
         .get()
         .is_none_or(|since| since.elapsed() >= TIME_SLICE)

@@ -18,14 +18,14 @@ use crate::decode::parse_live;
 use crate::findings::{Description, FindingKind, Findings};
 use crate::metrics::IngestMetrics;
 use crate::queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
-use crate::source::{Source, StreamCache};
+use crate::source::{PublisherResolver, StreamCache};
 use crate::translate::{PayloadReader, PayloadSettings};
 use crate::zmtp::{Budget, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Silence after which the system probes the peer. A host that vanishes closes no connection.
+/// Silence after which the system probes the engine. A host that vanishes closes no connection.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Wait after a failed accept, usually for lack of file descriptors.
@@ -47,17 +47,18 @@ pub(crate) struct ReceiveContext {
     pub(crate) configured: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
-/// Accepts engines until the ingestor stops. A misbehaving peer ends only its own connection.
+/// Accepts engines until the ingestor stops. A misbehaving sender ends only its own connection.
 pub(crate) async fn accept_engines(
     context: Arc<ReceiveContext>,
     listener: TcpListener,
-    source: Arc<Source>,
+    resolver: Arc<PublisherResolver>,
     limit: usize,
     tasks: TaskTracker,
 ) {
     let permits = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
+
     while let Some(accepted) = context.stop.run_until_cancelled(listener.accept()).await {
-        let (stream, peer) = match accepted {
+        let (stream, remote) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 context.metrics.connection_errors.add("accept", 1);
@@ -70,46 +71,63 @@ pub(crate) async fn accept_engines(
             context.metrics.connection_errors.add("too_many", 1);
             continue;
         };
-        // An IPv6 socket reports IPv4 peers as mapped addresses.
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        let (context, source) = (Arc::clone(&context), Arc::clone(&source));
+
+        // An IPv6 socket reports IPv4 senders as mapped addresses.
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+        let context = Arc::clone(&context);
+        let resolver = Arc::clone(&resolver);
         tasks.spawn(async move {
             let _permit = permit;
-            let opening = context.open(stream, &source);
-            match context.stop.run_until_cancelled(opening).await {
-                None => {}
-                Some(Ok(connection)) => {
-                    context
-                        .receive_all(connection, &source, peer, &context.stop)
-                        .await
-                }
-                Some(Err(error)) => {
-                    context.metrics.connection_errors.add(error.label(), 1);
-                    let error = &error as &dyn Error;
-                    tracing::info!(%peer, error, "connection refused");
-                }
-            }
+            context.serve_accepted(stream, &resolver, remote).await;
         });
     }
 }
 
 impl ReceiveContext {
+    /// Performs the handshake with an engine that has connected, and receives from the engine.
+    async fn serve_accepted(
+        &self,
+        stream: TcpStream,
+        resolver: &PublisherResolver,
+        remote: SocketAddr,
+    ) {
+        let opening = self.open(stream, resolver);
+        match self.stop.run_until_cancelled(opening).await {
+            None => {}
+            Some(Ok(connection)) => {
+                self.receive_all(connection, resolver, remote, &self.stop)
+                    .await
+            }
+            Some(Err(error)) => {
+                self.metrics.connection_errors.add(error.label(), 1);
+                let error = &error as &dyn Error;
+                tracing::info!(peer = %remote, error, "connection refused");
+            }
+        }
+    }
+
     /// Performs the ZMTP handshake and subscribes.
     pub(crate) async fn open(
         &self,
         stream: TcpStream,
-        source: &Source,
+        resolver: &PublisherResolver,
     ) -> Result<ZmtpConnection, ZmtpError> {
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE)
             .with_interval(KEEPALIVE / 3);
         SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
         stream.set_nodelay(true)?;
-        let (limits, receiving) = (self.limits, self.receiving.clone());
-        let kind = SocketType::Sub;
-        let opening = ZmtpConnection::open(stream, kind, limits, receiving, HANDSHAKE_TIMEOUT);
-        let mut connection = opening.await?;
-        connection.subscribe(&source.topic_prefix).await?;
+
+        let budget = self.receiving.clone();
+        let mut connection = ZmtpConnection::open(
+            stream,
+            SocketType::Sub,
+            self.limits,
+            budget,
+            HANDSHAKE_TIMEOUT,
+        )
+        .await?;
+        connection.subscribe(&resolver.topic_prefix).await?;
         Ok(connection)
     }
 
@@ -117,57 +135,66 @@ impl ReceiveContext {
     pub(crate) async fn receive_all(
         &self,
         mut connection: ZmtpConnection,
-        source: &Source,
-        peer: SocketAddr,
+        resolver: &PublisherResolver,
+        remote: SocketAddr,
         stop: &CancellationToken,
     ) {
         let id = ConnectionId {
             number: self.connections.fetch_add(1, Ordering::Relaxed),
-            peer: peer.ip(),
+            remote: remote.ip(),
         };
         self.metrics.connections.inc();
         let opened = Inbound::Opened {
             connection: id,
-            stream: source.configured(peer.ip()).map(Arc::new),
+            stream: resolver.configured(remote.ip()).map(Arc::new),
         };
         self.queue.send(opened).await;
+
         let mut receiver = Receiver {
             context: self,
-            source,
+            resolver,
             id,
             share: self.queue.share(),
             cache: StreamCache::default(),
             payloads: PayloadReader::new(self.payloads.clone()),
         };
         let receiving = receiver.run(&mut connection);
-        let ended = stop.run_until_cancelled(receiving).await;
-        if let Some(error) = &ended {
-            self.metrics.connection_errors.add(error.label(), 1);
-            if matches!(error, ZmtpError::TooLarge { limit, .. } if *limit == self.limits.message_bytes)
-            {
-                // Not the bare address, whose findings end with the connection.
-                let subject = format!("engine at {}", peer.ip());
-                self.findings
-                    .add(FindingKind::TooLarge, &subject, || Description {
-                        seen: format!("{error}; the connection was closed"),
-                        expected: "messages within ingest.message_bytes".to_owned(),
-                        advice: "raise ingest.message_bytes".to_owned(),
-                    });
-            }
-            let error = error as &dyn Error;
-            tracing::info!(%peer, error, "connection ended");
+        if let Some(error) = stop.run_until_cancelled(receiving).await {
+            self.report_end(&error, remote);
         }
+
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
-        self.findings.forget(&peer.ip().to_string());
+        self.findings.forget(&remote.ip().to_string());
         let closed = Inbound::Closed { connection: id };
         self.queue.send(closed).await;
+    }
+
+    /// Counts and logs the error that ended a connection.
+    fn report_end(&self, error: &ZmtpError, remote: SocketAddr) {
+        self.metrics.connection_errors.add(error.label(), 1);
+
+        if let ZmtpError::TooLarge { limit, .. } = error
+            && *limit == self.limits.message_bytes
+        {
+            // The subject is not the bare address, whose findings end with the connection.
+            let subject = format!("engine at {}", remote.ip());
+            let describe = || Description {
+                seen: format!("{error}; the connection was closed"),
+                expected: "messages within ingest.message_bytes".to_owned(),
+                advice: "raise ingest.message_bytes".to_owned(),
+            };
+            self.findings.add(FindingKind::TooLarge, &subject, describe);
+        }
+
+        let error = error as &dyn Error;
+        tracing::info!(peer = %remote, error, "connection ended");
     }
 }
 
 struct Receiver<'a> {
     context: &'a ReceiveContext,
-    source: &'a Source,
+    resolver: &'a PublisherResolver,
     id: ConnectionId,
     share: Budget,
     cache: StreamCache,
@@ -177,25 +204,28 @@ struct Receiver<'a> {
 impl Receiver<'_> {
     async fn run(&mut self, connection: &mut ZmtpConnection) -> ZmtpError {
         loop {
-            match connection.receive().await {
+            let message = match connection.receive().await {
+                Ok(message) => message,
                 Err(error) => return error,
-                Ok(message) => {
-                    if !self.forward(message).await {
-                        return ZmtpError::Closed;
-                    }
-                    yield_if_slice_used();
-                }
+            };
+            if !self.forward(message).await {
+                return ZmtpError::Closed;
             }
+            yield_if_slice_used();
         }
     }
 
     /// Decodes and queues one message. False if the driver has ended.
     async fn forward(&mut self, message: Received) -> bool {
-        let Received { frames, room } = message;
+        let Received {
+            frames,
+            reservation,
+        } = message;
         let metrics = &self.context.metrics;
         let size: usize = frames.iter().map(|frame| frame.len()).sum();
         metrics.received.inc();
         metrics.received_bytes.inc_by(size as u64);
+
         let frame = match parse_live(&frames) {
             Ok(frame) => frame,
             Err(error) => {
@@ -207,18 +237,20 @@ impl Receiver<'_> {
                 return true;
             }
         };
+
         let Some((share, permit)) = self.context.queue.admit(&self.share, size).await else {
             return false;
         };
         // From here on the queue's permit counts the message.
-        drop(room);
+        drop(reservation);
+
         let received = self
             .payloads
             .read(frame.sequence, frame.stream, &frame.payload);
-        let (topic, peer) = (frame.topic, self.id.peer);
+        let topic = frame.topic;
         let resolved = self
             .cache
-            .resolve(self.source, topic, received.rank(), peer);
+            .resolve(self.resolver, topic, received.rank(), self.id.remote);
         let stream = match resolved {
             Ok(stream) => stream,
             Err(error) => {
@@ -236,6 +268,7 @@ impl Receiver<'_> {
                 return true;
             }
         };
+
         let live = LiveMessage {
             connection: self.id,
             stream,
@@ -249,8 +282,9 @@ impl Receiver<'_> {
     fn reject(&self, cause: &'static str, describe: impl FnOnce() -> Description) {
         self.context.metrics.decode_errors.add(cause, 1);
         self.context.metrics.messages.add("rejected", 1);
-        let subject = self.id.peer.to_string();
-        let kind = FindingKind::UnknownSource;
-        self.context.findings.add(kind, &subject, describe);
+        let subject = self.id.remote.to_string();
+        self.context
+            .findings
+            .add(FindingKind::UnknownSource, &subject, describe);
     }
 }

@@ -29,7 +29,7 @@ use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, repla
 use crate::order::{ReplayEnd, ReplayRequest};
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
-use crate::zmtp::{Budget, MessageLimits, Room, SocketType, ZmtpConnection, ZmtpError};
+use crate::zmtp::{Budget, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError};
 use fairness::{PerHostLimit, ReplayPace};
 
 /// Capacity of the channel from replays to the driver.
@@ -66,7 +66,7 @@ pub(crate) struct Replayed {
     pub(crate) run: u64,
     pub(crate) news: ReplayNews,
     /// The message's share of the queue's byte budget.
-    _room: Option<Room>,
+    _reservation: Option<Reservation>,
 }
 
 #[derive(Debug)]
@@ -146,6 +146,7 @@ impl Replayer {
         let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
         let open = slots.saturating_mul(OPEN_PER_SLOT);
         let queue_bytes = settings.queue_budget();
+
         let replayer = Self {
             running_per_host: PerHostLimit::new(1),
             open_per_host: PerHostLimit::new(OPEN_PER_HOST),
@@ -171,7 +172,8 @@ impl Replayer {
     /// Sends [`ReplayNews::Paused`] after 50 to 100% of
     /// [`IngestSettings::replay_pause`].
     pub(crate) fn pause(&self, publisher: &Arc<Publisher>, run: u64) -> AbortHandle {
-        let (replayer, publisher) = (self.clone(), Arc::clone(publisher));
+        let replayer = self.clone();
+        let publisher = Arc::clone(publisher);
         let pause = async move {
             tokio::time::sleep(replayer.pause.delay(1)).await;
             let paused = replayer.send(&publisher, run, ReplayNews::Paused, None);
@@ -190,14 +192,18 @@ impl Replayer {
         if self.stop.is_cancelled() {
             return None;
         }
-        let (publisher, address) = (Arc::clone(publisher), address.clone());
-        let replay = self.clone().run(publisher, address, request);
+        let replay = self
+            .clone()
+            .run(Arc::clone(publisher), address.clone(), request);
         Some(self.tasks.spawn(replay).abort_handle())
     }
 
     /// Probes an unresponsive replay socket periodically, and reports when it answers.
     pub(crate) fn watch(&self, publisher: &Arc<Publisher>, address: &TcpAddress) -> AbortHandle {
-        let (replayer, publisher, address) = (self.clone(), Arc::clone(publisher), address.clone());
+        let replayer = self.clone();
+        let publisher = Arc::clone(publisher);
+        let address = address.clone();
+
         let watch = async move {
             let stop = replayer.stop.clone();
             let answers = async {
@@ -225,20 +231,21 @@ impl Replayer {
         address: TcpAddress,
         is_alone: bool,
     ) -> AbortHandle {
-        let (replayer, publisher) = (self.clone(), Arc::clone(publisher));
+        let replayer = self.clone();
+        let publisher = Arc::clone(publisher);
         let stop = self.stop.clone();
+
         let watch = async move {
             let deadline = Instant::now() + RECONNECT_TIME;
             tokio::time::sleep(CLOSING_TIME).await;
-            let connecting = TcpStream::connect((address.host(), address.port()));
-            let connected = tokio::time::timeout_at(deadline, connecting).await;
-            let failure = connected.ok().and_then(Result::err);
-            if failure.is_none_or(|error| error.kind() != std::io::ErrorKind::ConnectionRefused) {
+
+            if !is_refused(&address, deadline).await {
                 if !is_alone {
                     return;
                 }
                 tokio::time::sleep_until(deadline).await;
             }
+
             replayer
                 .send(&publisher, 0, ReplayNews::Absent, None)
                 .await
@@ -257,6 +264,7 @@ impl Replayer {
         if request.failures > 0 {
             tokio::time::sleep(self.backoff.delay(request.failures)).await;
         }
+
         let end = match self.fetch(&publisher, &address, request).await {
             Ok(()) => ReplayEnd::Complete,
             Err(ReplayError::Stopped) => return,
@@ -266,6 +274,7 @@ impl Replayer {
                 problem.end()
             }
         };
+
         let ended = ReplayNews::Ended(end);
         self.send(&publisher, request.run, ended, None).await.ok();
     }
@@ -279,17 +288,34 @@ impl Replayer {
         let addresses = self
             .with_timeout(async { Ok(address.resolve().await?) })
             .await?;
-        let host = addresses.first().map(SocketAddr::ip);
-        let host = host.ok_or_else(|| ZmtpError::Io(std::io::ErrorKind::NotFound.into()))?;
-        let host_permit = self.open_per_host.acquire(host).await;
-        let _host_permit = host_permit.ok_or(ReplayError::Stopped)?;
-        let open = Arc::clone(&self.open).acquire_owned().await;
-        let _open = open.map_err(|_| ReplayError::Stopped)?;
+        let Some(host) = addresses.first().map(SocketAddr::ip) else {
+            return Err(ZmtpError::Io(std::io::ErrorKind::NotFound.into()).into());
+        };
+
+        // A connection needs a permit of its host, and then one of the ingestor.
+        let _open_at_host = self
+            .open_per_host
+            .acquire(host)
+            .await
+            .ok_or(ReplayError::Stopped)?;
+        let _open = self
+            .open
+            .acquire()
+            .await
+            .map_err(|_| ReplayError::Stopped)?;
         let mut connection = self.with_timeout(self.connect(&addresses)).await?;
-        let running = self.running_per_host.acquire(host).await;
-        let _running = running.ok_or(ReplayError::Stopped)?;
-        let slot = Arc::clone(&self.slots).acquire_owned().await;
-        let _slot = slot.map_err(|_| ReplayError::Stopped)?;
+
+        // The replay needs two more, which a host that never answers cannot occupy.
+        let _running_at_host = self
+            .running_per_host
+            .acquire(host)
+            .await
+            .ok_or(ReplayError::Stopped)?;
+        let _slot = self
+            .slots
+            .acquire()
+            .await
+            .map_err(|_| ReplayError::Stopped)?;
         self.read_replay(&mut connection, publisher, request).await
     }
 
@@ -305,8 +331,14 @@ impl Replayer {
         let stream = TcpStream::connect(addresses).await?;
         stream.set_nodelay(true)?;
         let budget = self.receiving.clone();
-        let kind = SocketType::Dealer;
-        ZmtpConnection::open(stream, kind, self.limits, budget, self.timeout).await
+        ZmtpConnection::open(
+            stream,
+            SocketType::Dealer,
+            self.limits,
+            budget,
+            self.timeout,
+        )
+        .await
     }
 
     async fn read_replay<S: AsyncRead + AsyncWrite + Unpin>(
@@ -317,37 +349,44 @@ impl Replayer {
     ) -> Result<(), ReplayError> {
         let frames = replay_request(request.from);
         connection.send(&[&frames[0], &frames[1]]).await?;
+
         let mut pace = ReplayPace::new(self.timeout);
         let mut last: Option<u64> = None;
         let mut payloads = PayloadReader::new(self.payloads.clone());
         loop {
             let since = Instant::now();
-            let received = tokio::time::timeout(pace.next_timeout(), connection.receive()).await;
-            let received = received.map_err(|_| ReplayError::Silence(self.timeout))??;
+            let received = tokio::time::timeout(pace.next_timeout(), connection.receive())
+                .await
+                .map_err(|_| ReplayError::Silence(self.timeout))??;
             let frames = received.frames;
             let size = frames.iter().map(|frame| frame.len()).sum();
             pace.record(since.elapsed(), size);
-            let (sequence, stream, payload) = match parse_replay(&frames)? {
-                ReplayFrame::End => return Ok(()),
-                ReplayFrame::Message {
-                    sequence,
-                    stream,
-                    payload,
-                } => (sequence, stream, payload),
+
+            let ReplayFrame::Message {
+                sequence,
+                stream,
+                payload,
+            } = parse_replay(&frames)?
+            else {
+                return Ok(());
             };
+
             // A ROUTER silently drops what its queue cannot take.
-            if let Some(last) = last.filter(|last| Some(sequence) != last.checked_add(1)) {
+            if let Some(last) = last
+                && last.checked_add(1) != Some(sequence)
+            {
                 return Err(ReplayError::Hole {
                     last,
                     seen: sequence,
                 });
             }
             last = Some(sequence);
-            let room = self.queue.take(size).await;
-            drop(received.room);
+
+            let reservation = self.queue.take(size).await;
+            drop(received.reservation);
             let message = Box::new(payloads.read(sequence, stream, &payload));
             let news = ReplayNews::Message(message, replay_topic(&frames).map(Box::from));
-            self.send(publisher, request.run, news, room).await?;
+            self.send(publisher, request.run, news, reservation).await?;
         }
     }
 
@@ -356,18 +395,27 @@ impl Replayer {
         publisher: &Arc<Publisher>,
         run: u64,
         news: ReplayNews,
-        room: Option<Room>,
+        reservation: Option<Reservation>,
     ) -> Result<(), ReplayError> {
         let replayed = Replayed {
             publisher: Arc::clone(publisher),
             run,
             news,
-            _room: room,
+            _reservation: reservation,
         };
         self.news
             .send(replayed)
             .await
             .map_err(|_| ReplayError::Stopped)
+    }
+}
+
+/// Whether a connection to the address is refused before the deadline.
+async fn is_refused(address: &TcpAddress, deadline: Instant) -> bool {
+    let connecting = TcpStream::connect((address.host(), address.port()));
+    match tokio::time::timeout_at(deadline, connecting).await {
+        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        _ => false,
     }
 }
 

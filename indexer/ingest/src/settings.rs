@@ -142,11 +142,13 @@ impl IngestSettings {
         for (index, peer) in self.peers.iter().enumerate() {
             host_port::check_url(format!("peers.{index}"), peer, mistakes);
         }
+
         mistakes.at_least_one(&[
             ("queue_messages", self.queue_messages),
             ("connections", self.connections),
             ("publishers", self.publishers),
         ]);
+
         let message = ByteSize(self.message_bytes as u64);
         if self.message_bytes < 64 << 10 {
             mistakes.push("message_bytes", message, "at least 64KiB");
@@ -154,6 +156,7 @@ impl IngestSettings {
         if let Some(size) = self.offloaded_bytes.filter(|size| *size < ByteSize::mib(1)) {
             mistakes.push("offloaded_bytes", size, "at least 1MiB");
         }
+
         // A semaphore counts the queue's bytes in KiB.
         let most = ByteSize(1 << 40);
         match self.queue_bytes {
@@ -173,8 +176,8 @@ impl IngestSettings {
 
     /// `offloaded_bytes`, or its default on this machine.
     pub(crate) fn offloaded_budget(&self) -> usize {
-        let configured = self.offloaded_bytes;
-        configured.map_or_else(|| memory::share(8), ByteSize::as_usize)
+        self.offloaded_bytes
+            .map_or_else(|| memory::share(8), ByteSize::as_usize)
     }
 
     /// `queue_bytes`, or its default on this machine.
@@ -196,8 +199,10 @@ impl IngestSettings {
 
     /// The hash rules of all models; empty if no hashes are checked.
     pub(crate) fn hash_rules(&self) -> Vec<HashRules> {
-        let rules = self.models.iter().filter_map(|model| model.hash.clone());
-        rules.collect()
+        self.models
+            .iter()
+            .filter_map(|model| model.hash.clone())
+            .collect()
     }
 }
 

@@ -74,9 +74,13 @@ impl World {
         let store = Store::new();
         Self {
             random: Random(seed),
-            engines: (0..ENGINES).map(|at| Engine::new(at, kept)).collect(),
+            engines: (0..ENGINES).map(|index| Engine::new(index, kept)).collect(),
             feeds: (0..INGESTORS)
-                .map(|_| (0..ENGINES).map(|at| Feed::new(publisher(at))).collect())
+                .map(|_| {
+                    (0..ENGINES)
+                        .map(|index| Feed::new(publisher(index)))
+                        .collect()
+                })
                 .collect(),
             scorers: (0..SCORERS).map(|_| Scorer::new(&store)).collect(),
             store,
@@ -84,9 +88,11 @@ impl World {
     }
 
     async fn step(&mut self) {
-        let (engine, ingestor) = (self.random.below(ENGINES), self.random.below(INGESTORS));
+        let engine = self.random.below(ENGINES);
+        let ingestor = self.random.below(INGESTORS);
         let scorer = self.random.below(SCORERS);
         let feed = &mut self.feeds[ingestor][engine];
+
         match self.random.below(100) {
             0..30 => {
                 let message = self.engines[engine].step(&mut self.random);

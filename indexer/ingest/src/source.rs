@@ -19,7 +19,7 @@ pub(crate) struct Stream {
     pub(crate) model: String,
     /// The engine's replay socket.
     pub(crate) replay: Option<TcpAddress>,
-    /// The peer whose topic named the endpoint; `None` if the configuration named it.
+    /// The remote address, if a topic named the endpoint; `None` if the configuration named it.
     pub(crate) named_by: Option<IpAddr>,
     /// The topic of its messages, where that is known before a replay.
     pub(crate) topic: Option<Arc<str>>,
@@ -27,9 +27,9 @@ pub(crate) struct Stream {
     pub(crate) is_pooled: bool,
 }
 
-/// What a socket's configuration says about its publishers.
+/// Attributes the messages of one socket to publishers, by the socket's configuration.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct PublisherResolver {
     cluster: String,
     identity: Option<(Endpoint, String)>,
     /// Whether the identity takes precedence over the topic.
@@ -48,26 +48,26 @@ enum ReplaySocket {
     Address(TcpAddress),
     /// On the topic's host, this port + rank.
     TopicPort(u16),
-    /// On the connection's peer, because the configured host name may have many addresses.
-    PeerPort(u16),
+    /// On the connection's remote address, because the configured host name may have many.
+    RemotePort(u16),
 }
 
 /// Why a message cannot be attributed to a publisher.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SourceError {
+pub(crate) enum ResolveError {
     #[error("topic is empty and the socket has no configured identity")]
     Unnamed,
     #[error("{0}")]
     Topic(#[from] TopicError),
     #[error("{0}")]
     Endpoint(#[from] EndpointError),
-    #[error("topic names {named}, but the message comes from {peer}")]
-    OtherAddress { named: String, peer: IpAddr },
+    #[error("topic names {named}, but the message comes from {remote}")]
+    OtherAddress { named: String, remote: IpAddr },
     #[error("rank {rank} exceeds {RANK_MAX}")]
     Rank { rank: u32 },
 }
 
-impl SourceError {
+impl ResolveError {
     /// The name used in metrics.
     pub(crate) fn label(&self) -> &'static str {
         match self {
@@ -79,7 +79,7 @@ impl SourceError {
     }
 }
 
-impl Source {
+impl PublisherResolver {
     pub(crate) fn bound(
         config: &BindSettings,
         settings: &IngestSettings,
@@ -114,10 +114,11 @@ impl Source {
         let replay = match replay {
             None => ReplaySocket::Absent,
             Some(replay) if may_be_many && is_same_host(&replay) => {
-                ReplaySocket::PeerPort(replay.port())
+                ReplaySocket::RemotePort(replay.port())
             }
             Some(replay) => ReplaySocket::Address(replay),
         };
+
         Ok(Self {
             cluster: settings.cluster.clone(),
             identity: identity(&config.endpoint, &config.model, &settings.cluster)?,
@@ -154,9 +155,12 @@ impl Source {
     }
 
     /// The stream that the configuration names, known before the first message.
-    pub(crate) fn configured(&self, peer: IpAddr) -> Option<Stream> {
-        let (endpoint, model) = self.identity.clone().filter(|_| self.identity_overrides)?;
-        Some(self.stream(endpoint, model, self.rank, peer))
+    pub(crate) fn configured(&self, remote: IpAddr) -> Option<Stream> {
+        if !self.identity_overrides {
+            return None;
+        }
+        let (endpoint, model) = self.identity.clone()?;
+        Some(self.stream(endpoint, model, self.rank, remote))
     }
 
     /// Whether the configuration identifies the publisher, regardless of the topic.
@@ -170,53 +174,64 @@ impl Source {
         &self,
         topic: &str,
         rank: Option<u32>,
-        peer: IpAddr,
-    ) -> Result<Stream, SourceError> {
-        let rank = rank.filter(|_| !self.is_pooled).unwrap_or(self.rank);
-        if rank > RANK_MAX {
-            return Err(SourceError::Rank { rank });
-        }
-        if let Some((endpoint, model)) = self.identity.clone().filter(|_| self.identity_overrides) {
-            return Ok(self.stream(endpoint, model, rank, peer));
-        }
-        let (endpoint, model) = match Topic::parse(topic)? {
-            Topic::Unnamed => self.identity.clone().ok_or(SourceError::Unnamed)?,
-            Topic::Endpoint { address, model } => {
-                let address = with_brackets(address, peer);
-                let endpoint = Endpoint::new(&self.cluster, &address)?.canonical();
-                self.check_peer(endpoint.address(), peer)?;
-                return Ok(Stream {
-                    named_by: Some(peer.to_canonical()),
-                    topic: Some(topic.into()),
-                    ..self.stream(endpoint, model.to_owned(), rank, peer)
-                });
-            }
+        remote: IpAddr,
+    ) -> Result<Stream, ResolveError> {
+        // A pooled engine has named the rank of each socket itself.
+        let rank = match rank {
+            Some(rank) if !self.is_pooled => rank,
+            _ => self.rank,
         };
-        Ok(self.stream(endpoint, model, rank, peer))
+        if rank > RANK_MAX {
+            return Err(ResolveError::Rank { rank });
+        }
+
+        if self.identity_overrides
+            && let Some((endpoint, model)) = self.identity.clone()
+        {
+            return Ok(self.stream(endpoint, model, rank, remote));
+        }
+
+        match Topic::parse(topic)? {
+            Topic::Unnamed => {
+                let (endpoint, model) = self.identity.clone().ok_or(ResolveError::Unnamed)?;
+                Ok(self.stream(endpoint, model, rank, remote))
+            }
+            Topic::Endpoint { address, model } => {
+                let address = with_brackets(address, remote);
+                let endpoint = Endpoint::new(&self.cluster, &address)?.canonical();
+                self.check_remote(endpoint.address(), remote)?;
+                Ok(Stream {
+                    named_by: Some(remote.to_canonical()),
+                    topic: Some(topic.into()),
+                    ..self.stream(endpoint, model.to_owned(), rank, remote)
+                })
+            }
+        }
     }
 
-    fn check_peer(&self, address: &str, peer: IpAddr) -> Result<(), SourceError> {
+    fn check_remote(&self, address: &str, remote: IpAddr) -> Result<(), ResolveError> {
         let named = host_of(address);
-        if self.require_source_address && named.parse() != Ok(peer.to_canonical()) {
-            return Err(SourceError::OtherAddress {
+        if self.require_source_address && named.parse() != Ok(remote.to_canonical()) {
+            return Err(ResolveError::OtherAddress {
                 named: named.to_owned(),
-                peer,
+                remote,
             });
         }
         Ok(())
     }
 
-    fn stream(&self, endpoint: Endpoint, model: String, rank: u32, peer: IpAddr) -> Stream {
+    fn stream(&self, endpoint: Endpoint, model: String, rank: u32, remote: IpAddr) -> Stream {
         let replay = match &self.replay {
             ReplaySocket::Absent => None,
             ReplaySocket::Address(address) => Some(address.clone()),
             ReplaySocket::TopicPort(port) => TcpAddress::new(host_of(endpoint.address()), *port)
                 .and_then(|address| address.for_rank(rank))
                 .ok(),
-            ReplaySocket::PeerPort(port) => {
-                TcpAddress::new(&peer.to_canonical().to_string(), *port).ok()
+            ReplaySocket::RemotePort(port) => {
+                TcpAddress::new(&remote.to_canonical().to_string(), *port).ok()
             }
         };
+
         Stream {
             publisher: Publisher {
                 endpoint,
@@ -263,23 +278,24 @@ pub(crate) struct StreamCache {
 }
 
 impl StreamCache {
-    /// As [`Source::resolve`]. `rank` is `None` for an unreadable payload, which is attributed to
+    /// As [`PublisherResolver::resolve`]. `rank` is `None` for an unreadable payload, which is attributed to
     /// the topic's last rank.
     pub(crate) fn resolve(
         &mut self,
-        source: &Source,
+        resolver: &PublisherResolver,
         topic: &str,
         rank: Option<Option<u32>>,
-        peer: IpAddr,
-    ) -> Result<Arc<Stream>, SourceError> {
+        remote: IpAddr,
+    ) -> Result<Arc<Stream>, ResolveError> {
         if let Some((last_topic, last_rank, stream)) = &self.last
             && last_topic == topic
             && rank.is_none_or(|rank| rank == *last_rank)
         {
             return Ok(Arc::clone(stream));
         }
+
         let rank = rank.flatten();
-        let stream = Arc::new(source.resolve(topic, rank, peer)?);
+        let stream = Arc::new(resolver.resolve(topic, rank, remote)?);
         self.last = Some((topic.to_owned(), rank, Arc::clone(&stream)));
         Ok(stream)
     }

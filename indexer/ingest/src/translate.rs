@@ -9,6 +9,7 @@
 //! A KV-cache group that does not hold whole prefixes reaches the state only as markers. Blocks on
 //! unknown media, and hashes that are not the engine's own, never reach the state.
 
+mod compat;
 mod early;
 mod engine;
 mod groups;
@@ -46,7 +47,7 @@ const DIGESTS: usize = 8192;
 pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
     pub(crate) metrics: IngestMetrics,
-    /// Leave out key spaces that the first release cannot read.
+    /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
     pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlocks>>,
     probe: Arc<SettingsProbe>,
@@ -135,6 +136,7 @@ impl Translator {
     ) -> PendingMessage {
         let mut pending = PendingMessage::new(&received, Arc::clone(&self.model.name));
         let metrics = &context.metrics;
+
         let message = match received.content {
             Ok(message) => message,
             Err(problem) => {
@@ -153,35 +155,38 @@ impl Translator {
         if let Some(problem) = message.errors.first() {
             self.report_unreadable(problem, context);
         }
+
         self.engine.follow(received.sequence, &message);
         if self.engine.unchained {
             self.report_too_old(context);
             pending.make_unreadable();
             return pending;
         }
+
         self.early.follow(received.sequence, &message.events);
-        self.groups.since_start |= received.sequence == 0;
         let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
+            self.groups.since_start = true;
             self.offloaded = OffloadedBlocks::default();
         }
+
+        // The removals of expired blocks precede the message's own changes.
         let now = received.timestamp;
-        let expired = self
+        pending.message.changes = self
             .offloaded
-            .expire((received.sequence, now), &context.offloaded);
-        let events = message.events.len();
-        pending.message.changes = expired;
-        pending.message.changes.reserve_exact(events);
+            .expire(received.sequence, now, &context.offloaded);
+        pending.message.changes.reserve_exact(message.events.len());
         for event in message.events {
             self.translate_event(event, &mut pending, context);
         }
-        if context.older_readers && pending.needs_newer_readers() {
-            self.report_withheld(context);
-            pending.make_unreadable();
+        if context.older_readers {
+            self.withhold_from_older_readers(&mut pending, context);
         }
-        let changes = &pending.message.changes;
-        self.offloaded.follow(changes, now, &context.offloaded);
+
+        self.offloaded
+            .follow(&pending.message.changes, now, &context.offloaded);
         self.report_early_expiry(was_short, context);
+
         if !message.errors.is_empty() {
             pending.message.changes.push(Change::Unreadable);
         }
@@ -197,6 +202,7 @@ impl Translator {
     ) {
         let metrics = &context.metrics.events;
         let ignored = |medium: Medium| self.model.gpu_only && medium != Medium::Gpu;
+
         match event {
             HashedEvent::Stored(HashedStore { kind, events, .. }) if ignored(kind.medium) => {
                 metrics.add("dropped_medium", events);
@@ -215,7 +221,7 @@ impl Translator {
                 events,
             } => {
                 metrics.add("removed", events);
-                self.offloaded.taken_back(medium);
+                self.offloaded.note_eviction(medium);
                 pending.message.changes.push(Change::Removed {
                     medium,
                     group: group.number,
@@ -226,9 +232,10 @@ impl Translator {
                 metrics.add("cleared", 1);
                 let clears_all_media =
                     self.engine.is_sglang || self.model.engine == EngineKind::Sglang;
-                let medium = match clears_all_media {
-                    true => medium,
-                    false => Some(medium.unwrap_or(Medium::Gpu)),
+                let medium = if clears_all_media {
+                    medium
+                } else {
+                    Some(medium.unwrap_or(Medium::Gpu))
                 };
                 pending.message.changes.push(Change::Cleared { medium });
             }
@@ -245,10 +252,11 @@ impl Translator {
         if store.blocks.is_empty() {
             return metrics.add("empty", store.events);
         }
+
         let complete = !matches!(store.blocks, StoredBlocks::Incomplete(_));
         match self.groups.stored(&store.kind.group, complete) {
-            GroupUse::Index => {}
-            GroupUse::Mark(needs) => return self.translate_markers(store, needs, pending, context),
+            GroupUse::Index => self.translate_blocks(store, pending, context),
+            GroupUse::Mark(needs) => self.translate_markers(store, needs, pending, context),
             GroupUse::Exclude(needs) => {
                 metrics.add("excluded_group", 1);
                 let group = store.kind.group.number;
@@ -256,9 +264,19 @@ impl Translator {
                     .message
                     .changes
                     .push(Change::GroupExcluded { group });
-                return self.translate_markers(store, needs, pending, context);
+                self.translate_markers(store, needs, pending, context);
             }
         }
+    }
+
+    /// Stores the blocks of a group that holds whole prefixes.
+    fn translate_blocks(
+        &mut self,
+        store: HashedStore,
+        pending: &mut PendingMessage,
+        context: &TranslateContext,
+    ) {
+        let metrics = &context.metrics.events;
         let HashedStore {
             mut kind,
             blocks,
@@ -267,14 +285,17 @@ impl Translator {
             first_tokens,
             original,
         } = store;
+
         let mut blocks = match blocks {
             StoredBlocks::Hashed(blocks) => blocks,
             StoredBlocks::ByHash(hashes) => {
-                let size = Some(kind.block_size).filter(|size| *size > 0);
-                let Some(block_size) = size.or(self.block_size) else {
-                    return metrics.add(self.early.keep(kind, hashes), events);
-                };
-                kind.block_size = block_size;
+                if kind.block_size == 0 {
+                    let Some(block_size) = self.block_size else {
+                        let outcome = self.early.keep(kind, hashes);
+                        return metrics.add(outcome, events);
+                    };
+                    kind.block_size = block_size;
+                }
                 metrics.add("stored_by_hash", events);
                 return self.store_by_hash(kind, hashes, pending);
             }
@@ -283,7 +304,10 @@ impl Translator {
                 return pending.message.changes.push(Change::Unreadable);
             }
         };
-        if let (Some(number), Some(name)) = (kind.lora_id, &kind.lora_name) {
+
+        if let Some(number) = kind.lora_id
+            && let Some(name) = &kind.lora_name
+        {
             self.engine.note_adapter(number, name);
         }
         if kind.medium == Medium::Gpu {
@@ -296,14 +320,18 @@ impl Translator {
             let hashes = StoredBlocks::Hashed(blocks).into_hashes();
             return self.store_by_hash(kind, hashes, pending);
         }
+
         metrics.add("stored", events);
         let space = self.spaces.of(&self.model, &kind);
-        if let (Some(block), false) = (blocks.first(), first_tokens.is_empty()) {
+        if !first_tokens.is_empty()
+            && let Some(block) = blocks.first()
+        {
             self.compare_first_block(&space, *block, &first_tokens, context);
         }
         if let Some(original) = original {
             self.check_hashes(&original, &mut blocks, context);
         }
+
         self.remove_previous_copies(&kind, blocks.iter().map(|block| block.hash), pending);
         let space = pending.space_index(space);
         pending.message.changes.push(Change::Stored {
@@ -338,21 +366,25 @@ impl Translator {
         let mut kind = store.kind;
         let block_size = self.block_size.unwrap_or(kind.block_size);
         let comparable = kind.block_size == 0 || kind.block_size == block_size;
-        let needs = match comparable {
-            true => needs,
-            false => GroupNeeds::Unknown,
+        let needs = if comparable {
+            needs
+        } else {
+            GroupNeeds::Unknown
         };
+
         let (outcome, hashes) = match needs {
             GroupNeeds::Unknown => ("dropped_group", Vec::new()),
             _ => ("marked", store.blocks.into_hashes()),
         };
         context.metrics.events.add(outcome, store.events);
+
         kind.block_size = block_size;
         kind.extras = Extras::Group(CacheGroup {
             number: kind.group.number,
             needs,
         });
-        (kind.lora_name, kind.lora_id) = (None, None);
+        kind.lora_name = None;
+        kind.lora_id = None;
         self.push_by_hash(&kind, hashes, pending);
     }
 

@@ -1,13 +1,13 @@
 //! The part of ZMTP 3.0 that an ingestor needs, with a limit on everything.
 //!
-//! An ingestor accepts any peer, so no input may make it allocate without bound, block it, or end
+//! An ingestor accepts any sender, so no input may make it allocate without bound, block it, or end
 //! the process. The protocol is ZMTP 3.0 with the NULL mechanism over TCP
 //! (<https://rfc.zeromq.org/spec/23/>): a SUB that binds or connects, and a DEALER that asks for
 //! replays. `docs/ARCHITECTURE.md` says why no library is used.
 //!
-//! Lengths are checked when they are announced, and a peer that breaks a limit loses only its own
-//! connection. Large messages of all connections share `ingest.queue_bytes`. A peer that announces
-//! them repeatedly delays other large messages by 30 s at a time, but no small ones.
+//! Lengths are checked when they are announced, and a sender that breaks a limit loses only its own
+//! connection. Large messages of all connections share `ingest.queue_bytes`. A sender that
+//! announces them repeatedly delays other large messages by 30 s at a time, but no small ones.
 
 mod connection;
 mod frame;
@@ -86,7 +86,7 @@ pub(crate) struct Budget {
 
 /// A reservation in a budget, released on drop.
 #[derive(Debug)]
-pub(crate) struct Room(OwnedSemaphorePermit);
+pub(crate) struct Reservation(OwnedSemaphorePermit);
 
 impl Budget {
     pub(crate) fn new(bytes: usize) -> Self {
@@ -99,32 +99,35 @@ impl Budget {
 
     /// Reserves `bytes` without waiting. A request larger than the budget takes the whole budget,
     /// so that every request can succeed.
-    pub(crate) fn try_take(&self, bytes: usize) -> Option<Room> {
+    pub(crate) fn try_take(&self, bytes: usize) -> Option<Reservation> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).try_acquire_many_owned(kib);
-        permit.ok().map(Room)
+        permit.ok().map(Reservation)
     }
 
     /// Waits until `bytes` can be reserved. Never `None`, because the semaphore is never closed.
-    pub(crate) async fn take(&self, bytes: usize) -> Option<Room> {
+    pub(crate) async fn take(&self, bytes: usize) -> Option<Reservation> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).acquire_many_owned(kib).await;
-        permit.ok().map(Room)
+        permit.ok().map(Reservation)
     }
 
-    /// Makes `room` enough for `bytes`, waiting if it must grow.
-    pub(crate) async fn grow(&self, room: &mut Option<Room>, bytes: usize) {
+    /// Makes `reservation` enough for `bytes`, waiting if it must grow.
+    pub(crate) async fn grow(&self, reservation: &mut Option<Reservation>, bytes: usize) {
         let wanted = kib(bytes).min(self.total) as usize;
-        let held = room.as_ref().map_or(0, |room| room.0.num_permits());
+        let held = reservation
+            .as_ref()
+            .map_or(0, |reservation| reservation.0.num_permits());
         if wanted <= held {
             return;
         }
+
         let Some(more) = self.take((wanted - held) * 1024).await else {
             return;
         };
-        match room {
-            Some(room) => room.0.merge(more.0),
-            None => *room = Some(more),
+        match reservation {
+            Some(reservation) => reservation.0.merge(more.0),
+            None => *reservation = Some(more),
         }
     }
 

@@ -64,6 +64,7 @@ pub fn decode_batch(
             limit: limits.payload_bytes,
         });
     }
+
     let mut reader = Reader::new(payload, limits, spare);
     let mut fields = BatchFields {
         visit,
@@ -74,6 +75,7 @@ pub fn decode_batch(
         unknown_fields: 0,
     };
     fields.read(&mut reader).map_err(into_batch_error)?;
+
     if reader.remaining() > 0 {
         return Err(BatchError::TrailingBytes {
             offset: reader.position(),
@@ -90,9 +92,12 @@ pub fn payload_time(payload: &[u8]) -> Option<Timestamp> {
     let mut spare = Spare::default();
     let mut reader = Reader::new(payload, &Limits::DEFAULT, &mut spare);
     let marker = reader.marker().ok()?;
+
+    // The time is the first element of an array, or else a field of a map.
     if reader.array_length(marker).ok()?.is_some() {
         return read_time(&mut reader).ok();
     }
+
     for _ in 0..reader.map_length(marker).ok()?? {
         if value::key(&mut reader).ok()?.is_some_and(is_time) {
             return read_time(&mut reader).ok();
@@ -121,6 +126,7 @@ fn read_time(reader: &mut Reader<'_>) -> Result<Timestamp, Fault> {
             None => return Err(value::wrong_type("ts", "number", marker).into()),
         },
     };
+
     if !seconds.is_finite() || seconds < 0.0 {
         return Err(BatchError::Timestamp { found: seconds }.into());
     }
@@ -166,6 +172,7 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
             }
             return Ok(());
         }
+
         let Some(pairs) = reader.map_length(marker)? else {
             let found = name(marker);
             return Err(BatchError::NotABatch { found }.into());
@@ -202,10 +209,12 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
         if found > limit {
             return Err(BatchError::TooManyEvents { found, limit }.into());
         }
-        // The memory of each event without its lists.
+
+        // This charges the memory of each event without its lists.
         reader.charge(found.saturating_mul(size_of::<BlockRemoved>()))?;
         (self.visit)(Visit::Begin(found));
         self.errors.clear();
+
         let mut eviction: Option<Eviction<'_>> = None;
         let mut index = 0;
         while index < found {
@@ -218,14 +227,16 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
                 reader.spare.take_removed(event);
                 continue;
             }
-            let unknown_fields = self.unknown_fields;
+
+            let unknown_before = self.unknown_fields;
             match read_event(reader, &mut self.unknown_fields) {
                 Ok(Event::Stored(event)) => {
                     (self.visit)(Visit::Stored(&event));
                     reader.spare.take_stored(event);
                 }
                 Ok(Event::Removed { event, hashes_end }) => {
-                    if self.unknown_fields == unknown_fields {
+                    // An event with unknown fields is no template, because each must be counted.
+                    if self.unknown_fields == unknown_before {
                         eviction = Eviction::new(reader.since(start), hashes_end - start, &event);
                     }
                     (self.visit)(Visit::Removed(&event));
@@ -237,12 +248,15 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
                     reader.charge(size_of::<EventError>())?;
                     let problem = *problem;
                     self.errors.push(EventError { index, problem });
+
+                    // The reader stopped somewhere within the event.
                     reader.rewind(start);
                     reader.skip()?;
                 }
             }
             index += 1;
         }
+
         self.has_events = true;
         Ok(())
     }
@@ -252,6 +266,7 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
         if !self.has_events {
             return Err(FieldError::Missing { field: "events" }.into());
         }
+
         Ok(BatchSummary {
             timestamp,
             data_parallel_rank: self.rank,
@@ -275,7 +290,11 @@ impl<'a> Eviction<'a> {
     fn new(bytes: &'a [u8], hashes_end: usize, event: &BlockRemoved) -> Option<Self> {
         let (front, after) = bytes.split_at_checked(hashes_end)?;
         let (before, hash) = front.split_last_chunk()?;
-        (event.block_hashes == [wide_number(hash)?]).then(|| Self {
+        if event.block_hashes != [wide_number(hash)?] {
+            return None;
+        }
+
+        Some(Self {
             before,
             after,
             event: BlockRemoved {
@@ -299,6 +318,7 @@ impl<'a> Eviction<'a> {
         if hashes.peek().is_none() {
             return Ok(None);
         }
+
         let mut block_hashes = reader.spare.hashes(1);
         block_hashes.extend(hashes);
         reader.charge(size_of_val(&block_hashes[..]))?;
@@ -311,7 +331,8 @@ impl<'a> Eviction<'a> {
 
     fn hash_of(&self, event: &[u8]) -> Option<EngineHash> {
         let (hash, after) = event.strip_prefix(self.before)?.split_first_chunk()?;
-        wide_number(hash).filter(|_| after.is_empty() || after == self.after)
+        let hash = wide_number(hash)?;
+        (after.is_empty() || after == self.after).then_some(hash)
     }
 }
 

@@ -66,17 +66,19 @@ impl BlockStored {
             ExtraKeys::Published(extras) => extras.as_slice(),
             ExtraKeys::NotPublished => &[],
         };
+
         if blocks.checked_mul(size)? != self.token_ids.len()
             || blocks.checked_mul(ahead)? != self.lookahead_token_ids.len()
             || !(extras.is_empty() || extras.len() == blocks)
         {
             return None;
         }
-        let hashes_and_tokens = self
+
+        let chunks = self
             .block_hashes
             .iter()
-            .zip(self.token_ids.chunks_exact(size));
-        let chunks = hashes_and_tokens.enumerate();
+            .zip(self.token_ids.chunks_exact(size))
+            .enumerate();
         Some(chunks.map(move |(index, (hash, tokens))| Chunk {
             hash: *hash,
             tokens,

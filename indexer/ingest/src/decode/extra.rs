@@ -21,6 +21,7 @@ pub(super) fn read_extra_keys(
     if marker == Marker::Null {
         return Ok(None);
     }
+
     let blocks = bounded_array(reader, FIELD, marker, reader.limits.hashes)?;
     let mut lists = Vec::new();
     for block in 0..blocks {
@@ -55,6 +56,7 @@ fn read_block(reader: &mut Reader<'_>) -> Result<Vec<ExtraKey>, Fault> {
     if marker == Marker::Null {
         return Ok(Vec::new());
     }
+
     let length = bounded_array(reader, FIELD, marker, reader.limits.extra_keys)?;
     reader.charge(length.saturating_mul(size_of::<ExtraKey>()))?;
     let mut keys = Vec::with_capacity(length);
@@ -91,6 +93,7 @@ fn read_list(reader: &mut Reader<'_>, length: usize) -> Result<ExtraKey, Fault> 
         }
         .into());
     }
+
     let head = read_text(reader)?;
     match (length, head, name(reader.peek()?)) {
         (2, identifier, "integer") => {

@@ -35,7 +35,7 @@ pub(super) struct EventFields {
     lookahead: Option<Lookahead>,
     /// The token after the last one, where SGLang sends tokens in pairs.
     next_token: Option<TokenId>,
-    /// A salt that SGLang sends apart from the extra keys.
+    /// A salt that SGLang sends separately from the extra keys.
     cache_salt: Option<String>,
 }
 
@@ -57,7 +57,8 @@ impl EventFields {
             }
             b"token_ids" => {
                 let (tokens, next) = value::tokens(reader, "token_ids")?;
-                (self.token_ids, self.next_token) = (Some(tokens), next);
+                self.token_ids = Some(tokens);
+                self.next_token = next;
             }
             b"block_size" => {
                 self.block_size = Some(value::optional_u32(reader, "block_size")?.unwrap_or(0));
@@ -72,16 +73,17 @@ impl EventFields {
             }
             b"group_idx" => self.group_idx = value::optional_u16(reader, "group_idx")?,
             b"kv_cache_spec_kind" => {
-                let kind = value::text(reader, "kv_cache_spec_kind")?;
                 // vLLM 0.22 to 0.27 say `unknown` of groups that mix kinds.
-                let kind = kind.filter(|kind| *kind != "unknown");
-                self.spec_kind = kind.map(SpecKind::from_text);
+                self.spec_kind = value::text(reader, "kv_cache_spec_kind")?
+                    .filter(|kind| *kind != "unknown")
+                    .map(SpecKind::from_text);
             }
             b"kv_cache_spec_sliding_window" => {
                 self.sliding_window = value::optional_u32(reader, "kv_cache_spec_sliding_window")?;
             }
             _ => return self.read_newer(name, reader),
         }
+
         Ok(true)
     }
 
@@ -105,6 +107,7 @@ impl EventFields {
             self.medium = Some(Medium::Gpu);
             return Ok(());
         }
+
         let text = value::text(reader, "medium")?;
         self.by_sglang |= matches!(text, Some("CPU_PINNED" | "DISK" | "EXTERNAL"));
         let medium = text.map(str::parse).transpose();
@@ -146,20 +149,27 @@ impl EventFields {
         let block_hashes = required(self.block_hashes.take(), "block_hashes")?;
         let token_ids = required(self.token_ids.take(), "token_ids")?;
         let block_size = required(self.block_size, "block_size")?;
+
         let lookahead = match (self.lookahead.take(), self.next_token) {
             (None, Some(next)) => Lookahead::of_run(reader, &token_ids, block_size, next)?,
             (lookahead, _) => lookahead.unwrap_or_default(),
         };
         let medium = self.medium.unwrap_or(Medium::Gpu);
         let by_sglang = self.by_sglang || self.next_token.is_some() || self.cache_salt.is_some();
-        let published = self.extra_keys.take();
-        let extra_keys = match published.or_else(|| self.next_token.map(|_| Vec::new())) {
+
+        // Tokens in pairs come from SGLang, where a block without a salt has no extra keys.
+        let mut published = self.extra_keys.take();
+        if published.is_none() && self.next_token.is_some() {
+            published = Some(Vec::new());
+        }
+        let extra_keys = match published {
             // vLLM's connectors omit extra keys even if the blocks have some.
             Some(keys) if medium == Medium::Gpu || by_sglang || self.lists_extra_keys => {
                 ExtraKeys::Published(self.with_salt(reader, keys, block_hashes.len())?)
             }
             _ => ExtraKeys::NotPublished,
         };
+
         Ok(BlockStored {
             block_hashes,
             parent_block_hash: self.parent_block_hash,
@@ -192,6 +202,7 @@ impl EventFields {
         if self.parent_block_hash.is_some() || blocks == 0 {
             return Ok(keys);
         }
+
         if keys.is_empty() {
             reader.charge(blocks.saturating_mul(size_of::<Vec<ExtraKey>>()))?;
             keys = vec![Vec::new(); blocks];
@@ -228,12 +239,14 @@ impl Lookahead {
     /// vLLM's form: one list for each block hash; nil if there is no lookahead.
     fn read(reader: &mut Reader<'_>) -> Result<Option<Self>, Fault> {
         const FIELD: &str = "lookahead_token_ids";
-        // Engines look one token ahead.
+        // This limit is generous, because engines look only one token ahead.
         const PER_BLOCK: usize = u8::MAX as usize;
+
         let marker = reader.marker()?;
         if marker == Marker::Null {
             return Ok(None);
         }
+
         let lists = bounded_array(reader, FIELD, marker, reader.limits.hashes)?;
         let mut token_ids = Vec::new();
         let mut per_block = None;
@@ -249,9 +262,11 @@ impl Lookahead {
                 }
                 .into());
             }
+
             reader.charge(found.saturating_mul(size_of::<TokenId>()))?;
             read_tokens(reader, FIELD, found, &mut token_ids)?;
         }
+
         let per_block = per_block.and_then(|length| u8::try_from(length).ok());
         Ok(Some(Self {
             per_block: per_block.unwrap_or(0),

@@ -62,6 +62,7 @@ impl Tag {
         if reader.skip_exactly(b"\xabBlockStored") {
             return Ok(Self::Stored);
         }
+
         let text = value::text(reader, "type")?.ok_or(EventProblem::NoTag)?;
         Ok(Self::from_text(text)?)
     }
@@ -94,6 +95,7 @@ fn read_map(
     // In this form a field that is left out has its default: extra keys are
     // published, and there are none.
     let mut fields = EventFields::with_published_extra_keys();
+
     for _ in 0..pairs {
         match value::key(reader)? {
             // Mooncake sends both, meaning the same; the first one counts.
@@ -108,6 +110,7 @@ fn read_map(
             }
         }
     }
+
     finish(reader, tag.ok_or(EventProblem::NoTag)?, fields)
 }
 
@@ -153,28 +156,34 @@ fn read_array(
     if length == 0 {
         return Err(EventProblem::NoTag.into());
     }
+
     let tag = Tag::read(reader)?;
     let names = match tag {
         Tag::Stored => STORED,
         Tag::Removed => REMOVED,
         Tag::Cleared => CLEARED,
     };
+
     let mut fields = EventFields::default();
     let mut group = GroupCursor::default();
     for index in 0..length - 1 {
         let Some(&name) = names.get(index) else {
-            if tag == Tag::Cleared || !group.read(reader, index + 2 < length, &mut fields)? {
+            // `length` includes the tag, and `index` does not.
+            let more_follow = index + 2 < length;
+            if tag == Tag::Cleared || !group.read(reader, more_follow, &mut fields)? {
                 *unknown_fields = unknown_fields.saturating_add(1);
                 reader.skip()?;
             }
             continue;
         };
+
         if name == b"lora_name" && is_map(reader.peek()?) {
             read_metadata(reader, &mut fields, unknown_fields)?;
         } else {
             fields.read(name, reader)?;
         }
     }
+
     finish(reader, tag, fields)
 }
 
@@ -196,7 +205,9 @@ fn read_metadata(
 /// Some publishers put the media items of each block before these fields, and some omit the group's
 /// number. The types of the values distinguish these cases.
 #[derive(Default)]
-struct GroupCursor(usize);
+struct GroupCursor {
+    next: usize,
+}
 
 impl GroupCursor {
     /// Reads the next value; false, without moving, if it is none of [`GROUP`].
@@ -207,17 +218,20 @@ impl GroupCursor {
         fields: &mut EventFields,
     ) -> Result<bool, Fault> {
         let marker = reader.peek()?;
-        if self.0 == 0 && is_media_items(reader, marker, more_follow)? {
+        if self.next == 0 && is_media_items(reader, marker, more_follow)? {
             reader.skip()?;
             return Ok(true);
         }
-        if self.0 == 0 && name(marker) == "text" {
-            self.0 = 1;
+
+        // A text in the first position is the group's kind, so the group's number is omitted.
+        if self.next == 0 && name(marker) == "text" {
+            self.next = 1;
         }
-        let Some(field) = GROUP.get(self.0) else {
+
+        let Some(field) = GROUP.get(self.next) else {
             return Ok(false);
         };
-        self.0 += 1;
+        self.next += 1;
         fields.read(field, reader)
     }
 }
@@ -235,6 +249,7 @@ fn is_media_items(
     if marker != Marker::Null || !more_follow {
         return Ok(false);
     }
+
     let position = reader.position();
     reader.marker()?;
     let next = reader.peek()?;

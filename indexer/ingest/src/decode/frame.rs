@@ -68,11 +68,13 @@ pub fn parse_live(frames: &[Bytes]) -> Result<LiveFrame<'_>, FrameError> {
             found: frames.len(),
         });
     };
+
     let topic = topic_text(topic)?;
     let (sequence, stream) = parse_sequence(sequence)?;
     if sequence == REPLAY_END {
         return Err(FrameError::EndInLive);
     }
+
     Ok(LiveFrame {
         topic,
         sequence,
@@ -90,7 +92,7 @@ pub fn parse_live(frames: &[Bytes]) -> Result<LiveFrame<'_>, FrameError> {
 /// - the empty delimiter (vLLM up to 0.25, SGLang);
 /// - the empty delimiter and the topic (vLLM from 0.26 on; the topic of the
 ///   end marker is empty);
-/// - the peer's identity before these, if a relay passes the message on.
+/// - the sender's identity before these, if a relay passes the message on.
 pub fn parse_replay(frames: &[Bytes]) -> Result<ReplayFrame, FrameError> {
     let (front, sequence, payload) = match frames {
         [front @ .., sequence, payload] if front.len() <= 3 => (front, sequence, payload),
@@ -102,6 +104,7 @@ pub fn parse_replay(frames: &[Bytes]) -> Result<ReplayFrame, FrameError> {
             });
         }
     };
+
     if let [.., delimiter, topic] = front {
         if !delimiter.is_empty() {
             return Err(FrameError::Delimiter {
@@ -111,6 +114,7 @@ pub fn parse_replay(frames: &[Bytes]) -> Result<ReplayFrame, FrameError> {
         }
         topic_text(topic)?;
     }
+
     let (sequence, stream) = parse_sequence(sequence)?;
     if sequence != REPLAY_END {
         return Ok(ReplayFrame::Message {
@@ -119,6 +123,7 @@ pub fn parse_replay(frames: &[Bytes]) -> Result<ReplayFrame, FrameError> {
             payload: payload.clone(),
         });
     }
+
     if payload.is_empty() {
         Ok(ReplayFrame::End)
     } else {

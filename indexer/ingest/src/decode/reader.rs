@@ -52,7 +52,7 @@ fn emptied<T>(mut list: Vec<T>) -> Vec<T> {
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
     budget: usize,
     pub(super) limits: &'a Limits,
     pub(super) spare: &'a mut Spare,
@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
     pub(super) fn new(bytes: &'a [u8], limits: &'a Limits, spare: &'a mut Spare) -> Self {
         Self {
             bytes,
-            at: 0,
+            position: 0,
             budget: limits.decoded_bytes,
             limits,
             spare,
@@ -71,29 +71,29 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(super) fn position(&self) -> usize {
-        self.at
+        self.position
     }
 
     /// Goes back to a position that [`Reader::position`] gave.
     #[inline]
     pub(super) fn rewind(&mut self, position: usize) {
-        self.at = position;
+        self.position = position;
     }
 
     /// The bytes from a position that [`Reader::position`] gave up to here.
     #[inline]
     pub(super) fn since(&self, position: usize) -> &'a [u8] {
-        &self.bytes[position..self.at]
+        &self.bytes[position..self.position]
     }
 
     pub(super) fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.position
     }
 
     /// The next value's marker, without moving.
     #[inline]
     pub(super) fn peek(&self) -> Result<Marker, Fault> {
-        match self.bytes.get(self.at) {
+        match self.bytes.get(self.position) {
             Some(byte) => Ok(Marker::from_u8(*byte)),
             None => Err(self.truncated(1)),
         }
@@ -102,28 +102,28 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(super) fn marker(&mut self) -> Result<Marker, Fault> {
         let marker = self.peek()?;
-        self.at += 1;
+        self.position += 1;
         Ok(marker)
     }
 
     #[inline]
     pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], Fault> {
-        let rest = &self.bytes[self.at..];
+        let rest = &self.bytes[self.position..];
         let taken = rest.get(..count).ok_or_else(|| self.truncated(count))?;
-        self.at += count;
+        self.position += count;
         Ok(taken)
     }
 
     /// The bytes from here on. [`Reader::take`] skips what was read of them.
     #[inline]
     pub(super) fn rest(&self) -> &'a [u8] {
-        &self.bytes[self.at..]
+        &self.bytes[self.position..]
     }
 
     /// `N` bytes from `before` bytes before here, if the payload has them.
     #[inline]
     pub(super) fn window<const N: usize>(&self, before: usize) -> Option<&'a [u8; N]> {
-        self.bytes[self.at.checked_sub(before)?..].first_chunk()
+        self.bytes[self.position.checked_sub(before)?..].first_chunk()
     }
 
     /// Skips `expected` if it comes next, and returns whether it did.
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
     pub(super) fn skip_exactly(&mut self, expected: &[u8]) -> bool {
         let comes = self.rest().starts_with(expected);
         if comes {
-            self.at += expected.len();
+            self.position += expected.len();
         }
         comes
     }
@@ -144,7 +144,7 @@ impl<'a> Reader<'a> {
             return None;
         }
         let text = rest.get(..usize::from(marker & 0x1f))?;
-        self.at += 1 + text.len();
+        self.position += 1 + text.len();
         Some(text)
     }
 
@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(super) fn small_number(&mut self) -> Option<u8> {
         let number = self.rest().first().copied().filter(u8::is_ascii)?;
-        self.at += 1;
+        self.position += 1;
         Some(number)
     }
 
@@ -160,7 +160,7 @@ impl<'a> Reader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
         match self.rest().first_chunk() {
             Some(bytes) => {
-                self.at += N;
+                self.position += N;
                 Ok(*bytes)
             }
             None => Err(self.truncated(N)),
@@ -294,33 +294,39 @@ impl<'a> Reader<'a> {
         if let Some(length) = self.map_length(marker)? {
             return Ok(length.saturating_mul(2));
         }
-        let length = match self.text_length(marker)? {
-            Some(length) => Some(length),
-            None => self.bytes_length(marker)?,
-        };
-        let length = match (length, marker) {
-            (Some(length), _) => length,
-            (None, Marker::U8 | Marker::I8) => 1,
-            (None, Marker::U16 | Marker::I16 | Marker::FixExt1) => 2,
-            (None, Marker::FixExt2) => 3,
-            (None, Marker::U32 | Marker::I32 | Marker::F32) => 4,
-            (None, Marker::FixExt4) => 5,
-            (None, Marker::U64 | Marker::I64 | Marker::F64) => 8,
-            (None, Marker::FixExt8) => 9,
-            (None, Marker::FixExt16) => 17,
-            (None, Marker::Ext8) => self.length8()?.saturating_add(1),
-            (None, Marker::Ext16) => self.length16()?.saturating_add(1),
-            (None, Marker::Ext32) => self.length32()?.saturating_add(1),
-            (None, Marker::Reserved) => {
-                return Err(BatchError::ReservedByte {
-                    offset: self.at - 1,
-                }
-                .into());
-            }
-            (None, _) => 0,
+
+        let length = if let Some(length) = self.text_length(marker)? {
+            length
+        } else if let Some(length) = self.bytes_length(marker)? {
+            length
+        } else {
+            self.scalar_length(marker)?
         };
         self.take(length)?;
         Ok(0)
+    }
+
+    /// The bytes that remain of a number, a constant or an extension whose marker has been read. An
+    /// extension has a byte for its type before its data.
+    fn scalar_length(&mut self, marker: Marker) -> Result<usize, Fault> {
+        Ok(match marker {
+            Marker::U8 | Marker::I8 => 1,
+            Marker::U16 | Marker::I16 | Marker::FixExt1 => 2,
+            Marker::FixExt2 => 3,
+            Marker::U32 | Marker::I32 | Marker::F32 => 4,
+            Marker::FixExt4 => 5,
+            Marker::U64 | Marker::I64 | Marker::F64 => 8,
+            Marker::FixExt8 => 9,
+            Marker::FixExt16 => 17,
+            Marker::Ext8 => self.length8()?.saturating_add(1),
+            Marker::Ext16 => self.length16()?.saturating_add(1),
+            Marker::Ext32 => self.length32()?.saturating_add(1),
+            Marker::Reserved => {
+                let offset = self.position - 1;
+                return Err(BatchError::ReservedByte { offset }.into());
+            }
+            _ => 0,
+        })
     }
 
     fn check_remaining(&self, count: usize) -> Result<(), Fault> {
@@ -335,7 +341,7 @@ impl<'a> Reader<'a> {
     fn truncated(&self, count: usize) -> Fault {
         let needed = count.saturating_sub(self.remaining());
         BatchError::Truncated {
-            offset: self.at,
+            offset: self.position,
             needed,
         }
         .into()

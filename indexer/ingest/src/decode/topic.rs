@@ -53,6 +53,7 @@ impl<'a> Topic<'a> {
         if topic.is_empty() {
             return Ok(Self::Unnamed);
         }
+
         let rest = topic
             .strip_prefix(TOPIC_PREFIX)
             .ok_or_else(|| TopicError::Prefix {
@@ -63,6 +64,7 @@ impl<'a> Topic<'a> {
             .ok_or_else(|| TopicError::ModelMissing {
                 address: rest.chars().take(64).collect(),
             })?;
+
         check_address(address)?;
         check_model(model)?;
         Ok(Self::Endpoint { address, model })
@@ -85,6 +87,7 @@ fn check_model(model: &str) -> Result<(), TopicError> {
 fn check_address(address: &str) -> Result<(), TopicError> {
     // `Endpoint` defines which characters an address may contain.
     Endpoint::new("default", address)?;
+
     if let Some(rest) = address.strip_prefix('[') {
         let (ip, port) = rest.split_once(']').ok_or(TopicError::Brackets)?;
         check_ipv6(ip)?;
@@ -94,6 +97,7 @@ fn check_address(address: &str) -> Result<(), TopicError> {
             None => Err(TopicError::Brackets),
         };
     }
+
     if address.contains(['[', ']']) {
         return Err(TopicError::Brackets);
     }
@@ -132,13 +136,13 @@ fn check_port(text: &str) -> Result<(), TopicError> {
 }
 
 /// `[fd00::2]:8000` for `fd00::2:8000`, if the message comes from `fd00::2`.
-pub(crate) fn with_brackets(address: &str, peer: IpAddr) -> Cow<'_, str> {
-    let is_peer = |ip: &str| {
+pub(crate) fn with_brackets(address: &str, remote: IpAddr) -> Cow<'_, str> {
+    let is_remote = |ip: &str| {
         ip.parse::<Ipv6Addr>()
-            .is_ok_and(|ip| IpAddr::V6(ip) == peer)
+            .is_ok_and(|ip| IpAddr::V6(ip) == remote)
     };
     match address.rsplit_once(':') {
-        Some((ip, port)) if is_peer(ip) && port.parse::<u16>().is_ok() => {
+        Some((ip, port)) if is_remote(ip) && port.parse::<u16>().is_ok() => {
             Cow::Owned(format!("[{ip}]:{port}"))
         }
         _ => Cow::Borrowed(address),
@@ -147,11 +151,11 @@ pub(crate) fn with_brackets(address: &str, peer: IpAddr) -> Cow<'_, str> {
 
 /// The end of an IPv6 address that looks like a port without brackets before it, unless the
 /// message comes from that very address.
-pub(crate) fn unclear_port(address: &str, peer: IpAddr) -> Option<&str> {
+pub(crate) fn unclear_port(address: &str, remote: IpAddr) -> Option<&str> {
     let ip: Ipv6Addr = address.parse().ok()?;
     let (_, last) = address.rsplit_once(':')?;
     let is_port = last.len() == 4 && last.bytes().all(|byte| byte.is_ascii_digit());
-    (is_port && IpAddr::V6(ip) != peer).then_some(last)
+    (is_port && IpAddr::V6(ip) != remote).then_some(last)
 }
 
 #[cfg(test)]
@@ -161,15 +165,15 @@ mod tests {
     #[test]
     fn an_ipv6_address_with_a_port_is_known_by_where_it_comes_from() {
         let address = "fd00::2:8000";
-        let peer = |text: &str| text.parse().unwrap();
-        assert_eq!(with_brackets(address, peer("fd00::2")), "[fd00::2]:8000");
-        assert_eq!(with_brackets(address, peer("10.0.0.1")), address);
+        let remote = |text: &str| text.parse().unwrap();
+        assert_eq!(with_brackets(address, remote("fd00::2")), "[fd00::2]:8000");
+        assert_eq!(with_brackets(address, remote("10.0.0.1")), address);
         assert_eq!(
-            with_brackets("10.0.0.1:80", peer("10.0.0.1")),
+            with_brackets("10.0.0.1:80", remote("10.0.0.1")),
             "10.0.0.1:80"
         );
-        assert_eq!(unclear_port(address, peer("10.0.0.1")), Some("8000"));
-        assert_eq!(unclear_port(address, peer(address)), None);
-        assert_eq!(unclear_port("[fd00::2]:8000", peer("10.0.0.1")), None);
+        assert_eq!(unclear_port(address, remote("10.0.0.1")), Some("8000"));
+        assert_eq!(unclear_port(address, remote(address)), None);
+        assert_eq!(unclear_port("[fd00::2]:8000", remote("10.0.0.1")), None);
     }
 }

@@ -33,6 +33,7 @@ pub(super) fn key<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Fault
     if let Some(name) = reader.short_text() {
         return Ok(Some(name));
     }
+
     let start = reader.position();
     let marker = reader.marker()?;
     match reader.text_length(marker)? {
@@ -176,9 +177,11 @@ pub(super) fn hashes(
     let marker = reader.marker()?;
     let length = bounded_array(reader, field, marker, reader.limits.hashes)?;
     reader.charge(length.saturating_mul(size_of::<EngineHash>()))?;
+
     let mut hashes = reader.spare.hashes(length);
     let read = plain_hashes(reader.rest(), length, &mut hashes);
     reader.take(read)?;
+
     for _ in hashes.len()..length {
         let marker = reader.marker()?;
         hashes.push(hash_of(reader, field, marker)?);
@@ -244,8 +247,10 @@ pub(super) fn tokens(
     if marker == Marker::Null {
         return Ok((Vec::new(), None));
     }
+
     let length = bounded_array(reader, field, marker, reader.limits.tokens)?;
     reader.charge(length.saturating_mul(size_of::<TokenId>()))?;
+
     let mut tokens = reader.spare.tokens(length);
     let mut next = None;
     if length > 0 && name(reader.peek()?) == "array" {
@@ -276,6 +281,8 @@ pub(super) fn read_tokens(
         let window = reader.window(TOKEN_BYTES);
         let read = window.map_or(0, |window| plain_tokens(window, missing, tokens));
         reader.take(read)?;
+
+        // Near the payload's ends, and for other encodings, one number is read at a time.
         if read == 0 {
             let marker = reader.marker()?;
             let limit = TokenId::MAX.into();
@@ -297,34 +304,46 @@ fn plain_tokens(
 ) -> usize {
     /// By width, the bits that belong to the number among the four bytes that end with it.
     const BITS: [u32; 8] = [0, 0xff, 0xff, 0xffff, 0, u32::MAX, 0, 0];
-    let (mut one, mut two, mut four, mut high) = (0, 0, 0, 0);
-    for (at, part) in bytes[TOKEN_BYTES..].as_chunks().0.iter().enumerate() {
+
+    // Each mask has a bit for each byte of the window: whether the byte equals the marker of a
+    // number of one, two or four bytes, and whether its high bit is set.
+    let mut one = 0;
+    let mut two = 0;
+    let mut four = 0;
+    let mut high = 0;
+    for (index, part) in bytes[TOKEN_BYTES..].as_chunks().0.iter().enumerate() {
         let part = u128::from_le_bytes(*part);
-        let placed = |bits: u16| u64::from(bits) << (16 * at);
+        let placed = |bits: u16| u64::from(bits) << (16 * index);
         one |= placed(equal_bytes(part, U8));
         two |= placed(equal_bytes(part, U16));
         four |= placed(equal_bytes(part, U32));
         high |= placed(high_bits(part));
     }
+
     // A number starts at each byte that no marker at another start covers. A number's own bytes
     // may look like markers, so this is repeated; every round settles at least one more number.
     let uncovered = |starts: u64| {
-        let (one, two, four) = (one & starts, two & starts, four & starts);
+        let one = one & starts;
+        let two = two & starts;
+        let four = four & starts;
         !((one | two | four) << 1 | (two | four) << 2 | four << 3 | four << 4)
     };
     let mut starts = uncovered(uncovered(u64::MAX));
     while uncovered(starts) != starts {
         starts = uncovered(starts);
     }
+
     // Each start ends the number before it, up to the first value of another type.
     let others = starts & high & !(one | two | four);
     let mut ends = starts & !1 & (others ^ others.wrapping_sub(1));
+
     let mut read = 0;
     let count = most.min(ends.count_ones() as usize);
     tokens.extend((0..count).map(|_| {
         let end = ends.trailing_zeros() as usize % WINDOW;
         ends &= ends.wrapping_sub(1);
-        let width = end.wrapping_sub(std::mem::replace(&mut read, end));
+        let width = end.wrapping_sub(read);
+        read = end;
         let last = bytes[end..].first_chunk().copied();
         last.map_or(0, u32::from_be_bytes) & BITS[width % BITS.len()]
     }));

@@ -1,4 +1,4 @@
-//! What is learnt about an engine by other means than its messages.
+//! Reactions to news about an engine that does not come from its messages.
 
 use std::sync::Arc;
 
@@ -20,7 +20,9 @@ impl Sequencer {
     pub(crate) fn lose_replay(&mut self, is_connected: bool) {
         self.settings.replayable = false;
         self.unanswered = false;
-        (self.replay, self.pause) = (None, None);
+        self.replay = None;
+        self.pause = None;
+
         if !is_connected {
             self.held.take();
         }
@@ -29,22 +31,23 @@ impl Sequencer {
         }
     }
 
-    /// Nobody hears the engine, so it may have dropped any block.
+    /// No ingestor receives the engine's events, so the engine may have dropped any block.
     pub(crate) fn absent(&mut self) {
         let cursor = self.cursor();
         let is_empty = cursor.is_none_or(|cursor| cursor.next == 0) && self.idle();
         if is_empty || matches!(self.phase, SequencerPhase::Resetting) {
             return;
         }
+
         self.doubted |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
         self.notes.push(Note::MarkedSuspect);
         self.ready.push_back(AppendStep::MarkSuspect);
     }
 
-    /// Another process has the engine's address, and nothing of it has been heard.
+    /// Another process has the engine's address, and none of its messages has arrived.
     pub(crate) fn replaced(&mut self) {
-        let is_empty = |cursor: Option<_>| super::position(cursor).1 == 0;
-        if !(self.cursor.is_some_and(is_empty) && self.idle()) {
+        let is_known_empty = self.cursor.is_some() && self.expected() == 0 && self.idle();
+        if !is_known_empty {
             self.reset();
         }
     }

@@ -37,48 +37,75 @@ impl LiveOrder {
     /// this publisher.
     pub(super) fn classify(
         &mut self,
-        (sequence, timestamp, stream): (u64, Timestamp, Option<StreamId>),
+        sequence: u64,
+        timestamp: Timestamp,
+        stream: Option<StreamId>,
         alone: bool,
     ) -> LiveVerdict {
-        let forward = self.highest.is_none_or(|highest| sequence > highest);
+        let verdict = if self.highest.is_none_or(|highest| sequence > highest) {
+            self.classify_forward(sequence, timestamp, stream, alone)
+        } else {
+            self.classify_backward(sequence, timestamp, stream, alone)
+        };
+
+        match verdict {
+            LiveVerdict::Duplicate => return verdict,
+            LiveVerdict::Pass => {}
+            LiveVerdict::NewIncarnation | LiveVerdict::ClockWentBack => *self = Self::default(),
+        }
+        self.remember(sequence, timestamp, stream);
+        verdict
+    }
+
+    /// Judges a message whose sequence is higher than all before it.
+    fn classify_forward(
+        &self,
+        sequence: u64,
+        timestamp: Timestamp,
+        stream: Option<StreamId>,
+        alone: bool,
+    ) -> LiveVerdict {
         // The state would take an older message beyond a gap for a late message of an ended
         // incarnation.
         let jumped = self
             .highest
             .is_some_and(|highest| sequence > highest.saturating_add(1));
-        let older = timestamp < self.newest && timestamp.0 != 0;
-        let behind = jumped && older && alone && stream == self.stream;
-        if behind {
-            *self = Self::default();
-            self.remember(sequence, timestamp, stream);
-            return LiveVerdict::ClockWentBack;
+        let is_older = timestamp < self.newest && timestamp.0 != 0;
+        if jumped && is_older && alone && stream == self.stream {
+            LiveVerdict::ClockWentBack
+        } else {
+            LiveVerdict::Pass
         }
-        if forward {
-            self.remember(sequence, timestamp, stream);
-            return LiveVerdict::Pass;
-        }
-        let other_stream = stream.is_some() && self.stream.is_some() && stream != self.stream;
+    }
+
+    /// Judges a message whose sequence has been reached before.
+    fn classify_backward(
+        &self,
+        sequence: u64,
+        timestamp: Timestamp,
+        stream: Option<StreamId>,
+        alone: bool,
+    ) -> LiveVerdict {
+        let is_other_stream = stream.is_some() && self.stream.is_some() && stream != self.stream;
         let known = self
             .recent
             .iter()
             .rev()
             .find(|(other, _)| *other == sequence);
-        let repeated = known.is_some_and(|(_, other)| *other == timestamp);
-        if repeated && !other_stream {
+        let is_repeated = known.is_some_and(|(_, other)| *other == timestamp);
+        if is_repeated && !is_other_stream {
             return LiveVerdict::Duplicate;
         }
-        let older = timestamp <= self.newest;
-        if older && !other_stream && known.is_none() && !alone {
+
+        if timestamp > self.newest {
+            return LiveVerdict::NewIncarnation;
+        }
+
+        // A second connection may lag behind by more than the recent messages.
+        if !is_other_stream && known.is_none() && !alone {
             return LiveVerdict::Duplicate;
         }
-        let verdict = if older {
-            LiveVerdict::ClockWentBack
-        } else {
-            LiveVerdict::NewIncarnation
-        };
-        *self = Self::default();
-        self.remember(sequence, timestamp, stream);
-        verdict
+        LiveVerdict::ClockWentBack
     }
 
     fn remember(&mut self, sequence: u64, timestamp: Timestamp, stream: Option<StreamId>) {
@@ -97,7 +124,7 @@ mod tests {
     use super::*;
 
     fn classify(order: &mut LiveOrder, sequence: u64, time: u64, alone: bool) -> LiveVerdict {
-        order.classify((sequence, Timestamp(time), None), alone)
+        order.classify(sequence, Timestamp(time), None, alone)
     }
 
     #[test]
@@ -166,8 +193,8 @@ mod tests {
     #[test]
     fn another_stream_id_is_never_a_duplicate() {
         let mut order = LiveOrder::default();
-        order.classify((0, Timestamp(100), Some(StreamId([1; 16]))), true);
-        let verdict = order.classify((0, Timestamp(100), Some(StreamId([2; 16]))), false);
+        order.classify(0, Timestamp(100), Some(StreamId([1; 16])), true);
+        let verdict = order.classify(0, Timestamp(100), Some(StreamId([2; 16])), false);
         assert_eq!(verdict, LiveVerdict::ClockWentBack);
     }
 }

@@ -24,24 +24,44 @@ pub(super) struct ReplayRun {
     last: Option<(u64, Timestamp)>,
 }
 
+impl ReplayRun {
+    /// Counts a failed attempt. Returns the sequence from which to try again, or `None` if all
+    /// `attempts` are used up.
+    fn fail(&mut self, attempts: u32) -> Option<u64> {
+        let reached = self.last.map(|(sequence, _)| sequence);
+        let made_progress = reached > self.before;
+        self.before = reached;
+
+        // An attempt that made progress restarts the count of failures.
+        self.failures = if made_progress { 1 } else { self.failures + 1 };
+        let may_retry = made_progress || self.failures < attempts;
+        may_retry.then_some(reached.unwrap_or(self.from))
+    }
+}
+
 impl Sequencer {
     /// Pauses before a replay, for two reasons. A new subscription takes a moment to reach the
     /// engine. And if several ingestors miss the same messages, only the one with the shortest
     /// pause requests them.
     fn pause(&mut self) {
         self.runs += 1;
-        let (run, before) = (self.runs, self.position());
+        let run = self.runs;
+        let before = self.position();
         self.phase = SequencerPhase::Pausing { run, before };
         self.pause = Some(run);
     }
 
     /// Pause `run` is over.
     pub(crate) fn paused(&mut self, run: u64) {
-        if let SequencerPhase::Pausing { run: of, before } = self.phase
-            && of == run
+        if let SequencerPhase::Pausing {
+            run: current,
+            before,
+        } = self.phase
+            && current == run
         {
-            let before = Some(before);
-            self.phase = SequencerPhase::Asking { before };
+            self.phase = SequencerPhase::Asking {
+                before: Some(before),
+            };
         }
     }
 
@@ -70,13 +90,15 @@ impl Sequencer {
     /// Requests everything from one message before `expected`. The timestamp of that overlap shows
     /// whether the engine restarted behind the gap.
     fn start_replay(&mut self, expected: u64) {
-        let from = match self.doubted {
-            true => 0,
-            false => expected.saturating_sub(1),
+        let from = if self.doubted {
+            0
+        } else {
+            expected.saturating_sub(1)
         };
         self.runs += 1;
         let number = self.runs;
         let failures = self.stale.repeated();
+
         self.phase = SequencerPhase::Replaying(ReplayRun {
             number,
             expected,
@@ -95,10 +117,12 @@ impl Sequencer {
     /// The state left out the messages from `gap.found` on, because messages before them are
     /// missing.
     pub(super) fn fill_gap(&mut self, mut messages: Vec<PendingMessage>, gap: SequenceGap) {
-        let found = |pending: &PendingMessage| pending.message.sequence == gap.found;
-        let first = messages.iter().position(found);
+        let first = messages
+            .iter()
+            .position(|pending| pending.message.sequence == gap.found);
         let mut left_out = messages.split_off(first.unwrap_or(0));
-        let (is_unfillable, in_replay) = match &self.phase {
+
+        let is_unfillable = match &self.phase {
             // These messages belong to the incarnation that is being ended.
             SequencerPhase::Resetting => return,
             // These messages predate the newest connection. The replay that is about to be
@@ -106,9 +130,10 @@ impl Sequencer {
             SequencerPhase::Pausing { .. } | SequencerPhase::Asking { .. } => {
                 return self.ready.clear();
             }
-            SequencerPhase::Replaying(run) => (run.from <= gap.expected, true),
-            SequencerPhase::Live => (self.replay_has_failed(&gap), false),
+            SequencerPhase::Replaying(run) => run.from <= gap.expected,
+            SequencerPhase::Live => self.replay_has_failed(&gap),
         };
+
         let missing = gap.found.saturating_sub(gap.expected);
         if is_unfillable || !self.is_replayable() {
             self.notes.push(Note::GapGivenUp(missing));
@@ -119,9 +144,10 @@ impl Sequencer {
             self.put_messages_back(left_out);
             return self.ready.push_front(AppendStep::Gap { next: gap.found });
         }
+
         self.put_messages_back(left_out);
         self.notes.push(Note::GapFound(missing));
-        if in_replay {
+        if matches!(self.phase, SequencerPhase::Replaying(_)) {
             // The next replay delivers the abandoned replay's messages again.
             self.ready.clear();
         } else {
@@ -147,6 +173,7 @@ impl Sequencer {
         if matches!(self.phase, SequencerPhase::Resetting) {
             return;
         }
+
         self.notes.push(Note::ResetNeeded);
         self.ready.clear();
         self.ready.push_back(AppendStep::Reset);
@@ -173,22 +200,24 @@ impl Sequencer {
         if current.number != run {
             return;
         }
+
         let message = &pending.message;
-        let first = current.last.is_none();
         let sequence = message.sequence;
-        if first && known.is_some_and(|cursor| reveals_restart(message, &cursor)) {
-            self.stale.reset_for(sequence);
-            return self.reset();
+        let is_first = current.last.is_none();
+        if is_first {
+            if known.is_some_and(|cursor| reveals_restart(message, &cursor)) {
+                self.stale.reset_for(sequence);
+                return self.reset();
+            }
+
+            let was_doubted = std::mem::take(&mut self.doubted);
+            let is_known = known.is_some_and(|cursor| message.timestamp <= cursor.timestamp);
+            if was_doubted && sequence == 0 && is_known {
+                // The engine has its whole history, and only a new incarnation is `exact`.
+                return self.reset();
+            }
         }
-        let is_known = |cursor: Cursor| message.timestamp <= cursor.timestamp;
-        if first
-            && std::mem::take(&mut self.doubted)
-            && sequence == 0
-            && known.is_some_and(is_known)
-        {
-            // The engine has its whole history, and only a new incarnation is `exact`.
-            return self.reset();
-        }
+
         current.last = Some((sequence, message.timestamp));
         pending.replayed = true;
         self.ready.push_back(AppendStep::Message(pending));
@@ -203,17 +232,12 @@ impl Sequencer {
         if current.number != run {
             return;
         }
+
         if end == ReplayEnd::Unanswered && current.last.is_none() {
             return self.continue_without_replay();
         }
         if end != ReplayEnd::Complete {
-            let reached = current.last.map(|(sequence, _)| sequence);
-            // An attempt that made progress restarts the count of failures.
-            let progress = reached > current.before;
-            current.before = reached;
-            current.failures = if progress { 1 } else { current.failures + 1 };
-            if progress || current.failures < self.settings.attempts {
-                let from = current.last.map_or(current.from, |(sequence, _)| sequence);
+            if let Some(from) = current.fail(self.settings.attempts) {
                 let failures = current.failures.max(self.stale.repeated());
                 self.replay = Some(ReplayRequest {
                     run,
@@ -224,14 +248,21 @@ impl Sequencer {
             }
             self.notes.push(Note::ReplayGivenUp);
         }
-        let (last, expected, from) = (current.last, current.expected, current.from);
+
+        let ReplayRun {
+            last,
+            expected,
+            from,
+            ..
+        } = *current;
         let newest = self.held.newest();
-        let nothing = end == ReplayEnd::Complete && last.is_none() && newest < Some(from);
-        if nothing && known.is_some_and(|cursor| cursor.next > 0) {
+        let is_empty = end == ReplayEnd::Complete && last.is_none() && newest < Some(from);
+        if is_empty && known.is_some_and(|cursor| cursor.next > 0) {
             // The engine has not reached a sequence that the state has seen, so it has restarted.
             self.stale.reset_for(0);
             return self.reset();
         }
+
         self.failed_replay = newest.map(|newest| (expected, newest));
         self.release_held(last);
     }
@@ -260,6 +291,7 @@ impl Sequencer {
             Some(first) => first.unverified = first.message.sequence > 0,
             None => self.awaits_first_message = true,
         }
+
         self.phase = SequencerPhase::Live;
         for pending in held {
             self.ready.push_back(AppendStep::Message(pending));
@@ -277,24 +309,21 @@ impl Sequencer {
     /// are dropped: they were replayed too, or belong to an earlier incarnation.
     fn release_held(&mut self, last: Option<(u64, Timestamp)>) {
         self.phase = SequencerPhase::Live;
-        let seen = |pending: &PendingMessage| {
-            let Message {
-                sequence,
-                timestamp,
-                ..
-            } = pending.message;
-            last.is_some_and(|(newest, time)| {
-                if UNKNOWN_TIME == timestamp || UNKNOWN_TIME == time {
-                    sequence <= newest
-                } else {
-                    timestamp <= time
-                }
-            })
-        };
-        let held = self.held.take();
-        for pending in held.into_iter().filter(|pending| !seen(pending)) {
-            self.ready.push_back(AppendStep::Message(pending));
+        for pending in self.held.take() {
+            if last.is_none_or(|last| is_newer(&pending.message, last)) {
+                self.ready.push_back(AppendStep::Message(pending));
+            }
         }
+    }
+}
+
+/// Whether a message is newer than the one with this sequence and timestamp. The timestamps decide,
+/// unless one of them is unknown.
+fn is_newer(message: &Message, (sequence, timestamp): (u64, Timestamp)) -> bool {
+    if message.timestamp == UNKNOWN_TIME || timestamp == UNKNOWN_TIME {
+        message.sequence > sequence
+    } else {
+        message.timestamp > timestamp
     }
 }
 
@@ -307,6 +336,7 @@ fn reveals_restart(message: &Message, cursor: &Cursor) -> bool {
     if message.sequence.saturating_add(1) >= cursor.next && older {
         return true;
     }
+
     // The overlap has left the engine's buffer, so nothing proves that this message continues the
     // stored ones.
     message.sequence == cursor.next && cursor.next > 0

@@ -44,7 +44,8 @@ impl Sequencer {
     ) {
         let joined_at = messages.iter().rposition(|message| message.unverified);
         let uncertain =
-            joined_at.is_some_and(|at| is_applied_by_sequence_alone(at, outcome, &messages));
+            joined_at.is_some_and(|index| is_applied_by_sequence_alone(index, outcome, &messages));
+
         if outcome.stale > 0 && self.is_unexpectedly_stale(&messages, before) {
             if self.may_reset_for(&messages) {
                 // Messages from before the newest connection belong to an ended incarnation.
@@ -54,10 +55,13 @@ impl Sequencer {
             self.finish_messages(messages, outcome);
             return self.mark_suspect();
         }
+
         self.finish_messages(messages, outcome);
         if uncertain {
             self.mark_suspect();
         }
+
+        // The state has moved without these messages, so another ingestor delivers them.
         if outcome.applied == 0 && self.position() > position(before) {
             self.leave_replay_to_another();
         }
@@ -85,6 +89,7 @@ impl Sequencer {
                 SequencerPhase::Replaying(_) | SequencerPhase::Live
             );
         }
+
         let follows = |now: Cursor| match (self.live_incarnation, before) {
             (Some(followed), _) => followed == now.incarnation,
             (None, Some(before)) => before.incarnation == now.incarnation,
@@ -107,9 +112,13 @@ impl Sequencer {
         let sequences = messages.iter().map(|message| message.message.sequence);
         self.stale.reset_for(sequences.max().unwrap_or(0));
         self.notes.push(Note::ClockWentBack);
+
         let waiting = self.ready.take_messages().chain(self.held.take());
-        let all = messages.into_iter().chain(waiting);
-        let live: Vec<PendingMessage> = all.filter(|message| !message.replayed).collect();
+        let live: Vec<PendingMessage> = messages
+            .into_iter()
+            .chain(waiting)
+            .filter(|message| !message.replayed)
+            .collect();
         self.reset();
         self.hold(live, self.held_limit());
     }
@@ -120,14 +129,19 @@ impl Sequencer {
     }
 }
 
-/// Whether the first message of a connection, at index `at`, was applied only because its sequence
+/// Whether the first message of a connection, at `index`, was applied only because its sequence
 /// fits. A new incarnation may have reached the same sequence unobserved.
-fn is_applied_by_sequence_alone(at: usize, outcome: &Outcome, messages: &[PendingMessage]) -> bool {
-    let first = messages.get(at).map(|first| first.message.sequence);
+fn is_applied_by_sequence_alone(
+    index: usize,
+    outcome: &Outcome,
+    messages: &[PendingMessage],
+) -> bool {
+    let first = messages.get(index).map(|first| first.message.sequence);
     let left_out = outcome.gap.is_some_and(|gap| Some(gap.found) <= first);
     let handled = (outcome.applied + outcome.duplicates + outcome.stale) as usize;
+
     // If the message is not the command's first, the counts may refer to earlier messages. (A
     // restart that it reveals is also a gap, because its sequence is not 0.)
-    let applied = at > 0 || (outcome.duplicates == 0 && outcome.stale == 0);
-    applied && !left_out && handled > at
+    let applied = index > 0 || (outcome.duplicates == 0 && outcome.stale == 0);
+    applied && !left_out && handled > index
 }

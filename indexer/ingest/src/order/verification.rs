@@ -18,7 +18,9 @@ pub(super) struct Verification {
 impl Sequencer {
     /// The store may have lost batches.
     pub(crate) fn verify(&mut self, is_connected: bool) {
-        let earlier = self.verification.map(|it| it.acknowledged);
+        let earlier = self
+            .verification
+            .map(|verification| verification.acknowledged);
         self.verification = earlier
             .or_else(|| self.cursor())
             .map(|acknowledged| Verification {
@@ -37,30 +39,34 @@ impl Sequencer {
         }
     }
 
-    /// Compares the cursor that was just read. What is missing is replayed, or else the publisher
-    /// becomes `suspect`. A replay also confirms a publisher that a restored store doubts.
+    /// Compares the cursor that was just read with the acknowledged one. Missing messages are
+    /// replayed, or else the publisher becomes `suspect`. A replay also confirms a publisher that a
+    /// restored store doubts.
     pub(super) fn compare_cursor(&mut self) {
         let Some(check) = self.verification.take() else {
             return;
         };
-        let (now, then) = (self.cursor(), check.acknowledged);
-        let is_behind = position(now) < position(Some(then));
-        let is_doubted = now.is_some_and(|now| now.trust < then.trust);
-        if (is_behind || is_doubted)
-            && check.is_connected
-            && !check.has_replayed
-            && self.is_replayable()
-        {
-            let has_replayed = true;
+        let stored = self.cursor();
+        let acknowledged = check.acknowledged;
+
+        let is_behind = position(stored) < position(Some(acknowledged));
+        let is_doubted = stored.is_some_and(|stored| stored.trust < acknowledged.trust);
+        let may_replay = check.is_connected && !check.has_replayed && self.is_replayable();
+        if (is_behind || is_doubted) && may_replay {
             self.verification = Some(Verification {
-                has_replayed,
+                has_replayed: true,
                 ..check
             });
             return self.connected();
         }
+
+        let Some(stored) = stored else {
+            return;
+        };
         // A replay across several lost restarts counts only one incarnation.
-        let has_caught_up = |now: Cursor| (now.timestamp, now.next) >= (then.timestamp, then.next);
-        if is_behind && now.is_some_and(|now| !(check.has_replayed && has_caught_up(now))) {
+        let has_caught_up = check.has_replayed
+            && (stored.timestamp, stored.next) >= (acknowledged.timestamp, acknowledged.next);
+        if is_behind && !has_caught_up {
             self.notes.push(Note::MarkedSuspect);
             self.ready.push_back(AppendStep::MarkSuspect);
         }

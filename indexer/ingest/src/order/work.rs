@@ -54,18 +54,21 @@ impl Sequencer {
             }
             Some(AppendStep::Gap { next }) => {
                 let work = Work::Gap {
-                    incarnation: self.cursor().map(|c| c.incarnation),
+                    incarnation: self.cursor().map(|cursor| cursor.incarnation),
                     next: *next,
                 };
                 self.ready.pop_front();
                 Some(work)
             }
+            // These two steps name the incarnation, so the cursor must be read first.
+            Some(AppendStep::Reset | AppendStep::MarkSuspect) if self.cursor.is_none() => {
+                Some(Work::AskCursor)
+            }
             Some(AppendStep::Reset) => {
-                let Some(cursor) = self.cursor else {
-                    return Some(Work::AskCursor);
-                };
                 self.ready.pop_front();
-                let Some(cursor) = cursor else {
+
+                // A publisher that the state does not know has no incarnation to end.
+                let Some(cursor) = self.cursor() else {
                     self.after_reset();
                     return self.next_work(messages, bytes);
                 };
@@ -74,11 +77,9 @@ impl Sequencer {
                 })
             }
             Some(AppendStep::MarkSuspect) => {
-                let Some(cursor) = self.cursor else {
-                    return Some(Work::AskCursor);
-                };
                 self.ready.pop_front();
-                let Some(cursor) = cursor else {
+
+                let Some(cursor) = self.cursor() else {
                     return self.next_work(messages, bytes);
                 };
                 Some(Work::Gap {
@@ -118,6 +119,7 @@ impl Sequencer {
         bytes: usize,
     ) -> Option<(Command, Work)> {
         let mut work = self.take(messages, bytes)?;
+
         let command = match &mut work {
             Work::Messages(messages) => {
                 let (command, taken) = events_command(publisher, messages);
@@ -244,7 +246,8 @@ impl ReadyQueue {
 
     /// Takes the next messages up to the limits, but always at least one.
     pub(super) fn next_messages(&mut self, messages: usize, bytes: usize) -> Vec<PendingMessage> {
-        let (mut taken, mut size) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut size = 0;
         while let Some(AppendStep::Message(next)) = self.front() {
             size += next.bytes();
             if !taken.is_empty() && (taken.len() >= messages || size > bytes) {
@@ -266,10 +269,15 @@ pub(super) struct HeldMessages {
 }
 
 impl HeldMessages {
-    /// Returns false if the message is dropped for lack of room. The newest messages are dropped,
-    /// because the next live message then reveals the gap and another replay fills it.
-    pub(super) fn push(&mut self, message: PendingMessage, limit: usize, room: bool) -> bool {
-        if !room || self.messages.len() >= limit {
+    /// Returns false if the message is dropped for lack of capacity. The newest messages are
+    /// dropped, because the next live message then reveals the gap and another replay fills it.
+    pub(super) fn push(
+        &mut self,
+        message: PendingMessage,
+        limit: usize,
+        has_capacity: bool,
+    ) -> bool {
+        if !has_capacity || self.messages.len() >= limit {
             return false;
         }
         self.bytes += message.bytes();
@@ -291,7 +299,6 @@ impl HeldMessages {
 
     /// The highest sequence that is held.
     pub(super) fn newest(&self) -> Option<u64> {
-        let sequences = self.messages.iter().map(|held| held.message.sequence);
-        sequences.max()
+        self.messages.iter().map(|held| held.message.sequence).max()
     }
 }

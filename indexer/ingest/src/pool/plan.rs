@@ -24,61 +24,68 @@ pub(super) struct Subscription {
 }
 
 /// Sockets, each with the engines that name it.
-type Claims = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
+type EnginesBySocket = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
 
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) subscriptions: HashSet<Subscription>,
-    /// The sockets that several engines name. Nothing tells whose they are, so none is used.
-    pub(super) contested: Claims,
+    /// The sockets that several engines name. Their owner is unknown, so they are not used.
+    pub(super) contested: EnginesBySocket,
 }
 
 impl Plan {
-    /// A socket that `is_taken` is heard in another way.
+    /// A socket that `is_taken` is left out, because the ingestor receives its events in another
+    /// way.
     pub(super) fn new(
         engines: &[PoolEngine],
         cluster: &str,
         is_taken: impl Fn(SocketAddr) -> bool,
     ) -> Self {
-        let (mut contested, mut wanted) = (Claims::new(), Vec::new());
+        let mut by_socket = EnginesBySocket::new();
+        let mut wanted = Vec::new();
         for engine in engines {
-            let endpoint = endpoint(cluster, &engine.address.to_string());
-            // The limits of a model's name are those of a topic.
-            let is_name = |model: &&String| Topic::parse(&format!("kv@a@{model}")).is_ok();
-            let identity = endpoint.as_ref().zip(engine.model.as_ref().filter(is_name));
-            let identity = identity.filter(|_| !engine.is_left_to_peer);
-            let at = |port| SocketAddr::new(engine.address.ip().to_canonical(), port);
-            for rank in engine
-                .sockets
-                .iter()
-                .filter(|rank| !is_taken(at(rank.port)))
-            {
+            let identity = identity(engine, cluster);
+            let socket = |port| SocketAddr::new(engine.address.ip().to_canonical(), port);
+            for rank in &engine.sockets {
+                if is_taken(socket(rank.port)) {
+                    continue;
+                }
                 for port in rank.replay_port.into_iter().chain([rank.port]) {
-                    contested
-                        .entry(at(port))
+                    by_socket
+                        .entry(socket(port))
                         .or_default()
                         .insert(engine.address);
                 }
-                wanted.extend(identity.map(|(endpoint, model)| Subscription {
+
+                let Some((endpoint, model)) = &identity else {
+                    continue;
+                };
+                wanted.push(Subscription {
                     publisher: Publisher {
                         endpoint: endpoint.clone(),
                         rank: Rank(rank.rank),
                     },
-                    model: model.clone(),
-                    socket: at(rank.port),
+                    model: (*model).to_owned(),
+                    socket: socket(rank.port),
                     topic: rank.topic.clone(),
                     replay: rank.replay_port,
-                    run: rank.replay_port.map(|_| engine.run),
-                }));
+                    run: rank.replay_port.is_some().then_some(engine.run),
+                });
             }
         }
+
+        let mut contested = by_socket;
         contested.retain(|_, engines| engines.len() > 1);
-        wanted.retain(|it| !contested.contains_key(&it.socket));
-        for it in &mut wanted {
-            let ip = it.socket.ip();
-            it.replay
-                .take_if(|port| contested.contains_key(&SocketAddr::new(ip, *port)));
+
+        wanted.retain(|subscription| !contested.contains_key(&subscription.socket));
+        for subscription in &mut wanted {
+            if let Some(port) = subscription.replay
+                && contested.contains_key(&SocketAddr::new(subscription.socket.ip(), port))
+            {
+                subscription.replay = None;
+            }
         }
+
         Self {
             subscriptions: wanted.into_iter().collect(),
             contested,
@@ -86,7 +93,21 @@ impl Plan {
     }
 }
 
-pub(super) fn findings(contested: Claims) -> BTreeMap<String, Description> {
+/// The endpoint and the model under which an engine's events are stored. `None` if this ingestor
+/// cannot or must not subscribe to the engine.
+fn identity<'a>(engine: &'a PoolEngine, cluster: &str) -> Option<(Endpoint, &'a str)> {
+    if engine.is_left_to_peer {
+        return None;
+    }
+
+    let endpoint = endpoint(cluster, &engine.address.to_string())?;
+    let model = engine.model.as_deref()?;
+    // The limits of a model's name are those of a topic.
+    Topic::parse(&format!("kv@a@{model}")).ok()?;
+    Some((endpoint, model))
+}
+
+pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, Description> {
     let finding = |(socket, engines): (SocketAddr, BTreeSet<SocketAddr>)| {
         let engines: Vec<_> = engines.iter().map(ToString::to_string).collect();
         let description = Description {
@@ -110,11 +131,15 @@ pub(super) fn endpoint(cluster: &str, address: &str) -> Option<Endpoint> {
 
 /// The names that an engine may publish under. The only engine of a host may leave out its port.
 pub(super) fn names(engine: &PoolEngine, pool: &[PoolEngine], cluster: &str) -> Vec<Endpoint> {
-    let (address, ip) = (engine.address, engine.address.ip());
+    let address = engine.address;
+    let ip = address.ip();
     let is_neighbour = |other: &PoolEngine| other.address != address && other.address.ip() == ip;
     let host = (!pool.iter().any(is_neighbour)).then(|| ip.to_string());
-    let names = host.into_iter().chain([address.to_string()]);
-    names.filter_map(|name| endpoint(cluster, &name)).collect()
+
+    host.into_iter()
+        .chain([address.to_string()])
+        .filter_map(|name| endpoint(cluster, &name))
+        .collect()
 }
 
 /// The engines of which some ranks are connected and others are not. Each `silent` connection from
@@ -130,25 +155,31 @@ pub(super) fn ranks_unheard(
         let ranks = connected.entry(&view.publisher.endpoint).or_default();
         ranks.push(view.publisher.rank.0);
     }
-    let finding = |engine: &PoolEngine| {
-        let names = names(engine, engines, cluster);
-        let heard = names.iter().filter_map(|name| connected.get(name));
-        let heard = heard.flatten().collect::<BTreeSet<_>>().len();
+
+    let mut findings = BTreeMap::new();
+    for engine in engines.iter().filter(|engine| engine.ranks.len() > 1) {
+        let heard = names(engine, engines, cluster)
+            .iter()
+            .filter_map(|name| connected.get(name))
+            .flatten()
+            .collect::<BTreeSet<_>>()
+            .len();
         let ip = engine.address.ip().to_canonical();
-        let idle = silent.iter().filter(|peer| **peer == ip).count();
+        let idle = silent.iter().filter(|host| **host == ip).count();
         let ranks = engine.ranks.len();
-        (heard > 0 && heard + idle < ranks).then(|| {
-            let description = Description {
-                seen: format!("it has {ranks} data-parallel ranks; {heard} of them publish here"),
-                expected: "the events of every rank".to_owned(),
-                advice: format!(
-                    "each rank adds its number to the port: set ranks: {ranks} in ingest.bind or \
-                     ingest.connect, or let the engine listen (endpoint tcp://*:PORT)"
-                ),
-            };
-            (engine.address.to_string(), description)
-        })
-    };
-    let several = engines.iter().filter(|engine| engine.ranks.len() > 1);
-    several.filter_map(finding).collect()
+        if heard == 0 || heard + idle >= ranks {
+            continue;
+        }
+
+        let description = Description {
+            seen: format!("it has {ranks} data-parallel ranks; {heard} of them publish here"),
+            expected: "the events of every rank".to_owned(),
+            advice: format!(
+                "each rank adds its number to the port: set ranks: {ranks} in ingest.bind or \
+                 ingest.connect, or let the engine listen (endpoint tcp://*:PORT)"
+            ),
+        };
+        findings.insert(engine.address.to_string(), description);
+    }
+    findings
 }

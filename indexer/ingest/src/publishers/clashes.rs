@@ -11,31 +11,33 @@ use crate::queue::ConnectionId;
 use crate::source::Stream;
 
 impl Publishers {
-    /// Whether another engine that is connected has the stream's replay address.
+    /// Records that the publisher uses the stream's replay address. Returns whether another engine
+    /// that is connected has the same address.
     pub(super) fn claim_replay(&mut self, publisher: &Arc<Publisher>, stream: &Stream) -> bool {
         let Some(address) = &stream.replay else {
             return false;
         };
-        // The address of an earlier connection.
+
+        // The addresses of earlier connections would otherwise accumulate.
         if self.replays.len() > 2 * self.known.len() {
-            let has = |owner: &Publisher, address| {
+            self.replays.retain(|address, owner| {
                 self.known
                     .get(owner)
-                    .is_some_and(|known| known.replay.as_ref() == Some(&address))
-            };
-            self.replays
-                .retain(|address, owner| has(owner, address.clone()));
+                    .is_some_and(|known| known.replay.as_ref() == Some(address))
+            });
         }
+
         let before = self.replays.insert(address.clone(), Arc::clone(publisher));
         let Some(other) = before.filter(|other| other.endpoint != publisher.endpoint) else {
             return false;
         };
-        let is_using = |known: &&mut TrackedPublisher| {
-            !known.connections.is_empty() && known.replay.as_ref() == Some(address)
-        };
-        let Some(known) = self.known.get_mut(&other).filter(is_using) else {
+        let Some(known) = self.known.get_mut(&other) else {
             return false;
         };
+        if known.connections.is_empty() || known.replay.as_ref() != Some(address) {
+            return false;
+        }
+
         known.shares_replay = true;
         let seen = format!("{other} has the same replay address, {address}");
         report_shared_replay(publisher, seen, &self.context.findings);
@@ -54,6 +56,7 @@ pub(super) fn check_replayed(
     let Some(address) = &known.replay else {
         return false;
     };
+
     let seen = match topic.zip(known.topic.as_deref()) {
         Some((topic, own)) if topic == own.as_bytes() => return true,
         Some((topic, _)) => {
@@ -65,6 +68,7 @@ pub(super) fn check_replayed(
         }
         None => return true,
     };
+
     report_shared_replay(publisher, seen, findings);
     known.lose_replay();
     false
@@ -83,32 +87,40 @@ fn report_shared_replay(publisher: &Publisher, seen: String, findings: &Findings
 
 /// Notes who sent the newest live message, and reports connections that keep contradicting each
 /// other.
-pub(super) fn check_voice(
+pub(super) fn check_shared_name(
     known: &mut TrackedPublisher,
     publisher: &Publisher,
-    (connection, sequence): (ConnectionId, u64),
+    connection: ConnectionId,
+    sequence: u64,
     findings: &Findings,
 ) {
     if known.sequencer.saw_duplicate() {
         return;
     }
-    let before = known.speaker.replace((connection, sequence));
+
+    let before = known.last_sender.replace((connection, sequence));
     let went_back = before.is_some_and(|(other, last)| other != connection && sequence <= last);
     if !went_back || known.connections.len() < 2 {
         return;
     }
+
     known.contradictions = known.contradictions.saturating_add(1);
-    if !known.has_two_voices() {
+    if !known.has_shared_name() {
         return;
     }
+
     let describe = || {
-        let peers = known.connections.iter().take(8);
-        let peers: Vec<_> = peers.map(|(open, _)| open.peer.to_string()).collect();
+        let hosts: Vec<_> = known
+            .connections
+            .iter()
+            .take(8)
+            .map(|(open, _)| open.remote.to_string())
+            .collect();
         Description {
             seen: format!(
                 "{} connections, from {}, publish different messages under this name",
                 known.connections.len(),
-                peers.join(" and ")
+                hosts.join(" and ")
             ),
             expected: "one publisher for each address and rank".to_owned(),
             advice: "give each engine a topic with its own address, and let only one process of \

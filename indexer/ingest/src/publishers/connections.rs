@@ -22,12 +22,13 @@ impl Publishers {
         }
     }
 
-    pub(crate) fn silent_peers(&self) -> Vec<IpAddr> {
-        let silent = self
-            .connections
+    /// The remote address of each connection that has not named a publisher yet.
+    pub(crate) fn silent_hosts(&self) -> Vec<IpAddr> {
+        self.connections
             .iter()
-            .filter(|(_, named)| named.is_empty());
-        silent.map(|(connection, _)| connection.peer).collect()
+            .filter(|(_, publishers)| publishers.is_empty())
+            .map(|(connection, _)| connection.remote)
+            .collect()
     }
 
     /// The connection delivers this publisher too.
@@ -40,13 +41,16 @@ impl Publishers {
         let delivered = self.connections.entry(connection).or_default();
         delivered.push(Arc::clone(publisher));
         self.disconnected.remove(publisher);
+
         check_port(publisher, stream, &self.context.findings);
         let shares_replay = self.claim_replay(publisher, stream);
+
         self.update(publisher, |known, _| {
             known.connections.push((connection, stream.named_by));
             if let Some(watch) = known.absence_watch.take() {
                 watch.abort();
             }
+
             if stream.replay.is_some() && stream.replay != known.replay {
                 known.replay.clone_from(&stream.replay);
                 known.sequencer.gain_replay();
@@ -54,10 +58,13 @@ impl Publishers {
                     watch.abort();
                 }
             }
+
             known.topic.clone_from(&stream.topic);
             known.is_pooled = stream.is_pooled;
             known.shares_replay = shares_replay;
-            known.speaker = known.speaker.filter(|_| known.connections.len() > 1);
+            if known.connections.len() <= 1 {
+                known.last_sender = None;
+            }
             known.sequencer.connected();
         });
     }
@@ -69,7 +76,9 @@ impl Publishers {
             };
             known.connections.retain(|(other, _)| *other != connection);
             known.contradictions = 0;
-            let (findings, subject) = (&self.context.findings, publisher.to_string());
+
+            let findings = &self.context.findings;
+            let subject = publisher.to_string();
             findings.clear(FindingKind::SharedName, &subject);
             if known.connections.is_empty() {
                 findings.clear(FindingKind::UnknownSource, &subject);
@@ -81,7 +90,9 @@ impl Publishers {
 
     /// The publisher has lost its last connection.
     fn disconnect(&mut self, publisher: Arc<Publisher>) {
-        let (replayer, is_alone) = (self.replayer.clone(), self.settings.is_alone);
+        let replayer = self.replayer.clone();
+        let is_alone = self.settings.is_alone;
+
         self.update(&publisher, |known, _| {
             if let Some(watch) = known.replay_watch.take() {
                 watch.abort();
@@ -89,6 +100,7 @@ impl Publishers {
             if replayer.is_stopping() {
                 return;
             }
+
             match known.replay.clone() {
                 Some(address) => {
                     let watch = replayer.await_absence(&publisher, address, is_alone);
@@ -97,10 +109,13 @@ impl Publishers {
                 None if is_alone => known.sequencer.absent(),
                 None => {}
             }
+
+            // The sockets that a pooled engine named hold for one connection only.
             if known.is_pooled {
                 known.lose_replay();
             }
         });
+
         self.disconnected.insert(publisher);
     }
 
@@ -119,7 +134,7 @@ impl Publishers {
         let ranks = self.known.keys().filter(|name| name.endpoint == *endpoint);
         for publisher in ranks.cloned().collect::<Vec<_>>() {
             self.update(&publisher, |known, _| {
-                let shows_restart = known.replay.is_some() || known.speaker.is_some();
+                let shows_restart = known.replay.is_some() || known.last_sender.is_some();
                 if known.connections.is_empty() || !shows_restart {
                     known.sequencer.replaced();
                 }

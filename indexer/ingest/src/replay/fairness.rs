@@ -34,6 +34,8 @@ impl PerHostLimit {
         if let Some(permits) = hosts.get(&host).and_then(Weak::upgrade) {
             return permits;
         }
+
+        // Hosts without a replay are dropped before the map would grow.
         if hosts.len() == hosts.capacity() {
             hosts.retain(|_, permits| permits.strong_count() > 0);
         }
@@ -72,9 +74,11 @@ impl ReplayPace {
     /// The longest wait for the next message. Earlier messages earn more time.
     pub(super) fn next_timeout(&self) -> Duration {
         let earned = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
-        let slow = self.silence.saturating_add(earned);
-        let all = self.silence.saturating_mul(10);
-        slow.min(all).saturating_sub(self.waited).min(self.silence)
+        let allowed = self
+            .silence
+            .saturating_add(earned)
+            .min(self.silence.saturating_mul(10));
+        allowed.saturating_sub(self.waited).min(self.silence)
     }
 
     /// Records a message of `bytes` that arrived after a wait of `after`.

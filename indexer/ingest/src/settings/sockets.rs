@@ -86,43 +86,80 @@ pub(super) fn validate(settings: &IngestSettings, runs: bool, mistakes: &mut Mis
         let want = "at least one source of events";
         mistakes.push("", "no bind and no connect", want);
     }
-    let (mut bound, mut connected) = (Vec::new(), Vec::new());
-    for (index, bind) in settings.bind.iter().enumerate() {
-        let socket = format!("bind.{index}");
-        let identity = [&bind.endpoint, &bind.model];
-        mistakes.below(&socket, |mistakes| {
-            check_engine(bind.ranks, identity, runs, mistakes)
-        });
-        let key = format!("{socket}.address");
-        bound.extend(of_ranks(&key, &bind.address, bind.ranks, mistakes));
-        if let Some(port) = settings.replay_port.filter(|_| runs) {
-            of_ranks("replay_port", &format!("*:{port}"), bind.ranks, mistakes);
-        }
-    }
-    for (index, connect) in settings.connect.iter().enumerate() {
-        let socket = format!("connect.{index}");
-        let identity = [&connect.endpoint, &connect.model];
-        mistakes.below(&socket, |mistakes| {
-            check_engine(connect.ranks, identity, runs, mistakes)
-        });
-        let replay = connect.replay.as_ref().map(|replay| ("replay", replay));
-        for (key, text) in [("address", &connect.address)].into_iter().chain(replay) {
-            let key = format!("{socket}.{key}");
-            let ranks = of_ranks(&key, text, connect.ranks, mistakes);
-            let is_vague = |(_, at): &(_, TcpAddress)| at.port() == 0 || at.host() == "*";
-            match runs && ranks.iter().any(is_vague) {
-                true => mistakes.push(key, text, "a host, and a port other than 0, to connect to"),
-                false => connected.extend(ranks),
-            }
-        }
-    }
+
+    let bound = check_binds(settings, runs, mistakes);
+    let connected = check_connects(settings, runs, mistakes);
     if runs {
         check_distinct(bound, mistakes);
         check_distinct(connected, mistakes);
     }
 }
 
-/// The address of each rank, with `key`. None if the address or the last rank's port is wrong.
+/// Checks `ingest.bind`. Returns the address of each rank, with the key of its setting.
+fn check_binds(
+    settings: &IngestSettings,
+    runs: bool,
+    mistakes: &mut Mistakes,
+) -> Vec<(String, TcpAddress)> {
+    let mut bound = Vec::new();
+    for (index, bind) in settings.bind.iter().enumerate() {
+        let socket = format!("bind.{index}");
+        mistakes.below(&socket, |mistakes| {
+            check_engine(
+                bind.ranks,
+                bind.endpoint.as_deref(),
+                bind.model.as_deref(),
+                runs,
+                mistakes,
+            )
+        });
+
+        let key = format!("{socket}.address");
+        bound.extend(of_ranks(&key, &bind.address, bind.ranks, mistakes));
+        if runs && let Some(port) = settings.replay_port {
+            of_ranks("replay_port", &format!("*:{port}"), bind.ranks, mistakes);
+        }
+    }
+    bound
+}
+
+/// Like [`check_binds`], for the event and replay sockets of `ingest.connect`.
+fn check_connects(
+    settings: &IngestSettings,
+    runs: bool,
+    mistakes: &mut Mistakes,
+) -> Vec<(String, TcpAddress)> {
+    let mut connected = Vec::new();
+    for (index, connect) in settings.connect.iter().enumerate() {
+        let socket = format!("connect.{index}");
+        mistakes.below(&socket, |mistakes| {
+            check_engine(
+                connect.ranks,
+                connect.endpoint.as_deref(),
+                connect.model.as_deref(),
+                runs,
+                mistakes,
+            )
+        });
+
+        let replay = connect.replay.as_ref().map(|replay| ("replay", replay));
+        for (key, text) in [("address", &connect.address)].into_iter().chain(replay) {
+            let key = format!("{socket}.{key}");
+            let ranks = of_ranks(&key, text, connect.ranks, mistakes);
+            let has_wildcard = ranks
+                .iter()
+                .any(|(_, address)| address.port() == 0 || address.host() == "*");
+            if runs && has_wildcard {
+                mistakes.push(key, text, "a host, and a port other than 0, to connect to");
+            } else {
+                connected.extend(ranks);
+            }
+        }
+    }
+    connected
+}
+
+/// The address of each rank, with `key`. Empty if the address or the last rank's port is wrong.
 fn of_ranks(
     key: &str,
     text: &str,
@@ -130,8 +167,7 @@ fn of_ranks(
     mistakes: &mut Mistakes,
 ) -> Vec<(String, TcpAddress)> {
     let all = text.parse::<TcpAddress>().and_then(|first| {
-        let ranks = 0..ranks.min(RANKS_MAX);
-        ranks
+        (0..ranks.min(RANKS_MAX))
             .map(|rank| Ok((key.to_owned(), first.for_rank(rank)?)))
             .collect()
     });
@@ -144,7 +180,8 @@ fn of_ranks(
 
 fn check_distinct(mut sockets: Vec<(String, TcpAddress)>, mistakes: &mut Mistakes) {
     sockets.retain(|(_, address)| address.port() != 0);
-    sockets.sort_by(|a, b| a.1.cmp(&b.1));
+    sockets.sort_by(|(_, one), (_, other)| one.cmp(other));
+
     for ((other, taken), (key, address)) in sockets.iter().zip(sockets.iter().skip(1)) {
         if taken == address {
             let saw = format!("{address}, which ingest.{other} uses too");
@@ -155,23 +192,23 @@ fn check_distinct(mut sockets: Vec<(String, TcpAddress)>, mistakes: &mut Mistake
 
 fn check_engine(
     ranks: u32,
-    [endpoint, model]: [&Option<String>; 2],
+    endpoint: Option<&str>,
+    model: Option<&str>,
     runs: bool,
     mistakes: &mut Mistakes,
 ) {
     if !(1..=RANKS_MAX).contains(&ranks) {
         mistakes.push("ranks", ranks, format!("a number from 1 to {RANKS_MAX}"));
     }
-    if let Some(Err(error)) = endpoint
-        .as_ref()
-        .map(|address| Endpoint::new("any", address))
+    if let Some(address) = endpoint
+        && let Err(error) = Endpoint::new("any", address)
     {
         mistakes.push("endpoint", error, "ip or ip:port");
     }
     if endpoint.is_some() != model.is_some() {
         mistakes.push("", "only one of endpoint and model", "both or neither");
     }
-    if runs && model.as_deref() == Some("") {
+    if runs && model == Some("") {
         mistakes.push("model", "empty", "the model's name");
     }
 }

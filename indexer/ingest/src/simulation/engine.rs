@@ -61,11 +61,12 @@ impl Engine {
     /// Runs a prompt, evicts a block or clears the cache.
     pub(super) fn step(&mut self, random: &mut Random) -> PendingMessage {
         self.clock += 2_000_000;
-        let own = random.below(3) == 0;
-        let prompt = match own {
-            true => self.own(self.incarnation)[random.below(OWN)],
-            false => random.below(SHARED) as u64,
+        let prompt = if random.below(3) == 0 {
+            self.own(self.incarnation)[random.below(OWN)]
+        } else {
+            random.below(SHARED) as u64
         };
+
         let held = self.held.get(&prompt).copied().unwrap_or(0);
         let change = match random.below(12) {
             0 => {
@@ -91,6 +92,7 @@ impl Engine {
                 }
             }
         };
+
         let message = PendingMessage {
             message: Message {
                 sequence: self.published.len() as u64,
@@ -145,7 +147,8 @@ fn space() -> KeySpace {
 
 /// The keys that a scorer looks a prompt up by.
 pub(super) fn keys(prompt: u64) -> Vec<BlockKey> {
-    let (scope, mut chain) = (space().scope(), ContentChain::root());
+    let scope = space().scope();
+    let mut chain = ContentChain::root();
     let blocks = (0..DEPTH).map(|depth| block(prompt, depth).local);
     blocks.map(|local| scope.key(chain.push(local))).collect()
 }

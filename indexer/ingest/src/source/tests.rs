@@ -1,6 +1,6 @@
 use super::*;
 
-const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+const REMOTE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
 fn bind() -> BindSettings {
     BindSettings::new("tcp://*:5557")
@@ -19,39 +19,42 @@ fn a_topic_names_endpoint_model_and_replay() {
         replay_port: Some(5600),
         ..settings()
     };
-    let source = Source::bound(&bind(), &config, 1).unwrap();
-    let stream = source
-        .resolve("kv@10.0.0.1:8000@a/b@c", None, PEER)
+    let resolver = PublisherResolver::bound(&bind(), &config, 1).unwrap();
+    let stream = resolver
+        .resolve("kv@10.0.0.1:8000@a/b@c", None, REMOTE)
         .unwrap();
     assert_eq!(stream.publisher.to_string(), "c/10.0.0.1:8000#1");
     assert_eq!(stream.model, "a/b@c");
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.1:5601");
-    let stream = source
-        .resolve("kv@[fd00::1]:8000@m", Some(0), PEER)
+    let stream = resolver
+        .resolve("kv@[fd00::1]:8000@m", Some(0), REMOTE)
         .unwrap();
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://[fd00::1]:5600");
-    assert!(source.configured(PEER).is_none());
+    assert!(resolver.configured(REMOTE).is_none());
 }
 
 #[test]
 fn an_empty_topic_needs_an_identity() {
-    let source = Source::bound(&bind(), &settings(), 0).unwrap();
-    assert_eq!(source.resolve("", None, PEER), Err(SourceError::Unnamed));
+    let resolver = PublisherResolver::bound(&bind(), &settings(), 0).unwrap();
+    assert_eq!(
+        resolver.resolve("", None, REMOTE),
+        Err(ResolveError::Unnamed)
+    );
     let config = BindSettings {
         endpoint: Some("e".into()),
         model: Some("m".into()),
         ..bind()
     };
-    let source = Source::bound(&config, &settings(), 0).unwrap();
+    let resolver = PublisherResolver::bound(&config, &settings(), 0).unwrap();
     assert_eq!(
-        source
-            .resolve("", Some(2), PEER)
+        resolver
+            .resolve("", Some(2), REMOTE)
             .unwrap()
             .publisher
             .to_string(),
         "c/e#2"
     );
-    let other = source.resolve("kv@f@m", None, PEER).unwrap();
+    let other = resolver.resolve("kv@f@m", None, REMOTE).unwrap();
     assert_eq!(
         other.publisher.to_string(),
         "c/f#0",
@@ -63,16 +66,16 @@ fn an_empty_topic_needs_an_identity() {
 fn a_connected_identity_holds_against_any_topic() {
     let mut config = ConnectSettings::new("tcp://h:1");
     (config.endpoint, config.model) = (Some("e".into()), Some("m".into()));
-    let source = Source::connected(&config, &settings(), 3, None).unwrap();
+    let resolver = PublisherResolver::connected(&config, &settings(), 3, None).unwrap();
     assert_eq!(
-        source
-            .resolve("kv@victim@m", None, PEER)
+        resolver
+            .resolve("kv@victim@m", None, REMOTE)
             .unwrap()
             .publisher
             .to_string(),
         "c/e#3"
     );
-    let configured = source.configured(PEER).unwrap();
+    let configured = resolver.configured(REMOTE).unwrap();
     assert_eq!(configured.publisher.to_string(), "c/e#3");
 }
 
@@ -80,8 +83,10 @@ fn a_connected_identity_holds_against_any_topic() {
 fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from() {
     let config = ConnectSettings::new("tcp://engines:5557");
     let replay = "tcp://engines:5558".parse().ok();
-    let source = Source::connected(&config, &settings(), 0, replay).unwrap();
-    let stream = source.resolve("kv@10.0.0.9:8000@m", None, PEER).unwrap();
+    let resolver = PublisherResolver::connected(&config, &settings(), 0, replay).unwrap();
+    let stream = resolver
+        .resolve("kv@10.0.0.9:8000@m", None, REMOTE)
+        .unwrap();
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.9:5558");
 }
 
@@ -91,19 +96,19 @@ fn a_foreign_address_can_be_refused() {
         require_source_address: true,
         ..settings()
     };
-    let source = Source::bound(&bind(), &config, 0).unwrap();
-    assert!(source.resolve("kv@10.0.0.9:8000@m", None, PEER).is_ok());
-    let error = source.resolve("kv@10.0.0.8@m", None, PEER).unwrap_err();
+    let resolver = PublisherResolver::bound(&bind(), &config, 0).unwrap();
+    assert!(resolver.resolve("kv@10.0.0.9:8000@m", None, REMOTE).is_ok());
+    let error = resolver.resolve("kv@10.0.0.8@m", None, REMOTE).unwrap_err();
     assert_eq!(error.label(), "other_address");
 }
 
 #[test]
 fn the_cache_follows_topic_and_rank() {
-    let source = Source::bound(&bind(), &settings(), 0).unwrap();
+    let resolver = PublisherResolver::bound(&bind(), &settings(), 0).unwrap();
     let mut cache = StreamCache::default();
     let mut name = |topic: &str, rank| {
         cache
-            .resolve(&source, topic, rank, PEER)
+            .resolve(&resolver, topic, rank, REMOTE)
             .unwrap()
             .publisher
             .to_string()

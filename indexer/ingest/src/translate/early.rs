@@ -25,12 +25,13 @@ impl EarlyCopies {
     pub(super) fn follow(&mut self, sequence: u64, events: &[HashedEvent]) {
         let is_store = |event: &HashedEvent| matches!(event, HashedEvent::Stored(_));
         if self.is_closed || sequence != self.next || !events.iter().all(is_store) {
-            (self.is_closed, self.stores) = (true, Vec::new());
+            self.is_closed = true;
+            self.stores = Vec::new();
         }
         self.next += 1;
     }
 
-    /// Returns the outcome for the metric of events.
+    /// Keeps the copies if possible. Returns the outcome for the metric of events.
     pub(super) fn keep(&mut self, kind: StoreKind, hashes: Vec<EngineHash>) -> &'static str {
         if self.is_closed || self.hashes + hashes.len() > HASHES_MAX {
             return "dropped_placeholder";

@@ -37,6 +37,7 @@ impl EngineTraits {
     pub(super) fn follow(&mut self, sequence: u64, message: &HashedMessage) {
         self.is_sglang |= message.by_sglang;
         self.unchained = message.unchained.unwrap_or(self.unchained);
+
         // An engine whose sequences start over may also renumber its adapters.
         if self.newest.is_some_and(|newest| newest >= sequence) {
             self.adapters.clear();
@@ -50,6 +51,7 @@ impl EngineTraits {
         if known.is_some_and(|known| **known == *name) {
             return;
         }
+
         self.replaced |= known.is_some();
         if known.is_some() || self.adapters.len() >= ADAPTERS {
             self.adapters.clear();
@@ -81,6 +83,7 @@ impl KeySpaces {
         if let Some((_, space)) = self.known.iter().find(|(other, _)| same(other)) {
             return Arc::clone(space);
         }
+
         if self.known.len() >= SPACES {
             self.known.clear();
         }
@@ -92,8 +95,12 @@ impl KeySpaces {
             block_size: kind.block_size,
             extras: kind.extras,
         };
-        let equal = self.known.iter().find(|(_, known)| **known == space);
-        let space = equal.map_or_else(|| Arc::new(space), |(_, equal)| Arc::clone(equal));
+
+        // Events may name one adapter in several ways, which must share a key space.
+        let space = match self.known.iter().find(|(_, known)| **known == space) {
+            Some((_, equal)) => Arc::clone(equal),
+            None => Arc::new(space),
+        };
         self.known.push((kind.clone(), Arc::clone(&space)));
         space
     }

@@ -55,11 +55,13 @@ impl Groups {
             (None, _) if complete => Coverage::AssumedComplete,
             (None, _) => Coverage::Incomplete(GroupNeeds::Unknown),
         };
+
         if let Some(index) = index {
             self.known[index].1 = now;
         } else if self.known.len() < GROUPS {
             self.known.push((group.number, now));
         }
+
         match (before, now) {
             (_, Coverage::Complete | Coverage::AssumedComplete) => GroupUse::Index,
             (Some(Coverage::Complete | Coverage::AssumedComplete), Coverage::Incomplete(needs)) => {

@@ -41,9 +41,10 @@ struct CheckCounts {
 
 impl CheckCounts {
     fn add(&mut self, matches: bool) {
-        match matches {
-            true => self.matched += 1,
-            false => self.mismatched += 1,
+        if matches {
+            self.matched += 1;
+        } else {
+            self.mismatched += 1;
         }
     }
 
@@ -82,6 +83,7 @@ impl HashCheck {
         let Ok(lora_key) = lora.map(|lora| hasher.lora_key(lora)).transpose() else {
             return vec![HashVerdict::Unknown; chunks.len()];
         };
+
         let mut chain = match event.parent_block_hash {
             None => Some(hasher.root()),
             Some(parent) => self.chain_after(&hasher, parent),
@@ -90,12 +92,15 @@ impl HashCheck {
         let mut verdicts = Vec::with_capacity(chunks.len());
         for chunk in chunks {
             let hash = chunk.hash;
-            let known = chunk.lookahead.len() == hasher.lookahead_tokens();
-            let Some(current) = chain.as_mut().filter(|_| known) else {
-                verdicts.push(HashVerdict::Unknown);
+            // Without the right tokens after a block, neither its hash nor a later one is known.
+            if chunk.lookahead.len() != hasher.lookahead_tokens() {
                 chain = None;
+            }
+            let Some(current) = &mut chain else {
+                verdicts.push(HashVerdict::Unknown);
                 continue;
             };
+
             // Events put the adapter first among the extra keys, but the hasher adds it itself.
             let own = event_extras(chunk.extras, lora.map(|lora| lora.name.as_str()));
             keys.clear();
@@ -106,10 +111,12 @@ impl HashCheck {
                 lookahead: chunk.lookahead,
             };
             let computed = current.push(chunk.tokens, &extras);
+
             self.all.add(computed == hash);
             if event.parent_block_hash.is_none() && verdicts.is_empty() {
                 self.first.add(computed == hash);
             }
+
             if computed == hash {
                 self.digests.insert(hash, current.digest());
                 verdicts.push(HashVerdict::Match);

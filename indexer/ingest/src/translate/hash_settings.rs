@@ -39,16 +39,17 @@ impl FirstBlocks {
         if self.seen.len() >= FIRST_BLOCKS_MAX {
             self.seen.clear();
         }
+
         let before = self
             .seen
             .insert((scope, local), (hash, Arc::clone(publisher)));
         let (other, owner) = before.filter(|(_, owner)| owner != publisher)?;
-        Some(match other == hash {
-            true => OtherHash::Same,
-            false => OtherHash::Different {
-                publisher: owner,
-                hash: other,
-            },
+        if other == hash {
+            return Some(OtherHash::Same);
+        }
+        Some(OtherHash::Different {
+            publisher: owner,
+            hash: other,
         })
     }
 }
@@ -90,10 +91,11 @@ impl SettingsProbe {
         };
         let fits = |hasher: &&EngineHasher| hasher.root().push(tokens, &extras) == hash;
         let rules = hashers.iter().find(fits)?.rules();
-        let seed = rules.seed.as_ref().map_or_else(
-            || "PYTHONHASHSEED unset".to_owned(),
-            |seed| format!("PYTHONHASHSEED={seed}"),
-        );
+
+        let seed = match &rules.seed {
+            Some(seed) => format!("PYTHONHASHSEED={seed}"),
+            None => "PYTHONHASHSEED unset".to_owned(),
+        };
         Some(format!(
             "--prefix-caching-hash-algo {} with {seed}",
             rules.algorithm
@@ -101,26 +103,34 @@ impl SettingsProbe {
     }
 
     fn build(&self) -> Vec<EngineHasher> {
-        let seeds = self.configured.iter().map(|rules| rules.seed.as_deref());
-        let mut seeds: Vec<Option<&str>> = seeds.chain(SEEDS).collect();
+        let mut seeds: Vec<Option<&str>> = self
+            .configured
+            .iter()
+            .map(|rules| rules.seed.as_deref())
+            .chain(SEEDS)
+            .collect();
         seeds.sort_unstable();
         seeds.dedup();
-        let pairs = HashAlgorithm::ALL
+
+        // The first rules that fit are reported, so the configured ones come first.
+        let mut candidates = self.configured.clone();
+        for algorithm in HashAlgorithm::ALL {
+            for seed in &seeds {
+                candidates.push(HashRules::new(algorithm, seed.map(str::to_owned), None));
+            }
+        }
+        for configured in &self.configured {
+            for seed in 0..NUMBERED_SEEDS {
+                candidates.push(HashRules {
+                    seed: Some(seed.to_string()),
+                    ..configured.clone()
+                });
+            }
+        }
+
+        candidates
             .into_iter()
-            .flat_map(|algorithm| seeds.iter().map(move |seed| (algorithm, *seed)));
-        let rules =
-            pairs.map(|(algorithm, seed)| HashRules::new(algorithm, seed.map(str::to_owned), None));
-        let numbered = self.configured.iter().flat_map(|configured| {
-            (0..NUMBERED_SEEDS).map(move |seed| HashRules {
-                seed: Some(seed.to_string()),
-                ..configured.clone()
-            })
-        });
-        let configured = self.configured.iter().cloned();
-        configured
-            .chain(rules)
-            .chain(numbered)
-            .filter_map(|r| EngineHasher::new(r).ok())
+            .filter_map(|rules| EngineHasher::new(rules).ok())
             .collect()
     }
 }

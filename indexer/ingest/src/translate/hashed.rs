@@ -153,6 +153,7 @@ impl PayloadReader {
             limits,
             keep_originals,
         } = &self.settings;
+
         let visit = |visit: Visit<'_>| message.visit(visit, *keep_originals);
         let (timestamp, content) = match decode_batch(payload, limits, &mut self.spare, visit) {
             Ok(summary) => {
@@ -163,6 +164,7 @@ impl PayloadReader {
             }
             Err(error) => (payload_time(payload).unwrap_or_default(), Err(error)),
         };
+
         ReceivedMessage {
             sequence,
             timestamp,
@@ -198,6 +200,7 @@ impl HashedMessage {
             *events += count;
             return;
         }
+
         self.events.push(HashedEvent::Removed {
             medium: event.medium,
             group,
@@ -209,6 +212,7 @@ impl HashedMessage {
     fn stored(&mut self, event: &BlockStored, keep_originals: bool) {
         self.by_sglang |= event.by_sglang;
         let kind = StoreKind::of(event);
+
         let mut first_tokens = Vec::new();
         let blocks = match event.chunks() {
             _ if event.token_ids.is_empty() => StoredBlocks::ByHash(event.block_hashes.clone()),
@@ -227,10 +231,12 @@ impl HashedMessage {
                     last.events += 1;
                     return;
                 }
+
                 first_tokens = self.first_block(event);
                 StoredBlocks::Hashed(hashed.collect())
             }
         };
+
         self.events.push(HashedEvent::Stored(HashedStore {
             kind,
             blocks,
@@ -244,22 +250,27 @@ impl HashedMessage {
     /// Records what a prompt's first block reveals about the engine. Returns the block's tokens if
     /// it depends on nothing else.
     fn first_block(&mut self, event: &BlockStored) -> Vec<TokenId> {
-        let first = event.chunks().and_then(|mut chunks| chunks.next());
-        let Some(first) = first.filter(|_| event.parent_block_hash.is_none()) else {
+        if event.parent_block_hash.is_some() {
+            return Vec::new();
+        }
+        let Some(first) = event.chunks().and_then(|mut chunks| chunks.next()) else {
             return Vec::new();
         };
+
         let hidden = event.extra_keys == ExtraKeys::NotPublished;
         if event.medium == Medium::Gpu {
             self.unchained = Some(hidden && first.hash == hash_of_tokens(first.tokens));
         }
-        let plain = !hidden
+
+        let is_plain = !hidden
             && event.lora_name.is_none()
             && event.lora_id.is_none()
             && first.lookahead.is_empty()
             && first.extras.is_empty();
-        match plain {
-            true => first.tokens.to_vec(),
-            false => Vec::new(),
+        if is_plain {
+            first.tokens.to_vec()
+        } else {
+            Vec::new()
         }
     }
 }

@@ -84,33 +84,39 @@ impl OffloadedBlocks {
     /// late message gets none, because the store may drop it.
     pub(super) fn expire(
         &mut self,
-        (sequence, now): (u64, Timestamp),
+        sequence: u64,
+        now: Timestamp,
         limits: &OffloadedLimits,
     ) -> Vec<Change> {
-        if self
-            .newest
-            .is_some_and(|newest| sequence <= newest.0 && now <= newest.1)
+        if let Some((newest_sequence, newest_time)) = self.newest
+            && sequence <= newest_sequence
+            && now <= newest_time
         {
             return Vec::new();
         }
         self.newest = Some((sequence, now));
-        let removals = self.tiers.iter_mut().filter_map(|tier| {
+
+        let mut removals = Vec::new();
+        for tier in &mut self.tiers {
             let hashes = tier.expire(now, limits);
-            (!hashes.is_empty()).then_some(Change::Removed {
-                medium: tier.medium,
-                group: tier.group,
-                hashes,
-            })
-        });
-        let removals = removals.collect();
+            if !hashes.is_empty() {
+                removals.push(Change::Removed {
+                    medium: tier.medium,
+                    group: tier.group,
+                    hashes,
+                });
+            }
+        }
+
         self.tiers.retain(|tier| !tier.queue.is_empty());
         removals
     }
 
     /// A medium whose blocks expire early, and its share in blocks.
     pub(super) fn exceeded_share(&self) -> Option<(Medium, usize)> {
-        let mut tiers = self.tiers.iter();
-        tiers.find_map(|tier| Some((tier.medium, tier.exceeded_share?)))
+        self.tiers
+            .iter()
+            .find_map(|tier| Some((tier.medium, tier.exceeded_share?)))
     }
 
     /// Tracks the blocks that a message stores and clears.
@@ -142,7 +148,7 @@ impl OffloadedBlocks {
     }
 
     /// Stops expiry on a medium for which the engine has reported an eviction.
-    pub(super) fn taken_back(&mut self, medium: Medium) {
+    pub(super) fn note_eviction(&mut self, medium: Medium) {
         if medium != Medium::Gpu && !self.reports_evictions.contains(medium) {
             self.reports_evictions = self.reports_evictions.with(medium);
             self.tiers.retain(|tier| tier.medium != medium);
@@ -158,20 +164,24 @@ impl OffloadedBlocks {
         limits: &OffloadedLimits,
     ) {
         for tier in &mut self.tiers {
-            hashes.clone().for_each(|hash| tier.renew(hash, now));
+            for hash in hashes.clone() {
+                tier.renew(hash, now);
+            }
         }
+
         let is_kept =
             limits.lifetimes.of(medium).is_zero() || self.reports_evictions.contains(medium);
         if medium == Medium::Gpu || is_kept {
             return;
         }
-        let same = |tier: &Tier| tier.medium == medium && tier.group == group;
-        let known = self.tiers.iter().position(same).unwrap_or_else(|| {
+
+        let is_same = |tier: &Tier| tier.medium == medium && tier.group == group;
+        let index = self.tiers.iter().position(is_same).unwrap_or_else(|| {
             self.tiers.push(Tier::new(medium, group, limits));
             self.tiers.len() - 1
         });
         for hash in hashes {
-            self.tiers[known].add(hash, now);
+            self.tiers[index].add(hash, now);
         }
     }
 }
@@ -192,7 +202,8 @@ impl Tier {
     /// Restarts the lifetime of a block that is in use.
     fn renew(&mut self, hash: EngineHash, now: Timestamp) {
         if let Some(block) = self.blocks.get_mut(&hash) {
-            (block.announced, block.renewed) = (now, true);
+            block.announced = now;
+            block.renewed = true;
         }
     }
 
@@ -211,8 +222,10 @@ impl Tier {
 
     /// Forgets the blocks that are too old or too many. Returns a hash for each of their copies.
     fn expire(&mut self, now: Timestamp, limits: &OffloadedLimits) -> Vec<EngineHash> {
-        let (lifetime, share) = (limits.lifetimes.of(self.medium), limits.share());
+        let lifetime = limits.lifetimes.of(self.medium);
+        let share = limits.share();
         let most = REMOVED_AT_ONCE + std::mem::take(&mut self.added);
+
         let mut hashes = Vec::new();
         while hashes.len() < most
             && let Some(&hash) = self.queue.front()
@@ -222,15 +235,18 @@ impl Tier {
                 self.queue.rotate_left(1);
                 continue;
             }
+
             let age = now.0.saturating_sub(block.get().announced.0);
             let is_early = u128::from(age) < lifetime.as_micros();
             if is_early && self.queue.len() <= share {
                 break;
             }
+
             self.exceeded_share = is_early.then_some(share);
             hashes.extend(repeat_n(hash, block.remove().copies.into()));
             self.queue.pop_front();
         }
+
         if self.queue.len() < self.queue.capacity() / 4 {
             self.queue.shrink_to_fit();
             self.blocks.shrink_to_fit();
@@ -275,7 +291,7 @@ mod tests {
     /// The hashes that are removed at this hour, ascending.
     fn removed(blocks: &mut OffloadedBlocks, hour: u64, limits: &OffloadedLimits) -> Vec<u64> {
         let sequence = blocks.newest.map_or(0, |(sequence, _)| sequence + 1);
-        let changes = blocks.expire((sequence, Timestamp(hour * HOUR)), limits);
+        let changes = blocks.expire(sequence, Timestamp(hour * HOUR), limits);
         let hashes = changes.iter().flat_map(|change| match change {
             Change::Removed { hashes, .. } => hashes.iter().map(|hash| hash.0),
             other => panic!("unexpected {other:?}"),
@@ -303,7 +319,7 @@ mod tests {
         let (mut blocks, limits) = (OffloadedBlocks::default(), limits(2 << 20));
         let both = [stored(Medium::Cpu, &[1]), stored(Medium::Disk, &[2])].concat();
         blocks.follow(&both, Timestamp(0), &limits);
-        blocks.taken_back(Medium::Cpu);
+        blocks.note_eviction(Medium::Cpu);
         blocks.follow(&stored(Medium::Cpu, &[3]), Timestamp(0), &limits);
         assert_eq!(removed(&mut blocks, 2, &limits), [2]);
     }

@@ -35,15 +35,7 @@ impl Translator {
         });
     }
 
-    pub(super) fn report_withheld(&self, context: &TranslateContext) {
-        self.report(FindingKind::Unreadable, context, || Description {
-            seen: "events of a hybrid or draft model, which are left out".to_owned(),
-            expected: "events that older stores and scorers can read".to_owned(),
-            advice: "remove ingest.older_readers when all processes are upgraded".to_owned(),
-        });
-    }
-
-    /// `was_short`: offloaded blocks expired early before this message.
+    /// `was_short` says that offloaded blocks expired early before this message.
     pub(super) fn report_early_expiry(&self, was_short: bool, context: &TranslateContext) {
         let kind = FindingKind::ExpiredEarly;
         match self.offloaded.exceeded_share() {
@@ -91,6 +83,7 @@ impl Translator {
         if event.medium == Medium::Gpu {
             self.compare_lookahead(event.lookahead_tokens.into(), context);
         }
+
         let metrics = &context.metrics.hash_checks;
         let hidden = event.extra_keys == ExtraKeys::NotPublished;
         let chunks = event.chunks().into_iter().flatten();
@@ -131,11 +124,14 @@ impl Translator {
             .check
             .as_ref()
             .is_some_and(|check| !check.seed_is_proven());
-        let explain = || {
-            let probe = &context.probe;
-            probe.explain(chunk.tokens, chunk.lookahead, chunk.hash)
-        };
-        is_first && is_seed_unproven && explain().is_some()
+        if !is_first || !is_seed_unproven {
+            return false;
+        }
+
+        context
+            .probe
+            .explain(chunk.tokens, chunk.lookahead, chunk.hash)
+            .is_some()
     }
 
     fn report_mismatch(
@@ -147,9 +143,8 @@ impl Translator {
     ) {
         let Chunk { hash, tokens, .. } = chunk;
         let rules = self.model.hasher.as_ref().map(|hasher| hasher.rules());
+
         self.report(FindingKind::HashMismatch, context, || {
-            let first = event.parent_block_hash.is_none();
-            let explain = || context.probe.explain(tokens, chunk.lookahead, hash);
             let configured = rules.map_or_else(String::new, |rules| {
                 let seed = rules.seed.as_deref().unwrap_or("unset");
                 format!(
@@ -157,19 +152,24 @@ impl Translator {
                     rules.algorithm, rules.version
                 )
             });
+
+            // Only the hash of a prompt's first block can be recomputed with other settings.
+            let advice = if event.parent_block_hash.is_none()
+                && let Some(uses) = context.probe.explain(tokens, chunk.lookahead, hash)
+            {
+                format!("the engine seems to run with {uses}; configure the same here")
+            } else {
+                "no usual setting gives this hash: compare the engine's PYTHONHASHSEED, \
+                 --prefix-caching-hash-algo and version with this model's configuration. \
+                 Nothing is wrong if the engine is older than vLLM 0.17.1 and every \
+                 request has a cache_salt"
+                    .to_owned()
+            };
+
             Description {
                 seen: format!("block hash {:#018x} of {} tokens", hash.0, tokens.len()),
                 expected: format!("{:#018x} from {configured}", expected.0),
-                advice: first.then(explain).flatten().map_or_else(
-                    || {
-                        "no usual setting gives this hash: compare the engine's PYTHONHASHSEED, \
-                         --prefix-caching-hash-algo and version with this model's configuration. \
-                         Nothing is wrong if the engine is older than vLLM 0.17.1 and every \
-                         request has a cache_salt"
-                            .to_owned()
-                    },
-                    |uses| format!("the engine seems to run with {uses}; configure the same here"),
-                ),
+                advice,
             }
         });
     }
@@ -177,11 +177,14 @@ impl Translator {
     /// If the engine hashes another number of tokens after each block than the rules say, profile
     /// `engine` would find none of its blocks.
     fn compare_lookahead(&self, seen: u32, context: &TranslateContext) {
-        let rules = self.model.hasher.as_ref().map(|hasher| hasher.rules());
-        let expected = rules.map(|rules| rules.lookahead_tokens);
-        let Some(expected) = expected.filter(|expected| *expected != seen) else {
+        let Some(hasher) = &self.model.hasher else {
             return;
         };
+        let expected = hasher.rules().lookahead_tokens;
+        if expected == seen {
+            return;
+        }
+
         self.report(FindingKind::HashMismatch, context, || Description {
             seen: format!("block hashes that cover {seen} tokens after the block"),
             expected: format!("{expected}, as configured"),
@@ -201,17 +204,20 @@ impl Translator {
         let mut first_blocks = context.first_blocks.lock();
         let other = first_blocks.note(scope, local, hash, &self.publisher);
         drop(first_blocks);
+
         let (publisher, other) = match other {
             None => return,
             Some(OtherHash::Same) => {
                 if std::mem::take(&mut self.hashes_differ) {
-                    let kind = FindingKind::HashesDiffer;
-                    context.findings.clear(kind, &self.subject);
+                    context
+                        .findings
+                        .clear(FindingKind::HashesDiffer, &self.subject);
                 }
                 return;
             }
             Some(OtherHash::Different { publisher, hash }) => (publisher, hash),
         };
+
         self.hashes_differ = true;
         context.metrics.hash_checks.add("differs", 1);
         self.report(FindingKind::HashesDiffer, context, || {
@@ -236,7 +242,7 @@ impl Translator {
         });
     }
 
-    fn report(
+    pub(super) fn report(
         &self,
         kind: FindingKind,
         context: &TranslateContext,

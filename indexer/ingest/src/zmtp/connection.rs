@@ -1,4 +1,4 @@
-//! One TCP connection to a ZeroMQ peer, after the handshake.
+//! One TCP connection to a ZeroMQ socket, after the handshake.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::frame::{encode_command, encode_message};
 use super::handshake::{
     GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, opening,
 };
-use super::{Budget, Decoder, Item, MessageLimits, Room, ZmtpError};
+use super::{Budget, Decoder, Item, MessageLimits, Reservation, ZmtpError};
 
 /// Bytes of one read; large enough that a burst costs few calls.
 const READ_BYTES: usize = 64 * 1024;
@@ -22,10 +22,9 @@ const READ_BYTES: usize = 64 * 1024;
 const SMALL_BYTES: usize = 128 * 1024;
 
 /// Time for a message from its first byte to its last, not counting the time that it waits for
-/// room here. Also the time for a write.
+/// memory here. Also the time for a write.
 const MESSAGE_TIME: Duration = Duration::from_secs(30);
 
-/// After the handshake.
 #[derive(Debug)]
 pub(crate) struct ZmtpConnection<S = TcpStream> {
     stream: S,
@@ -33,7 +32,7 @@ pub(crate) struct ZmtpConnection<S = TcpStream> {
     buffer: BytesMut,
     budget: Budget,
     /// The reservation of the unfinished message, if it is large.
-    room: Option<Room>,
+    reservation: Option<Reservation>,
     /// The deadline of the unfinished message.
     deadline: Option<Instant>,
 }
@@ -42,7 +41,7 @@ pub(crate) struct ZmtpConnection<S = TcpStream> {
 pub(crate) struct Received {
     pub(crate) frames: Vec<Bytes>,
     /// Held until the message is counted elsewhere; small ones have none.
-    pub(crate) room: Option<Room>,
+    pub(crate) reservation: Option<Reservation>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
@@ -59,9 +58,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             decoder: Decoder::new(limits),
             buffer: BytesMut::new(),
             budget,
-            room: None,
+            reservation: None,
             deadline: None,
         };
+
         match tokio::time::timeout(timeout, connection.handshake(kind)).await {
             Ok(result) => result.map(|()| connection),
             Err(_) => Err(ZmtpError::HandshakeTimeout {
@@ -72,6 +72,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
 
     async fn handshake(&mut self, kind: SocketType) -> Result<(), ZmtpError> {
         self.stream.write_all(&opening(kind.name())).await?;
+
         loop {
             check_greeting_start(&self.buffer)?;
             if self.buffer.len() >= GREETING_BYTES {
@@ -82,6 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         let mut greeting = [0; GREETING_BYTES];
         greeting.copy_from_slice(&self.buffer.split_to(GREETING_BYTES));
         check_greeting(&greeting)?;
+
         match self.next_item().await? {
             Item::Command(body) => check_ready(kind, &body)?,
             Item::Message(_) => return Err(ZmtpError::Command),
@@ -114,8 +116,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         loop {
             match self.next_item().await? {
                 Item::Message(frames) => {
-                    let room = self.room.take();
-                    return Ok(Received { frames, room });
+                    let reservation = self.reservation.take();
+                    return Ok(Received {
+                        frames,
+                        reservation,
+                    });
                 }
                 Item::Command(body) => self.answer_heartbeat(&body).await?,
             }
@@ -130,6 +135,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         else {
             return Ok(());
         };
+
         let mut pong = b"\x04PONG".to_vec();
         pong.extend_from_slice(&context[..context.len().min(16)]);
         let mut out = BytesMut::new();
@@ -137,7 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         self.write(&out).await
     }
 
-    /// Has a timeout, because a peer that reads nothing would hold a reservation for ever.
+    /// Has a timeout, because a socket that reads nothing would hold a reservation for ever.
     async fn write(&mut self, out: &[u8]) -> Result<(), ZmtpError> {
         let writing = self.stream.write_all(out);
         match tokio::time::timeout(MESSAGE_TIME, writing).await {
@@ -154,29 +160,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                 if self.decoder.at_boundary() {
                     self.deadline = None;
                 }
-                if self.room.is_some() {
+                if self.reservation.is_some() {
                     // Copies the remaining bytes, which would otherwise pin the large allocation.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
                 return Ok(item);
             }
-            self.make_room().await;
+
+            self.reserve_announced().await;
             self.read_some().await?;
         }
     }
 
-    /// Waits for room for the announced message, and extends its deadline by the wait.
-    async fn make_room(&mut self) {
+    /// Reserves memory for the announced message, and extends its deadline by the wait.
+    async fn reserve_announced(&mut self) {
         let announced = self.decoder.announced();
         if announced <= SMALL_BYTES {
             return;
         }
+
         let since = Instant::now();
-        self.budget.grow(&mut self.room, announced).await;
+        self.budget.grow(&mut self.reservation, announced).await;
         if let Some(deadline) = &mut self.deadline {
             *deadline += since.elapsed();
         }
-        // One allocation, because doubling could take twice the reserved memory.
+
+        // The buffer grows in one step, because doubling could take twice the reserved memory.
         let missing = (announced + 2 * READ_BYTES).saturating_sub(self.buffer.len());
         self.buffer.reserve(missing);
     }
@@ -186,6 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         self.buffer.reserve(READ_BYTES);
         let mut piece = (&mut self.buffer).limit(READ_BYTES);
         let reading = self.stream.read_buf(&mut piece);
+
         let length = if between_messages {
             reading.await?
         } else {
@@ -199,6 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
                     seconds: MESSAGE_TIME.as_secs(),
                 })??
         };
+
         match length {
             0 if between_messages => Err(ZmtpError::Closed),
             0 => Err(ZmtpError::Truncated),

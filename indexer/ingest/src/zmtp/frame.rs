@@ -32,6 +32,7 @@ pub(crate) enum Item {
 pub(crate) struct Decoder {
     limits: MessageLimits,
     frames: Vec<Bytes>,
+    /// Bytes of `frames`.
     held: usize,
     announced: usize,
     greeted: bool,
@@ -87,23 +88,27 @@ impl Decoder {
                 self.announced = self.held + length;
                 return Ok(None);
             }
+
             buffer.advance(header.size);
             let body = buffer.split_to(length).freeze();
             if header.flags & COMMAND != 0 {
                 self.announced = self.held;
                 return Ok(Some(Item::Command(body)));
             }
+
             self.held += length;
             self.announced = self.held;
             self.frames.push(body);
             if header.flags & MORE == 0 {
-                (self.held, self.announced) = (0, 0);
+                self.held = 0;
+                self.announced = 0;
                 return Ok(Some(Item::Message(std::mem::take(&mut self.frames))));
             }
         }
         Ok(None)
     }
 
+    /// Checks a frame's header against the protocol and the limits. Returns the frame's length.
     fn admit(&self, header: &Header) -> Result<usize, ZmtpError> {
         if header.flags & !(MORE | LONG | COMMAND) != 0
             || header.flags & (COMMAND | MORE) == (COMMAND | MORE)
@@ -112,8 +117,9 @@ impl Decoder {
                 flags: header.flags,
             });
         }
-        let command = header.flags & COMMAND != 0;
-        if !command && !self.greeted {
+
+        let is_command = header.flags & COMMAND != 0;
+        if !is_command && !self.greeted {
             return Err(ZmtpError::Command);
         }
         if self.frames.len() >= self.limits.frames {
@@ -121,21 +127,20 @@ impl Decoder {
                 limit: self.limits.frames,
             });
         }
-        let (limit, held) = match command {
-            true => (COMMAND_BYTES, 0),
-            false => (self.limits.message_bytes, self.held),
+
+        let limit = if is_command {
+            COMMAND_BYTES
+        } else {
+            self.limits.message_bytes
         };
-        let too_large = ZmtpError::TooLarge {
-            bytes: header.length,
-            limit,
-        };
-        let Ok(length) = usize::try_from(header.length) else {
-            return Err(too_large);
-        };
-        if length > limit.saturating_sub(held) {
-            return Err(too_large);
+        let held = if is_command { 0 } else { self.held };
+        match usize::try_from(header.length) {
+            Ok(length) if length <= limit.saturating_sub(held) => Ok(length),
+            _ => Err(ZmtpError::TooLarge {
+                bytes: header.length,
+                limit,
+            }),
         }
-        Ok(length)
     }
 }
 
@@ -149,6 +154,7 @@ fn read_header(buffer: &BytesMut) -> Option<Header> {
             size: 2,
         });
     }
+
     let length = <[u8; 8]>::try_from(buffer.get(1..9)?).ok()?;
     Some(Header {
         flags,

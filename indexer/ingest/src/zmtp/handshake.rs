@@ -1,4 +1,4 @@
-//! Greeting and READY: whether the peer is a ZeroMQ socket of a fitting type. Pure.
+//! Greeting and READY: whether the other side is a ZeroMQ socket of a fitting type. Pure.
 
 use bytes::BytesMut;
 
@@ -23,7 +23,8 @@ impl SocketType {
         }
     }
 
-    fn peers(self) -> (&'static [&'static str], &'static str) {
+    /// The socket types that this one can talk to, and how an error names them.
+    fn counterparts(self) -> (&'static [&'static str], &'static str) {
         match self {
             Self::Sub => (&["PUB", "XPUB"], "PUB or XPUB"),
             Self::Dealer => (&["ROUTER", "REP", "DEALER"], "ROUTER"),
@@ -32,7 +33,7 @@ impl SocketType {
 }
 
 /// The greeting and READY of a socket, which need no answer in between. It names version 3.0, so
-/// that the peer uses the forms of 3.0 too.
+/// that the other side uses the forms of 3.0 too.
 pub(crate) fn opening(socket_type: &str) -> BytesMut {
     let mut greeting = [0_u8; GREETING_BYTES];
     greeting[0] = 0xff;
@@ -40,6 +41,7 @@ pub(crate) fn opening(socket_type: &str) -> BytesMut {
     greeting[10] = 3;
     greeting[12..16].copy_from_slice(b"NULL");
     let mut out = BytesMut::from(&greeting[..]);
+
     let mut ready = BytesMut::new();
     ready.extend_from_slice(b"\x05READY\x0bSocket-Type\x00\x00\x00");
     ready.extend_from_slice(&[u8::try_from(socket_type.len()).unwrap_or(0)]);
@@ -50,7 +52,8 @@ pub(crate) fn opening(socket_type: &str) -> BytesMut {
 
 /// Refuses as soon as the bytes so far cannot become a greeting.
 pub(crate) fn check_greeting_start(bytes: &[u8]) -> Result<(), ZmtpError> {
-    let signature = |index: usize, expected: u8| bytes.get(index).is_none_or(|b| *b == expected);
+    let signature =
+        |index: usize, expected: u8| bytes.get(index).is_none_or(|byte| *byte == expected);
     if signature(0, 0xff) && signature(9, 0x7f) {
         Ok(())
     } else {
@@ -81,7 +84,8 @@ pub(crate) fn check_ready(kind: SocketType, body: &[u8]) -> Result<(), ZmtpError
         }
         rest = after;
     }
-    let (fitting, expected) = kind.peers();
+
+    let (fitting, expected) = kind.counterparts();
     if fitting.iter().any(|name| name.as_bytes() == seen) {
         return Ok(());
     }

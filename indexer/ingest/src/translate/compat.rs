@@ -1,0 +1,32 @@
+//! Support for upgrades from the first release, b1fa6af.
+//!
+//! That release's stores and scorers cannot read the key spaces of hybrid and draft models. While
+//! `ingest.older_readers` is set, messages with such key spaces are stored as unreadable.
+
+use super::{TranslateContext, Translator};
+use crate::findings::{Description, FindingKind};
+use crate::pending::PendingMessage;
+
+impl Translator {
+    /// Discards the message's changes if it names a key space that the first release cannot read.
+    pub(super) fn withhold_from_older_readers(
+        &self,
+        pending: &mut PendingMessage,
+        context: &TranslateContext,
+    ) {
+        if !pending
+            .spaces
+            .iter()
+            .any(|space| space.needs_second_release())
+        {
+            return;
+        }
+
+        self.report(FindingKind::Unreadable, context, || Description {
+            seen: "events of a hybrid or draft model, which are left out".to_owned(),
+            expected: "events that older stores and scorers can read".to_owned(),
+            advice: "remove ingest.older_readers when all processes are upgraded".to_owned(),
+        });
+        pending.make_unreadable();
+    }
+}
