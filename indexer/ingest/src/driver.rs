@@ -19,12 +19,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::PublisherView;
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::publisher::PublisherView;
 use crate::publishers::{PublisherWork, Publishers};
-use crate::queue::{Inbound, yield_if_slice_used};
+use crate::receive::queue::{Inbound, yield_if_slice_used};
 use crate::replay::Replayed;
 use crate::settings::IngestSettings;
 

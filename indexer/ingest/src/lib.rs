@@ -4,11 +4,11 @@
 //! modules in this order:
 //!
 //! ```text
-//!  pool, dial  which engines to connect to
-//!  receive     one task per connection: ZMTP (zmtp), who publishes (source)
+//!  pool        which engines to connect to
+//!  receive     one task per connection: ZMTP (zmtp), who publishes (receive/resolver)
 //!  decode      frames and MessagePack to events
 //!  translate   blocks hashed in the connection's task ─┐
-//!  queue       bounded in messages and bytes; when full, the socket is not read
+//!  receive     a queue, bounded in messages and bytes; when full, the socket is not read
 //!  driver      one task for all publishers             │
 //!  translate   events to changes of the state ◀────────┘
 //!  order       duplicates, gaps, restarts; pure        ◀── replay   what an engine sent before
@@ -19,25 +19,20 @@
 mod address;
 mod append;
 pub mod decode;
-mod dial;
 mod driver;
 mod expiry;
 mod findings;
 mod ingestor;
 mod metrics;
-mod models;
 mod order;
 mod pending;
 mod pool;
-mod publisher;
 mod publishers;
-mod queue;
 mod receive;
 mod replay;
 mod settings;
 #[cfg(test)]
 mod simulation;
-mod source;
 mod translate;
 mod zmtp;
 
@@ -46,7 +41,7 @@ pub use expiry::{Expiry, StoredPublishers, cursors};
 pub use findings::{Description, Finding, FindingKind, Findings};
 pub use ingestor::{Ingestor, Monitor, StartError};
 pub use pool::{FollowedPool, PoolEngine, RankSockets};
-pub use publisher::PublisherView;
+pub use publishers::PublisherView;
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };

@@ -13,11 +13,11 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::plan::{Plan, Subscription, endpoint, names, ranks_unheard};
-use crate::dial::stay_connected;
 use crate::findings::{Description, FindingKind};
-use crate::queue::Inbound;
 use crate::receive::ReceiveContext;
-use crate::source::PublisherResolver;
+use crate::receive::dial::stay_connected;
+use crate::receive::queue::Inbound;
+use crate::receive::resolver::PublisherResolver;
 use crate::{IngestSettings, Monitor, TcpAddress};
 
 /// How often the ranks that engines have are compared with those that are heard.

@@ -2,6 +2,9 @@
 
 mod clashes;
 mod connections;
+mod tracked;
+
+pub use tracked::PublisherView;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,14 +15,14 @@ use tokio::time::Instant;
 use crate::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
-use crate::models::Models;
 use crate::order::{ReplayEnd, Work};
-use crate::publisher::{PublisherView, TrackedPublisher};
-use crate::queue::{ConnectionId, LiveMessage};
+use crate::receive::queue::{ConnectionId, LiveMessage};
+use crate::receive::resolver::Stream;
 use crate::replay::{ReplayNews, Replayed, Replayer};
 use crate::settings::IngestSettings;
-use crate::source::Stream;
+use crate::translate::models::Models;
 use crate::translate::{TranslateContext, Translator};
+use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
 const INGESTOR: &str = "ingestor";

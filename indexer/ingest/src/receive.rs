@@ -1,6 +1,10 @@
 //! Connections to engines: accepted or dialled, then received from, decoded and queued. One task
 //! per connection.
 
+pub(crate) mod dial;
+pub(crate) mod queue;
+pub(crate) mod resolver;
+
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
@@ -17,10 +21,10 @@ use tokio_util::task::TaskTracker;
 use crate::decode::parse_live;
 use crate::findings::{Description, FindingKind, Findings};
 use crate::metrics::IngestMetrics;
-use crate::queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
-use crate::source::{PublisherResolver, StreamCache};
 use crate::translate::{PayloadReader, PayloadSettings};
 use crate::zmtp::{Budget, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError};
+use queue::{ConnectionId, Inbound, LiveMessage, QueueSender, yield_if_slice_used};
+use resolver::{PublisherResolver, StreamCache};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,6 +16,7 @@ mod groups;
 mod hash_check;
 mod hash_settings;
 mod hashed;
+pub(crate) mod models;
 mod offloaded;
 mod report;
 
@@ -26,7 +27,6 @@ use proto_model::{CacheGroup, Change, EngineHash, Extras, GroupNeeds, Medium, Pu
 
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
-use crate::models::ModelRules;
 use crate::pending::PendingMessage;
 use crate::settings::EngineKind;
 use engine::{EngineTraits, KeySpaces};
@@ -36,6 +36,7 @@ use hash_settings::FirstBlocks;
 pub(crate) use hash_settings::SettingsProbe;
 use hashed::{HashedEvent, HashedStore, StoreKind, StoredBlocks};
 pub(crate) use hashed::{PayloadReader, PayloadSettings, ReceivedMessage};
+use models::ModelRules;
 use offloaded::OffloadedBlocks;
 pub(crate) use offloaded::OffloadedLimits;
 

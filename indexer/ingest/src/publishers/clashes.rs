@@ -5,10 +5,10 @@ use std::sync::Arc;
 use proto_model::Publisher;
 
 use super::Publishers;
+use super::tracked::TrackedPublisher;
 use crate::findings::{Description, FindingKind, Findings};
-use crate::publisher::TrackedPublisher;
-use crate::queue::ConnectionId;
-use crate::source::Stream;
+use crate::receive::queue::ConnectionId;
+use crate::receive::resolver::Stream;
 
 impl Publishers {
     /// Records that the publisher uses the stream's replay address. Returns whether another engine

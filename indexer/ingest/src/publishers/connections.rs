@@ -6,10 +6,10 @@ use std::sync::Arc;
 use proto_model::{Endpoint, Publisher};
 
 use super::Publishers;
+use super::tracked::check_port;
 use crate::findings::FindingKind;
-use crate::publisher::check_port;
-use crate::queue::ConnectionId;
-use crate::source::Stream;
+use crate::receive::queue::ConnectionId;
+use crate::receive::resolver::Stream;
 
 impl Publishers {
     /// A connection came up. It has a `stream` if its publisher is known in advance.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_model::KeySpace;
 
 use super::hashed::{HashedMessage, StoreKind};
-use crate::models::ModelRules;
+use super::models::ModelRules;
 
 /// The most adapters that are kept per publisher. A full table is cleared.
 const ADAPTERS: usize = 1024;

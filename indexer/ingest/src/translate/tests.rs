@@ -2,10 +2,10 @@ use prometheus_client::registry::Registry;
 use proto_model::{Endpoint, ExtraKey, LocalHash, Profile, Rank, Timestamp};
 
 use super::hashed::HashedMessage;
+use super::models::Models;
 use super::*;
 use crate::ModelSettings;
 use crate::decode::{BlockRemoved, BlockStored, ExtraKeys, SpecKind, Visit};
-use crate::models::Models;
 use crate::settings::MediumLifetimes;
 
 mod early;

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use crate::TcpAddress;
 use crate::decode::unclear_port;
 use crate::findings::{Description, FindingKind, Findings};
-use crate::models::ModelRules;
 use crate::order::{Note, Sequencer, SequencerSettings};
-use crate::queue::ConnectionId;
-use crate::source::Stream;
+use crate::receive::queue::ConnectionId;
+use crate::receive::resolver::Stream;
+use crate::translate::models::ModelRules;
 use crate::translate::{TranslateContext, Translator};
 use crate::zmtp::Reservation;
 

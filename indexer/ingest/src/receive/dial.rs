@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::resolver::PublisherResolver;
+use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::TcpAddress;
 use crate::findings::{Description, FindingKind};
-use crate::receive::{HANDSHAKE_TIMEOUT, ReceiveContext};
-use crate::source::PublisherResolver;
 use crate::zmtp::ZmtpError;
 
 /// How often names are looked up again.

@@ -15,9 +15,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use proto_model::Endpoint;
 use tokio::sync::mpsc;
 
+use super::resolver::Stream;
 use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
-use crate::source::Stream;
 use crate::translate::ReceivedMessage;
 use crate::zmtp::{Budget, Reservation};
 
