@@ -112,7 +112,7 @@ impl Committer {
             work: request.work(decode.missing_tokens),
             mode: prompt.mode,
             is_exact: prompt.is_exact(),
-            reason: decode.reason,
+            reason: decode.reason.as_str(),
             engine: Arc::clone(decode.engine()),
             names_rank: decode.rank.is_some(),
             missing_tokens: decode.missing_tokens,

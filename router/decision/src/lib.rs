@@ -58,8 +58,8 @@ pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
 pub use stats::{
-    DecisionStats, FALLBACK_REASONS, Mode, ModelStats, QueueOutcome, QueueStats, ScorerStats,
-    StatsByModel,
+    DecisionStats, FallbackReason, Mode, ModelStats, PredictionStats, QueueOutcome, QueueStats,
+    ScorerStats, StatsByModel,
 };
 
 /// The target of the log lines about requests. It is the same for every front end.

@@ -23,6 +23,7 @@ pub(crate) use reporter::DecisionReport;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::FallbackReason;
 use proto_api::{Failure, FailureKind, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -316,32 +317,32 @@ impl ScoreError {
         }
     }
 
-    /// A short name for logs and metrics.
+    /// The label of the fallback that this error causes.
     #[must_use]
-    pub fn reason(&self) -> &'static str {
+    pub fn reason(&self) -> FallbackReason {
         match self {
-            Self::NoScorer => "no_scorer",
-            Self::AllLeftOut(_) => "left_out",
-            Self::Busy(_) => "busy",
-            Self::Late(_) => "late",
-            Self::NoTime => "deadline",
-            Self::TooOld { .. } => "stale",
+            Self::NoScorer => FallbackReason::NoScorer,
+            Self::AllLeftOut(_) => FallbackReason::LeftOut,
+            Self::Busy(_) => FallbackReason::Busy,
+            Self::Late(_) => FallbackReason::Late,
+            Self::NoTime => FallbackReason::Deadline,
+            Self::TooOld { .. } => FallbackReason::Stale,
             Self::Failed { failure, .. } => reason_of(failure),
         }
     }
 }
 
 /// The [`ScoreError::reason`] of a scorer's failure.
-pub(crate) fn reason_of(failure: &Failure) -> &'static str {
+pub(crate) fn reason_of(failure: &Failure) -> FallbackReason {
     match failure.kind {
-        FailureKind::InvalidArgument => "refused",
-        FailureKind::NotFound => "unknown_model",
-        FailureKind::FailedPrecondition => "not_configured",
-        FailureKind::TooLarge => "too_large",
-        FailureKind::Busy => "scorer_busy",
-        FailureKind::Unavailable => "unavailable",
-        FailureKind::DeadlineExceeded => "late",
-        FailureKind::Cancelled | FailureKind::Internal => "internal",
+        FailureKind::InvalidArgument => FallbackReason::Refused,
+        FailureKind::NotFound => FallbackReason::UnknownModel,
+        FailureKind::FailedPrecondition => FallbackReason::NotConfigured,
+        FailureKind::TooLarge => FallbackReason::TooLarge,
+        FailureKind::Busy => FallbackReason::ScorerBusy,
+        FailureKind::Unavailable => FallbackReason::Unavailable,
+        FailureKind::DeadlineExceeded => FallbackReason::Late,
+        FailureKind::Cancelled | FailureKind::Internal => FallbackReason::Internal,
     }
 }
 

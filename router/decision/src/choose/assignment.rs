@@ -12,6 +12,7 @@ use crate::P2pSource;
 use crate::history::Placement;
 use crate::history::in_flight::InFlightGuard;
 use crate::history::memory::PendingPrefix;
+use crate::stats::PickReason;
 
 /// The best engine of one role, and why it is the best.
 pub(crate) struct Assignment {
@@ -25,8 +26,7 @@ pub(crate) struct Assignment {
     /// Tokens of the prompt that the engine neither has cached nor fetches.
     pub(crate) missing_tokens: u32,
 
-    /// A label of the metric `kvatlas_epp_picks`.
-    pub(crate) reason: &'static str,
+    pub(crate) reason: PickReason,
     /// The chosen candidate, the next best one, and some more.
     pub(crate) considered: Vec<Considered>,
 

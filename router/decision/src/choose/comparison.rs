@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use router_cost::{
-    Candidate, Reason, Selection, SelectionError, SelectionRequest, SentRequest, share_of_others,
+    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, share_of_others,
 };
 use router_monitor::{Attempt, Engine};
 use router_openai::{Refused, RefusedKind};
@@ -117,7 +117,7 @@ impl<'a> Comparison<'a> {
             rank,
             source,
             missing_tokens,
-            reason: label(selection.reason),
+            reason: selection.reason.into(),
             considered: considered(&table, &selection),
             attempt,
             in_flight,
@@ -237,15 +237,6 @@ fn considered(table: &Table<'_>, selection: &Selection) -> Vec<Considered> {
         }
     };
     selection.costs.iter().map(describe).collect()
-}
-
-fn label(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Prefix => "prefix",
-        Reason::Load => "load",
-        Reason::Spill { .. } => "spill",
-        Reason::Only => "only",
-    }
 }
 
 fn refusal(error: SelectionError) -> Refused {

@@ -8,8 +8,8 @@ use router_discovery::{Criticality, PoolEndpoint};
 use router_openai::truncated;
 
 use super::Decision;
-use crate::LOG_TARGET;
 use crate::choose::Considered;
+use crate::{FallbackReason, LOG_TARGET};
 
 /// The most labels that are logged of one endpoint.
 const LABELS_MAX: usize = 32;
@@ -45,8 +45,8 @@ pub(super) fn decision(decision: &Decision<'_>) {
             endpoint = LoggedEndpoint(&choice.decode.engine().endpoint).to_string(),
             rank = choice.decode.placement().rank,
             mode = prompt.mode.as_str(),
-            fallback = prompt.fallback,
-            reason = choice.decode.reason,
+            fallback = prompt.fallback.map(FallbackReason::as_str),
+            reason = choice.decode.reason.as_str(),
             cost = cost_line(&choice.decode.considered),
             prefill = choice.prefill.as_ref().map(|prefill| tracing::field::display(prefill.engine())),
             source = choice.source().map(|source| tracing::field::display(&source.engine)),

@@ -45,7 +45,7 @@ impl Summary {
 
         if status == Some(200) {
             if let (Some(predicted), Some(cached)) = (predicted, cached) {
-                self.stats.compare(u64::from(predicted), cached);
+                self.stats.predictions.compare(u64::from(predicted), cached);
             }
             if let Some(usage) = usage {
                 let of_model = self.stats.by_model.of(&self.model);

@@ -13,7 +13,7 @@ use super::{PrefixMatcher, compat};
 use crate::admit::Admitted;
 use crate::filter::Shortlist;
 use crate::scorer_client::reason_of;
-use crate::{ScoreError, ScorerRequest, SubsetEntry};
+use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry};
 
 const MIB: f64 = (1 << 20) as f64;
 
@@ -119,7 +119,7 @@ impl<'a, 's> Query<'a, 's> {
             None => compat::ask_again_by_text(self, input, &rules).await.ok(),
         };
         Ok(ScoredPrompt {
-            fallback: Some("media"),
+            fallback: Some(FallbackReason::Media),
             text_match,
             ..self.tracked(response)
         })
@@ -240,22 +240,22 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     /// The prompt for a score request, or the reason for the fallback.
-    fn input(&self) -> Result<Input, &'static str> {
+    fn input(&self) -> Result<Input, FallbackReason> {
         if let Some(tokens) = &self.request.route.tokens {
             return Ok(Input::TokenIdsLe(tokens.ids_le.clone()));
         }
 
         let parsed = &self.request.parsed;
-        let (text, fields) = parsed.text().ok_or("unread")?;
+        let (text, fields) = parsed.text().ok_or(FallbackReason::Unread)?;
         let body = if !parsed.path.is_scored_as_sent() {
-            parsed.as_completion().ok_or("unread")?.into()
+            parsed.as_completion().ok_or(FallbackReason::Unread)?.into()
         } else if text.len() > limits::PROMPT_BYTES {
             with_hashed_media(text, &fields.media).into()
         } else {
             text.clone()
         };
         if body.len() > limits::PROMPT_BYTES {
-            return Err("too_large");
+            return Err(FallbackReason::TooLarge);
         }
 
         Ok(match parsed.path {
@@ -283,7 +283,7 @@ impl<'a, 's> Query<'a, 's> {
         ScoredPrompt::tracked(response, index_age, self.request.parsed.bytes)
     }
 
-    fn untokenised(&self, text_match: TextMatch, reason: &'static str) -> ScoredPrompt {
+    fn untokenised(&self, text_match: TextMatch, reason: FallbackReason) -> ScoredPrompt {
         ScoredPrompt {
             fallback: Some(reason),
             ..ScoredPrompt::estimated(text_match, self.request.parsed.bytes)

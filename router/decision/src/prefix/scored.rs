@@ -8,8 +8,8 @@ use router_discovery::EstimatedRouting;
 use router_monitor::Engine;
 
 use super::Holdings;
-use crate::Mode;
 use crate::history::Placement;
+use crate::{FallbackReason, Mode};
 
 /// Estimate for prompts that no scorer has tokenised.
 const BYTES_PER_TOKEN: usize = 4;
@@ -23,8 +23,8 @@ const TOKENS_PER_BYTE: usize = 4;
 
 pub(crate) struct ScoredPrompt {
     pub(crate) mode: Mode,
-    /// Why the scores are not exact: one of [`FALLBACK_REASONS`](crate::FALLBACK_REASONS).
-    pub(crate) fallback: Option<&'static str>,
+    /// Why the scores are not exact.
+    pub(crate) fallback: Option<FallbackReason>,
     /// Estimated from the prompt's bytes if no scorer has counted them.
     pub(crate) prompt_tokens: u32,
     /// The matches by tokens.
@@ -56,7 +56,7 @@ impl ScoredPrompt {
         }
     }
 
-    pub(super) fn fallback(bytes: usize, reason: &'static str) -> Self {
+    pub(super) fn fallback(bytes: usize, reason: FallbackReason) -> Self {
         Self {
             fallback: Some(reason),
             ..Self::unscored(Mode::Fallback, bytes)

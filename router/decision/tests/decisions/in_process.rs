@@ -95,7 +95,7 @@ async fn reason(scorers: &Scorers, patience: Duration) -> &'static str {
     let question = ScorerRequest::default();
     let scored = scorers.score(&question, 10, deadline);
     let scored = within("an answer", scored).await;
-    scored.map_or_else(|error| error.reason(), |_| "ok")
+    scored.map_or_else(|error| error.reason().as_str(), |_| "ok")
 }
 
 const ENGINES: [&str; 2] = ["10.0.0.1:8000", "[fd00::2]:8000"];

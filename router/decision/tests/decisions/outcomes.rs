@@ -50,12 +50,21 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
         observer.on(RequestEvent::Progressed);
         observer.finished(End::Complete, usage(cached));
     }
-    assert_eq!((stats.compared.get(), stats.compared_exact.get()), (2, 1));
     assert_eq!(
-        (stats.predicted_tokens.get(), stats.cached_tokens.get()),
+        (
+            stats.predictions.compared.get(),
+            stats.predictions.compared_exact.get()
+        ),
+        (2, 1)
+    );
+    assert_eq!(
+        (
+            stats.predictions.predicted_tokens.get(),
+            stats.predictions.cached_tokens.get()
+        ),
         (960, 976)
     );
-    assert_eq!(stats.error_tokens.get(), 16);
+    assert_eq!(stats.predictions.error_tokens.get(), 16);
     let tokens = stats.by_model.of("m");
     let tokens = [
         &tokens.prompt_tokens,
@@ -89,7 +98,7 @@ async fn what_cannot_be_compared_is_not() {
     assert_eq!(stats.in_flight.get(), 1);
     drop(last);
     assert_eq!(in_flight(&picker.engine(A)), 0);
-    assert_eq!(stats.compared.get(), 0);
+    assert_eq!(stats.predictions.compared.get(), 0);
     assert_eq!(stats.in_flight.get(), 0);
 }
 
@@ -174,5 +183,5 @@ async fn the_answer_of_a_peer_is_compared_with_no_prediction() {
     observer.finished(End::Complete, usage(800));
     let stats = picker.decider.stats();
     assert_eq!(stats.by_model.of("m").cached_tokens.get(), 800);
-    assert_eq!(stats.compared.get(), 0);
+    assert_eq!(stats.predictions.compared.get(), 0);
 }

@@ -169,7 +169,8 @@ pub(crate) fn rows(endpoints: Vec<v1::EndpointScore>) -> v1::ScoreResponse {
 
 /// Decisions that were made without the scorers' tokens for this reason.
 pub(crate) fn fallbacks(picker: &Picker, reason: &str) -> u64 {
-    let reasons = router_decision::FALLBACK_REASONS.iter();
+    let reasons = router_decision::FallbackReason::ALL.map(router_decision::FallbackReason::as_str);
+    let reasons = reasons.iter();
     let at = reasons.clone().position(|known| *known == reason);
     picker.decider.stats().fallbacks[at.unwrap()].get()
 }

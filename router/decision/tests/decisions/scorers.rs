@@ -88,7 +88,7 @@ async fn with_all_left_out_nobody_waits() {
         loop {
             match ask(&scorers, LIMIT).await {
                 Err(ScoreError::AllLeftOut(1)) => return,
-                Err(error) => assert_eq!(error.reason(), "unavailable"),
+                Err(error) => assert_eq!(error.reason().as_str(), "unavailable"),
                 Ok(_) => panic!("it never answers"),
             }
         }
@@ -103,7 +103,7 @@ async fn a_single_silent_scorer_ends_in_late() {
     let one = ScorerDouble::start(Does::Silent).await;
     let scorers = client(&[&one]);
     let late = ask(&scorers, Duration::from_millis(50)).await.unwrap_err();
-    assert_eq!(late.reason(), "late");
+    assert_eq!(late.reason().as_str(), "late");
     assert!(late.retryable());
 }
 
@@ -113,7 +113,10 @@ async fn what_one_refuses_is_not_asked_of_others() {
     let (one, two) = (refuses().await, refuses().await);
     let scorers = client(&[&one, &two]);
     let refused = ask(&scorers, LIMIT).await.unwrap_err();
-    assert_eq!((refused.reason(), refused.retryable()), ("refused", false));
+    assert_eq!(
+        (refused.reason().as_str(), refused.retryable()),
+        ("refused", false)
+    );
     assert_eq!(one.asked().len() + two.asked().len(), 1);
     assert_eq!(scorers.known_and_asked(), (2, 2), "a no is no failure");
 }
@@ -165,7 +168,7 @@ async fn an_answer_that_is_too_old_is_none() {
     let one = ScorerDouble::start(old).await;
     let alone = client(&[&one]);
     let error = ask(&alone, LIMIT).await.unwrap_err();
-    assert_eq!(error.reason(), "stale");
+    assert_eq!(error.reason().as_str(), "stale");
     let two = ScorerDouble::start(answer(2)).await;
     let both = client(&[&one, &two]);
     for _ in 0..10 {
@@ -268,13 +271,13 @@ async fn a_frozen_scorer_is_late_and_at_no_other_fault() {
         let error = ask(&client(&[&frozen]), Duration::from_millis(50))
             .await
             .unwrap_err();
-        assert_eq!(error.reason(), "late", "{error}");
+        assert_eq!(error.reason().as_str(), "late", "{error}");
         assert!(error.retryable(), "{error}");
     }
     // A scorer's own timeout also counts as late.
     let gives_up = ScorerDouble::start(Does::Fail(Code::Cancelled)).await;
     let error = ask(&client(&[&gives_up]), LIMIT).await.unwrap_err();
-    assert_eq!(error.reason(), "late", "{error}");
+    assert_eq!(error.reason().as_str(), "late", "{error}");
 }
 
 #[tokio::test]

@@ -346,6 +346,6 @@ async fn what_no_prompt_can_have_is_not_believed() {
         ..Default::default()
     };
     observer.finished(End::Complete, Some(usage));
-    let predicted = picker.decider.stats().predicted_tokens.get();
+    let predicted = picker.decider.stats().predictions.predicted_tokens.get();
     assert_eq!(predicted, 65_536 + 4 * bytes);
 }

@@ -1,0 +1,92 @@
+//! The metrics with the label `model`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use common_server::metrics::{Counter, Declare, Family, Histogram, Registry, seconds_histogram};
+use parking_lot::Mutex;
+
+/// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].
+const MODELS_MAX: usize = 256;
+const OTHER: &str = "other";
+
+/// Counts only responses with status 200, and tokens only of those with `usage`.
+#[derive(Debug)]
+pub struct ModelStats {
+    pub first_token: Histogram,
+    pub prompt_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub completion_tokens: Counter,
+}
+
+type ByModel<M> = Family<[(&'static str, String); 1], M>;
+
+#[derive(Debug)]
+pub struct StatsByModel {
+    prompt_tokens: ByModel<Counter>,
+    cached_tokens: ByModel<Counter>,
+    completion_tokens: ByModel<Counter>,
+    first_token: ByModel<Histogram>,
+    known: Mutex<BTreeMap<String, Arc<ModelStats>>>,
+}
+
+impl StatsByModel {
+    pub(super) fn new(all: &mut Registry) -> Self {
+        Self {
+            prompt_tokens: all.declare(
+                "kvatlas_epp_prompt_tokens",
+                "Tokens of prompts, as engines report them",
+            ),
+            cached_tokens: all.declare(
+                "kvatlas_epp_prompt_cached_tokens",
+                "Of those, the ones that were not computed again",
+            ),
+            completion_tokens: all.declare(
+                "kvatlas_epp_completion_tokens",
+                "Tokens of answers, as engines report them",
+            ),
+            first_token: all.declare_as(
+                "kvatlas_epp_time_to_first_token_seconds",
+                "Streamed answers: from the request to the first part",
+                ByModel::new_with_constructor(seconds_histogram),
+            ),
+            known: Mutex::default(),
+        }
+    }
+
+    pub fn of(&self, model: &str) -> Arc<ModelStats> {
+        let mut known = self.known.lock();
+        let has_own_label = known.len() < MODELS_MAX || known.contains_key(model);
+        let name = if has_own_label { model } else { OTHER };
+        if let Some(stats) = known.get(name) {
+            return Arc::clone(stats);
+        }
+
+        let label = [("model", name.to_owned())];
+        let stats = Arc::new(ModelStats {
+            first_token: self.first_token.get_or_create_owned(&label),
+            prompt_tokens: self.prompt_tokens.get_or_create_owned(&label),
+            cached_tokens: self.cached_tokens.get_or_create_owned(&label),
+            completion_tokens: self.completion_tokens.get_or_create_owned(&label),
+        });
+        known.insert(name.to_owned(), Arc::clone(&stats));
+        stats
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_cannot_make_up_names_without_end() {
+        let stats = StatsByModel::new(&mut Registry::default());
+        for number in 0..2 * MODELS_MAX {
+            stats.of(&format!("{number:04}")).prompt_tokens.inc();
+        }
+        stats.of("0000").prompt_tokens.inc();
+        assert_eq!(stats.known.lock().len(), MODELS_MAX + 1);
+        assert_eq!(stats.of("0000").prompt_tokens.get(), 2);
+        assert_eq!(stats.of(OTHER).prompt_tokens.get(), MODELS_MAX as u64);
+    }
+}

@@ -1,0 +1,69 @@
+//! The metrics that hold predicted cache hits against those that engines report.
+
+use common_server::metrics::{Counter, Declare, Registry};
+
+#[derive(Debug)]
+pub struct PredictionStats {
+    pub compared: Counter,
+    pub compared_exact: Counter,
+    pub predicted_tokens: Counter,
+    pub cached_tokens: Counter,
+    pub error_tokens: Counter,
+}
+
+impl PredictionStats {
+    pub(super) fn new(all: &mut Registry) -> Self {
+        Self {
+            compared: all.declare(
+                "kvatlas_epp_predictions",
+                "Tracking: finished requests whose engine said how much it reused",
+            ),
+            compared_exact: all.declare(
+                "kvatlas_epp_predictions_exact",
+                "Of those, the ones predicted to the token",
+            ),
+            predicted_tokens: all.declare(
+                "kvatlas_epp_predicted_cached_tokens",
+                "Cached tokens that were predicted for them",
+            ),
+            cached_tokens: all.declare(
+                "kvatlas_epp_cached_tokens",
+                "Cached tokens that their engines reported",
+            ),
+            error_tokens: all.declare(
+                "kvatlas_epp_prediction_error_tokens",
+                "Sum of the differences, each without its sign",
+            ),
+        }
+    }
+
+    pub(crate) fn compare(&self, predicted: u64, cached: u64) {
+        self.compared.inc();
+        if predicted == cached {
+            self.compared_exact.inc();
+        }
+
+        self.predicted_tokens.inc_by(predicted);
+        self.cached_tokens.inc_by(cached);
+        self.error_tokens.inc_by(predicted.abs_diff(cached));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn predictions_are_compared_without_sign() {
+        let stats = PredictionStats::new(&mut Registry::default());
+        for (predicted, cached) in [(10, 10), (0, 16), (48, 32)] {
+            stats.compare(predicted, cached);
+        }
+        assert_eq!((stats.compared.get(), stats.compared_exact.get()), (3, 1));
+        assert_eq!(
+            (stats.predicted_tokens.get(), stats.cached_tokens.get()),
+            (58, 58)
+        );
+        assert_eq!(stats.error_tokens.get(), 32);
+    }
+}

@@ -1,0 +1,52 @@
+//! The metrics of the client for scorers.
+
+use std::sync::Arc;
+
+use common_server::metrics::{Counter, Declare, Registry};
+
+/// Counts of one [`Scorers`](crate::Scorers).
+#[derive(Debug)]
+pub struct ScorerStats {
+    pub requests: Counter,
+    pub hedges: Counter,
+    pub hedges_won: Counter,
+    pub failovers: Counter,
+    pub left_out: Counter,
+    pub recorded: Counter,
+    pub records_lost: Counter,
+    pub registry: Arc<Registry>,
+}
+
+impl Default for ScorerStats {
+    fn default() -> Self {
+        let mut all = Registry::default();
+        Self {
+            requests: all.declare(
+                "kvatlas_epp_scorer_requests",
+                "Requests to scorers, second ones too",
+            ),
+            hedges: all.declare(
+                "kvatlas_epp_scorer_hedges",
+                "Second requests because the first was slow",
+            ),
+            hedges_won: all.declare("kvatlas_epp_scorer_hedges_won", "Of those, answered first"),
+            failovers: all.declare(
+                "kvatlas_epp_scorer_failovers",
+                "Requests to another scorer because one failed or kept silent",
+            ),
+            left_out: all.declare(
+                "kvatlas_epp_scorers_left_out",
+                "Times that a scorer was left out",
+            ),
+            recorded: all.declare(
+                "kvatlas_epp_routes_recorded",
+                "Routes recorded through a scorer",
+            ),
+            records_lost: all.declare(
+                "kvatlas_epp_routes_lost",
+                "Routes that no scorer took in time",
+            ),
+            registry: all.into(),
+        }
+    }
+}
