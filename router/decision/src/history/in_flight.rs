@@ -27,8 +27,8 @@ const SWEEP_AFTER: usize = 64;
 pub(crate) struct InFlightTracker {
     endpoints: Mutex<HashMap<Placement, SentRequests>>,
     policy: Policy,
-    /// Envoy may be set up to show no body. That is assumed once a stream has ended without a token,
-    /// and until any stream has had one.
+    /// Whether front ends have shown the first token of any stream, and whether they have hidden any.
+    /// If they have only hidden them, no request waits for one.
     has_seen_token: AtomicBool,
     has_missed_token: AtomicBool,
 }

@@ -219,8 +219,8 @@ impl PendingPrefix {
         self.memory.has_seen_response.store(true, Relaxed);
     }
 
-    /// Envoy may be set up to show no response. The end of a request then stands for its first token.
-    pub(crate) fn is_unobservable(&self) -> bool {
+    /// Whether no front end has ever shown this picker a response.
+    pub(crate) fn has_never_seen_response(&self) -> bool {
         !self.memory.has_seen_response.load(Relaxed)
     }
 

@@ -112,7 +112,7 @@ impl ResponseObserver for Driver {
 
     fn has_never_seen_response(&self) -> bool {
         let pending = self.request.pending_prefix.as_ref();
-        pending.is_some_and(PendingPrefix::is_unobservable)
+        pending.is_some_and(PendingPrefix::has_never_seen_response)
     }
 
     fn explanation(&self) -> Explanation {
