@@ -1,7 +1,10 @@
-//! The latest decisions that pickers have reported, kept to explain where requests went.
+//! The decisions that pickers have reported, kept to explain where requests went.
+//!
+//! A picker reports a decision when it is made, and again with its result when the request has ended.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+mod ring;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,121 +12,117 @@ use parking_lot::Mutex;
 use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 
-use crate::older_decisions::OlderDecisions;
+use crate::compat;
 use crate::savings::{PromptHistory, Tally};
+use ring::DecisionRing;
 
-/// The most decisions that are kept whole: about 10 MB, or 50 MB if all have the maximum size.
+/// The most decisions that are kept whole.
 const CAPACITY: usize = 8192;
 
-/// The window for requests per second. It is shorter if older decisions were evicted.
+/// The window for requests per second. It is shorter if the whole decisions cover less time.
 const RATE_WINDOW_MS: u64 = 10_000;
 
-#[derive(Debug, Default)]
-pub struct Decisions(Mutex<History>);
+/// The decisions of all pickers, and the causes of the tokens that their requests computed.
+#[derive(Debug)]
+pub struct Decisions {
+    state: Mutex<State>,
+    pub(crate) tally: Arc<Tally>,
+}
 
-#[derive(Debug, Default)]
-struct History {
-    by_number: HashMap<u64, Arc<Decision>>,
-    /// Decision numbers, in order of arrival.
-    order: VecDeque<u64>,
-    older: OlderDecisions,
+#[derive(Debug)]
+struct State {
+    ring: DecisionRing,
     prompts: PromptHistory,
-    causes: Arc<Tally>,
+}
+
+impl Default for Decisions {
+    fn default() -> Self {
+        Self::new(Arc::default())
+    }
 }
 
 impl Decisions {
-    pub fn new(causes: Arc<Tally>) -> Self {
-        Self(Mutex::new(History {
-            causes,
-            ..History::default()
-        }))
+    /// The causes of requests that have ended are added to `tally`.
+    pub fn new(tally: Arc<Tally>) -> Self {
+        let state = State {
+            ring: DecisionRing::new(CAPACITY),
+            prompts: PromptHistory::default(),
+        };
+        Self {
+            state: Mutex::new(state),
+            tally,
+        }
     }
 
-    /// Shows `counter` the reports that are about to be kept. An end may be reported twice, and
-    /// older pickers do not set `reported_before`.
+    /// Shows `counter` the reports that are about to be [kept](Self::keep).
     pub fn count(&self, reported: &[Decision], counter: &dyn DecisionCounter) {
-        let kept = self.0.lock();
+        let state = self.state.lock();
         for decision in reported {
-            let earlier = kept.by_number.get(&decision.number);
-            if earlier.is_none_or(|earlier| earlier.result.is_none()) {
-                counter.count(decision, earlier.is_none() && !decision.reported_before);
+            let earlier = state.ring.summary(decision.number);
+            // A picker may report an end twice.
+            if earlier.is_some_and(|earlier| earlier.has_ended) {
+                continue;
             }
+            let is_new = compat::is_first_report(decision, earlier.is_some());
+            counter.count(decision, is_new);
         }
     }
 
     /// Stores reported decisions, with the causes of those that have ended. A decision with a known
-    /// number replaces the earlier report. Causes are summed by the models that `bases` gives.
+    /// number replaces the earlier report. Causes are summed by the base models that `bases` gives.
     pub fn keep(&self, reported: Vec<Decision>, bases: &BTreeMap<String, String>) {
-        let (kept, now) = (&mut *self.0.lock(), Instant::now());
-        for mut decision in reported {
-            let (number, marks) = (decision.number, std::mem::take(&mut decision.marks));
-            // An end may be reported twice.
-            let causes = kept.by_number.get(&number).and_then(|it| it.causes.clone());
-            let model = bases.get(&decision.model).unwrap_or(&decision.model);
-            let explain = || {
-                kept.prompts
-                    .explain(&decision, &marks, model, &kept.causes, now)
-            };
-            decision.causes = causes.or_else(explain);
-            if kept.by_number.insert(number, Arc::new(decision)).is_none() {
-                kept.order.push_back(number);
-            }
-            if kept.order.len() > CAPACITY
-                && let Some(oldest) = kept.order.pop_front()
-                && let Some(oldest) = kept.by_number.remove(&oldest)
-            {
-                kept.older.keep(Arc::unwrap_or_clone(oldest), now);
-            }
-        }
-    }
+        let State { ring, prompts } = &mut *self.state.lock();
+        let now = Instant::now();
 
-    /// The sums of the requests that have ended.
-    pub(crate) fn tally(&self) -> Arc<Tally> {
-        Arc::clone(&self.0.lock().causes)
+        for mut decision in reported {
+            let checkpoints = std::mem::take(&mut decision.marks);
+            let model = bases.get(&decision.model).unwrap_or(&decision.model);
+
+            // An end that is reported twice must be counted once.
+            let earlier = ring.summary(decision.number);
+            decision.causes = earlier
+                .and_then(|earlier| earlier.causes.clone())
+                .or_else(|| prompts.explain(&decision, &checkpoints, model, &self.tally, now));
+
+            ring.insert(decision, now);
+        }
     }
 
     /// How far back prompts are known.
     pub(crate) fn remembered(&self, now: Instant) -> Duration {
-        self.0.lock().prompts.remembered(now)
+        self.state.lock().prompts.remembered(now)
     }
 
     /// At most `limit` decisions, newest first; only those of `request_id` if that is given.
-    pub fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Arc<Decision>> {
-        let is_wanted = |decision: &&Arc<Decision>| {
-            request_id.is_none_or(|wanted| decision.request_id == wanted)
-        };
-        let kept = self.0.lock();
-        let mut latest: Vec<_> = kept.by_number.values().filter(is_wanted).cloned().collect();
-        let older = request_id.into_iter().flat_map(|id| kept.older.of(id));
-        for older in older.take(limit.saturating_mul(2)) {
-            // The end of a long request is reported after its decision has left the latest ones.
-            if latest.iter().all(|known| known.number != older.number) {
-                latest.push(Arc::new(older));
-            }
-        }
-        drop(kept);
-        latest.sort_unstable_by_key(|decision| Reverse(decision.decided_at_ms));
-        latest.truncate(limit);
-        latest
+    pub fn latest(&self, request_id: Option<&str>, limit: usize) -> Vec<Decision> {
+        // Reports do not wait for the decoding.
+        let found = self.state.lock().ring.find(request_id, limit);
+        found.decode()
     }
 
     /// The request rate of each endpoint that received requests within the window.
     pub fn requests_per_second(&self, now_ms: u64) -> BTreeMap<String, f64> {
-        let latest = self.latest(None, CAPACITY);
-        let window_start = now_ms.saturating_sub(RATE_WINDOW_MS);
-        let since = match latest.get(CAPACITY - 1) {
-            Some(oldest) => oldest.decided_at_ms.max(window_start),
-            None => window_start,
-        };
-        let each = 1000.0 / now_ms.saturating_sub(since).max(1) as f64;
-        let mut rates = BTreeMap::new();
-        let counted = latest
-            .iter()
-            .take_while(|decision| decision.decided_at_ms >= since);
-        for endpoint in counted.filter_map(|decision| decision.endpoints.first()) {
-            *rates.entry(endpoint.address.clone()).or_default() += each;
+        let ring = &self.state.lock().ring;
+
+        let mut since_ms = now_ms.saturating_sub(RATE_WINDOW_MS);
+        if ring.summaries().len() == CAPACITY {
+            let times = ring.summaries().map(|summary| summary.decided_at_ms);
+            since_ms = since_ms.max(times.min().unwrap_or(0));
+        }
+        let rate_of_one = 1000.0 / now_ms.saturating_sub(since_ms).max(1) as f64;
+
+        let mut rates = BTreeMap::<&str, f64>::new();
+        for summary in ring.summaries() {
+            if summary.decided_at_ms >= since_ms
+                && let Some(address) = &summary.chosen
+            {
+                *rates.entry(address).or_default() += rate_of_one;
+            }
         }
         rates
+            .into_iter()
+            .map(|(address, rate)| (address.to_owned(), rate))
+            .collect()
     }
 }
 
@@ -161,7 +160,7 @@ mod tests {
         let all = decisions.latest(None, usize::MAX);
         assert_eq!(all.len(), CAPACITY);
         assert_eq!(all[0].number, CAPACITY as u64 + 1);
-        assert_eq!(*all[CAPACITY - 2], ended);
+        assert_eq!(all[CAPACITY - 2], ended);
         let of_one = decisions.latest(Some("r1"), 2);
         assert!(of_one.len() == 2 && of_one.iter().all(|found| found.request_id == "r1"));
     }
@@ -178,12 +177,15 @@ mod tests {
         for (round, result) in [(1, None), (2, Some(DecisionResult::default()))] {
             let reported = long(result);
             decisions.keep(vec![reported.clone()], &BTreeMap::new());
-            assert_eq!(decisions.latest(Some("long"), 9), [reported.clone().into()]);
+            assert_eq!(
+                decisions.latest(Some("long"), 9),
+                std::slice::from_ref(&reported)
+            );
             decisions.keep(
                 (round * many..(round + 1) * many).map(decision).collect(),
                 &BTreeMap::new(),
             );
-            assert_eq!(decisions.latest(Some("long"), 9), [reported.into()]);
+            assert_eq!(decisions.latest(Some("long"), 9), [reported]);
         }
     }
 

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use proto_api::v1::Decision;
+use proto_api::v1::{Decision, DecisionResult};
 use serde::Serialize;
 
-/// The lengths of the steps in seconds. [`STEPS`] of each make ten minutes and an hour.
+/// The length of a fine step in seconds. [`STEPS`] of them make ten minutes.
 pub const FINE_S: u64 = 5;
+/// The length of a coarse step in seconds. [`STEPS`] of them make an hour.
 pub const COARSE_S: u64 = 30;
 pub const STEPS: u64 = 120;
 
@@ -29,9 +30,12 @@ pub struct History {
     last_decision: Option<u64>,
 }
 
-/// Fine steps and coarse steps, oldest first. A step in which nothing was noted is missing.
+/// Steps, oldest first. A step in which nothing was noted is missing.
 #[derive(Debug, Default)]
-struct Series([VecDeque<Step>; 2]);
+struct Series {
+    fine: VecDeque<Step>,
+    coarse: VecDeque<Step>,
+}
 
 #[derive(Debug, Default)]
 struct Step {
@@ -85,34 +89,38 @@ pub struct Figures {
 }
 
 impl History {
-    /// `is_new`: the decision has not been counted without its result.
+    /// Counts one report of a decision. `is_new` is true for the first report.
     pub fn count(&mut self, now: u64, decision: &Decision, is_new: bool) {
         if !self.has_decisions(now) {
-            // Engines have counted the same requests.
-            let series = self.models.values_mut().chain([&mut self.fleet]);
-            let steps = series.flat_map(|series| series.0.iter_mut().flatten());
-            steps.for_each(|step| step.traffic = Traffic::default());
+            // The engines' counters have the same requests, which would count twice.
+            for series in self.models.values_mut().chain([&mut self.fleet]) {
+                series.clear_traffic();
+            }
         }
         self.last_decision = Some(now);
+
+        let count = |step: &mut Step| step.traffic.count(decision, is_new);
+        self.fleet.change(now, count);
+
         // Clients make up names, so only a success makes a model known.
         let status = decision.result.as_ref().and_then(|result| result.status);
         let is_known = status == Some(200) || self.models.contains_key(&decision.model);
-        let count = |step: &mut Step| step.traffic.count(decision, is_new);
-        self.fleet.change(now, count);
-        if let Some(series) = is_known.then(|| self.model(&decision.model)).flatten() {
+        if is_known && let Some(series) = self.model(&decision.model) {
             series.change(now, count);
         }
     }
 
+    /// Whether a decision has come within the last hour.
     pub fn has_decisions(&self, now: u64) -> bool {
-        self.last_decision.is_some_and(|at| now < at + HOUR_S)
+        self.last_decision.is_some_and(|last| now < last + HOUR_S)
     }
 
     /// Adds what an engine's counters have gained. `prefill_rate` is in tokens per second.
-    pub fn add_served(&mut self, at: u64, model: &str, served: EngineCounters, prefill_rate: f64) {
-        if self.has_decisions(at) {
+    pub fn add_served(&mut self, now: u64, model: &str, served: EngineCounters, prefill_rate: f64) {
+        if self.has_decisions(now) {
             return;
         }
+
         let traffic = Traffic {
             requests: served.requests as u64,
             prompt_tokens: served.prompt_tokens as u64,
@@ -125,9 +133,10 @@ impl History {
             },
             ..Traffic::default()
         };
-        self.fleet.change(at, |step| step.traffic.add(&traffic));
+
+        self.fleet.change(now, |step| step.traffic.add(&traffic));
         if let Some(series) = self.model(model) {
-            series.change(at, |step| step.traffic.add(&traffic));
+            series.change(now, |step| step.traffic.add(&traffic));
         }
     }
 
@@ -142,11 +151,11 @@ impl History {
         }
     }
 
-    /// Makes room for other models.
+    /// Removes the models without a step in the last hour, so that other models can have a series.
     pub fn forget_idle_models(&mut self, now: u64) {
         let is_used = |step: &Step| now < step.start + HOUR_S;
         self.models
-            .retain(|_, series| series.0[1].back().is_some_and(is_used));
+            .retain(|_, series| series.coarse.back().is_some_and(is_used));
     }
 
     pub fn models(&self) -> impl Iterator<Item = &str> {
@@ -161,17 +170,31 @@ impl History {
             engines: None,
             traffic: Traffic::default(),
         };
-        let series = model.map_or(Some(&self.fleet), |model| self.models.get(model));
-        if let Some(steps) = series.map(|series| &series.0[usize::from(step_s == COARSE_S)]) {
-            let later = steps.range(steps.partition_point(|step| step.start < from)..);
-            for step in later.take_while(|step| (step.start as f64) < to) {
-                figures.engines = worse(figures.engines, step.engines);
-                figures.traffic.add(&step.traffic);
-            }
+
+        let series = match model {
+            None => Some(&self.fleet),
+            Some(model) => self.models.get(model),
+        };
+        let Some(series) = series else {
+            return figures;
+        };
+        let steps = match step_s {
+            COARSE_S => &series.coarse,
+            _ => &series.fine,
+        };
+
+        let first = steps.partition_point(|step| step.start < from);
+        for step in steps
+            .range(first..)
+            .take_while(|step| (step.start as f64) < to)
+        {
+            figures.engines = worse(figures.engines, step.engines);
+            figures.traffic.add(&step.traffic);
         }
         figures
     }
 
+    /// A model's series, which is created if the limit allows it.
     fn model(&mut self, name: &str) -> Option<&mut Series> {
         let name = truncated(name);
         if !name.is_empty() && self.models.len() < MODELS_MAX && !self.models.contains_key(name) {
@@ -186,31 +209,43 @@ fn truncated(name: &str) -> &str {
     &name[..end.unwrap_or(0)]
 }
 
+/// The count with more engines missing.
 fn worse(one: Option<EngineCount>, other: Option<EngineCount>) -> Option<EngineCount> {
     let counts = one.into_iter().chain(other);
     counts.max_by_key(|count| count.all - count.up)
 }
 
 impl Series {
-    fn change(&mut self, at: u64, change: impl Fn(&mut Step)) {
-        for (steps, step_s) in self.0.iter_mut().zip([FINE_S, COARSE_S]) {
-            let start = at - at % step_s;
+    /// Changes the fine and the coarse step that contain `time`.
+    fn change(&mut self, time: u64, change: impl Fn(&mut Step)) {
+        for (steps, step_s) in [(&mut self.fine, FINE_S), (&mut self.coarse, COARSE_S)] {
+            let start = time - time % step_s;
             let position = steps.partition_point(|step| step.start < start);
             if steps.get(position).is_none_or(|step| step.start != start) {
                 let step = Step::default();
                 steps.insert(position, Step { start, ..step });
             }
+
             change(&mut steps[position]);
             if steps.len() > STEPS as usize + 1 {
                 steps.pop_front();
             }
         }
     }
+
+    fn clear_traffic(&mut self) {
+        for step in self.fine.iter_mut().chain(&mut self.coarse) {
+            step.traffic = Traffic::default();
+        }
+    }
 }
 
 impl Traffic {
     fn count(&mut self, decision: &Decision, is_new: bool) {
-        self.requests += u64::from(is_new);
+        if is_new {
+            self.requests += 1;
+        }
+
         let Some(result) = &decision.result else {
             return;
         };
@@ -219,29 +254,36 @@ impl Traffic {
             Some(400..) => self.rejected += 1,
             _ if result.refusal.is_some() => self.failed += 1,
             Some(200) => {
-                let chosen = decision.endpoints.first().map(|it| it.cached_tokens);
-                let predicted = result.predicted_tokens.or(chosen).unwrap_or(0);
-                let reported = result.prompt_tokens.zip(result.cached_tokens);
-                // A pick by load predicts nothing. Its request may only count tokens, or embed a text.
-                let guessed = decision.prompt_tokens * u32::from(decision.mode != "load");
-                let (prompt, cached) =
-                    reported.unwrap_or_else(|| (guessed.into(), predicted.into()));
-                // An engine may report any number.
-                let prompt = prompt.min(u32::MAX.into());
-                let cached = cached.min(prompt);
-                self.prompt_tokens += prompt;
-                self.cached_tokens += cached;
-                self.unreported_tokens += prompt * u64::from(reported.is_none());
-                let token_seconds = f64::from(decision.token_seconds);
-                if token_seconds.is_normal() {
-                    self.saved_seconds += cached as f64 * token_seconds;
-                }
-                match (result.first_token_us, result.duration_us) {
-                    (Some(micros), _) => self.first_token.count(micros),
-                    (None, Some(micros)) if result.complete => self.answer.count(micros),
-                    _ => {}
-                }
+                self.count_tokens(decision, result);
+                self.count_latency(result);
             }
+            _ => {}
+        }
+    }
+
+    fn count_tokens(&mut self, decision: &Decision, result: &DecisionResult) {
+        let reported = result.prompt_tokens.zip(result.cached_tokens);
+        let (prompt, cached) = reported.unwrap_or_else(|| predicted_tokens(decision, result));
+
+        // An engine may report any number.
+        let prompt = prompt.min(u32::MAX.into());
+        let cached = cached.min(prompt);
+        self.prompt_tokens += prompt;
+        self.cached_tokens += cached;
+        if reported.is_none() {
+            self.unreported_tokens += prompt;
+        }
+
+        let token_seconds = f64::from(decision.token_seconds);
+        if token_seconds.is_normal() {
+            self.saved_seconds += cached as f64 * token_seconds;
+        }
+    }
+
+    fn count_latency(&mut self, result: &DecisionResult) {
+        match (result.first_token_us, result.duration_us) {
+            (Some(micros), _) => self.first_token.count(micros),
+            (None, Some(micros)) if result.complete => self.answer.count(micros),
             _ => {}
         }
     }
@@ -259,10 +301,25 @@ impl Traffic {
     }
 }
 
+/// The prompt tokens and the cached tokens that the picker expected.
+fn predicted_tokens(decision: &Decision, result: &DecisionResult) -> (u64, u64) {
+    // A pick by load predicts nothing. Its request may only count tokens, or embed a text.
+    if decision.mode == "load" {
+        return (0, 0);
+    }
+
+    let chosen = decision.endpoints.first();
+    let cached = result
+        .predicted_tokens
+        .or_else(|| chosen.map(|endpoint| endpoint.cached_tokens));
+    (decision.prompt_tokens.into(), cached.unwrap_or(0).into())
+}
+
+/// A histogram of durations.
 #[derive(Debug, Default)]
 struct Latency {
     count: u64,
-    /// The sum.
+    /// The sum of all durations.
     seconds: f64,
     /// Bucket `n` begins at 2^(n/4) times [`Self::SHORTEST_S`]. Empty if only the sum is known.
     buckets: Vec<u32>,
@@ -278,7 +335,9 @@ impl Latency {
         let bucket = (4.0 * (seconds / Self::SHORTEST_S).log2()) as usize;
         self.buckets.resize(Self::BUCKETS, 0);
         self.buckets[bucket.min(Self::BUCKETS - 1)] += 1;
-        (self.count, self.seconds) = (self.count + 1, self.seconds + seconds);
+
+        self.count += 1;
+        self.seconds += seconds;
     }
 
     fn add(&mut self, other: &Self) {
@@ -287,7 +346,9 @@ impl Latency {
         for (sum, count) in self.buckets.iter_mut().zip(&other.buckets) {
             *sum += count;
         }
-        (self.count, self.seconds) = (self.count + other.count, self.seconds + other.seconds);
+
+        self.count += other.count;
+        self.seconds += other.seconds;
     }
 
     fn quantile(&self, share: f64) -> Option<f32> {
@@ -311,6 +372,7 @@ impl Serialize for Latency {
             p50: Option<f32>,
             p95: Option<f32>,
         }
+
         let seconds = (self.count > 0).then(|| Seconds {
             mean: (self.seconds / self.count as f64) as f32,
             p50: self.quantile(0.5),

@@ -6,10 +6,10 @@
 //! | `savings` | decisions, and a store's deltas through [`ObservedIndex`] | `GET /v1/savings`, `kvatlas report`, metrics |
 //! | [`history`] | decisions, or engines' counters | `GET /v1/overview`, the dashboard |
 
+mod compat;
 mod decisions;
 pub mod history;
 mod observed_index;
-mod older_decisions;
 mod savings;
 
 pub use decisions::Decisions;

@@ -8,6 +8,7 @@
 
 mod causes;
 mod evicted;
+mod replay;
 mod stored_blocks;
 mod tally;
 
@@ -29,10 +30,13 @@ use tally::{Sum, Sums};
 const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
 
 /// Each cause's name, its label and its sum.
-#[rustfmt::skip]
 const CAUSES: [(&str, &str, Sum); 4] = [
     ("new", "new", Sum::New),
-    ("held_elsewhere", "held by another engine", Sum::HeldElsewhere),
+    (
+        "held_elsewhere",
+        "held by another engine",
+        Sum::HeldElsewhere,
+    ),
     ("evicted", "evicted", Sum::Evicted),
     ("changed", "changed by the client", Sum::Changed),
 ];
@@ -45,14 +49,24 @@ const FOR_EVICTED: &str = "Give the engines more cache, such as a tier in CPU me
 const FOR_OTHER_ROUTER: &str = "Route by prefix: send requests through kvatlas gateway, or let \
     your gateway ask kvatlas epp.";
 
-#[rustfmt::skip]
+/// Each part of a prompt that a client may change: its sum, its name and the remedy.
 const CHANGES: [(Sum, &str, &str); 3] = [
-    (Sum::ChangedInTools, "the tools", "Send the same tools, in the same order, with every request."),
-    (Sum::ChangedInSystem, "the system text",
-        "Move what varies, such as a date or an id, from the system text to the last message."),
-    (Sum::ChangedInMessages, "messages or plain prompts",
+    (
+        Sum::ChangedInTools,
+        "the tools",
+        "Send the same tools, in the same order, with every request.",
+    ),
+    (
+        Sum::ChangedInSystem,
+        "the system text",
+        "Move what varies, such as a date or an id, from the system text to the last message.",
+    ),
+    (
+        Sum::ChangedInMessages,
+        "messages or plain prompts",
         "Only append to a conversation, and put what varies after what stays. All text after an \
-         edit is computed again."),
+         edit is computed again.",
+    ),
 ];
 
 /// The answer of `GET /v1/savings`.
@@ -84,7 +98,7 @@ pub struct Cause {
     pub cause: String,
     pub label: String,
     pub tokens: u64,
-    /// Of the prompt tokens that were computed.
+    /// The share of the prompt tokens that were computed.
     pub share: f64,
     pub detail: Option<String>,
     pub remedy: String,
@@ -107,7 +121,7 @@ pub struct EventSums {
     pub computed_tokens: u64,
     pub held_elsewhere_tokens: u64,
     pub share: f64,
-    /// Those that eight times the cache would have kept.
+    /// The computed tokens that eight times the cache would have kept.
     pub evicted_tokens: u64,
     /// The mean time from their eviction until they were computed again.
     pub evicted_seconds_before: Option<u64>,
@@ -124,7 +138,7 @@ impl Savings {
         base_model: impl Fn(&str) -> Option<String>,
     ) -> Self {
         let now = Instant::now();
-        let requests = decisions.tally();
+        let requests = &decisions.tally;
         let mut named_sums = Vec::new();
         for store in stores {
             named_sums.extend(store.tally.last(period, now));
@@ -151,55 +165,100 @@ impl Savings {
 
 impl ModelSavings {
     fn new(model: Option<String>, sums: &Sums, remembered: Duration) -> Self {
-        let (prompt, cached, stored) = (sums[Sum::Prompt], sums[Sum::Cached], sums[Sum::Stored]);
-        let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
-        let cause = |(name, label, sum): &(&str, &str, Sum)| {
-            let example = match sum {
-                Sum::Changed => &sums.examples[most_changed(sums).0 as usize],
-                _ => &sums.examples[*sum as usize],
-            };
-            let (detail, remedy) = advice(*sum, sums, remembered);
-            Cause {
-                cause: (*name).to_owned(),
-                label: (*label).to_owned(),
-                tokens: sums[*sum],
-                share: share(sums[*sum], prompt - cached).unwrap_or(0.0),
-                detail,
-                remedy: remedy.to_owned(),
-                example: Some(example.clone()).filter(|id| !id.is_empty()),
-            }
-        };
-        let mut causes: Vec<_> = CAUSES.iter().map(cause).collect();
-        causes.retain(|cause| cause.tokens > 0);
-        causes.sort_by_key(|cause| Reverse(cause.tokens));
-        let (evicted, elsewhere) = (sums[Sum::Within8], sums[Sum::StoredElsewhere]);
-        // The sample may err a little. Far more cannot have come from the requests that were seen.
-        let is_routed_here = (evicted + elsewhere) / 2 <= prompt - cached;
-        let more_cache = TIMES.iter().filter(|_| stored > 0);
-        let more_cache = more_cache.map(|(times, sum)| MoreCache {
-            times: *times,
-            saved_tokens: sums[*sum],
-            hit_rate: share((cached + sums[*sum]).min(prompt), prompt).filter(|_| is_routed_here),
-        });
         Self {
             model,
             requests: sums[Sum::Requests],
-            prompt_tokens: prompt,
-            cached_tokens: cached,
-            hit_rate: share(cached, prompt),
-            causes,
-            more_cache: more_cache.collect(),
-            events: share(elsewhere, stored).map(|share| EventSums {
-                computed_tokens: stored,
-                held_elsewhere_tokens: elsewhere,
-                share,
-                evicted_tokens: evicted,
-                evicted_seconds_before: sums[Sum::EvictedTokenSeconds].checked_div(evicted),
-                remedy: (elsewhere > 0 && !(is_routed_here && prompt > 0))
-                    .then(|| FOR_OTHER_ROUTER.to_owned()),
-            }),
+            prompt_tokens: sums[Sum::Prompt],
+            cached_tokens: sums[Sum::Cached],
+            hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]),
+            causes: Cause::all(sums, remembered),
+            more_cache: MoreCache::all(sums),
+            events: EventSums::of(sums),
         }
     }
+}
+
+impl Cause {
+    /// The causes that have tokens, the largest first.
+    fn all(sums: &Sums, remembered: Duration) -> Vec<Self> {
+        let computed = sums[Sum::Prompt] - sums[Sum::Cached];
+        let mut causes = Vec::new();
+        for (name, label, sum) in CAUSES {
+            if sums[sum] == 0 {
+                continue;
+            }
+
+            let example = match sum {
+                Sum::Changed => &sums.examples[most_changed(sums).0 as usize],
+                _ => &sums.examples[sum as usize],
+            };
+            let (detail, remedy) = advice(sum, sums, remembered);
+            causes.push(Self {
+                cause: name.to_owned(),
+                label: label.to_owned(),
+                tokens: sums[sum],
+                share: share(sums[sum], computed).unwrap_or(0.0),
+                detail,
+                remedy: remedy.to_owned(),
+                example: (!example.is_empty()).then(|| example.clone()),
+            });
+        }
+
+        causes.sort_by_key(|cause| Reverse(cause.tokens));
+        causes
+    }
+}
+
+impl MoreCache {
+    fn all(sums: &Sums) -> Vec<Self> {
+        if sums[Sum::Stored] == 0 {
+            return Vec::new();
+        }
+
+        let prompt = sums[Sum::Prompt];
+        let predict = |(times, sum): (u32, Sum)| {
+            let hit_rate = if is_routed_here(sums) {
+                share((sums[Sum::Cached] + sums[sum]).min(prompt), prompt)
+            } else {
+                None
+            };
+            Self {
+                times,
+                saved_tokens: sums[sum],
+                hit_rate,
+            }
+        };
+        TIMES.map(predict).into()
+    }
+}
+
+impl EventSums {
+    /// `None` without events.
+    fn of(sums: &Sums) -> Option<Self> {
+        let elsewhere = sums[Sum::StoredElsewhere];
+        let evicted = sums[Sum::Within8];
+        let has_other_router = sums[Sum::Prompt] == 0 || !is_routed_here(sums);
+
+        Some(Self {
+            computed_tokens: sums[Sum::Stored],
+            held_elsewhere_tokens: elsewhere,
+            share: share(elsewhere, sums[Sum::Stored])?,
+            evicted_tokens: evicted,
+            evicted_seconds_before: sums[Sum::EvictedTokenSeconds].checked_div(evicted),
+            remedy: (elsewhere > 0 && has_other_router).then(|| FOR_OTHER_ROUTER.to_owned()),
+        })
+    }
+}
+
+/// Whether the reported requests can account for the avoidable tokens that events show. The sample
+/// may err a little, so only twice as many tokens prove another router.
+fn is_routed_here(sums: &Sums) -> bool {
+    let avoidable = sums[Sum::Within8] + sums[Sum::StoredElsewhere];
+    avoidable / 2 <= sums[Sum::Prompt] - sums[Sum::Cached]
+}
+
+fn share(part: u64, whole: u64) -> Option<f64> {
+    (whole > 0).then(|| part as f64 / whole as f64)
 }
 
 /// What else is known of a cause, and its remedy.
@@ -211,9 +270,11 @@ fn advice(cause: Sum, sums: &Sums, remembered: Duration) -> (Option<String>, &'s
         ),
         Sum::HeldElsewhere => (None, FOR_HELD_ELSEWHERE),
         Sum::Evicted => {
-            let mean = sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens]);
-            let mean = mean.map(|seconds| span(Duration::from_secs(seconds)));
-            let detail = mean.map(|mean| format!("last used {mean} before, on average"));
+            let mean_seconds = sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens]);
+            let detail = mean_seconds.map(|seconds| {
+                let mean = span(Duration::from_secs(seconds));
+                format!("last used {mean} before, on average")
+            });
             (detail, FOR_EVICTED)
         }
         _ => {
@@ -230,20 +291,24 @@ fn most_changed(sums: &Sums) -> (Sum, &'static str, &'static str) {
 
 /// The causes of one request as lines of text, the largest first.
 pub fn causes_in_words(causes: &Causes) -> Vec<String> {
-    let unused = causes.unused_ms.map(|ms| Duration::from_millis(ms.into()));
-    let unused = unused.map(|time| format!(", last used {} before", span(time)));
-    let place = causes.changed_at.as_ref().map(|at| format!(", at {at}"));
-    let each = CAUSES.iter().zip(causes::tokens(causes));
-    let mut each: Vec<_> = each.zip([None, None, unused, place]).collect();
-    each.retain(|((_, tokens), _)| *tokens > 0);
-    each.sort_by_key(|((_, tokens), _)| Reverse(*tokens));
-    let words = each.into_iter().map(|(((_, label, _), tokens), detail)| {
-        format!(
-            "{tokens} tokens computed: {label}{}",
-            detail.unwrap_or_default()
-        )
-    });
-    words.collect()
+    let mut lines = Vec::new();
+    for ((_, label, sum), tokens) in CAUSES.into_iter().zip(causes::tokens(causes)) {
+        if tokens == 0 {
+            continue;
+        }
+        let detail = match (sum, causes.unused_ms, &causes.changed_at) {
+            (Sum::Evicted, Some(ms), _) => {
+                let unused = span(Duration::from_millis(ms.into()));
+                format!(", last used {unused} before")
+            }
+            (Sum::Changed, _, Some(part)) => format!(", at {part}"),
+            _ => String::new(),
+        };
+        lines.push((tokens, format!("{tokens} tokens computed: {label}{detail}")));
+    }
+
+    lines.sort_by_key(|(tokens, _)| Reverse(*tokens));
+    lines.into_iter().map(|(_, line)| line).collect()
 }
 
 /// A time in the unit that suits it.

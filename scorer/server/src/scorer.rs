@@ -108,7 +108,9 @@ impl Scorer {
         engines::check_hits(&self.scoring, &decisions);
         let handed_over = decisions.iter().filter(|it| it.prefill.is_some());
         for endpoint in handed_over.filter_map(|it| it.endpoints.first()) {
-            self.scoring.replicas().set_decoder(&endpoint.address, true);
+            self.scoring
+                .replicas()
+                .set_decode_engine(&endpoint.address, true);
         }
         let bases = self.base_models(&decisions);
         self.decisions.keep(decisions, &bases);

@@ -1,7 +1,5 @@
 //! What the history counts, and its bounds.
 
-use proto_api::v1::DecisionResult;
-
 use super::*;
 
 fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
@@ -101,7 +99,8 @@ fn a_short_outage_stays_visible_and_memory_is_bounded() {
     }
     let engines = history.sum(None, COARSE_S, HOUR_S, 1e9).engines;
     assert_eq!(engines, Some(EngineCount { up: 0, all: 1 }));
-    assert!(history.fleet.0.iter().all(|steps| steps.len() == 121));
+    let Series { fine, coarse } = &history.fleet;
+    assert_eq!((fine.len(), coarse.len()), (121, 121));
     assert_eq!(history.models().count(), MODELS_MAX);
     history.forget_idle_models(2 * HOUR_S);
     assert_eq!(history.models().count(), 0);

@@ -1,4 +1,5 @@
-//! Gives each computed token of a request its cause, by comparing its marks with earlier prompts'.
+//! Gives each computed token of a request its cause, by comparing its prompt checkpoints with those
+//! of earlier prompts.
 //!
 //! ```text
 //!  | cached | held elsewhere | evicted | changed, or new                    |
@@ -6,25 +7,25 @@
 //!                              picker
 //! ```
 //! After that prefix, text that was sent before is *changed*: it only follows something else now.
-//! Between marks, tokens are estimated from bytes.
+//! Between checkpoints, tokens are estimated from bytes.
 
 use std::mem;
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
-use proto_api::v1::{Causes, Decision, DecisionResult};
+use proto_api::v1::{Causes, ConsideredEndpoint, Decision, DecisionResult};
 use proto_api::{PromptCheckpoint, PromptPart};
 
 use super::CAUSES;
-use super::tally::{Sum, Tally};
+use super::tally::{Sum, Sums, Tally};
 
-/// The marks of one generation. Both generations together take at most 44 MB.
-const MARKS_MAX: usize = 450_000;
+/// The checkpoints of one generation. Both generations together take at most 44 MB.
+const CHECKPOINTS_MAX: usize = 450_000;
 
-/// Where the engines' block size is unknown.
+/// The block size that is assumed where the engines' is unknown.
 const BLOCK_TOKENS: u32 = 64;
 
-/// The marks of the prompts that engines have computed. The older half is dropped at once.
+/// The checkpoints of the prompts that engines have computed. The older half is dropped at once.
 #[derive(Debug, Default)]
 pub(crate) struct PromptHistory {
     /// The newer one first.
@@ -62,9 +63,9 @@ struct Use {
     reply_tokens: u32,
 }
 
-/// A request that an engine has answered. Numbers are tokens from the start of the prompt.
+/// A request that an engine has answered. The numbers are tokens from the start of the prompt.
 struct Answered<'a> {
-    marks: &'a [PromptCheckpoint],
+    checkpoints: &'a [PromptCheckpoint],
     prompt: u32,
     cached: u32,
     /// What another endpoint held, if that is more than the picker expected of the chosen one.
@@ -72,18 +73,20 @@ struct Answered<'a> {
     block: u32,
     /// `cached` is no estimate from the text.
     is_exact: bool,
-    /// What the request leaves at its last mark.
+    /// What the request leaves at its last checkpoint.
     own: Use,
 }
 
-/// The marks after the longest known prefix.
+/// The checkpoints after the longest known prefix.
 struct Rest<'a> {
+    /// The last checkpoint of that prefix.
     known: Option<(&'a PromptCheckpoint, Use)>,
-    marks: &'a [PromptCheckpoint],
-    /// The tokens up to the known prefix's end, then up to each mark.
+    checkpoints: &'a [PromptCheckpoint],
+    /// The tokens up to the known prefix's end, then up to each checkpoint.
     tokens: Vec<u32>,
 }
 
+/// The tokens of each cause, in the order of [`CAUSES`].
 pub(super) fn tokens(causes: &Causes) -> [u32; CAUSES.len()] {
     [
         causes.new,
@@ -94,170 +97,223 @@ pub(super) fn tokens(causes: &Causes) -> [u32; CAUSES.len()] {
 }
 
 impl PromptHistory {
-    /// Explains a request that has ended, counts it, and remembers its `marks`. `None` without
-    /// marks, and if no engine of this cluster has computed the prompt.
+    /// Explains a request that has ended, counts it, and remembers its packed `checkpoints`. `None`
+    /// without checkpoints, and if no engine of this cluster has computed the prompt.
     pub(crate) fn explain(
         &mut self,
         decision: &Decision,
-        marks: &[u8],
+        checkpoints: &[u8],
         model: &str,
         tally: &Tally,
         now: Instant,
     ) -> Option<Causes> {
-        let (result, marks) = (decision.result.as_ref()?, PromptCheckpoint::unpack(marks));
-        let request = Answered::of(decision, result, &marks)?;
+        let result = decision.result.as_ref()?;
+        let checkpoints = PromptCheckpoint::unpack(checkpoints);
+        let request = Answered::of(decision, result, &checkpoints)?;
+
         let rest = self.rest_of(&request);
         let causes = self.causes(&request, &rest, decision.eligible > 1);
         self.remember(&request, &rest, now);
+
         tally.add(model, now, |sums| {
             sums[Sum::Requests] += 1;
             sums[Sum::Prompt] += u64::from(request.prompt);
             sums[Sum::Cached] += u64::from(request.cached);
-            let place = match rest.marks.first().map(|mark| mark.part) {
-                Some(PromptPart::Tool) => Sum::ChangedInTools,
-                Some(PromptPart::System) => Sum::ChangedInSystem,
-                _ => Sum::ChangedInMessages,
-            };
-            let each = tokens(&causes);
-            for (at, (.., sum)) in CAUSES.iter().enumerate() {
-                sums[*sum] += u64::from(each[at]);
-                if each[at] > 0 && each.iter().all(|other| *other <= each[at]) {
-                    let of = if matches!(sum, Sum::Changed) {
-                        place
-                    } else {
-                        *sum
-                    };
-                    sums.examples[of as usize].clone_from(&decision.request_id);
-                }
-            }
-            sums[place] += u64::from(causes.changed);
-            if let Some(ms) = causes.unused_ms {
-                sums[Sum::UnusedTokens] += u64::from(causes.evicted);
-                sums[Sum::UnusedTokenSeconds] += u64::from(causes.evicted) * u64::from(ms) / 1000;
-            }
+            add_causes(sums, &causes, rest.changed_part(), &decision.request_id);
         });
         Some(causes)
     }
 
     /// How far back prompts are known. An older one counts as new.
     pub(crate) fn remembered(&self, now: Instant) -> Duration {
-        let began = self.generations.iter().filter_map(|it| it.began).min();
+        let generations = self.generations.iter();
+        let began = generations.filter_map(|generation| generation.began).min();
         began.map_or(Duration::ZERO, |began| now - began)
     }
 
-    /// Searches from the end, so that a long conversation costs no more than its new turn.
-    fn rest_of<'a>(&self, request: &Answered<'a>) -> Rest<'a> {
-        let (marks, prompt) = (request.marks, request.prompt);
-        let known = marks.iter().enumerate().rev().find_map(|(at, mark)| {
+    /// The last checkpoint whose prefix an earlier request had, as its index and its use. Searches
+    /// from the end, so that a long conversation costs no more than its new turn.
+    fn longest_known(&self, request: &Answered<'_>) -> Option<(usize, Use)> {
+        for (index, checkpoint) in request.checkpoints.iter().enumerate().rev() {
             let mut generations = self.generations.iter();
-            let used = generations.find_map(|it| it.prefixes.get(&mark.prefix))?;
-            since(used.first, request.own.began).map(|_| (at, *used))
-        });
-        let (from, start) = known.map_or((0, 0), |(at, used)| (marks[at].end, used.tokens));
-        let rest = &marks[known.map_or(0, |(at, _)| at + 1)..];
-        let start = if rest.is_empty() {
-            prompt
-        } else {
-            start.min(prompt)
+            let used = generations.find_map(|known| known.prefixes.get(&checkpoint.prefix));
+            if let Some(used) = used
+                && since(used.first, request.own.began).is_some()
+            {
+                return Some((index, *used));
+            }
+        }
+        None
+    }
+
+    fn rest_of<'a>(&self, request: &Answered<'a>) -> Rest<'a> {
+        let all = request.checkpoints;
+        let (known, checkpoints) = match self.longest_known(request) {
+            Some((index, used)) => (Some((&all[index], used)), &all[index + 1..]),
+            None => (None, all),
         };
-        let bytes = rest.last().map_or(0, |last| last.end - from);
-        let at = |mark: &PromptCheckpoint| start + scaled(prompt - start, mark.end - from, bytes);
+
+        let known_bytes = known.map_or(0, |(checkpoint, _)| checkpoint.end);
+        let known_tokens = match known {
+            _ if checkpoints.is_empty() => request.prompt,
+            Some((_, used)) => used.tokens.min(request.prompt),
+            None => 0,
+        };
+
+        // The remaining tokens are spread evenly over the remaining bytes.
+        let rest_tokens = request.prompt - known_tokens;
+        let rest_bytes = checkpoints.last().map_or(0, |last| last.end - known_bytes);
+        let estimated = checkpoints.iter().map(|checkpoint| {
+            known_tokens + scaled(rest_tokens, checkpoint.end - known_bytes, rest_bytes)
+        });
         Rest {
-            known: known.map(|(at, used)| (&marks[at], used)),
-            marks: rest,
-            tokens: [start].into_iter().chain(rest.iter().map(at)).collect(),
+            known,
+            checkpoints,
+            tokens: [known_tokens].into_iter().chain(estimated).collect(),
         }
     }
 
+    /// `has_others` says that more than one endpoint was eligible.
     fn causes(&self, request: &Answered<'_>, rest: &Rest<'_>, has_others: bool) -> Causes {
+        let began = request.own.began;
         let held = request.cached.max(request.elsewhere);
         let sent = rest.sent_before(request, held);
+        let changed = self.repeated(rest, sent, began);
         let mut causes = Causes {
             held_elsewhere: held - request.cached,
-            changed: self.repeated(rest, sent, request.own.began),
+            changed,
+            new: request.prompt - sent - changed,
             ..Causes::default()
         };
-        causes.new = request.prompt - sent - causes.changed;
-        if let Some((_, used)) = rest.known.filter(|_| sent > held) {
-            let unused = since(used.ended, request.own.began);
-            let is_running = unused.is_none() && since(used.began, request.own.began).is_some();
-            let leaves_system =
-                rest.marks.first().map(|mark| mark.part) == Some(PromptPart::System);
-            if leaves_system && request.marks[0].part == PromptPart::Tool {
+
+        // Tokens that were sent before, but that no engine was known to hold.
+        if sent > held
+            && let Some((_, used)) = rest.known
+        {
+            let missing = sent - held;
+            let unused_ms = since(used.ended, began);
+            let is_running = unused_ms.is_none() && since(used.began, began).is_some();
+            let differs_in_system = matches!(rest.changed_part(), Sum::ChangedInSystem);
+
+            if differs_in_system && request.checkpoints[0].part == PromptPart::Tool {
                 // Tools are hashed first, but many templates put them after the system text.
-                causes.changed += sent - held;
+                causes.changed += missing;
             } else if is_running && has_others {
                 // Another picker had just sent the prefix to another engine.
-                causes.held_elsewhere += sent - held;
+                causes.held_elsewhere += missing;
             } else {
-                (causes.evicted, causes.unused_ms) = (sent - held, unused);
+                causes.evicted = missing;
+                causes.unused_ms = unused_ms;
             }
         }
-        causes.changed_at = rest.place().filter(|_| causes.changed > 0);
+
+        if causes.changed > 0 {
+            causes.changed_at = rest.describe_change();
+        }
         causes
     }
 
-    /// The tokens after `sent` whose text earlier prompts had. Two of three neighbouring marks must
-    /// be known, because unrelated prompts often share a closing sentence.
+    /// The tokens after `sent` whose text earlier prompts had. Two of three neighbouring checkpoints
+    /// must be known, because unrelated prompts often share a closing sentence.
     fn repeated(&self, rest: &Rest<'_>, sent: u32, now: Time) -> u32 {
-        // The client has only appended, whatever the new turn quotes.
-        if rest.known.is_some_and(|(_, used)| used.is_open) || rest.marks.len() < 2 {
+        // A client that continues a whole prompt has only appended, whatever the new turn quotes.
+        let has_appended = rest.known.is_some_and(|(_, used)| used.is_open);
+        if has_appended || rest.checkpoints.len() < 2 {
             return 0;
         }
-        let is_known = |mark: &PromptCheckpoint| {
-            let mut firsts = self
-                .generations
+
+        let is_known = |checkpoint: &PromptCheckpoint| {
+            self.generations
                 .iter()
-                .filter_map(|it| it.texts.get(&mark.text));
-            firsts.any(|first| since(*first, now).is_some())
+                .filter_map(|generation| generation.texts.get(&checkpoint.text))
+                .any(|first_sent| since(*first_sent, now).is_some())
         };
-        let known: Vec<_> = rest.marks.iter().map(is_known).collect();
-        let is_repeated = |at: &usize| {
-            let neighbours = known[at.saturating_sub(1)..].iter().take(3);
-            neighbours.filter(|is| **is).count() >= 2
-        };
-        let tokens = |at: usize| rest.tokens[at + 1].max(sent) - rest.tokens[at].max(sent);
-        (0..known.len()).filter(is_repeated).map(tokens).sum()
+        let known: Vec<_> = rest.checkpoints.iter().map(is_known).collect();
+
+        let mut tokens = 0;
+        for index in 0..known.len() {
+            let neighbours = known[index.saturating_sub(1)..].iter().take(3);
+            if neighbours.filter(|is_known| **is_known).count() >= 2 {
+                tokens += rest.tokens[index + 1].max(sent) - rest.tokens[index].max(sent);
+            }
+        }
+        tokens
     }
 
     fn remember(&mut self, request: &Answered<'_>, rest: &Rest<'_>, now: Instant) {
+        let generation = self.writable_generation(now);
+        let whole_prompt = request.own;
+        let inner = Use {
+            is_counted: false,
+            is_open: false,
+            ..whole_prompt
+        };
+
+        if let Some((checkpoint, earlier)) = rest.known {
+            let used = if rest.checkpoints.is_empty() {
+                Use {
+                    first: earlier.first,
+                    ..whole_prompt
+                }
+            } else {
+                Use {
+                    first: earlier.first,
+                    tokens: earlier.tokens,
+                    is_counted: earlier.is_counted,
+                    ..inner
+                }
+            };
+            generation.prefixes.insert(checkpoint.prefix, used);
+        }
+
+        for (checkpoint, number) in rest.checkpoints.iter().zip(1..) {
+            let used = if number == rest.checkpoints.len() {
+                whole_prompt
+            } else {
+                let tokens = rest.tokens[number];
+                Use { tokens, ..inner }
+            };
+            generation.prefixes.insert(checkpoint.prefix, used);
+            let first_sent = generation.texts.entry(checkpoint.text);
+            first_sent.or_insert(whole_prompt.began);
+        }
+    }
+
+    /// The newer generation. When it is full, it becomes the older one.
+    fn writable_generation(&mut self, now: Instant) -> &mut Generation {
         let [newer, older] = &mut self.generations;
-        if newer.prefixes.len().max(newer.texts.len()) >= MARKS_MAX {
+        if newer.prefixes.len().max(newer.texts.len()) >= CHECKPOINTS_MAX {
             mem::swap(newer, older);
             newer.prefixes.clear();
             newer.texts.clear();
             newer.began = None;
         }
+
         newer.began.get_or_insert(now);
-        let own = request.own;
-        let inner = Use {
-            is_counted: false,
-            is_open: false,
-            ..own
-        };
-        if let Some((mark, used)) = rest.known {
-            let (first, tokens, is_counted) = (used.first, used.tokens, used.is_counted);
-            let used = match rest.marks {
-                [] => Use { first, ..own },
-                _ => Use {
-                    first,
-                    tokens,
-                    is_counted,
-                    ..inner
-                },
+        newer
+    }
+}
+
+/// Adds a request's causes, and makes the request the example of its largest cause.
+fn add_causes(sums: &mut Sums, causes: &Causes, changed_part: Sum, request_id: &str) {
+    let by_cause = tokens(causes);
+    let largest = by_cause.into_iter().max().unwrap_or(0);
+    for ((_, _, sum), tokens) in CAUSES.into_iter().zip(by_cause) {
+        sums[sum] += u64::from(tokens);
+        if tokens > 0 && tokens == largest {
+            let example_of = match sum {
+                Sum::Changed => changed_part,
+                other => other,
             };
-            newer.prefixes.insert(mark.prefix, used);
+            request_id.clone_into(&mut sums.examples[example_of as usize]);
         }
-        for (mark, number) in rest.marks.iter().zip(1..) {
-            let (tokens, is_last) = (rest.tokens[number], number == rest.marks.len());
-            let used = if is_last {
-                own
-            } else {
-                Use { tokens, ..inner }
-            };
-            newer.prefixes.insert(mark.prefix, used);
-            newer.texts.entry(mark.text).or_insert(own.began);
-        }
+    }
+
+    sums[changed_part] += u64::from(causes.changed);
+    if let Some(unused_ms) = causes.unused_ms {
+        let evicted = u64::from(causes.evicted);
+        sums[Sum::UnusedTokens] += evicted;
+        sums[Sum::UnusedTokenSeconds] += evicted * u64::from(unused_ms) / 1000;
     }
 }
 
@@ -265,102 +321,139 @@ impl<'a> Answered<'a> {
     fn of(
         decision: &Decision,
         result: &DecisionResult,
-        marks: &'a [PromptCheckpoint],
+        checkpoints: &'a [PromptCheckpoint],
     ) -> Option<Self> {
         let endpoints = &decision.endpoints;
         let served = endpoints
             .iter()
-            .position(|it| it.address == result.served_by);
-        let served = served.unwrap_or(0);
-        let is_computed = result.status == Some(200) && endpoints.get(served)?.peer.is_none();
-        if !is_computed || marks.is_empty() || !marks.is_sorted_by_key(|mark| mark.end) {
+            .find(|endpoint| endpoint.address == result.served_by)
+            .or_else(|| endpoints.first())?;
+        let is_computed_here = result.status == Some(200) && served.peer.is_none();
+        let is_sorted = checkpoints.is_sorted_by_key(|checkpoint| checkpoint.end);
+        if !is_computed_here || checkpoints.is_empty() || !is_sorted {
             return None;
         }
-        // Far beyond any context. It keeps sums from overflowing.
-        let narrow = |tokens: u64| tokens.min(1 << 26) as u32;
+
+        // A picker without tokens has guessed its numbers from the text, so they are scaled.
         let guessed = decision.prompt_tokens;
-        let prompt = narrow(result.prompt_tokens.unwrap_or_else(|| guessed.into()));
+        let prompt = bounded(result.prompt_tokens.unwrap_or_else(|| guessed.into()));
         let by_tokens = decision.mode == "tracking" && decision.fallback.is_none();
-        let held_at = |at: usize| match endpoints[at].cached_tokens {
-            tokens if by_tokens => tokens.min(prompt),
-            tokens => scaled(prompt, tokens.min(guessed), guessed),
+        let held_by = |endpoint: &ConsideredEndpoint| {
+            if by_tokens {
+                endpoint.cached_tokens.min(prompt)
+            } else {
+                scaled(prompt, endpoint.cached_tokens.min(guessed), guessed)
+            }
         };
-        let (expected, most) = (held_at(served), (0..endpoints.len()).map(held_at).max()?);
-        // The source of a fetch may be drained, and so not among the endpoints.
-        let most = most.max(expected.saturating_add(decision.fetched_tokens).min(prompt));
-        let cached = result.cached_tokens.map(narrow).or(result.predicted_tokens);
-        let began = decision.decided_at_ms as Time;
-        let running_us = result.duration_us.unwrap_or(0);
-        let running_us = running_us.saturating_sub(decision.queue_us.unwrap_or(0));
+
+        // A P2P source may be drained, and so not among the endpoints.
+        let expected = held_by(served);
+        let with_fetched = expected.saturating_add(decision.fetched_tokens).min(prompt);
+        let most = endpoints.iter().map(held_by).fold(with_fetched, u32::max);
+
+        let cached = result
+            .cached_tokens
+            .map(bounded)
+            .or(result.predicted_tokens);
+        let prediction = decision.prediction.as_ref();
         Some(Self {
-            marks,
+            checkpoints,
             prompt,
             cached: cached.unwrap_or(expected).min(prompt),
             elsewhere: if most > expected { most } else { 0 },
-            block: decision
-                .prediction
-                .as_ref()
-                .map_or(BLOCK_TOKENS, |it| it.block_size.max(1)),
+            block: prediction.map_or(BLOCK_TOKENS, |prediction| prediction.block_size.max(1)),
             is_exact: by_tokens || (cached.is_some() && most == expected),
-            own: Use {
-                first: began,
-                began,
-                ended: began.wrapping_add((running_us / 1000) as Time),
-                tokens: prompt,
-                is_counted: result.prompt_tokens.is_some(),
-                is_open: true,
-                reply_tokens: narrow(result.completion_tokens.unwrap_or(0)),
-            },
+            own: Use::of_request(decision, result, prompt),
         })
     }
+}
+
+impl Use {
+    fn of_request(decision: &Decision, result: &DecisionResult, prompt_tokens: u32) -> Self {
+        let began = decision.decided_at_ms as Time;
+        let duration_us = result.duration_us.unwrap_or(0);
+        let running_us = duration_us.saturating_sub(decision.queue_us.unwrap_or(0));
+        Self {
+            first: began,
+            began,
+            ended: began.wrapping_add((running_us / 1000) as Time),
+            tokens: prompt_tokens,
+            is_counted: result.prompt_tokens.is_some(),
+            is_open: true,
+            reply_tokens: bounded(result.completion_tokens.unwrap_or(0)),
+        }
+    }
+}
+
+/// Limits an engine's count to far beyond any context, so that sums cannot overflow.
+fn bounded(tokens: u64) -> u32 {
+    tokens.min(1 << 26) as u32
 }
 
 impl Rest<'_> {
     /// The whole blocks that an engine has had; `held` where the difference is within the error.
     fn sent_before(&self, request: &Answered<'_>, held: u32) -> u32 {
-        let Some((mark, used)) = self.known else {
+        let Some((checkpoint, used)) = self.known else {
             return held;
         };
+
         let mut sent = self.tokens[0];
-        let surely = match used.is_counted && request.is_exact {
-            true => sent,
-            false => sent.min(mark.end / 4) / 4 * 3,
+        let surely_sent = if used.is_counted && request.is_exact {
+            sent
+        } else {
+            // Three quarters of the estimate, with at least four bytes for a token.
+            sent.min(checkpoint.end / 4) / 4 * 3
         };
         // A template may end a prompt with tokens that the next turn lacks.
-        if held.saturating_add(request.block.saturating_mul(2)) >= surely {
+        if held.saturating_add(request.block.saturating_mul(2)) >= surely_sent {
             return held;
         }
+
         if used.is_open {
             // The reply counts if it came back, which a model's reasoning does not.
-            let end = self.marks.iter().position(|mark| mark.ends_part);
-            let next = end.map_or(0, |at| self.tokens[at + 1] - sent);
-            sent += if next >= used.reply_tokens / 2 {
-                used.reply_tokens
-            } else {
-                0
-            };
-        } else if let Some(next) = self.tokens.get(1).filter(|_| !mark.ends_part) {
+            let part_end = self.checkpoints.iter().position(|next| next.ends_part);
+            let next_part = part_end.map_or(0, |index| self.tokens[index + 1] - sent);
+            if next_part >= used.reply_tokens / 2 {
+                sent += used.reply_tokens;
+            }
+        } else if !checkpoint.ends_part
+            && let Some(next) = self.tokens.get(1)
+        {
+            // The prompts part somewhere between the two checkpoints.
             sent = sent.midpoint(*next);
         }
-        (sent.min(request.prompt - 1) / request.block * request.block).max(held)
+
+        let whole_blocks = sent.min(request.prompt - 1) / request.block * request.block;
+        whole_blocks.max(held)
     }
 
-    /// The parts between the known prefix and the first mark after it.
-    fn place(&self) -> Option<String> {
-        let next = self.marks.first()?;
+    /// The sum for changes in the part where the prompt leaves the known prefix.
+    fn changed_part(&self) -> Sum {
+        match self.checkpoints.first().map(|checkpoint| checkpoint.part) {
+            Some(PromptPart::Tool) => Sum::ChangedInTools,
+            Some(PromptPart::System) => Sum::ChangedInSystem,
+            _ => Sum::ChangedInMessages,
+        }
+    }
+
+    /// Names the parts between the known prefix and the first checkpoint after it.
+    fn describe_change(&self) -> Option<String> {
+        let next = self.checkpoints.first()?;
         let name = match next.part {
             PromptPart::Text => return Some(format!("about token {}", self.tokens[0])),
             PromptPart::System => return Some("the system text".to_owned()),
             PromptPart::Tool => "tool",
             PromptPart::Message => "message",
         };
-        let is_tool = |mark: &PromptCheckpoint| mark.part == PromptPart::Tool;
-        let before = self
-            .known
-            .filter(|(mark, _)| is_tool(mark) == is_tool(next));
-        let first = before.map_or(1, |(mark, _)| {
-            mark.number.saturating_add(mark.ends_part.into())
-        });
+
+        // Tools and messages are numbered separately, each from 1.
+        let is_tool = |checkpoint: &PromptCheckpoint| checkpoint.part == PromptPart::Tool;
+        let first = match self.known {
+            Some((known, _)) if is_tool(known) == is_tool(next) => {
+                known.number.saturating_add(known.ends_part.into())
+            }
+            _ => 1,
+        };
         Some(match next.number {
             last if last > first => format!("one of {name}s {first} to {last}"),
             last => format!("{name} {last}"),
@@ -368,7 +461,7 @@ impl Rest<'_> {
     }
 }
 
-/// `part` is at most `whole`.
+/// `tokens` times `part / whole`, where `part` is at most `whole`.
 fn scaled(tokens: u32, part: u32, whole: u32) -> u32 {
     (u64::from(tokens) * u64::from(part) / u64::from(whole.max(1))) as u32
 }

@@ -1,33 +1,106 @@
 //! The blocks that larger caches would still hold.
 //!
 //! Engines evict the least recently used block. So a cache of k times the size would hold today's
-//! blocks and the last k − 1 capacities of evicted ones, and a block's place among those is its reuse
+//! blocks and the last k − 1 capacities of evicted ones. A block's position among those is its reuse
 //! distance. A sample by key keeps the distances in proportion.
 
 use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
 use std::time::Instant;
 
 use hashbrown::HashMap;
 use proto_model::BlockKey;
+use slab::Slab;
+
+use super::tally::MODELS_MAX;
 
 /// The capacities that twice, four and eight times the cache each add.
 const BANDS: [u64; 3] = [1, 2, 4];
 
 /// About 2 MB. Larger fleets get a thinner sample.
 const KEYS_MAX: u64 = 1 << 14;
+
+/// The densest sample has one key in this many.
 const DENSEST: u64 = 16;
 
-/// Of one model.
+/// The evicted blocks of each model that an engine serves.
+///
+/// Models beyond [`MODELS_MAX`] share one slot, as if they shared their engines' caches. Their keys
+/// cannot be confused, because a key depends on its model.
+#[derive(Debug, Default)]
+pub(super) struct EvictedByModel {
+    slots: Slab<ModelEntry>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ModelSlot(usize);
+
+#[derive(Debug)]
+struct ModelEntry {
+    /// `None` for the shared slot.
+    name: Option<String>,
+    holders: usize,
+    blocks: EvictedBlocks,
+}
+
+impl EvictedByModel {
+    /// The slot for one more holder of a model. It stays valid until it is released.
+    pub(super) fn acquire(&mut self, model: &str) -> ModelSlot {
+        let named = self.slots.iter().filter(|(_, entry)| entry.name.is_some());
+        let has_own_slot = named.count() < MODELS_MAX || self.find(Some(model)).is_some();
+        let name = has_own_slot.then_some(model);
+
+        let slot = self.find(name).unwrap_or_else(|| {
+            self.slots.insert(ModelEntry {
+                name: name.map(str::to_owned),
+                holders: 0,
+                blocks: EvictedBlocks::default(),
+            })
+        });
+        self.slots[slot].holders += 1;
+        ModelSlot(slot)
+    }
+
+    /// The slot is free for another model once its last holder has ended.
+    pub(super) fn release(&mut self, ModelSlot(slot): ModelSlot) {
+        self.slots[slot].holders -= 1;
+        if self.slots[slot].holders == 0 {
+            self.slots.remove(slot);
+        }
+    }
+
+    fn find(&self, name: Option<&str>) -> Option<usize> {
+        let mut slots = self.slots.iter();
+        let (slot, _) = slots.find(|(_, entry)| entry.name.as_deref() == name)?;
+        Some(slot)
+    }
+}
+
+impl Index<ModelSlot> for EvictedByModel {
+    type Output = EvictedBlocks;
+
+    fn index(&self, ModelSlot(slot): ModelSlot) -> &EvictedBlocks {
+        &self.slots[slot].blocks
+    }
+}
+
+impl IndexMut<ModelSlot> for EvictedByModel {
+    fn index_mut(&mut self, ModelSlot(slot): ModelSlot) -> &mut EvictedBlocks {
+        &mut self.slots[slot].blocks
+    }
+}
+
+/// A sample of the blocks that one model's engines have evicted.
 #[derive(Debug, Default)]
 pub(super) struct EvictedBlocks {
-    /// In blocks, of the engines that have evicted any.
+    /// The blocks that fit into the caches of the engines that have evicted any.
     capacity: u64,
     /// How often the sample was halved.
     halved: u32,
     evictions: u64,
     /// Keys by the number of their eviction. The first band has the latest.
     bands: [BTreeMap<u64, BlockKey>; BANDS.len()],
-    /// The evictions that left no copy anywhere.
+    /// The number and the time of each eviction that left no copy anywhere.
     lost: HashMap<BlockKey, (u64, Instant)>,
 }
 
@@ -44,32 +117,36 @@ impl EvictedBlocks {
     /// One engine's capacity has changed.
     pub(super) fn resize(&mut self, from: u64, to: u64) {
         self.capacity = self.capacity + to - from;
+
         while self.capacity * BANDS.iter().sum::<u64>() / self.weight() > KEYS_MAX {
             self.halved += 1;
             let weight = self.weight();
-            let stays = |key: &BlockKey| key.0.is_multiple_of(weight);
-            self.bands
-                .iter_mut()
-                .for_each(|band| band.retain(|_, key| stays(key)));
-            self.lost.retain(|key, _| stays(key));
+            let is_sampled = |key: &BlockKey| key.0.is_multiple_of(weight);
+            for band in &mut self.bands {
+                band.retain(|_, key| is_sampled(key));
+            }
+            self.lost.retain(|key, _| is_sampled(key));
         }
     }
 
-    /// An engine has evicted a sampled block. A copy that is not the last would take room too.
-    pub(super) fn evict(&mut self, key: BlockKey, is_last: bool, now: Instant) {
+    /// An engine has evicted a sampled block. A copy that is not the last would take capacity in a
+    /// larger cache too.
+    pub(super) fn evict(&mut self, key: BlockKey, is_last_copy: bool, now: Instant) {
         self.evictions += 1;
         self.bands[0].insert(self.evictions, key);
-        if is_last {
+        if is_last_copy {
             self.lost.insert(key, (self.evictions, now));
         }
-        for (at, capacities) in BANDS.into_iter().enumerate() {
-            let room = (capacities * self.capacity).div_ceil(self.weight());
-            while self.bands[at].len() as u64 > room
-                && let Some((number, key)) = self.bands[at].pop_first()
+
+        // A full band passes its oldest keys on to the next one.
+        for (band, capacities) in BANDS.into_iter().enumerate() {
+            let keys_max = (capacities * self.capacity).div_ceil(self.weight());
+            while self.bands[band].len() as u64 > keys_max
+                && let Some((number, key)) = self.bands[band].pop_first()
             {
-                if let Some(next) = self.bands.get_mut(at + 1) {
+                if let Some(next) = self.bands.get_mut(band + 1) {
                     next.insert(number, key);
-                } else if self.lost.get(&key).is_some_and(|lost| lost.0 == number) {
+                } else if self.lost.get(&key).is_some_and(|(last, _)| *last == number) {
                     self.lost.remove(&key);
                 }
             }
@@ -78,8 +155,35 @@ impl EvictedBlocks {
 
     /// An engine has stored a sampled block. Returns its band and the time of its eviction.
     pub(super) fn store(&mut self, key: BlockKey) -> Option<(usize, Instant)> {
-        let (number, at) = self.lost.remove(&key)?;
+        let (number, evicted_at) = self.lost.remove(&key)?;
         let mut bands = self.bands.iter_mut();
-        Some((bands.position(|band| band.remove(&number).is_some())?, at))
+        let band = bands.position(|band| band.remove(&number).is_some())?;
+        Some((band, evicted_at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_without_holders_frees_its_slot() {
+        let mut evicted = EvictedByModel::default();
+        let slots: Vec<_> = (0..MODELS_MAX + 9)
+            .map(|model| evicted.acquire(&model.to_string()))
+            .collect();
+        assert_eq!(evicted.slots.len(), MODELS_MAX + 1);
+
+        let second_holder = evicted.acquire("0");
+        evicted.release(slots[0]);
+        assert_eq!(evicted.find(Some("0")), Some(second_holder.0));
+        evicted.release(second_holder);
+        let new = evicted.acquire("new");
+        assert_eq!(evicted.find(Some("new")), Some(new.0));
+
+        for slot in slots[1..].iter().chain([&new]) {
+            evicted.release(*slot);
+        }
+        assert!(evicted.slots.is_empty());
     }
 }

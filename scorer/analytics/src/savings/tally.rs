@@ -14,13 +14,16 @@ use prometheus_client::metrics::counter::ConstCounter;
 
 use super::{CAUSES, StoredBlocks, TIMES};
 
-/// Further models are summed under [`OTHERS`].
+/// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
 const OTHERS: &str = "(others)";
 
 /// An hour takes 55 kB for each model.
 const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 361;
+
+/// No report covers a step of this age.
+const STEP_TTL: Duration = STEP.saturating_mul(STEPS as u32);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sum {
@@ -34,10 +37,11 @@ pub(super) enum Sum {
     ChangedInTools,
     ChangedInSystem,
     ChangedInMessages,
-    /// Evicted tokens whose last use is known, and each times the seconds since.
+    /// Evicted tokens whose last use is known.
     UnusedTokens,
+    /// The sum of those tokens' times since their last use.
     UnusedTokenSeconds,
-    /// The rest is from events.
+    /// This sum and all that follow come from events.
     Stored,
     StoredElsewhere,
     /// Stored tokens that so many times the cache would have kept.
@@ -52,7 +56,8 @@ type Values = [u64; Sum::EvictedTokenSeconds as usize + 1];
 #[derive(Debug, Default)]
 pub(super) struct Sums {
     values: Values,
-    /// A request's id, or nothing, by the [`Sum`] of its cause or of the place of its change.
+    /// The id of a recent request, by the [`Sum`] of its largest cause or of the part that changed.
+    /// Empty where there is none.
     pub(super) examples: [String; Sum::ChangedInMessages as usize + 1],
 }
 
@@ -72,17 +77,29 @@ impl IndexMut<Sum> for Sums {
 
 impl Sums {
     pub(super) fn merge(&mut self, other: &Self) {
-        self.values = array::from_fn(|at| self.values[at] + other.values[at]);
-        let examples = self.examples.iter_mut().zip(&other.examples);
-        let missing = examples.filter(|(own, _)| own.is_empty());
-        missing.for_each(|(own, other)| own.clone_from(other));
+        for (own, other) in self.values.iter_mut().zip(other.values) {
+            *own += other;
+        }
+        for (own, other) in self.examples.iter_mut().zip(&other.examples) {
+            if own.is_empty() {
+                own.clone_from(other);
+            }
+        }
     }
 }
 
+/// The sums of requests, or those of one store's events.
 #[derive(Debug)]
 pub struct Tally {
     began: Instant,
-    models: Mutex<BTreeMap<String, ModelTally>>,
+    models: Mutex<Models>,
+}
+
+#[derive(Debug, Default)]
+struct Models {
+    by_name: BTreeMap<String, ModelTally>,
+    /// The totals of the models that were removed. The metrics are counters, and must not fall.
+    removed: Sums,
 }
 
 #[derive(Debug, Default)]
@@ -104,37 +121,88 @@ impl Default for Tally {
 impl Tally {
     pub(super) fn add(&self, model: &str, now: Instant, add: impl FnOnce(&mut Sums)) {
         let mut models = self.models.lock();
-        let is_full = models.len() >= MODELS_MAX;
-        let tally = match models.get_mut(model) {
+        let tally = match models.by_name.get_mut(model) {
             Some(tally) => tally,
-            None => {
-                let name = if is_full { OTHERS } else { model };
-                models.entry(name.to_owned()).or_default()
-            }
+            None => models.insert(model, now),
         };
-        if tally.steps.back().is_none_or(|(at, _)| now - *at >= STEP) {
-            if tally.steps.len() == STEPS {
-                tally.steps.pop_front();
-            }
-            tally.steps.push_back((now, tally.total.values));
-        }
+
+        tally.begin_step_if_due(now);
         add(&mut tally.total);
     }
 
     /// The sums of each model that has any in `period`, or up to a step before it.
     pub(super) fn last(&self, period: Duration, now: Instant) -> Vec<(String, Sums)> {
-        let of_model = |(name, tally): (&String, &ModelTally)| {
-            let mut steps = tally.steps.iter();
-            let (_, before) = steps.find(|(at, _)| now - *at < period + STEP)?;
-            let values = array::from_fn(|at| tally.total.values[at] - before[at]);
-            let examples = tally.total.examples.clone();
-            Some((name.clone(), Sums { values, examples }))
-        };
-        self.models.lock().iter().filter_map(of_model).collect()
+        let models = self.models.lock();
+        models
+            .by_name
+            .iter()
+            .filter_map(|(name, tally)| Some((name.clone(), tally.last(period, now)?)))
+            .collect()
+    }
+
+    /// The sums of all models since the start.
+    pub(super) fn total(&self) -> Sums {
+        let models = self.models.lock();
+        let mut total = Sums::default();
+        total.merge(&models.removed);
+        for tally in models.by_name.values() {
+            total.merge(&tally.total);
+        }
+        total
     }
 
     pub(super) fn age(&self, now: Instant) -> Duration {
         now - self.began
+    }
+}
+
+impl Models {
+    /// The tally of a model that has none yet: its own, or that of [`OTHERS`].
+    fn insert(&mut self, model: &str, now: Instant) -> &mut ModelTally {
+        if self.is_full() {
+            self.remove_idle(now);
+        }
+        let name = if self.is_full() { OTHERS } else { model };
+        self.by_name.entry(name.to_owned()).or_default()
+    }
+
+    fn is_full(&self) -> bool {
+        let shared = usize::from(self.by_name.contains_key(OTHERS));
+        self.by_name.len() - shared >= MODELS_MAX
+    }
+
+    fn remove_idle(&mut self, now: Instant) {
+        self.by_name.retain(|_, tally| {
+            let last_step = tally.steps.back();
+            let is_used = last_step.is_some_and(|(began, _)| now - *began < STEP_TTL);
+            if !is_used {
+                self.removed.merge(&tally.total);
+            }
+            is_used
+        });
+    }
+}
+
+impl ModelTally {
+    fn begin_step_if_due(&mut self, now: Instant) {
+        let last_step = self.steps.back();
+        if last_step.is_some_and(|(began, _)| now - *began < STEP) {
+            return;
+        }
+
+        if self.steps.len() == STEPS {
+            self.steps.pop_front();
+        }
+        self.steps.push_back((now, self.total.values));
+    }
+
+    fn last(&self, period: Duration, now: Instant) -> Option<Sums> {
+        let mut steps = self.steps.iter();
+        let (_, before) = steps.find(|(began, _)| now - *began < period + STEP)?;
+        Some(Sums {
+            values: array::from_fn(|sum| self.total.values[sum] - before[sum]),
+            examples: self.total.examples.clone(),
+        })
     }
 }
 
@@ -158,9 +226,9 @@ impl Collector for SavingsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut sums = Sums::default();
         for tally in &self.tallies {
-            let models = tally.models.lock();
-            models.values().for_each(|model| sums.merge(&model.total));
+            sums.merge(&tally.total());
         }
+
         let mut write = |name, help, label: &str, series: &[(String, u64)]| {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             series.iter().try_for_each(|(value, tokens)| {
@@ -174,6 +242,7 @@ impl Collector for SavingsCollector {
             "cause",
             &CAUSES.map(|(name, _, sum)| (name.to_owned(), sums[sum])),
         )?;
+
         let elsewhere = sums[Sum::StoredElsewhere];
         let held = [
             ("elsewhere", elsewhere),
@@ -185,6 +254,7 @@ impl Collector for SavingsCollector {
             "held",
             &held.map(|(name, tokens)| (name.to_owned(), tokens)),
         )?;
+
         write(
             "kvatlas_scorer_avoidable_tokens",
             "Computed tokens that so many times the cache would have kept",

@@ -192,6 +192,33 @@ fn a_report_covers_only_its_period() {
 }
 
 #[test]
+fn an_idle_model_gives_way_and_stays_in_the_totals() {
+    let tally = Tally::default();
+    let began = Instant::now();
+    let count = |model: &str, now| tally.add(model, now, |sums| sums[Sum::Requests] += 1);
+    let names = |now| Vec::from_iter(tally.last(HOUR, now).into_iter().map(|(name, _)| name));
+    for model in 0..tally::MODELS_MAX {
+        count(&model.to_string(), began);
+    }
+
+    // A report of the last hour still has all of them.
+    count("new", began + HOUR);
+    assert_eq!(names(began + HOUR).len(), tally::MODELS_MAX + 1);
+    assert_eq!(names(began + HOUR)[0], "(others)");
+
+    for model in 1..tally::MODELS_MAX {
+        count(&model.to_string(), began + HOUR);
+    }
+    let later = began + HOUR + HOUR / 60;
+    count("new", later);
+    count("newer", later);
+    assert!(names(later).contains(&"new".to_owned()));
+    assert!(!names(later).contains(&"newer".to_owned()));
+    let requests = 2 * tally::MODELS_MAX as u64 + 2;
+    assert_eq!(tally.total()[Sum::Requests], requests);
+}
+
+#[test]
 fn a_sample_predicts_the_hits_of_larger_caches() {
     // Of prompts of 100 blocks, the caches hold 400: too many for the densest sample.
     const PROMPTS: usize = 400;
@@ -302,6 +329,14 @@ fn publisher(engine: u32) -> Publisher {
     }
 }
 
+fn began(holder: u32, engine: u32, source: Source) -> Delta {
+    Delta::HolderBegan {
+        holder: Holder(holder),
+        publisher: publisher(engine),
+        source,
+    }
+}
+
 fn stored(holder: u32, medium: Medium, keys: std::ops::Range<u64>) -> Delta {
     Delta::Stored {
         holder: Holder(holder),
@@ -325,39 +360,35 @@ impl Engines {
             directory: RefCell::default(),
         };
         let engines = Self(replica, StoredBlocks::default());
-        let began = |holder, engine, source| Delta::HolderBegan {
-            holder: Holder(holder),
-            publisher: publisher(engine),
-            source,
-        };
         for engine in 1..=3 {
-            let space = KeySpace {
-                profile: Profile::Content,
-                model: "m".to_owned(),
-                lora: None,
-                block_size: 16,
-                extras: Extras::Published,
-            };
-            let space = Delta::Space(SpaceAnnounced {
-                publisher: publisher(engine),
-                space,
-            });
-            engines.observe(&[began(engine, engine, Source::Confirmed), space]);
+            engines.start(engine, "m");
         }
         engines.observe(&[began(9, 1, Source::Speculative)]);
         engines
     }
 
-    /// The blocks so far: computed, held elsewhere, and within twice the cache.
+    fn start(&self, engine: u32, model: &str) {
+        let space = KeySpace {
+            profile: Profile::Content,
+            model: model.to_owned(),
+            lora: None,
+            block_size: 16,
+            extras: Extras::Published,
+        };
+        let space = Delta::Space(SpaceAnnounced {
+            publisher: publisher(engine),
+            space,
+        });
+        self.observe(&[began(engine, engine, Source::Confirmed), space]);
+    }
+
+    /// The fleet's blocks so far: computed, held elsewhere, and within twice the cache.
     fn observe(&self, deltas: &[Delta]) -> [u64; 3] {
         self.1.observe(&self.0, deltas, NOW_MS);
-        let sums = self
-            .1
-            .tally
-            .last(HOUR, Instant::now())
-            .pop()
-            .unwrap_or_default()
-            .1;
+        let mut sums = Sums::default();
+        for (_, model) in self.1.tally.last(HOUR, Instant::now()) {
+            sums.merge(&model);
+        }
         [Sum::Stored, Sum::StoredElsewhere, Sum::Within2].map(|sum| sums[sum] / 16)
     }
 
@@ -405,7 +436,7 @@ fn only_blocks_that_an_engine_computes_count() {
         live(3, &[stored(3, Gpu, 9..10), stored(3, Cpu, 9..10)]),
         [137, 37, 0]
     );
-    engines.1.set_decoder("10.0.0.3:80", true);
+    engines.1.set_decode_engine("10.0.0.3:80", true);
     assert_eq!(live(3, &[stored(3, Gpu, 10..20)]), [137, 37, 0]);
     // Only blocks whose last copy was evicted need more cache.
     assert_eq!(
@@ -415,6 +446,24 @@ fn only_blocks_that_an_engine_computes_count() {
     // More cache does not outlast a restart.
     live(2, &[Delta::HolderEnded { holder: Holder(2) }]);
     assert_eq!(live(1, &[stored(1, Gpu, 37..100)]), [300, 74, 64]);
+}
+
+#[test]
+fn models_beyond_the_limit_count_for_the_fleet() {
+    let engines = Engines::new();
+    for number in 1..=tally::MODELS_MAX as u64 + 5 {
+        let engine = 10 + number as u32;
+        engines.start(engine, &format!("model {number}"));
+
+        let keys = number * 32..(number + 1) * 32;
+        let computed_twice = [
+            stored(engine, Medium::Gpu, keys.clone()),
+            removed(engine, Medium::Gpu, keys.clone()),
+            stored(engine, Medium::Gpu, keys),
+        ];
+        let fleet = engines.publish(engine, 1, 0, &computed_twice);
+        assert_eq!(fleet, [number * 64, 0, number * 32], "model {number}");
+    }
 }
 
 #[test]

@@ -35,7 +35,8 @@ impl Scoring {
         let before = std::mem::replace(&mut *self.engines().served.write(), Arc::clone(&served));
         for engine in engines {
             let address = engine.location.address.to_string();
-            self.replicas().set_decoder(&address, engine.only_decodes);
+            self.replicas()
+                .set_decode_engine(&address, engine.only_decodes);
         }
         let library = self.library();
         for (name, base) in served.bases() {

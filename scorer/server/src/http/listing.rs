@@ -1,7 +1,6 @@
 //! Listings for operators: endpoints, sizes, blocks that endpoints share, and routing decisions.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::extract::rejection::QueryRejection;
@@ -104,7 +103,7 @@ pub(super) async fn decisions(
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |now| now.as_millis() as u64);
     json::ok_response(&json!({
-        "decisions": latest.iter().map(Arc::as_ref).collect::<Vec<_>>(),
+        "decisions": latest,
         "requests_per_second": decisions.requests_per_second(now),
     }))
 }

@@ -60,9 +60,11 @@ impl From<Arc<Replica>> for Replicas {
 
 impl Replicas {
     /// Says whether an engine is handed prompts that others have computed.
-    pub(crate) fn set_decoder(&self, address: &str, is_decoder: bool) {
+    pub(crate) fn set_decode_engine(&self, address: &str, only_decodes: bool) {
         for replica in self.iter() {
-            replica.stored_blocks.set_decoder(address, is_decoder);
+            replica
+                .stored_blocks
+                .set_decode_engine(address, only_decodes);
         }
     }
 

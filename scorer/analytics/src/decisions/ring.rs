@@ -1,0 +1,372 @@
+//! One ring of encoded decisions, in the order of their arrival.
+//!
+//! ```text
+//!  dropped ◀── │ shortened: found only by a request's id │ whole: also listed │ ◀── reports
+//! ```
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::{Duration, Instant};
+
+use proto_api::v1::{Causes, Decision};
+
+/// How long a decision is kept after it was shortened.
+const TTL: Duration = Duration::from_secs(10 * 60);
+
+/// The limits on shortened decisions: ten minutes at 500 requests a second. The bytes suffice unless
+/// names are very long.
+const ENTRIES_MAX: usize = 300_000;
+const BYTES_MAX: usize = 107 << 20;
+
+/// Counts entries from the first one ever.
+type Position = u64;
+
+#[derive(Debug)]
+pub(super) struct DecisionRing {
+    /// A map and no queue, because the end of a long request removes an entry from the middle.
+    entries: BTreeMap<Position, Entry>,
+    /// The entries from here on are whole, and their positions have no gaps.
+    first_whole: Position,
+    whole_max: usize,
+    /// One for each whole entry, by its decision's number.
+    summaries: HashMap<u64, Summary>,
+    /// The shortened entries without a result, by their decisions' numbers.
+    running: HashMap<u64, Position>,
+    shortened_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    request_hash: u64,
+    number: u64,
+    /// `None` while the entry is whole.
+    shortened_at: Option<Instant>,
+    encoded: Box<[u8]>,
+}
+
+/// The fields of a whole decision that are needed without decoding it.
+#[derive(Debug)]
+pub(super) struct Summary {
+    position: Position,
+    request_hash: u64,
+    pub(super) decided_at_ms: u64,
+    pub(super) has_ended: bool,
+    /// The address of the chosen endpoint.
+    pub(super) chosen: Option<String>,
+    pub(super) causes: Option<Causes>,
+}
+
+/// Copies of the entries that a search has found.
+pub(super) struct Found {
+    /// Of two entries with one number, the later report comes first.
+    encoded: Vec<Box<[u8]>>,
+    limit: usize,
+}
+
+impl DecisionRing {
+    /// The latest `whole_max` decisions stay whole.
+    pub(super) fn new(whole_max: usize) -> Self {
+        Self {
+            entries: BTreeMap::new(),
+            first_whole: 0,
+            whole_max,
+            summaries: HashMap::new(),
+            running: HashMap::new(),
+            shortened_bytes: 0,
+        }
+    }
+
+    /// `None` unless the decision is whole.
+    pub(super) fn summary(&self, number: u64) -> Option<&Summary> {
+        self.summaries.get(&number)
+    }
+
+    /// The summaries of all whole decisions, in no particular order.
+    pub(super) fn summaries(&self) -> impl ExactSizeIterator<Item = &Summary> {
+        self.summaries.values()
+    }
+
+    /// Adds a report, or replaces the earlier report of the same decision.
+    pub(super) fn insert(&mut self, decision: Decision, now: Instant) {
+        let number = decision.number;
+        // The end of a long request replaces its shortened entry, or the request would take two.
+        if let Some(position) = self.running.remove(&number) {
+            self.remove_shortened(position);
+        }
+
+        let position = match self.summary(number) {
+            Some(earlier) => earlier.position,
+            None => self.first_whole + self.summaries.len() as Position,
+        };
+        let request_hash = hash(&decision.request_id);
+        let entry = Entry {
+            request_hash,
+            number,
+            shortened_at: None,
+            encoded: encode(&decision),
+        };
+        let chosen = decision.endpoints.into_iter().next();
+        let summary = Summary {
+            position,
+            request_hash,
+            decided_at_ms: decision.decided_at_ms,
+            has_ended: decision.result.is_some(),
+            chosen: chosen.map(|endpoint| endpoint.address),
+            causes: decision.causes,
+        };
+        self.entries.insert(position, entry);
+        self.summaries.insert(number, summary);
+
+        if self.summaries.len() > self.whole_max {
+            self.shorten_oldest_whole(now);
+            self.drop_oldest_shortened(now);
+        }
+    }
+
+    /// The newest `limit` whole decisions, or those of one request, whether whole or shortened.
+    pub(super) fn find(&self, request_id: Option<&str>, limit: usize) -> Found {
+        let request_hash = request_id.map(hash);
+
+        let mut whole: Vec<_> = self
+            .summaries()
+            .filter(|summary| request_hash.is_none_or(|wanted| summary.request_hash == wanted))
+            .collect();
+        whole.sort_unstable_by_key(|summary| Reverse(summary.decided_at_ms));
+        whole.truncate(limit);
+        let mut encoded: Vec<_> = whole
+            .iter()
+            .map(|summary| self.entries[&summary.position].encoded.clone())
+            .collect();
+
+        if let Some(wanted) = request_hash {
+            let shortened = self.entries.range(..self.first_whole).rev();
+            let of_request = shortened
+                .filter(|(_, entry)| entry.request_hash == wanted)
+                // An end that was reported twice, far apart, has two entries.
+                .take(limit.saturating_mul(2));
+            encoded.extend(of_request.map(|(_, entry)| entry.encoded.clone()));
+        }
+        Found { encoded, limit }
+    }
+
+    fn shorten_oldest_whole(&mut self, now: Instant) {
+        let position = self.first_whole;
+        let Some(entry) = self.entries.get_mut(&position) else {
+            return;
+        };
+        self.first_whole += 1;
+        self.summaries.remove(&entry.number);
+
+        if let Some(mut decision) = Decision::decoded(&entry.encoded) {
+            shorten(&mut decision);
+            entry.encoded = encode(&decision);
+            if decision.result.is_none() {
+                self.running.insert(entry.number, position);
+            }
+        }
+        entry.shortened_at = Some(now);
+        self.shortened_bytes += entry.bytes();
+    }
+
+    /// Drops the shortened entries that have expired or exceed a limit.
+    fn drop_oldest_shortened(&mut self, now: Instant) {
+        while let Some((&position, oldest)) = self.entries.first_key_value()
+            && let Some(shortened_at) = oldest.shortened_at
+        {
+            let is_full = self.entries.len() - self.summaries.len() > ENTRIES_MAX
+                || self.shortened_bytes > BYTES_MAX;
+            if !is_full && now.duration_since(shortened_at) <= TTL {
+                return;
+            }
+
+            self.running.remove(&oldest.number);
+            self.remove_shortened(position);
+        }
+    }
+
+    fn remove_shortened(&mut self, position: Position) {
+        if let Some(entry) = self.entries.remove(&position) {
+            self.shortened_bytes -= entry.bytes();
+        }
+    }
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.encoded.len()
+    }
+}
+
+impl Found {
+    /// Each decision as it was last reported, newest first.
+    pub(super) fn decode(self) -> Vec<Decision> {
+        let mut numbers = HashSet::new();
+        let mut decisions: Vec<_> = self
+            .encoded
+            .iter()
+            .filter_map(|encoded| Decision::decoded(encoded))
+            .filter(|decision| numbers.insert(decision.number))
+            .collect();
+
+        decisions.sort_by_key(|decision| Reverse(decision.decided_at_ms));
+        decisions.truncate(self.limit);
+        decisions
+    }
+}
+
+/// Keeps the chosen endpoint and one rival. After a spill the rival is the endpoint with the longest
+/// prefix, and otherwise the next best.
+fn shorten(decision: &mut Decision) {
+    let endpoints = &mut decision.endpoints;
+    if decision.reason == "spill" {
+        let rivals = 1..endpoints.len();
+        let longest = rivals.min_by_key(|index| Reverse(endpoints[*index].cached_tokens));
+        if let Some(index) = longest {
+            endpoints.swap(1, index);
+        }
+    }
+
+    endpoints.truncate(2);
+    decision.prediction = None;
+}
+
+fn encode(decision: &Decision) -> Box<[u8]> {
+    Vec::from(decision.encoded()).into()
+}
+
+fn hash(request_id: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    request_id.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::v1::{ConsideredEndpoint, DecisionResult};
+
+    use super::*;
+
+    /// As long as a real one.
+    fn decision(number: u64) -> Decision {
+        let endpoint = |at: u32| ConsideredEndpoint {
+            address: format!("10.244.123.12{at}:8000"),
+            cached_tokens: if at == 7 { 8_000 } else { 4_000 },
+            wait: 0.1,
+            compute: 0.2,
+            decode: 0.3,
+            displace: 0.4,
+            requests: 5,
+            waiting: Some(1),
+            running: Some(30),
+            ..Default::default()
+        };
+        Decision {
+            number: !number,
+            request_id: format!("{number:036}"),
+            picker: "kvatlas-gateway-7d9c6b5f4d-x2x7k".to_owned(),
+            decided_at_ms: 1_800_000_000_000,
+            model: "deepseek-ai/DeepSeek-V3.1".to_owned(),
+            mode: "tracking".to_owned(),
+            reason: "spill".to_owned(),
+            prompt_tokens: 8_600,
+            decision_us: 900,
+            scoring_us: Some(700),
+            eligible: 1_000,
+            endpoints: (0..8).map(endpoint).collect(),
+            token_seconds: 1e-4,
+            causes: Some(Causes {
+                new: 600,
+                held_elsewhere: 4_000,
+                ..Default::default()
+            }),
+            result: Some(DecisionResult {
+                served_by: "10.244.123.120:8000".to_owned(),
+                status: Some(200),
+                complete: true,
+                predicted_tokens: Some(4_000),
+                cached_tokens: Some(4_000),
+                prompt_tokens: Some(8_600),
+                completion_tokens: Some(500),
+                duration_us: Some(9_000_000),
+                first_token_us: Some(300_000),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    fn of_request(ring: &DecisionRing, number: u64) -> Option<Decision> {
+        ring.find(Some(&format!("{number:036}")), 1).decode().pop()
+    }
+
+    #[test]
+    fn only_the_latest_stay_whole_and_a_late_end_is_whole_again() {
+        let mut ring = DecisionRing::new(2);
+        let now = Instant::now();
+        let running = Decision {
+            result: None,
+            ..decision(0)
+        };
+        for report in [running, decision(1), decision(2)] {
+            ring.insert(report, now);
+        }
+        assert_eq!(of_request(&ring, 0).unwrap().endpoints.len(), 2);
+        assert_eq!(of_request(&ring, 1), Some(decision(1)));
+        assert_eq!(ring.find(None, 9).decode().len(), 2);
+
+        ring.insert(decision(0), now);
+        assert_eq!(of_request(&ring, 0), Some(decision(0)));
+        assert_eq!(of_request(&ring, 1).unwrap().endpoints.len(), 2);
+        assert_eq!(ring.entries.len(), 3);
+    }
+
+    #[test]
+    fn a_long_request_takes_one_entry() {
+        let (mut ring, began) = (DecisionRing::new(0), Instant::now());
+        let running = |number| Decision {
+            result: None,
+            ..decision(number)
+        };
+        ring.insert(running(0), began);
+        let later = began + 2 * TTL;
+        for report in [
+            running(1),
+            running(2),
+            decision(2),
+            decision(1),
+            decision(0),
+        ] {
+            ring.insert(report, later);
+        }
+        assert_eq!((ring.entries.len(), ring.running.len()), (3, 0));
+        assert_eq!(
+            ring.shortened_bytes,
+            ring.entries.values().map(Entry::bytes).sum::<usize>()
+        );
+        for number in 0..3_u64 {
+            let found = of_request(&ring, number).unwrap();
+            assert_eq!(
+                (found.number, found.result),
+                (!number, decision(number).result)
+            );
+        }
+    }
+
+    #[test]
+    fn ten_minutes_at_500_requests_a_second_are_kept() {
+        let (mut ring, began) = (DecisionRing::new(0), Instant::now());
+        let mut keep = |number| {
+            ring.insert(decision(number), began + Duration::from_millis(2 * number));
+            ring.shortened_bytes
+        };
+        let each = (0..100).map(&mut keep).max().unwrap() / 100;
+        assert!(each * ENTRIES_MAX <= BYTES_MAX, "{each}");
+        keep(500 * 600 + 7);
+        let found = |number: u64| of_request(&ring, number);
+        assert_eq!(found(6), None);
+        let mut whole = decision(7);
+        whole.endpoints.drain(1..7);
+        assert_eq!(found(7), Some(whole));
+    }
+}
