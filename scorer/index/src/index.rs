@@ -10,6 +10,7 @@ use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 use crate::lookup::lookup;
 use crate::shared::{Core, SharedIndex, TornRead};
 use crate::sharing::{MAX_SETS, sharing};
+use crate::table::SUB_TABLES;
 use crate::writer::Writer;
 use crate::{Matches, Scratch, Sharing};
 
@@ -25,6 +26,9 @@ pub struct PrefixIndex {
 }
 
 impl PrefixIndex {
+    /// The number of shards for [`keys_of_shard`](Self::keys_of_shard).
+    pub const SHARDS: usize = SUB_TABLES;
+
     pub fn new(limits: IndexLimits) -> Self {
         let writer = Writer::new(limits);
         Self {
@@ -62,6 +66,24 @@ impl PrefixIndex {
     /// The holders of one block, with their media.
     pub fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
         self.read(|core| core.holders(key.0)).unwrap_or_default()
+    }
+
+    /// The keys of one shard that `is_wanted` accepts, including keys whose holders have ended. A key
+    /// never changes its shard. The writer waits for the call.
+    pub fn keys_of_shard(
+        &self,
+        shard: usize,
+        is_wanted: impl Fn(BlockKey) -> bool,
+    ) -> Vec<BlockKey> {
+        let writer = self.writer.lock();
+        let core = writer.core();
+        let table = &core.table[shard];
+        table
+            .taken()
+            .filter_map(|position| core.page(table.get(position).slot).ok())
+            .map(|(page, offset)| BlockKey(page.key(offset)))
+            .filter(|key| is_wanted(*key))
+            .collect()
     }
 
     /// How many blocks a holder holds, in the order of [`Medium::ALL`].

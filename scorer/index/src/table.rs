@@ -290,7 +290,6 @@ impl SubTable {
     }
 
     /// Positions of all entries.
-    #[cfg(test)]
     pub(crate) fn taken(&self) -> impl Iterator<Item = usize> {
         (0..self.len()).filter(|position| {
             let marks = self.buckets[position / BUCKET]

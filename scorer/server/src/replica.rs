@@ -18,6 +18,7 @@ mod memory;
 mod observed;
 mod replicas;
 
+pub(crate) use content::DeltaObserver;
 pub use content::{Content, RevisionWentBack};
 pub use directory::{Directory, KnownPublisher};
 pub use follow::FollowSettings;
@@ -178,12 +179,15 @@ impl Replica {
     fn install(&self, content: Content) -> Result<Arc<Content>, RevisionWentBack> {
         let content = Arc::new(content);
         let mut current = self.content.write();
-        let (from, to) = (current.revision(), content.revision());
+        let from = current.revision();
+        let to = content.revision();
         if self.freshness.complete() && to < from {
             return Err(RevisionWentBack { from, to });
         }
         let old = std::mem::replace(&mut *current, content);
         drop(current);
+
+        old.replaced().cancel();
         self.freshness.installed();
         self.freshness.reached(to);
         Ok(old)

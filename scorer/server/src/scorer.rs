@@ -58,13 +58,13 @@ impl Scorer {
             given => given,
         };
         Arc::new(Self {
+            key_sampler: KeySampler::new(scoring.replicas().clone()),
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
             tokenizing: Arc::new(Semaphore::new(tokenizing)),
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
-            key_sampler: KeySampler::default(),
             counter: Default::default(),
             readings: ReadingRelay::default(),
             settings,

@@ -1,24 +1,30 @@
 //! The sample of this cluster's keys that other clusters follow.
 //!
 //! A key stands for its whole prefix, so the deepest sampled key that a cluster has tells how much
-//! of a prompt it holds. The sample has a watch of its own on each store, and only while it is asked
-//! for. A cluster without peers pays nothing.
+//! of a prompt it holds. The sample is collected only while it is asked for, so a cluster without
+//! peers pays nothing.
+//!
+//! The sample begins with the keys that each replica has, and then follows the replica's deltas.
+//! Both run at once. That is safe, because a replica applies a delta before the sample sees it, and
+//! the last delta about a block decides.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::join_all;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
-use indexer_store::{Backoff, IndexWatch, WatchItem};
 use parking_lot::Mutex;
 use proto_api::v1;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, MediumSet, Source};
+use scorer_index::PrefixIndex;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::replica::{Content, DeltaObserver, Directory, Replica, Replicas};
 
 /// One key in this many is sampled. All clusters must agree on it.
 const SAMPLED_ONE_IN: u64 = 64;
@@ -31,10 +37,7 @@ pub(crate) const SPACES_MAX: usize = 4096;
 const CHANGES_MAX: usize = 1 << 20;
 
 /// The sample is dropped if nobody has asked for this long.
-const UNASKED_FOR: Duration = Duration::from_secs(10 * 60);
-
-/// A store sends heartbeats, so a watch without any item for this long is replaced.
-const SILENT_AFTER: Duration = Duration::from_secs(15);
+const IDLE_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// The name of a key in samples, if it is sampled. Among a million keys, one lookup in 4,000 finds
 /// another key's name, which lengthens a match by one step.
@@ -43,17 +46,28 @@ pub(crate) fn sampled(key: BlockKey) -> Option<u32> {
     is_sampled.then_some((key.0 >> 32) as u32)
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct KeySampler {
-    sample: Mutex<Sample>,
+    replicas: Replicas,
+    sample: Arc<Mutex<Sample>>,
     asked: Notify,
 }
 
+/// The part of the sample that comes from one store.
+#[derive(Debug, Clone)]
+struct StoreSample {
+    store: usize,
+    sample: Arc<Mutex<Sample>>,
+}
+
+/// A store's number, and a holder in that store.
+type StoreHolder = (usize, Holder);
+
 #[derive(Debug)]
 struct Sample {
-    /// The sampled keys of each holder of events, by its store's number. Routes are left out: they
-    /// also lead to peers, which would then find their own keys here.
-    holders: HashMap<(usize, Holder), HashMap<u32, MediumSet>>,
+    /// The sampled keys of each holder of events. Routes are left out: they also lead to peers,
+    /// which would then find their own keys here.
+    holders: HashMap<StoreHolder, HashMap<u32, MediumSet>>,
     /// The number of holders of each key.
     keys: HashMap<u32, u32>,
     spaces: BTreeSet<KeySpace>,
@@ -65,6 +79,14 @@ struct Sample {
 }
 
 impl KeySampler {
+    pub(crate) fn new(replicas: Replicas) -> Self {
+        Self {
+            replicas,
+            sample: Arc::default(),
+            asked: Notify::new(),
+        }
+    }
+
     /// What has changed after a position, or the whole sample.
     pub fn read(&self, after: u64) -> v1::KeySample {
         self.asked.notify_one();
@@ -72,46 +94,104 @@ impl KeySampler {
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
-    pub async fn run(&self, stores: &[Arc<dyn IndexWatch>]) {
+    pub async fn run(&self) {
         loop {
             self.asked.notified().await;
             tracing::info!("a peer asks for keys: collecting a sample");
-            let stores = stores.iter().enumerate();
-            let follow = join_all(stores.map(|(number, store)| self.follow(number, &**store)));
-            let asked =
-                async { while timeout(UNASKED_FOR, self.asked.notified()).await.is_ok() {} };
+
+            let replicas = self.replicas.iter().enumerate();
+            let collect = join_all(replicas.map(|(store, replica)| self.collect(store, replica)));
+            let while_asked = async {
+                while timeout(IDLE_TTL, self.asked.notified()).await.is_ok() {
+                    self.drop_unused_spaces();
+                }
+            };
             tokio::select! {
-                _ = follow => {}
-                () = asked => *self.sample.lock() = Sample::default(),
+                _ = collect => {}
+                () = while_asked => {}
             }
+
+            for replica in self.replicas.iter() {
+                replica.content().set_observer(None);
+            }
+            *self.sample.lock() = Sample::default();
         }
     }
 
-    async fn follow(&self, store: usize, watch: &dyn IndexWatch) {
-        let (mut resume, mut failures) = (None, 0_u32);
+    /// Samples a replica, and starts over after each snapshot. Never returns.
+    async fn collect(&self, store: usize, replica: &Replica) {
+        let part = StoreSample {
+            store,
+            sample: Arc::clone(&self.sample),
+        };
         loop {
-            let mut items = watch.watch_from(resume);
-            let mut has_items = false;
-            while let Ok(Some(Ok(item))) = timeout(SILENT_AFTER, items.next()).await {
-                match &item {
-                    WatchItem::SnapshotBegin => self.sample.lock().forget(store),
-                    WatchItem::Snapshot(deltas) | WatchItem::Deltas { deltas, .. } => {
-                        self.sample.lock().apply(store, deltas);
-                    }
-                    WatchItem::SnapshotEnd(..) | WatchItem::Heartbeat { .. } => {}
-                }
-                // A heartbeat within a snapshot is no place to resume at.
-                if resume.is_some() || matches!(item, WatchItem::SnapshotEnd(..)) {
-                    resume = item.position();
-                }
-                (has_items, failures) = (true, 0);
-                tokio::task::yield_now().await;
-            }
-            failures = failures.saturating_add(1);
-            // The store may be unable to continue this history.
-            resume = resume.filter(|_| has_items);
-            sleep(Backoff::default().delay(failures)).await;
+            let replaced = {
+                let content = replica.content();
+                part.start_over(&content);
+                content.replaced()
+            };
+            replaced.run_until_cancelled(part.copy_keys(replica)).await;
+            replaced.cancelled().await;
         }
+    }
+
+    /// No delta says that a key space has gone. So a full list is replaced by the spaces in use, or
+    /// peers would never learn of a new model.
+    fn drop_unused_spaces(&self) {
+        let mut sample = self.sample.lock();
+        if sample.spaces.len() < SPACES_MAX {
+            return;
+        }
+
+        let mut in_use = BTreeSet::new();
+        for replica in self.replicas.iter() {
+            in_use.extend(replica.content().directory().all_spaces().cloned());
+        }
+        sample.replace_spaces(&in_use);
+    }
+}
+
+impl StoreSample {
+    /// Replaces the store's holders by those of `content`, as yet without keys, and subscribes to
+    /// the deltas of `content`.
+    fn start_over(&self, content: &Content) {
+        self.sample.lock().forget(self.store);
+        content.set_observer(Some(Box::new(self.clone())));
+        self.sample
+            .lock()
+            .add_publishers(self.store, &content.directory());
+    }
+
+    /// Copies the sampled keys that the replica has. A large index takes seconds, so it is read
+    /// shard by shard on a blocking thread.
+    async fn copy_keys(&self, replica: &Replica) {
+        for shard in 0..PrefixIndex::SHARDS {
+            let part = self.clone();
+            let content = replica.content();
+            // The shard is lost only if the runtime shuts down.
+            let _ = spawn_blocking(move || part.copy_shard(&content, shard)).await;
+        }
+    }
+
+    fn copy_shard(&self, content: &Content, shard: usize) {
+        let index = content.index();
+        let replaced = content.replaced();
+        for key in index.keys_of_shard(shard, |key| sampled(key).is_some()) {
+            // The holders are read under the lock, so that no later delta is overwritten.
+            let mut sample = self.sample.lock();
+            if replaced.is_cancelled() {
+                return;
+            }
+            for (holder, media) in index.holders(key) {
+                sample.change((self.store, holder), key, |_| media);
+            }
+        }
+    }
+}
+
+impl DeltaObserver for StoreSample {
+    fn applied(&self, deltas: &[Delta]) {
+        self.sample.lock().apply(self.store, deltas);
     }
 }
 
@@ -131,26 +211,40 @@ impl Default for Sample {
 
 impl Sample {
     fn since(&self, after: u64) -> v1::KeySample {
-        let behind = self.position.checked_sub(after);
-        let behind = behind.filter(|behind| *behind <= self.changes.len() as u64);
-        let (stored, removed) = match behind {
-            None => (self.keys.keys().copied().collect(), Vec::new()),
-            Some(behind) => {
-                let changed = self.changes.iter().rev().take(behind as usize);
-                let mut changed: Vec<_> = changed.copied().collect();
-                changed.sort_unstable();
-                changed.dedup();
-                changed.iter().partition(|key| self.keys.contains_key(*key))
-            }
-        };
-        let has_spaces = behind.is_none() || after < self.spaces_changed_at;
-        let spaces = self.spaces.iter().filter(|_| has_spaces);
-        v1::KeySample {
+        let mut answer = v1::KeySample {
             position: self.position,
-            whole: behind.is_none(),
-            stored,
-            removed,
-            spaces: spaces.map(Into::into).collect(),
+            ..Default::default()
+        };
+
+        match self.position.checked_sub(after) {
+            Some(behind) if behind <= self.changes.len() as u64 => {
+                let latest = self.changes.iter().rev().take(behind as usize);
+                for key in BTreeSet::from_iter(latest) {
+                    if self.keys.contains_key(key) {
+                        answer.stored.push(*key);
+                    } else {
+                        answer.removed.push(*key);
+                    }
+                }
+            }
+            _ => {
+                answer.whole = true;
+                answer.stored = self.keys.keys().copied().collect();
+            }
+        }
+
+        if answer.whole || after < self.spaces_changed_at {
+            answer.spaces = self.spaces.iter().map(Into::into).collect();
+        }
+        answer
+    }
+
+    fn add_publishers(&mut self, store: usize, directory: &Directory) {
+        for holder in directory.publishers().filter_map(|known| known.holder) {
+            self.holders.entry((store, holder)).or_default();
+        }
+        for space in directory.all_spaces() {
+            self.announce(space);
         }
     }
 
@@ -168,8 +262,8 @@ impl Sample {
                     medium,
                     keys,
                 } => {
-                    for key in keys.iter().copied().filter_map(sampled) {
-                        self.change((store, *holder), key, |media| media.with(*medium));
+                    for key in keys {
+                        self.change((store, *holder), *key, |media| media.with(*medium));
                     }
                 }
                 Delta::Removed {
@@ -177,8 +271,8 @@ impl Sample {
                     medium,
                     keys,
                 } => {
-                    for key in keys.iter().copied().filter_map(sampled) {
-                        self.change((store, *holder), key, |media| media.without(*medium));
+                    for key in keys {
+                        self.change((store, *holder), *key, |media| media.without(*medium));
                     }
                 }
                 Delta::Space(announced) => self.announce(&announced.space),
@@ -187,23 +281,33 @@ impl Sample {
         }
     }
 
-    fn change(&mut self, holder: (usize, Holder), key: u32, to: impl Fn(MediumSet) -> MediumSet) {
+    /// Changes the media on which a holder has a block. Ignores keys that are not sampled, and
+    /// holders that are not known.
+    fn change(&mut self, holder: StoreHolder, key: BlockKey, to: impl Fn(MediumSet) -> MediumSet) {
+        let Some(key) = sampled(key) else { return };
         let Some(held) = self.holders.get_mut(&holder) else {
             return;
         };
-        let media = to(held.get(&key).copied().unwrap_or_default());
+
+        let before = held.get(&key).copied();
+        let media = to(before.unwrap_or_default());
         if media.is_empty() {
             if held.remove(&key).is_some() {
                 self.release(key);
             }
-        } else if (self.keys.len() < KEYS_MAX || held.contains_key(&key))
-            && held.insert(key, media).is_none()
-        {
-            let holders = self.keys.entry(key).or_default();
-            *holders += 1;
-            if *holders == 1 {
-                self.note(key);
-            }
+        } else if before.is_some() {
+            held.insert(key, media);
+        } else if self.keys.len() < KEYS_MAX {
+            held.insert(key, media);
+            self.acquire(key);
+        }
+    }
+
+    fn acquire(&mut self, key: u32) {
+        let holders = self.keys.entry(key).or_default();
+        *holders += 1;
+        if *holders == 1 {
+            self.note_change(key);
         }
     }
 
@@ -212,19 +316,19 @@ impl Sample {
             *holders.get_mut() -= 1;
             if *holders.get() == 0 {
                 holders.remove();
-                self.note(key);
+                self.note_change(key);
             }
         }
     }
 
-    fn end(&mut self, holder: (usize, Holder)) {
+    fn end(&mut self, holder: StoreHolder) {
         for key in self.holders.remove(&holder).unwrap_or_default().into_keys() {
             self.release(key);
         }
     }
 
     fn forget(&mut self, store: usize) {
-        let holders = self.holders.keys().filter(|(of, _)| *of == store);
+        let holders = self.holders.keys().filter(|(own, _)| *own == store);
         for holder in holders.copied().collect::<Vec<_>>() {
             self.end(holder);
         }
@@ -233,13 +337,25 @@ impl Sample {
     fn announce(&mut self, space: &KeySpace) {
         let is_wanted = space.group().is_none() && self.spaces.len() < SPACES_MAX;
         if is_wanted && self.spaces.insert(space.clone()) {
-            // Any key will do to advance the position: readers learn whether it is there.
-            self.note(0);
-            self.spaces_changed_at = self.position;
+            self.note_spaces_changed();
         }
     }
 
-    fn note(&mut self, key: u32) {
+    fn replace_spaces(&mut self, in_use: &BTreeSet<Arc<KeySpace>>) {
+        let in_use = in_use.iter().take(SPACES_MAX).map(AsRef::as_ref);
+        if !self.spaces.iter().eq(in_use.clone()) {
+            self.spaces = in_use.cloned().collect();
+            self.note_spaces_changed();
+        }
+    }
+
+    fn note_spaces_changed(&mut self) {
+        // Any key will do to advance the position: readers only learn whether the sample has it.
+        self.note_change(0);
+        self.spaces_changed_at = self.position;
+    }
+
+    fn note_change(&mut self, key: u32) {
         if self.changes.len() == CHANGES_MAX {
             self.changes.pop_front();
         }

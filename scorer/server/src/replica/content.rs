@@ -1,10 +1,12 @@
 //! The index and its directory, and the only way to change them.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use proto_model::{Delta, Revision};
 use scorer_index::{IndexLimits, PrefixIndex};
+use tokio_util::sync::CancellationToken;
 
 use super::directory::Directory;
 
@@ -27,12 +29,20 @@ pub(crate) struct Routed {
     pub(crate) speculative: u64,
 }
 
+/// Sees a store's deltas in their order, each after the index and the directory have it. The
+/// follower waits for the call.
+pub(crate) trait DeltaObserver: fmt::Debug + Send {
+    fn applied(&self, deltas: &[Delta]);
+}
+
 /// The index and directory as of one revision, or slightly later.
 #[derive(Debug)]
 pub struct Content {
     index: PrefixIndex,
     directory: RwLock<Directory>,
     revision: AtomicU64,
+    observer: Mutex<Option<Box<dyn DeltaObserver>>>,
+    replaced: CancellationToken,
 }
 
 impl Content {
@@ -41,6 +51,8 @@ impl Content {
             index: PrefixIndex::new(limits),
             directory: RwLock::new(Directory::new(label)),
             revision: AtomicU64::new(0),
+            observer: Mutex::default(),
+            replaced: CancellationToken::new(),
         }
     }
 
@@ -62,6 +74,23 @@ impl Content {
     /// Hold the lock briefly: the follower waits for it.
     pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read()
+    }
+
+    /// Replaces the observer. When this returns, the earlier observer gets no further call.
+    pub(crate) fn set_observer(&self, observer: Option<Box<dyn DeltaObserver>>) {
+        *self.observer.lock() = observer;
+    }
+
+    pub(super) fn notify_observer(&self, applied: &[Delta]) {
+        if let Some(observer) = &*self.observer.lock() {
+            observer.applied(applied);
+        }
+    }
+
+    /// A token that is cancelled when a snapshot has replaced this content, which then gets no more
+    /// deltas.
+    pub(crate) fn replaced(&self) -> CancellationToken {
+        self.replaced.clone()
     }
 
     pub(crate) fn routed(&self) -> Routed {

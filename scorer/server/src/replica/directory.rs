@@ -178,6 +178,11 @@ impl Directory {
         known.flat_map(|known| known.spaces.keys())
     }
 
+    /// The key spaces of all models, without those of KV-cache groups.
+    pub(crate) fn all_spaces(&self) -> impl Iterator<Item = &Arc<KeySpace>> {
+        self.models.values().flat_map(|known| known.spaces.keys())
+    }
+
     pub fn models_with_adapter(&self, lora: &str) -> impl Iterator<Item = &str> {
         let has = move |model: &&str| {
             let mut spaces = self.spaces(model);

@@ -255,6 +255,7 @@ fn apply_item(
             replica
                 .stored_blocks
                 .observe(content, &deltas, applied_at_ms);
+            content.notify_observer(&deltas);
         }),
         (WatchItem::Heartbeat { revision, .. }, None) => advance(replica, revision, |_| ()),
     };

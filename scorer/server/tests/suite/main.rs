@@ -13,6 +13,7 @@ mod grpc;
 mod grpc_connections;
 mod grpc_index;
 mod http;
+mod key_sample;
 mod keying;
 mod reports;
 mod reuse;

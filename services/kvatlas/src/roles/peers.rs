@@ -10,7 +10,6 @@ use common_engine::EngineClient;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::FutureExt;
 use futures::future::join_all;
-use indexer_store::IndexWatch;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -39,12 +38,7 @@ pub(super) fn samples(config: &Config) -> PeerSamples {
 }
 
 /// `peers` are in the order of the scorer's samples.
-pub(super) fn spawn(
-    process: &mut Process,
-    scorer: &Arc<Scorer>,
-    peers: Vec<PeerSettings>,
-    stores: Vec<Arc<dyn IndexWatch>>,
-) {
+pub(super) fn spawn(process: &mut Process, scorer: &Arc<Scorer>, peers: Vec<PeerSettings>) {
     let collector = Box::new(SampleCollector(Arc::clone(scorer)));
     let metrics = &process.metrics;
     metrics.register(|registry| registry.register_collector(collector));
@@ -52,7 +46,7 @@ pub(super) fn spawn(
     let run = async move {
         let samples = peers.iter().zip(scorer.scoring().peers.iter());
         let followed = join_all(samples.map(|(peer, sample)| follow(peer, sample)));
-        tokio::join!(followed, scorer.key_sampler.run(&stores));
+        tokio::join!(followed, scorer.key_sampler.run());
     };
     let run = process.roles.stop().run_until_cancelled_owned(run);
     process.roles.spawn("samples of keys", run.map(drop));

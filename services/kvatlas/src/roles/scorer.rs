@@ -191,7 +191,7 @@ impl ScorerRole {
 
     /// Starts following and serving; `more` is answered on the HTTP port too, `services` by gRPC.
     pub(crate) fn spawn(self, process: &mut Process, more: Router, services: MoreServices) {
-        super::peers::spawn(process, &self.scorer, self.peers, self.watches.clone());
+        super::peers::spawn(process, &self.scorer, self.peers);
         let routes = process.routes();
         let roles = &mut process.roles;
         let stop = roles.stop();

@@ -1,0 +1,215 @@
+//! The sample of keys for peers follows the replica, from the moment when it is first asked for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::channel::mpsc::{Receiver, Sender, channel};
+use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream};
+use parking_lot::Mutex;
+use proto_api::v1::KeySample;
+use proto_model::{BlockKey, Delta, Holder, Medium, Revision, Source, SpaceAnnounced};
+use scorer_server::{ModelsSettings, Replica, ScorerSettings};
+
+use crate::common::{World, publisher, space};
+
+type Item = Result<WatchItem, WatchError>;
+
+/// A store that can be watched only once.
+struct OneWatch(Mutex<Option<Receiver<Item>>>);
+
+impl IndexWatch for OneWatch {
+    fn watch_from(&self, _: Option<Position>) -> WatchStream {
+        self.0.lock().take().expect("a single watch").boxed()
+    }
+}
+
+struct Cluster {
+    world: World,
+    items: Sender<Item>,
+    revision: u64,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
+        let (items, receiver) = channel(16);
+        let watch = Arc::new(OneWatch(Mutex::new(Some(receiver))));
+        let scorer = Arc::clone(&world.scorer);
+        let replica = Arc::clone(scorer.scoring().replicas().first());
+        tokio::spawn(replica.follow(watch, world.stop.clone()));
+        tokio::spawn(async move { scorer.key_sampler.run().await });
+        Self {
+            world,
+            items,
+            revision: 0,
+        }
+    }
+
+    fn replica(&self) -> &Replica {
+        self.world.scorer.scoring().replicas().first()
+    }
+
+    async fn snapshot(&mut self, deltas: Vec<Delta>) {
+        self.revision += 1;
+        for item in [
+            WatchItem::SnapshotBegin,
+            WatchItem::Snapshot(deltas.into()),
+            WatchItem::SnapshotEnd(Revision(self.revision), None),
+        ] {
+            self.items.try_send(Ok(item)).unwrap();
+        }
+        self.replica().reached(Revision(self.revision)).await;
+    }
+
+    async fn apply(&mut self, deltas: Vec<Delta>) {
+        self.revision += 1;
+        let item = WatchItem::Deltas {
+            revision: Revision(self.revision),
+            applied_at_ms: 0,
+            deltas: deltas.into(),
+            fingerprint: None,
+        };
+        self.items.try_send(Ok(item)).unwrap();
+        self.replica().reached(Revision(self.revision)).await;
+    }
+
+    /// Asks for the whole sample until it is as expected.
+    async fn sample_until(&self, is_expected: impl Fn(&KeySample) -> bool) {
+        for _ in 0..1_000 {
+            if is_expected(&self.world.scorer.key_sampler.read(0)) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        panic!("{:?}", self.world.scorer.key_sampler.read(0));
+    }
+
+    async fn expect_keys(&self, expected: impl Iterator<Item = u32>) {
+        let expected = BTreeSet::from_iter(expected);
+        self.sample_until(|sample| expected == sample.stored.iter().copied().collect())
+            .await;
+    }
+}
+
+fn began(holder: u32, source: Source) -> Delta {
+    Delta::HolderBegan {
+        holder: Holder(holder),
+        publisher: publisher(&format!("10.0.0.{holder}"), 0),
+        source,
+    }
+}
+
+fn announced(holder: u32, model: &str) -> Delta {
+    Delta::Space(SpaceAnnounced {
+        publisher: publisher(&format!("10.0.0.{holder}"), 0),
+        space: space(model, None, 16),
+    })
+}
+
+/// For each name, a sampled key with that name, and a key that is not sampled.
+fn keys(names: impl Iterator<Item = u32>) -> Vec<BlockKey> {
+    let sampled = names.map(|name| u64::from(name) << 32);
+    sampled.flat_map(|key| [key, !key]).map(BlockKey).collect()
+}
+
+fn stored(holder: u32, medium: Medium, names: impl Iterator<Item = u32>) -> Delta {
+    Delta::Stored {
+        holder: Holder(holder),
+        medium,
+        keys: keys(names),
+    }
+}
+
+fn removed(holder: u32, medium: Medium, names: impl Iterator<Item = u32>) -> Delta {
+    Delta::Removed {
+        holder: Holder(holder),
+        medium,
+        keys: keys(names),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_sample_has_earlier_keys_later_changes_and_new_snapshots() {
+    let mut cluster = Cluster::new();
+    let first = vec![
+        began(1, Source::Confirmed),
+        announced(1, "m"),
+        stored(1, Medium::Gpu, 1..2_000),
+        stored(1, Medium::Cpu, 1..100),
+        began(2, Source::Speculative),
+        stored(2, Medium::Gpu, 5_000..5_100),
+    ];
+    cluster.snapshot(first).await;
+    cluster.expect_keys(1..2_000).await;
+    assert_eq!(cluster.world.scorer.key_sampler.read(0).spaces.len(), 1);
+
+    let changes = vec![
+        removed(1, Medium::Gpu, 1..1_000),
+        began(3, Source::Confirmed),
+        stored(3, Medium::Gpu, 1_500..2_500),
+    ];
+    cluster.apply(changes).await;
+    cluster.expect_keys((1..100).chain(1_000..2_500)).await;
+    let ended = Delta::HolderEnded { holder: Holder(1) };
+    cluster.apply(vec![ended]).await;
+    cluster.expect_keys(1_500..2_500).await;
+
+    let second = vec![began(3, Source::Confirmed), stored(3, Medium::Gpu, 7..9)];
+    cluster.snapshot(second).await;
+    cluster.apply(vec![stored(3, Medium::Gpu, 9..11)]).await;
+    cluster.expect_keys(7..11).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_during_the_first_copy_are_not_lost() {
+    let mut cluster = Cluster::new();
+    let first = vec![
+        began(1, Source::Confirmed),
+        stored(1, Medium::Gpu, 1..4_001),
+    ];
+    cluster.snapshot(first).await;
+
+    cluster.world.scorer.key_sampler.read(0);
+    for start in (1..4_001).step_by(20) {
+        let evicted = removed(1, Medium::Gpu, start..start + 10);
+        let computed = stored(1, Medium::Gpu, start + 4_000..start + 4_020);
+        cluster.apply(vec![evicted, computed]).await;
+    }
+    let kept = (1..4_001).filter(|name| (name - 1) % 20 >= 10);
+    cluster.expect_keys(kept.chain(4_001..8_001)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sample_that_nobody_asks_for_is_dropped_and_collected_again() {
+    let mut cluster = Cluster::new();
+    let first = vec![began(1, Source::Confirmed), stored(1, Medium::Gpu, 1..9)];
+    cluster.snapshot(first).await;
+    cluster.expect_keys(1..9).await;
+
+    for _ in 0..70 {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        cluster.apply(vec![stored(1, Medium::Gpu, 9..11)]).await;
+    }
+    assert!(cluster.world.scorer.key_sampler.read(0).stored.is_empty());
+    cluster.expect_keys(1..11).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_spaces_of_models_that_have_gone_give_way() {
+    let mut cluster = Cluster::new();
+    let many = (0..4_096).map(|model| announced(1, &model.to_string()));
+    cluster.snapshot(many.collect()).await;
+    cluster
+        .sample_until(|sample| sample.spaces.len() == 4_096)
+        .await;
+
+    let gone = Delta::PublisherRemoved {
+        publisher: publisher("10.0.0.1", 0),
+    };
+    cluster.apply(vec![gone, announced(2, "new")]).await;
+    cluster
+        .sample_until(|sample| sample.key_spaces().eq([space("new", None, 16)]))
+        .await;
+}
