@@ -1,12 +1,12 @@
 //! What the scorer learns from engines: their models and rules (`follow`), the tokens of requests
-//! that it cannot tokenise itself, and whether its own tokens are right (`agreement`, `judge`).
+//! that it cannot tokenise itself, and whether its own tokens are right (`agreement`, `comparisons`).
 
 mod agreement;
 mod call;
+mod clients;
+mod comparisons;
 mod follow;
 mod hits;
-mod judge;
-mod peers;
 mod probes;
 mod render;
 mod served;
@@ -26,14 +26,15 @@ use proto_model::{CacheSalt, PromptExtras, TokenId};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use agreement::Agreement;
 pub use call::TokenizeError;
+use clients::{EngineClients, IdentifiedEngine};
+use comparisons::{Comparisons, Difference, template_of};
 pub(crate) use follow::follow;
 pub(crate) use hits::check_hits;
-use judge::{Comparisons, Difference, template_of};
-use peers::{Peer, Peers};
 pub use probes::Probe;
 use render::{EngineTokens, RenderRequest};
 use served::ServedModels;
@@ -61,9 +62,10 @@ pub(crate) struct Engines {
     key: EngineKey,
     served: RwLock<Arc<ServedModels>>,
     pub(crate) agreement: Agreement,
-    peers: Peers,
+    clients: EngineClients,
     in_flight: Semaphore,
     comparisons: Comparisons,
+    /// Counts requests to engines, for the round-robin.
     next: AtomicUsize,
     answers: Cache<u128, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
@@ -84,7 +86,7 @@ impl Engines {
     pub(crate) fn new(settings: EngineSettings) -> Self {
         let key = EngineKey::from_file("scorer.engines.key_file", settings.key_file.clone());
         Self {
-            peers: Peers::new(key.clone()),
+            clients: EngineClients::new(key.clone()),
             key,
             served: RwLock::default(),
             agreement: Agreement::default(),
@@ -121,7 +123,7 @@ impl Engines {
 
     /// Why the last request to an engine failed; `None` if an engine has answered since.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.peers.failure()
+        self.clients.failure()
     }
 
     /// Whether an engine should be asked, because the scorer's own result is incomplete or an
@@ -137,30 +139,30 @@ impl Engines {
     }
 
     /// Whether this prompt is sampled for a comparison with an engine's token ids.
-    pub(crate) fn draws(&self, input: &Input) -> bool {
+    pub(crate) fn samples(&self, input: &Input) -> bool {
         let is_body = !matches!(input, Input::Text(_) | Input::Tokens(_) | Input::Keys(_));
         is_body && self.comparisons.sample()
     }
 
     /// The same query with an engine's token ids as its input. `None` if no engine answers within
-    /// `patience`.
-    pub(crate) async fn answer(
+    /// `max_wait`.
+    pub(crate) async fn tokenize(
         scoring: &Arc<Scoring>,
         query: &Arc<ScoreQuery>,
         input: Input,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<(ScoreQuery, Input)> {
-        let (scoring, original) = (Arc::clone(scoring), Arc::clone(query));
+        let scoring = Arc::clone(scoring);
+        let original = Arc::clone(query);
         // A separate task, so that the answer is cached even if the caller times out.
         let answer = tokio::spawn(async move {
             let engine_query = EngineQuery::read(&scoring, original, input).await?;
-            Self::learn(&scoring, &engine_query.served.base);
-            let engines = scoring.engines();
-            let ask = async { Ok::<_, ()>(engines.ask(&engine_query).await.ok_or(())?.1) };
-            let tokens = engines.answers.get_or_insert_async(&engine_query.hash, ask);
-            Some((tokens.await.ok()?, engine_query))
+            Self::learn_version(&scoring, &engine_query.served.base);
+            let tokens = scoring.engines().cached_or_ask(&engine_query).await?;
+            Some((tokens, engine_query))
         });
-        let (tokens, engine_query) = timeout(patience, answer).await.ok()?.ok()??;
+        let (tokens, engine_query) = timeout(max_wait, answer).await.ok()?.ok()??;
+
         let query = ScoreQuery {
             model: engine_query.model,
             extras: PromptExtras {
@@ -184,8 +186,11 @@ impl Engines {
         let Some(Ok(loaded)) = scoring.library().known(&outcome.answer.model) else {
             return;
         };
-        let (made_for, extent) = (loaded.model.engine(), outcome.answer.prompt_extent());
-        let (scoring, query) = (Arc::clone(scoring), Arc::clone(query));
+        let rendered_as = loaded.model.engine();
+        let extent = outcome.answer.prompt_extent();
+        let scoring = Arc::clone(scoring);
+        let query = Arc::clone(query);
+
         tokio::spawn(async move {
             let comparisons = &scoring.engines().comparisons;
             let Some(_permit) = comparisons.try_begin() else {
@@ -194,11 +199,12 @@ impl Engines {
             let Some(mut engine_query) = EngineQuery::read(&scoring, query, input).await else {
                 return;
             };
+
             engine_query.request.require_exact();
-            let Some((peer, mut theirs)) = scoring.engines().ask(&engine_query).await else {
+            let Some((identified, mut theirs)) = scoring.engines().ask(&engine_query).await else {
                 return comparisons.count("unanswered");
             };
-            if peer.engine.has_version() && !made_for.has_version() {
+            if identified.version.has_version() && !rendered_as.has_version() {
                 // The scorer is about to switch to this version's rendering rules.
                 return;
             }
@@ -206,9 +212,10 @@ impl Engines {
                 // Only the engine knows the tokens from the first media item on.
                 Arc::make_mut(&mut theirs).ids.truncate(ours.len());
             }
+
             let model = &engine_query.served.base;
             let template = template_of(&scoring, model, &loaded);
-            match Difference::first(&ours, &theirs.ids, peer, template) {
+            match Difference::first(&ours, &theirs.ids, identified, template) {
                 None => comparisons.count("same"),
                 Some(difference) => comparisons.record_difference(model, difference),
             }
@@ -217,27 +224,15 @@ impl Engines {
 
     /// Finds out in the background which engine version serves the model, so that the library
     /// renders the model's prompts as that version does.
-    pub(crate) fn learn(scoring: &Arc<Scoring>, model: &str) {
+    pub(crate) fn learn_version(scoring: &Arc<Scoring>, model: &str) {
         let engines = scoring.engines();
-        let is_unknown = || engines.served().find(model).is_none();
-        if !(engines.settings.is_enabled() && is_unknown() && engines.is_version_check_due(model)) {
+        // The versions of a pool's engines are known from their descriptions.
+        if !engines.settings.is_enabled() || engines.served().find(model).is_some() {
             return;
         }
-        let (scoring, model) = (Arc::clone(scoring), model.to_owned());
-        tokio::spawn(async move {
-            let engines = scoring.engines();
-            let all_endpoints = ScoreQuery::new(&*model, Input::Tokens(Vec::new()));
-            let served =
-                ModelEngines::find(&scoring, &model, &all_endpoints, engines.settings.port)?;
-            for engine in served.engines.into_iter().take(ATTEMPTS) {
-                if let Some(peer) = engines.peers.identify(engine).await {
-                    let library = Arc::clone(scoring.library());
-                    let learn = move || library.set_engine(&model, peer.engine);
-                    return tokio::task::spawn_blocking(learn).await.ok()?.ok();
-                }
-            }
-            None
-        });
+        if engines.is_version_check_due(model) {
+            tokio::spawn(check_version(Arc::clone(scoring), model.to_owned()));
+        }
     }
 
     fn is_version_check_due(&self, model: &str) -> bool {
@@ -250,28 +245,60 @@ impl Engines {
         true
     }
 
+    /// Concurrent calls for the same prompt share one request to an engine.
+    async fn cached_or_ask(&self, engine_query: &EngineQuery) -> Option<Arc<EngineTokens>> {
+        let ask = async {
+            let answer = self.ask(engine_query).await;
+            answer.map(|(_, tokens)| tokens).ok_or(())
+        };
+        let tokens = self.answers.get_or_insert_async(&engine_query.hash, ask);
+        tokens.await.ok()
+    }
+
     /// Tries the model's engines round-robin until one returns the request's tokens.
-    async fn ask(&self, engine_query: &EngineQuery) -> Option<(Peer, Arc<EngineTokens>)> {
-        let EngineQuery {
-            served, request, ..
-        } = engine_query;
+    async fn ask(
+        &self,
+        engine_query: &EngineQuery,
+    ) -> Option<(IdentifiedEngine, Arc<EngineTokens>)> {
         let _permit = self.in_flight.try_acquire().ok()?;
-        let (engines, count) = (&served.engines, served.engines.len());
+        let request = &engine_query.request;
+        let addresses = &engine_query.served.engines;
+
         let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let rotated = (0..count).map(|step| engines[first.wrapping_add(step) % count]);
-        let usable = rotated.filter(|engine| self.peers.may_answer(*engine, request));
-        for engine in usable.take(ATTEMPTS) {
-            match self.peers.ask(engine, request).await {
-                Ok(Some((peer, tokens))) => return Some((peer, Arc::new(tokens))),
+        let usable = (0..addresses.len())
+            .map(|step| addresses[first.wrapping_add(step) % addresses.len()])
+            .filter(|address| self.clients.may_answer(*address, request));
+
+        for address in usable.take(ATTEMPTS) {
+            match self.clients.ask(address, request).await {
+                Ok(Some((engine, tokens))) => return Some((engine, Arc::new(tokens))),
                 Ok(None) => {}
                 // Other engines would refuse the request too.
-                Err(peers::Refused) => break,
+                Err(clients::Refused) => break,
             }
         }
         None
     }
 }
 
+/// Gives the library the version of the first of the model's engines that tells it.
+async fn check_version(scoring: Arc<Scoring>, model: String) {
+    let all_endpoints = ScoreQuery::new(&*model, Input::Tokens(Vec::new()));
+    let Some(served) = ModelEngines::find(&scoring, &model, &all_endpoints) else {
+        return;
+    };
+
+    for address in served.engines.into_iter().take(ATTEMPTS) {
+        if let Some(engine) = scoring.engines().clients.identify(address).await {
+            let library = Arc::clone(scoring.library());
+            // After a failure the model keeps its rules until the next check.
+            let _ = spawn_blocking(move || library.set_engine(&model, engine.version)).await;
+            return;
+        }
+    }
+}
+
+/// A prompt as it is sent to engines, and the engines that can be asked.
 struct EngineQuery {
     model: String,
     served: ModelEngines,
@@ -285,39 +312,42 @@ impl EngineQuery {
     /// prompt.
     async fn read(scoring: &Arc<Scoring>, query: Arc<ScoreQuery>, input: Input) -> Option<Self> {
         let scoring = Arc::clone(scoring);
-        let read = tokio::task::spawn_blocking(move || {
-            let (settings, seeds) = (&scoring.engines().settings, &scoring.engines().seeds);
-            let parsed = scoring
-                .prompts()
-                .parse(input.clone(), &Default::default())
-                .ok()?;
-            let named = match query.model.as_str() {
-                "" => parsed.model().unwrap_or_default(),
-                model => model,
-            };
-            let served = ModelEngines::find(&scoring, named, &query, settings.port)?;
-            let model = match named {
-                "" => served.base.clone(),
-                named => named.to_owned(),
-            };
-            let salt = query
-                .extras
-                .salt
-                .as_ref()
-                .or_else(|| parsed.salt())
-                .cloned();
-            let adapter = served.adapter.as_deref();
-            let request = RenderRequest::of(scoring.prompts(), input, parsed, &model, adapter)?;
-            let is_allowed = settings.media || !request.has_media;
-            (is_allowed && !served.engines.is_empty()).then(|| Self {
-                hash: request.hash(&served, salt.as_ref(), seeds),
-                model,
-                served,
-                request,
-                salt,
-            })
-        });
-        read.await.ok()?
+        let read = move || Self::read_blocking(&scoring, &query, input);
+        spawn_blocking(read).await.ok()?
+    }
+
+    fn read_blocking(scoring: &Scoring, query: &ScoreQuery, input: Input) -> Option<Self> {
+        let prompts = scoring.prompts();
+        let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
+        let named = match query.model.as_str() {
+            "" => parsed.model().unwrap_or_default(),
+            model => model,
+        };
+        let served = ModelEngines::find(scoring, named, query)?;
+        let model = match named {
+            "" => served.base.clone(),
+            named => named.to_owned(),
+        };
+        let salt = query
+            .extras
+            .salt
+            .as_ref()
+            .or_else(|| parsed.salt())
+            .cloned();
+
+        let engines = scoring.engines();
+        let request = RenderRequest::of(prompts, input, parsed, &model, served.adapter.as_deref())?;
+        if served.engines.is_empty() || (request.has_media && !engines.settings.media) {
+            return None;
+        }
+
+        Some(Self {
+            hash: request.hash(&served, salt.as_ref(), &engines.seeds),
+            model,
+            served,
+            request,
+            salt,
+        })
     }
 }
 
@@ -330,34 +360,46 @@ struct ModelEngines {
 }
 
 impl ModelEngines {
-    /// The query's candidates whose events name this model. `port` is used for addresses without
-    /// one.
-    fn find(scoring: &Scoring, model: &str, query: &ScoreQuery, port: u16) -> Option<Self> {
+    /// The query's candidates whose events name this model.
+    fn find(scoring: &Scoring, model: &str, query: &ScoreQuery) -> Option<Self> {
         let view = View::of(scoring.replicas());
         let directories = view.directories();
         let lora = query.extras.lora_name();
         let target = Target::resolve(scoring, &directories, model, lora).ok()?;
-        let candidates = CandidateSet::new(&query.candidates);
-        let known = directories.iter().flat_map(|each| candidates.known(each));
-        // Endpoints that are known only from routes have no model.
-        let serving = known.filter(|known| known.model() == target.model);
-        let peers = &scoring.engines().peers;
-        let addresses = serving.filter_map(|known| {
-            let address = known.name.endpoint.address();
-            let at_port = |ip: IpAddr| SocketAddr::new(ip, port);
-            let socket = address.parse::<SocketAddr>();
-            let socket = socket.or_else(|_| address.parse().map(at_port));
-            if socket.is_err() {
-                peers.report(address, &TokenizeError::HostName);
-            }
-            socket.ok()
-        });
+
         // An engine with several ranks is listed once.
-        let engines: BTreeSet<_> = addresses.collect();
+        let mut engines = BTreeSet::new();
+        let candidates = CandidateSet::new(&query.candidates);
+        for known in directories
+            .iter()
+            .flat_map(|directory| candidates.known(directory))
+        {
+            // Endpoints that are known only from routes have no model.
+            if known.model() != target.model {
+                continue;
+            }
+            let address = known.name.endpoint.address();
+            match socket_address(address, scoring.engines().settings.port) {
+                Some(socket) => _ = engines.insert(socket),
+                None => scoring
+                    .engines()
+                    .clients
+                    .report(address, &TokenizeError::HostName),
+            }
+        }
+
         Some(Self {
             base: target.model,
             adapter: target.lora.map(|lora| lora.name),
             engines: engines.into_iter().collect(),
         })
     }
+}
+
+/// `None` for a host name.
+fn socket_address(address: &str, default_port: u16) -> Option<SocketAddr> {
+    if let Ok(ip) = address.parse::<IpAddr>() {
+        return Some(SocketAddr::new(ip, default_port));
+    }
+    address.parse().ok()
 }

@@ -27,6 +27,7 @@ use tonic::codegen::http::Response;
 use tonic::service::LayerExt;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
@@ -110,55 +111,30 @@ pub async fn serve(
         let stores = stores.len();
         return Err(GrpcError::Stores { stores, replicas });
     }
-    let (reporter, health_service) = tonic_health::server::health_reporter();
-    let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
-    let (max, route_max) = (
-        scorer.settings().message_bytes(),
-        limits::ROUTE_MESSAGE_BYTES,
-    );
-    let in_flight = scorer.settings().in_flight;
+
     let deadline = scorer.settings().deadline;
-    let metrics = scorer.metrics().clone();
-    let catch = catch_panics(move || failed(panicked(&metrics)));
-    let service = Arc::new(GrpcService {
-        scorer,
-        routes,
-        stores,
-        stop: stop.clone(),
-    });
-    let scores = ScorerServer::from_arc(Arc::clone(&service));
-    let index = IndexServer::from_arc(Arc::clone(&service));
-    let routes = RoutesServer::from_arc(Arc::clone(&service));
-    let pods = IndexerServiceServer::from_arc(service);
+    let port = port.into();
+    let access = port.access().grpc();
     let connections = ListenerSettings {
         connections_max: usize::MAX,
         opening_timeout: settings.preface,
     };
-    let port = port.into();
-    let access = port.access().grpc();
     let incoming = port
         .listen(connections, stop.clone())
         .grpc(deadline.saturating_add(settings.last_answers));
-    // A message is read before it can be refused, so concurrent messages are limited, as for HTTP.
-    // Health checks are small and must not wait behind them, so they bypass the limit.
-    let timeout = RequestTimeout {
-        limit: deadline.saturating_add(settings.arrival),
-        refusal: |limit| failed(timed_out(limit)),
+
+    let (reporter, health) = tonic_health::server::health_reporter();
+    let reporting = report_health(reporter, Arc::clone(&scorer), stop.clone());
+    let metrics = scorer.metrics().clone();
+    let catch = catch_panics(move || failed(panicked(&metrics)));
+    let service = GrpcService {
+        scorer,
+        routes,
+        stores,
+        stop: stop.clone(),
     };
-    let messages = ServiceBuilder::new()
-        .layer(timeout)
-        .layer(GlobalConcurrencyLimitLayer::new(
-            in_flight.saturating_mul(2),
-        ));
-    let health_service = health_service.max_decoding_message_size(SMALL_MESSAGE_BYTES);
-    let names = [
-        &HEALTH_SERVICES[1..],
-        &["grpc.health.v1.Health"],
-        &more.names,
-    ]
-    .concat();
-    let reflection_v1 = reflection(&names).build_v1()?;
-    let reflection_v1alpha = reflection(&names).build_v1alpha()?;
+    let services = all_services(service, health, more, settings.arrival)?;
+
     let served = Server::builder()
         .layer(TraceRequests)
         .layer(access)
@@ -168,15 +144,10 @@ pub async fn serve(
         .max_concurrent_streams(settings.per_connection)
         .http2_keepalive_interval(Some(settings.keepalive))
         .max_frame_size(FRAME_BYTES)
-        .add_routes(more.routes)
-        .add_service(messages.named_layer(scores.max_decoding_message_size(max)))
-        .add_service(messages.named_layer(index.max_decoding_message_size(max)))
-        .add_service(messages.named_layer(routes.max_decoding_message_size(route_max)))
-        .add_service(messages.named_layer(pods.max_decoding_message_size(max)))
-        .add_service(timeout.named_layer(health_service))
-        .add_service(reflection_v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
-        .add_service(reflection_v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+        .add_routes(services)
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+
+    // The end of the health reports must not end the server.
     let reported = async {
         reporting.await;
         std::future::pending::<Infallible>().await
@@ -185,6 +156,49 @@ pub async fn serve(
         served = served => Ok(served?),
         never = reported => match never {},
     }
+}
+
+/// The services of the port, each with its limits. `arrival` is [`GrpcSettings::arrival`].
+fn all_services(
+    service: GrpcService,
+    health: HealthServer<impl Health>,
+    more: MoreServices,
+    arrival: Duration,
+) -> Result<tonic::service::Routes, GrpcError> {
+    let settings = service.scorer.settings();
+    let max_bytes = settings.message_bytes();
+
+    // A message is read before it can be refused, so concurrent messages are limited, as for HTTP.
+    // Health checks are small and must not wait behind them, so they bypass the limit.
+    let timeout = RequestTimeout {
+        limit: settings.deadline.saturating_add(arrival),
+        refusal: |limit| failed(timed_out(limit)),
+    };
+    let concurrency = GlobalConcurrencyLimitLayer::new(settings.in_flight.saturating_mul(2));
+    let limited = ServiceBuilder::new().layer(timeout).layer(concurrency);
+
+    let service = Arc::new(service);
+    let scores = ScorerServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
+    let index = IndexServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
+    let routes = RoutesServer::from_arc(Arc::clone(&service))
+        .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
+    let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
+    let health = health.max_decoding_message_size(SMALL_MESSAGE_BYTES);
+    let services = more
+        .routes
+        .add_service(limited.named_layer(scores))
+        .add_service(limited.named_layer(index))
+        .add_service(limited.named_layer(routes))
+        .add_service(limited.named_layer(pods))
+        .add_service(timeout.named_layer(health));
+
+    let names = [
+        &HEALTH_SERVICES[1..],
+        &["grpc.health.v1.Health"],
+        &more.names,
+    ]
+    .concat();
+    with_reflection(services, &names)
 }
 
 pub(crate) fn failed(failure: Failure) -> Response<Body> {
@@ -216,6 +230,7 @@ const HEALTH_SERVICES: [&str; 5] = [
 /// age.
 async fn report_health(reporter: HealthReporter, scorer: Arc<Scorer>, stop: CancellationToken) {
     set_health(&reporter, ServingStatus::NotServing).await;
+
     let ready = scorer.scoring().replicas().ready();
     let draining = stop.run_until_cancelled(scorer.draining());
     tokio::pin!(draining);
@@ -223,6 +238,7 @@ async fn report_health(reporter: HealthReporter, scorer: Arc<Scorer>, stop: Canc
         _ = &mut draining => return,
         () = ready => {}
     }
+
     set_health(&reporter, ServingStatus::Serving).await;
     draining.await;
     set_health(&reporter, ServingStatus::NotServing).await;
@@ -232,6 +248,18 @@ async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
     for name in HEALTH_SERVICES {
         reporter.set_service_status(name, status).await;
     }
+}
+
+/// Adds both versions of reflection.
+fn with_reflection(
+    services: tonic::service::Routes,
+    names: &[&str],
+) -> Result<tonic::service::Routes, GrpcError> {
+    let v1 = reflection(names).build_v1()?;
+    let v1alpha = reflection(names).build_v1alpha()?;
+    Ok(services
+        .add_service(v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+        .add_service(v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES)))
 }
 
 /// Lists only these services. The descriptors have those of every port.

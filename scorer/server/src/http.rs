@@ -47,6 +47,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
         .layer(bodies)
         .layer(DefaultBodyLimit::max(scorer.settings().message_bytes()))
         .layer(catch_panics(move || failed(panicked(&metrics))));
+
     let state = Http {
         scorer,
         instances: Arc::new(instances),
@@ -88,6 +89,7 @@ async fn no_method(method: Method, uri: Uri) -> Response {
     if method == Method::HEAD {
         return no_route(uri).await;
     }
+
     let path = uri.path();
     let wanted = match path {
         "/v1/score" | "/query" | "/query_by_hash" | "/register" | "/unregister" => "POST",

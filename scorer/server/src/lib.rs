@@ -13,8 +13,10 @@
 //! | answer | `scoring/answer` |
 //!
 //! `replica` keeps the index current from a store. `routes` records where requests went. An answer
-//! waits for the network only if `engines` is set to ask an engine for token ids.
+//! waits for the network only if `engines` is set to ask an engine for token ids. `relay` passes data
+//! on to pickers and peers. Pickers' decisions go to `scorer-analytics`.
 
+mod compat;
 mod engines;
 mod grpc;
 mod http;

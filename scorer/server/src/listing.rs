@@ -49,38 +49,23 @@ pub(crate) fn endpoints(
         0 => limits::PAGE,
         size => size.min(limits::PAGE),
     };
-    let wanted = |(store, known): &(usize, &KnownPublisher)| {
-        (filter.model.is_empty() || serves(known, &filter.model))
-            && (filter.cluster.is_empty() || known.name.endpoint.cluster() == filter.cluster)
-            && after
-                .as_ref()
-                .is_none_or(|after| after.is_before(*store, known))
-    };
+
     let view = View::of(scoring.replicas());
     let directories = view.directories();
-    let listed = directories
-        .iter()
-        .enumerate()
-        .flat_map(|(store, directory)| {
-            let from = directory.publishers_from(after.as_ref().map(|after| &after.name));
-            from.map(move |known| (store, known))
-        });
-    let mut listed: Vec<_> = listed.filter(wanted).collect();
-    // The sort is stable, so equal names stay in the order of their stores.
-    listed.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+    let mut listed = listed_after(&directories, filter, after.as_ref());
     let has_more = listed.len() > size;
     listed.truncate(size);
-    let next_page_token = match listed.last().filter(|_| has_more) {
-        Some((store, known)) if scoring.replicas().may_share_names() => token(*store, known),
-        Some((_, known)) => known.name.to_string(),
-        None => String::new(),
+
+    let next_page_token = match listed.last() {
+        Some((store, known)) if has_more => page_token(scoring, *store, known),
+        _ => String::new(),
     };
-    let contents = view.contents();
     let endpoints = listed
         .iter()
-        .map(|(store, known)| info(&contents[*store], known));
-    let endpoints = endpoints.collect();
+        .map(|(store, known)| endpoint_info(&view.contents()[*store], known))
+        .collect();
     drop(directories);
+
     let freshness = view.into_freshness();
     Ok(ListEndpointsResponse {
         endpoints,
@@ -93,7 +78,8 @@ pub(crate) fn endpoints(
 
 /// Every endpoint and all sizes, as `kvatlas.v1.Index` has them.
 pub fn index_listing(scoring: &Scoring) -> Result<(Vec<EndpointInfo>, StatsResponse), Failure> {
-    let (mut all, mut filter) = (Vec::new(), EndpointFilter::default());
+    let mut all = Vec::new();
+    let mut filter = EndpointFilter::default();
     loop {
         let page = endpoints(scoring, &filter)?;
         all.extend(page.endpoints);
@@ -104,7 +90,34 @@ pub fn index_listing(scoring: &Scoring) -> Result<(Vec<EndpointInfo>, StatsRespo
     }
 }
 
-fn token(store: usize, known: &KnownPublisher) -> String {
+/// The publishers that pass the filter, each with its store's index, in the order of the list.
+fn listed_after<'a>(
+    directories: &'a Directories<'_>,
+    filter: &EndpointFilter,
+    after: Option<&ListCursor>,
+) -> Vec<(usize, &'a KnownPublisher)> {
+    let mut listed = Vec::new();
+    for (store, directory) in directories.iter().enumerate() {
+        for known in directory.publishers_from(after.map(|after| &after.name)) {
+            let is_wanted = (filter.model.is_empty() || serves(known, &filter.model))
+                && (filter.cluster.is_empty() || known.name.endpoint.cluster() == filter.cluster)
+                && after.is_none_or(|after| after.is_before(store, known));
+            if is_wanted {
+                listed.push((store, known));
+            }
+        }
+    }
+
+    // The sort is stable, so equal names stay in the order of their stores.
+    listed.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+    listed
+}
+
+/// The token of the page that begins after this publisher.
+fn page_token(scoring: &Scoring, store: usize, known: &KnownPublisher) -> String {
+    if !scoring.replicas().may_share_names() {
+        return known.name.to_string();
+    }
     let own = known.own_cluster.as_deref().unwrap_or("");
     format!("{}{SEPARATOR}{store}{SEPARATOR}{own}", known.name)
 }
@@ -143,22 +156,24 @@ impl ListCursor {
     }
 }
 
-fn info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
+fn endpoint_info(content: &Content, known: &KnownPublisher) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
     let mut trust = cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
     if content.has_overflowed() {
         trust = trust.min(Trust::Suspect);
     }
+
+    // The markers of a hybrid model's groups are keys, but no blocks.
     let held = known.holder.map(|holder| content.index().held_by(holder));
     let mut blocks = held.unwrap_or_default();
-    for (blocks, markers) in blocks
-        .iter_mut()
-        .zip(status.iter().flat_map(|it| it.markers))
-    {
-        *blocks = blocks.saturating_sub(markers);
+    if let Some(status) = status {
+        for (blocks, markers) in blocks.iter_mut().zip(status.markers) {
+            *blocks = blocks.saturating_sub(markers);
+        }
     }
     let [gpu, cpu, disk, remote] = blocks;
+
     let name = status.map_or(&*known.name, |status| &status.publisher);
     EndpointInfo {
         cluster: name.endpoint.cluster().to_owned(),
@@ -192,21 +207,23 @@ pub(crate) fn stats(scoring: &Scoring) -> StatsResponse {
         .map(|content| (content.directory().len() as u64, content.index().stats()))
         .collect();
     let freshness = view.into_freshness();
-    // Empty where there is only one store.
+
+    // The list is empty where there is only one store.
     let stores = freshness
         .stores
         .into_iter()
         .zip(&sizes)
-        .zip(replicas.iter());
-    let stores = stores.map(|((standing, (publishers, index)), replica)| StoreStats {
-        standing: Some(standing),
-        publishers: *publishers,
-        memberships: index.memberships,
-        blocks: index.blocks as u64,
-        bytes: index.bytes as u64,
-        resets: replica.resets(),
-        trouble: replica.last_error().unwrap_or_default(),
-    });
+        .zip(replicas.iter())
+        .map(|((standing, (publishers, index)), replica)| StoreStats {
+            standing: Some(standing),
+            publishers: *publishers,
+            memberships: index.memberships,
+            blocks: index.blocks as u64,
+            bytes: index.bytes as u64,
+            resets: replica.resets(),
+            trouble: replica.last_error().unwrap_or_default(),
+        });
+
     StatsResponse {
         revision: freshness.revision.0,
         age_ms: freshness.age_ms,
@@ -233,45 +250,57 @@ fn models(scoring: &Scoring, directories: &Directories<'_>) -> Vec<ModelInfo> {
     {
         *publishers.entry(known.model()).or_default() += 1;
     }
+
     let served = scoring.engines().served();
     let mut names = directories.models();
     // Probes can differ before a model's first event.
     let listed = served.bases().map(|(name, _)| name);
     names.extend(listed.filter(|name| scoring.engines().difference(name).is_some()));
     names.extend(scoring.catalog().models().map(|model| model.name.as_str()));
-    let info = |name: &str| {
-        let known = scoring.library().known(name);
-        let configured = scoring.catalog().find(name);
-        let configured = configured.is_some_and(|(model, _)| model.source.is_some());
-        let engines = scoring.engines();
-        let problem = known.as_ref().and_then(|known| match known {
-            Ok(loaded) => Some(with_causes(&loaded.model.chat_error()?)),
-            Err(error) => Some(with_causes(error)),
-        });
-        let is_left_to_engines = problem.is_some() && engines.asks_about_prompts();
-        let problem = if is_left_to_engines {
-            engines.failure()
-        } else {
-            problem
-        };
-        let commit = known
-            .as_ref()
-            .and_then(|known| known.as_ref().ok()?.commit.as_ref());
-        let tokenizer = is_left_to_engines || known.as_ref().map_or(configured, Result::is_ok);
-        ModelInfo {
-            name: name.to_owned(),
-            publishers: publishers.get(name).copied().unwrap_or(0),
-            spaces: directories
-                .spaces(name)
-                .into_iter()
-                .map(|space| (&**space).into())
-                .collect(),
-            tokenizer,
-            tokenizer_unneeded: !(tokenizer || configured || scoring.needs_tokenizers()),
-            tokenizer_error: problem.unwrap_or_default(),
-            token_difference: engines.difference(name).unwrap_or_default(),
-            commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
-        }
+
+    let info = |name| {
+        let publishers = publishers.get(name).copied().unwrap_or(0);
+        model_info(scoring, directories, name, publishers)
     };
     names.into_iter().map(info).collect()
+}
+
+fn model_info(
+    scoring: &Scoring,
+    directories: &Directories<'_>,
+    name: &str,
+    publishers: u64,
+) -> ModelInfo {
+    let engines = scoring.engines();
+    let loaded = scoring.library().known(name);
+    let configured = scoring.catalog().find(name);
+    let has_source = configured.is_some_and(|(model, _)| model.source.is_some());
+
+    let mut tokenizer = loaded.as_ref().map_or(has_source, Result::is_ok);
+    let mut problem = match &loaded {
+        Some(Ok(loaded)) => loaded.model.chat_error().map(|error| with_causes(&error)),
+        Some(Err(error)) => Some(with_causes(error)),
+        None => None,
+    };
+    // Where engines tokenise instead, only their failure is a problem.
+    if problem.is_some() && engines.asks_about_prompts() {
+        tokenizer = true;
+        problem = engines.failure();
+    }
+
+    let commit = match &loaded {
+        Some(Ok(loaded)) => loaded.commit.as_ref(),
+        _ => None,
+    };
+    let spaces = directories.spaces(name).into_iter();
+    ModelInfo {
+        name: name.to_owned(),
+        publishers,
+        spaces: spaces.map(|space| (&**space).into()).collect(),
+        tokenizer,
+        tokenizer_unneeded: !(tokenizer || has_source || scoring.needs_tokenizers()),
+        tokenizer_error: problem.unwrap_or_default(),
+        token_difference: engines.difference(name).unwrap_or_default(),
+        commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
+    }
 }

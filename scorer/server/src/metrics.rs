@@ -77,6 +77,7 @@ pub struct ScorerMetrics {
     in_flight: Gauge,
     panics: Counter,
     pub(crate) routes: RouteMetrics,
+    /// The sums of the requests that pickers have reported.
     pub(crate) causes: Arc<Tally>,
 }
 
@@ -129,6 +130,7 @@ impl ScorerMetrics {
             self.panics.clone(),
         );
         self.routes.register(registry);
+
         let replicas = replicas.into();
         let savings = SavingsCollector::new(Arc::clone(&self.causes), replicas.stored_blocks());
         registry.register_collector(Box::new(savings));
@@ -153,16 +155,14 @@ impl ScorerMetrics {
     }
 
     pub(crate) fn matched(&self, outcome: &Outcome) {
-        let tokens @ 1.. = outcome.answer.prompt_tokens else {
+        let tokens = outcome.answer.prompt_tokens;
+        if tokens == 0 {
             return;
-        };
+        }
         self.prompt_tokens.observe(f64::from(tokens));
-        let best = outcome
-            .rows
-            .iter()
-            .map(Row::reusable_tokens)
-            .max()
-            .unwrap_or(0);
+
+        let reusable = outcome.rows.iter().map(Row::reusable_tokens);
+        let best = reusable.max().unwrap_or(0);
         self.matched_ratio
             .observe(f64::from(best) / f64::from(tokens));
     }

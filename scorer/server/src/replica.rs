@@ -71,8 +71,7 @@ impl Replica {
         memory: MemoryShare,
         settings: FollowSettings,
     ) -> Arc<Self> {
-        let name = label.clone();
-        let name = name.unwrap_or_else(|| format!("store-{number}"));
+        let name = label.clone().unwrap_or_else(|| format!("store-{number}"));
         Arc::new(Self {
             name,
             content: RwLock::new(Arc::new(Content::new(memory.limits(), label.clone()))),

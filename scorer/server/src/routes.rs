@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::metrics::RouteMetrics;
 use crate::replica::{Replica, Replicas};
 use crate::scorer::Scorer;
+use names::NamedEndpoint;
 use queue::{Queue, QueueWorker};
 
 /// Records routes. Shared by all front ends.
@@ -73,6 +74,7 @@ impl Routes {
             .iter()
             .map(|_| queue::queue(metrics.clone()))
             .unzip();
+
         let routes = Self {
             replicas: replicas.clone(),
             cluster,
@@ -89,6 +91,7 @@ impl Routes {
         (Arc::new(routes), writing)
     }
 
+    /// Routes that refuse every call, for a scorer that only reads its stores.
     pub fn refusing(scorer: &Scorer) -> Arc<Self> {
         Self::new(scorer, String::new(), Vec::new()).0
     }
@@ -145,10 +148,10 @@ impl Routes {
         let publisher = {
             let content = replica.content();
             let directory = content.directory();
-            let given =
-                names::NamedEndpoint::new(&directory, replica, &self.cluster, &route.endpoint)?;
-            given.publisher(route.rank)
+            NamedEndpoint::new(&directory, replica, &self.cluster, &route.endpoint)?
+                .publisher(route.rank)
         };
+
         let (kind, lifetime, capacity) = match route.claim {
             RouteClaim::Speculative { lifetime } => {
                 (RouteKind::Speculative, lifetime, limits::ROUTE_CAPACITY)
@@ -167,6 +170,7 @@ impl Routes {
             capacity,
             keys: route.keys,
         });
+
         queue.append(command, self.deadline_for(timeout)).await
     }
 
@@ -179,15 +183,16 @@ impl Routes {
         let endpoints = {
             let content = replica.content();
             let directory = content.directory();
-            let given =
-                names::NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?;
-            given.endpoints(removed.rank)
+            NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?
+                .endpoints(removed.rank)
         };
+
         let until = self.deadline_for(timeout);
         let rank = removed.rank;
         let appends = endpoints
             .into_iter()
             .map(|endpoint| queue.append(Command::EndpointRemoved { endpoint, rank }, until));
+
         let mut last = Revision(0);
         for appended in join_all(appends).await {
             last = last.max(appended?);
@@ -200,10 +205,11 @@ impl Routes {
         if self.queues.is_empty() {
             return Err(RouteError::Refusing);
         }
+
         let store = names::store_of(&self.replicas, &self.cluster, endpoint)?;
-        let replica = self.replicas.iter().nth(store).map(|replica| &**replica);
-        let stores = replica.zip(self.queues.get(store));
-        stores.ok_or(RouteError::Refusing)
+        let mut stores = self.replicas.iter().zip(&self.queues);
+        let (replica, queue) = stores.nth(store).ok_or(RouteError::Refusing)?;
+        Ok((replica, queue))
     }
 
     fn deadline_for(&self, timeout: Option<Duration>) -> Instant {
@@ -249,20 +255,21 @@ const EXPIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Makes the store drop expired routes, until the future is dropped. Several scorers can safely do
 /// this at once.
 async fn expire(replica: Arc<Replica>, writer: Arc<dyn IndexWriter>, metrics: RouteMetrics) {
-    let mut idle = 0;
+    let mut idle_checks = 0;
     loop {
-        let jitter = RandomState::new().hash_one(idle) % EXPIRE_JITTER_MS;
-        sleep(Duration::from_millis(
-            EXPIRE_EVERY_MS - EXPIRE_JITTER_MS / 2 + jitter,
-        ))
-        .await;
+        let jitter_ms = RandomState::new().hash_one(idle_checks) % EXPIRE_JITTER_MS;
+        let pause_ms = EXPIRE_EVERY_MS - EXPIRE_JITTER_MS / 2 + jitter_ms;
+        sleep(Duration::from_millis(pause_ms)).await;
+
         let routed = replica.content().routed();
-        idle = if routed.speculative > 0 { 0 } else { idle + 1 };
-        let due = match idle {
-            0 => true,
-            checks => routed.holders > 0 && checks % EXPIRE_IDLE_EVERY == 0,
+        let is_due = if routed.speculative > 0 {
+            idle_checks = 0;
+            true
+        } else {
+            idle_checks += 1;
+            routed.holders > 0 && idle_checks % EXPIRE_IDLE_EVERY == 0
         };
-        if due {
+        if is_due {
             append_expiry(writer.as_ref(), &metrics).await;
         }
     }
@@ -274,6 +281,7 @@ async fn append_expiry(writer: &dyn IndexWriter, metrics: &RouteMetrics) {
     let until = RouteRecorded::BY_STORE;
     let commands = vec![Command::Expire { until }];
     let batch = Batch { commands };
+
     let result = match timeout(EXPIRE_TIMEOUT, writer.append(&batch)).await {
         Ok(Ok(_)) => "ok",
         Ok(Err(error)) => {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use common_engine::Descriptions;
 use common_server::telemetry::SPANS;
 use proto_api::v1::Decision;
-use proto_api::{Failure, Input, PromptExtent, ScoreQuery};
+use proto_api::{DecisionCounter, Failure, Input, InvalidQuery, PromptExtent, ScoreQuery};
 use scorer_analytics::{Decisions, Savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -46,7 +46,8 @@ pub struct Scorer {
     draining: CancellationToken,
     decisions: Decisions,
     pub key_sampler: KeySampler,
-    pub counter: std::sync::OnceLock<Arc<dyn proto_api::DecisionCounter>>,
+    /// Sees every reported decision, once it is set.
+    pub counter: OnceLock<Arc<dyn DecisionCounter>>,
     readings: ReadingRelay,
     metrics: ScorerMetrics,
 }
@@ -65,7 +66,7 @@ impl Scorer {
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
-            counter: Default::default(),
+            counter: OnceLock::new(),
             readings: ReadingRelay::default(),
             settings,
             metrics,
@@ -106,22 +107,29 @@ impl Scorer {
             self.decisions.count(&decisions, &**counter);
         }
         engines::check_hits(&self.scoring, &decisions);
-        let handed_over = decisions.iter().filter(|it| it.prefill.is_some());
-        for endpoint in handed_over.filter_map(|it| it.endpoints.first()) {
-            self.scoring
-                .replicas()
-                .set_decode_engine(&endpoint.address, true);
+
+        // With disaggregated prefill, the chosen endpoint gets its blocks by a KV transfer.
+        for decision in &decisions {
+            if decision.prefill.is_some()
+                && let Some(chosen) = decision.endpoints.first()
+            {
+                let replicas = self.scoring.replicas();
+                replicas.set_decode_engine(&chosen.address, true);
+            }
         }
+
         let bases = self.base_models(&decisions);
         self.decisions.keep(decisions, &bases);
     }
 
     /// The base model of each name that is known. Adapters are too many to have sums of their own.
     fn base_models(&self, decisions: &[Decision]) -> BTreeMap<String, String> {
-        let ended = decisions
+        let names: BTreeSet<_> = decisions
             .iter()
-            .filter(|it| it.result.is_some() && !it.marks.is_empty());
-        let names: BTreeSet<_> = ended.map(|it| &it.model).collect();
+            .filter(|decision| decision.result.is_some() && !decision.marks.is_empty())
+            .map(|decision| &decision.model)
+            .collect();
+
         let view = View::of(self.scoring.replicas());
         let with_base = |name: &String| {
             let target = Target::of_body(&self.scoring, &view.directories(), name, None, false);
@@ -163,34 +171,31 @@ impl Scorer {
     ) -> Result<Outcome, Failure> {
         let start = Instant::now();
         let max_timeout = self.settings.deadline;
-        let timeout_error = match timeout {
-            Some(timeout) if timeout <= max_timeout => ScoreError::DeadlineExceeded,
-            _ => ScoreError::OwnDeadline(max_timeout),
+        let (timeout, timeout_error) = match timeout {
+            Some(timeout) if timeout <= max_timeout => (timeout, ScoreError::DeadlineExceeded),
+            _ => (max_timeout, ScoreError::OwnDeadline(max_timeout)),
         };
-        let timeout = timeout.unwrap_or(max_timeout).min(max_timeout);
+
         let result = match query {
             Err(error) => Err(error),
             Ok(query) => {
                 // Sizes and names only: the prompt is the user's.
                 let span = info_span!(target: SPANS, "score", rpc = rpc.as_str(), model = %query.model, input = query.input.kind());
-                match tokio::time::timeout(
-                    timeout,
-                    self.score_admitted(query, timeout).instrument(span),
-                )
-                .await
-                {
-                    Ok(result) => result,
-                    Err(_) => Err(timeout_error),
-                }
+                let work = self.admit_and_score(query, timeout).instrument(span);
+                let in_time = tokio::time::timeout(timeout, work).await;
+                in_time.unwrap_or(Err(timeout_error))
             }
         };
-        let result = result.map_err(|error| Failure::from(&error));
-        let label = result
-            .as_ref()
-            .map_or_else(|failure| failure.kind.as_str(), |_| "ok");
-        self.metrics.answered(rpc, label, start.elapsed());
-        if let Ok(outcome) = &result {
-            self.metrics.matched(outcome);
+        let result = result.map_err(Failure::from);
+
+        match &result {
+            Ok(outcome) => {
+                self.metrics.answered(rpc, "ok", start.elapsed());
+                self.metrics.matched(outcome);
+            }
+            Err(failure) => self
+                .metrics
+                .answered(rpc, failure.kind.as_str(), start.elapsed()),
         }
         result
     }
@@ -204,92 +209,85 @@ impl Scorer {
         Arc::clone(&self.streams).try_acquire_owned().map_err(busy)
     }
 
-    async fn score_admitted(
+    async fn admit_and_score(
         &self,
         mut query: ScoreQuery,
         timeout: Duration,
     ) -> Result<Outcome, ScoreError> {
-        let (size, limit) = (
-            query.input.text_bytes(),
-            self.settings.request_bytes.as_usize(),
-        );
-        if let Some(size) = size.filter(|size| *size > limit) {
-            let (form, unit) = (query.input.kind(), "bytes");
-            return Err(proto_api::InvalidQuery::InputTooLarge {
-                form,
-                size,
-                unit,
-                limit,
-            }
-            .into());
-        }
+        self.check_size(&query.input)?;
         let busy = |_| ScoreError::Busy {
             what: "queries",
             limit: self.settings.in_flight,
         };
-        let _admitted = self.in_flight.try_acquire().map_err(busy)?;
+        let _permit = self.in_flight.try_acquire().map_err(busy)?;
         let _counted = self.metrics.began();
+
         let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
         if is_short(&input) {
             return self.scoring.score(&query, input);
         }
+
         let fallback = query.fallback.map(|estimation| (estimation, input.clone()));
-        let sampled = query.estimation.is_none() && self.scoring.engines().draws(&input);
+        let is_compared = query.estimation.is_none() && self.scoring.engines().samples(&input);
         let wants_token_ids = query.include_token_ids;
-        query.include_token_ids |= sampled;
+        query.include_token_ids |= is_compared;
         let query = Arc::new(query);
-        let result = self.score_text(&query, input, timeout, sampled, wants_token_ids);
-        let result = result.await;
-        let lacks_tokens = |_: &_| match &result {
-            Ok(outcome) => outcome.answer.prompt_extent() == PromptExtent::UntilMedia,
-            Err(error) => !Failure::from(error).retryable(),
-        };
-        let Some((estimation, input)) = fallback.filter(lacks_tokens) else {
-            return result;
-        };
-        let mut query = Arc::unwrap_or_clone(query);
-        query.estimation = Some(estimation);
-        match (result, self.compute(&Arc::new(query), input).await) {
-            (Ok(mut outcome), by_text) => {
-                let by_text = by_text.map(|text| text.into_response(String::new()).into());
-                outcome.answer.by_text = by_text.ok();
-                Ok(outcome)
+        let by_tokens = self
+            .score_text(&query, input, timeout, is_compared, wants_token_ids)
+            .await;
+
+        match fallback {
+            Some((estimation, input)) if lacks_tokens(&by_tokens) => {
+                let mut query = Arc::unwrap_or_clone(query);
+                query.estimation = Some(estimation);
+                let by_text = self.compute(&Arc::new(query), input).await;
+                with_fallback(by_tokens, by_text)
             }
-            (Err(error), by_text) => by_text.map(|mut outcome| {
-                outcome.answer.no_tokens = Some((&Failure::from(error)).into());
-                outcome
-            }),
+            _ => by_tokens,
         }
     }
 
-    /// Scores a text or a body, with the help of engines where that is allowed. If the query is
-    /// `sampled`, its token ids are compared with an engine's.
+    fn check_size(&self, input: &Input) -> Result<(), InvalidQuery> {
+        let limit = self.settings.request_bytes.as_usize();
+        match input.text_bytes() {
+            Some(size) if size > limit => Err(InvalidQuery::InputTooLarge {
+                form: input.kind(),
+                size,
+                unit: "bytes",
+                limit,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Scores a text or a body, with the help of engines where that is allowed. If the query
+    /// `is_compared`, its token ids are compared with an engine's.
     async fn score_text(
         &self,
         query: &Arc<ScoreQuery>,
         input: Input,
         timeout: Duration,
-        sampled: bool,
+        is_compared: bool,
         wants_token_ids: bool,
     ) -> Result<Outcome, ScoreError> {
+        // A text whose tokenizer is loaded needs no second try, and so no copy.
+        if matches!(input, Input::Text(_)) && self.scoring.is_loaded(&query.model) {
+            return self.compute(query, input).await;
+        }
+
         let began = Instant::now();
-        let saved_input = match &input {
-            Input::Text(_) if self.scoring.is_loaded(&query.model) => None,
-            input => Some(input.clone()),
-        };
-        let mut result = self.compute(query, input).await;
-        let Some(input) = saved_input else {
-            return result;
-        };
+        let mut result = self.compute(query, input.clone()).await;
         if timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result).await {
             result = self.compute(query, input.clone()).await;
         }
+
         if let Ok(outcome) = &mut result {
-            Engines::learn(&self.scoring, &outcome.answer.model);
-            if sampled {
-                let ids = match wants_token_ids {
-                    true => outcome.answer.token_ids.clone(),
-                    false => std::mem::take(&mut outcome.answer.token_ids),
+            Engines::learn_version(&self.scoring, &outcome.answer.model);
+            if is_compared {
+                let ids = if wants_token_ids {
+                    outcome.answer.token_ids.clone()
+                } else {
+                    std::mem::take(&mut outcome.answer.token_ids)
                 };
                 Engines::compare(&self.scoring, query, input.clone(), outcome, ids);
             }
@@ -297,9 +295,10 @@ impl Scorer {
         if !self.scoring.engines().may_know(&result) {
             return result;
         }
+
         // Pickers send a hedged request to another scorer after half of their timeout.
         let engine_timeout = (timeout * 2 / 5).saturating_sub(began.elapsed());
-        match Engines::answer(&self.scoring, query, input, engine_timeout).await {
+        match Engines::tokenize(&self.scoring, query, input, engine_timeout).await {
             Some((mut query, tokens)) => {
                 query.include_token_ids = wants_token_ids;
                 self.compute(&Arc::new(query), tokens).await.or(result)
@@ -314,6 +313,7 @@ impl Scorer {
         let Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error })) = result else {
             return false;
         };
+
         let library = self.scoring.library();
         let was_loading = matches!(error, LibraryError::Loading) || library.is_loading(model);
         while library.is_loading(model) {
@@ -322,21 +322,26 @@ impl Scorer {
         was_loading
     }
 
+    /// Scores on this thread if the input is small and a permit is free, and otherwise on a blocking
+    /// thread.
     async fn compute(&self, query: &Arc<ScoreQuery>, input: Input) -> Result<Outcome, ScoreError> {
-        if input
+        let is_small = input
             .text_bytes()
-            .is_some_and(|bytes| bytes <= INLINE_BYTES)
-            && let Ok(_permit) = self.tokenizing.try_acquire()
-        {
+            .is_some_and(|bytes| bytes <= INLINE_BYTES);
+        if is_small && let Ok(_permit) = self.tokenizing.try_acquire() {
             let score = || self.scoring.score(query, input);
             return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
                 self.metrics.panicked();
                 Err(ScoreError::WorkerLost)
             });
         }
-        let permit = Arc::clone(&self.tokenizing).acquire_owned().await;
-        let permit = permit.map_err(|_| ScoreError::WorkerLost)?;
-        let (scoring, query) = (Arc::clone(&self.scoring), Arc::clone(query));
+
+        let permit = Arc::clone(&self.tokenizing)
+            .acquire_owned()
+            .await
+            .map_err(|_| ScoreError::WorkerLost)?;
+        let scoring = Arc::clone(&self.scoring);
+        let query = Arc::clone(query);
         let span = tracing::Span::current();
         let work = move || {
             // The permit is held until the work ends, even if the caller has left. Otherwise
@@ -344,14 +349,43 @@ impl Scorer {
             let _permit = permit;
             span.in_scope(|| scoring.score(&query, input))
         };
-        let lost = |error: tokio::task::JoinError| {
+
+        tokio::task::spawn_blocking(work).await.map_err(|error| {
             if error.is_panic() {
                 self.metrics.panicked();
             }
             ScoreError::WorkerLost
-        };
-        let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(lost)?
+        })?
+    }
+}
+
+/// Whether the prompt's tokens are unknown, wholly or from its first media item on, and another try
+/// would not help.
+fn lacks_tokens(result: &Result<Outcome, ScoreError>) -> bool {
+    match result {
+        Ok(outcome) => outcome.answer.prompt_extent() == PromptExtent::UntilMedia,
+        Err(error) => !Failure::from(error).retryable(),
+    }
+}
+
+/// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes
+/// its place and says why.
+fn with_fallback(
+    by_tokens: Result<Outcome, ScoreError>,
+    by_text: Result<Outcome, ScoreError>,
+) -> Result<Outcome, ScoreError> {
+    match by_tokens {
+        Ok(mut outcome) => {
+            if let Ok(by_text) = by_text {
+                outcome.answer.by_text = Some(by_text.into_response(String::new()).into());
+            }
+            Ok(outcome)
+        }
+        Err(error) => {
+            let mut outcome = by_text?;
+            outcome.answer.no_tokens = Some((&Failure::from(error)).into());
+            Ok(outcome)
+        }
     }
 }
 

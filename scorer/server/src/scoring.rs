@@ -35,8 +35,9 @@ pub(crate) use view::{Directories, View, Warnings};
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
+use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{PromptExtras, Trust};
+use proto_model::{Holder, PromptExtras, Trust};
 use scorer_prompt::ModelLibrary;
 
 use crate::EngineSettings;
@@ -47,8 +48,8 @@ use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
 use best_holders::BestHolders;
-use keys::RouteKeyLists;
-use lookup::IndexQuery;
+use keys::{KeyPlan, KeySource, RouteKeyLists};
+use lookup::{HolderMatch, IndexQuery};
 use tiers::{SharedTier, TierLookup};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
@@ -159,53 +160,35 @@ impl Scoring {
         if let Some(estimation) = query.estimation {
             return self.estimate(input, query, estimation);
         }
+
         let api = input.kind();
         let (target, prepared) = self.prepare(input, query)?;
         let mut outcome = self.look_up(query, &target, prepared)?;
+
         if self.engines.agreement.is_doubted(&target.model, api) {
-            let rows = outcome.rows.iter_mut();
-            rows.for_each(|row| row.cap_trust(Trust::Suspect));
+            for row in &mut outcome.rows {
+                row.cap_trust(Trust::Suspect);
+            }
             let text = "engines disagree about such prompts of this model; see kvatlas doctor";
             outcome.answer.warnings.push(text.to_owned());
         }
         Ok(outcome)
     }
 
+    /// Reads the input, resolves its model, and sets the prompt up for tokenising.
     fn prepare(
         &self,
         input: Input,
         query: &ScoreQuery,
     ) -> Result<(Target<'_>, Prepared), ScoreError> {
-        let selects = !matches!(input, Input::Responses(_));
-        if query.fallback.is_some()
-            && input.is_body()
-            && !query.model.is_empty()
-            && !self.is_loaded(&query.model)
-        {
-            // Fails before the body is parsed, which the fallback does.
-            let view = View::of(&self.replicas);
-            let target = Target::of_body(self, &view.directories(), &query.model, None, false)?;
-            // A completion may bring its token ids.
-            if !matches!(input, Input::Completion(_)) {
-                self.prompts.model(&target.model)?;
-            }
+        if query.fallback.is_some() && input.is_body() {
+            self.fail_early_without_tokenizer(&input, &query.model)?;
         }
+
+        let selects_adapter = !matches!(input, Input::Responses(_));
         let parsed = self.prompts.parse(input, &query.document)?;
-        let model = match query.model.as_str() {
-            "" => parsed.model().unwrap_or_default(),
-            model => model,
-        };
-        let (view, lora) = (View::of(&self.replicas), query.extras.lora_name());
-        let target = match (&parsed, lora) {
-            (Parsed::Chat(..) | Parsed::Completion(_), None) => Target::of_body(
-                self,
-                &view.directories(),
-                model,
-                parsed.lora_path(),
-                selects,
-            ),
-            _ => Target::resolve(self, &view.directories(), model, lora),
-        }?;
+        let target = self.resolve(query, &parsed, selects_adapter)?;
+
         let PromptExtras {
             lora: _,
             items,
@@ -217,12 +200,51 @@ impl Scoring {
             salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
         };
         let mut prepared = self.prompts.prepare(&target.model, parsed, extras)?;
-        if let Prepared::Tokens(prompt) = &mut prepared
-            && (!query.held_prefix_only || query.include_token_ids)
-        {
+
+        let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
+        if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {
             prompt.tokenize(usize::MAX)?;
         }
         Ok((target, prepared))
+    }
+
+    /// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
+    fn fail_early_without_tokenizer(&self, input: &Input, model: &str) -> Result<(), ScoreError> {
+        if model.is_empty() || self.is_loaded(model) {
+            return Ok(());
+        }
+
+        let view = View::of(&self.replicas);
+        let target = Target::of_body(self, &view.directories(), model, None, false)?;
+        // A completion may bring its token ids.
+        if !matches!(input, Input::Completion(_)) {
+            self.prompts.model(&target.model)?;
+        }
+        Ok(())
+    }
+
+    /// The model and the adapter that the query names, or else its body.
+    fn resolve(
+        &self,
+        query: &ScoreQuery,
+        parsed: &Parsed,
+        selects_adapter: bool,
+    ) -> Result<Target<'_>, ScoreError> {
+        let model = match query.model.as_str() {
+            "" => parsed.model().unwrap_or_default(),
+            model => model,
+        };
+        let lora = query.extras.lora_name();
+        let is_body = matches!(parsed, Parsed::Chat(..) | Parsed::Completion(_));
+
+        let view = View::of(&self.replicas);
+        let directories = view.directories();
+        if is_body && lora.is_none() {
+            let lora_path = parsed.lora_path();
+            Target::of_body(self, &directories, model, lora_path, selects_adapter)
+        } else {
+            Target::resolve(self, &directories, model, lora)
+        }
     }
 
     fn look_up(
@@ -232,106 +254,66 @@ impl Scoring {
         mut prepared: Prepared,
     ) -> Result<Outcome, ScoreError> {
         let view = View::of(&self.replicas);
-        let best = BestHolders::new(query, &self.weights);
-        // The best holders are found among all endpoints.
-        let named = CandidateSet::new(match best {
-            Some(_) => &[],
-            None => &query.candidates,
-        });
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
-        // The model of a publisher that is known only from routes is unknown. Its keys match only
-        // if the model is the same.
-        let is_relevant =
-            |known: &KnownPublisher| known.is_routed_only() || serves(known, &target.model);
-        let holders = |known: &KnownPublisher| match is_relevant(known) {
-            true => [known.holder, known.speculative],
-            false => [None, None],
+
+        // The best holders are found among all endpoints.
+        let best = BestHolders::new(query, &self.weights);
+        let named = if best.is_some() {
+            &[][..]
+        } else {
+            &query.candidates
         };
-        let queries = IndexQuery::of_all(&view, &named, holders);
-        let mut spaces = target.spaces(&view.directories());
-        target.warn(&spaces, &mut warnings);
-        if spaces.is_empty() && matches!(prepared, Prepared::Tokens(_)) {
-            // Routes can be recorded before the first event.
-            spaces.extend(target.configured_space());
-        }
-        let plans = keys::plans(target, &spaces, &prepared)?;
+        let holders = |known: &KnownPublisher| holders_of_model(known, &target.model);
+        let candidates = CandidateSet::new(named);
+        let queries = IndexQuery::of_all(&view, &candidates, holders);
+
+        let plans = key_plans(&view, target, &prepared, &mut warnings)?;
         let peer_plans = self.peers.plans(target, &prepared);
         self.tokenize_held_prefix(target, &queries, &plans, &peer_plans, &mut prepared)?;
-        let mut lists = RouteKeyLists::default();
-        let route_keys = query.include_route_keys.then_some(&mut lists);
         let source = self.key_source(target, &prepared);
+
+        // From here on, the best holders count as candidates.
         let best = best.map(|best| best.look_up(&view, &plans, &source).into_candidates());
-        let (with_best, unlisted_blocks) = best.unzip();
-        let (queries, candidates) = match with_best.as_deref().map(CandidateSet::new) {
-            Some(best) => (IndexQuery::of_all(&view, &best, holders), best),
-            None => (queries, named),
-        };
-        let found = lookup::lookup(&queries, &plans, &source, route_keys, &mut warnings);
-        let basis = ScoreBasis {
-            weights: &self.weights.overridden(&query.weights),
-            prompt_tokens: prepared.prompt_tokens(),
-            keys: prepared.keys(),
-        };
-        // Endpoints that have stored nothing yet most likely use the block format of all others.
-        let only_format = BlockFormat::of_all(plans.iter().map(|plan| &*plan.space));
-        let mut listing = Listing::new(&candidates, query, warnings);
-        let has_tiers = query.include_servable || !self.shared_tiers.is_empty();
-        for (index, found) in queries.iter().zip(found) {
-            let (content, directory) = (index.content, index.content.directory());
-            let mut rows = matched_rows(&directory, &found, &basis, plans.len() <= 1);
-            for plan in plans.iter().filter(|_| has_tiers) {
-                let tiers = TierLookup {
-                    query: index,
-                    directory: &directory,
-                    source: &source,
-                    basis: &basis,
-                    candidates: &candidates,
-                    named: if queries.len() == 1 {
-                        &query.candidates
-                    } else {
-                        &[]
-                    },
-                };
-                tiers.add(plan, &self.shared_tiers, query.include_servable, &mut rows);
+        let (candidates, queries) = match &best {
+            Some(best) => {
+                let with_best = CandidateSet::new(&best.candidates);
+                let queries = IndexQuery::of_all(&view, &with_best, holders);
+                (with_best, queries)
             }
-            listing.add(content, &directory, rows, |known| {
-                let space = known
-                    .spaces
-                    .iter()
-                    .find(|space| space.model == target.model);
-                let format = space.map(|space| (&**space).into()).or(only_format);
-                serves(known, &target.model).then(|| Row::unmatched(known, format))
-            });
+            None => (candidates, queries),
+        };
+
+        let mut route_keys = RouteKeyLists::default();
+        let wanted_keys = query.include_route_keys.then_some(&mut route_keys);
+        let matches = lookup::lookup(&queries, &plans, &source, wanted_keys, &mut warnings);
+
+        let mut listing = Listing::new(&candidates, query, warnings);
+        let rows = StoreRows {
+            scoring: self,
+            query,
+            candidates: &candidates,
+            plans: &plans,
+            source: &source,
+        };
+        for (store, matches) in queries.iter().zip(matches) {
+            rows.add(store, &matches, &mut listing);
         }
+
         let mut outcome = listing.into_outcome(self, query, view);
-        outcome.answer.peers = self.peers.scores(&peer_plans, &source, &outcome.rows);
         let answer = &mut outcome.answer;
-        answer.model.clone_from(&target.model);
-        answer.lora = target.lora.as_ref().map(|lora| lora.name.clone());
-        answer.prompt_tokens = prepared.prompt_tokens().unwrap_or(0);
-        answer.prompt_tokens_estimated = !prepared.is_complete();
-        answer.set_prompt_extent(prepared.extent());
-        answer.unlisted_blocks = unlisted_blocks;
-        answer.route_keys = lists.into_lists();
-        if let Prepared::Tokens(prompt) = prepared
-            && query.include_token_ids
-        {
-            answer.token_ids = prompt.text.into_ids();
-        }
+        answer.peers = self.peers.scores(&peer_plans, &source, &outcome.rows);
+        answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
+        answer.route_keys = route_keys.into_lists();
+        describe_prompt(answer, target, prepared, query.include_token_ids);
         Ok(outcome)
     }
 
-    fn key_source<'a>(
-        &'a self,
-        target: &'a Target<'a>,
-        prepared: &'a Prepared,
-    ) -> keys::KeySource<'a> {
-        let cache = &self.key_cache;
-        keys::KeySource {
+    fn key_source<'a>(&'a self, target: &'a Target<'a>, prepared: &'a Prepared) -> KeySource<'a> {
+        KeySource {
             target,
             prepared,
-            cache,
+            cache: &self.key_cache,
         }
     }
 
@@ -341,32 +323,36 @@ impl Scoring {
         &self,
         target: &Target<'_>,
         queries: &[IndexQuery<'_>],
-        plans: &[keys::KeyPlan],
-        peer_plans: &[keys::KeyPlan],
+        plans: &[KeyPlan],
+        peer_plans: &[KeyPlan],
         prepared: &mut Prepared,
     ) -> Result<(), ScoreError> {
         // Any engine may have written the next block into a shared tier.
-        let all = queries.iter().map(|it| IndexQuery {
-            filter: None,
-            ..*it
-        });
-        let all = Vec::from_iter(all.filter(|_| !self.shared_tiers.is_empty()));
-        let queries = if all.is_empty() { queries } else { &all };
+        let unfiltered: Vec<_>;
+        let queries = if self.shared_tiers.is_empty() {
+            queries
+        } else {
+            unfiltered = queries.iter().map(IndexQuery::among_all).collect();
+            &unfiltered
+        };
+
         let mut step = NEXT_TOKENS;
         if let Prepared::Tokens(prompt) = prepared {
-            // Takes the cached prefix.
+            // This only takes the tokens of a cached prefix.
             prompt.tokenize(0)?;
             if prompt.text.ids().is_empty() {
                 step = FIRST_TOKENS;
             }
         }
-        let sizes = plans.iter().map(|plan| plan.space.block_size as usize);
-        step = step.max(4 * sizes.max().unwrap_or(0));
+        let block_sizes = plans.iter().map(|plan| plan.space.block_size as usize);
+        step = step.max(4 * block_sizes.max().unwrap_or(0));
+
         while let Prepared::Tokens(prompt) = prepared
             && !prompt.text.is_complete()
         {
             prompt.tokenize(prompt.text.ids().len() + step)?;
             step *= 2;
+
             let source = self.key_source(target, prepared);
             if !prepared.is_complete()
                 && !lookup::holds_last(queries, plans, &source)
@@ -376,5 +362,102 @@ impl Scoring {
             }
         }
         Ok(())
+    }
+}
+
+/// The holders of a publisher that can match a prompt of `model`.
+fn holders_of_model(known: &KnownPublisher, model: &str) -> [Option<Holder>; 2] {
+    // The model of a publisher that is known only from routes is unknown. Its keys match only if the
+    // model is the same.
+    if known.is_routed_only() || serves(known, model) {
+        [known.holder, known.speculative]
+    } else {
+        [None, None]
+    }
+}
+
+/// The ways in which this cluster's endpoints may have keyed the prompt.
+fn key_plans(
+    view: &View,
+    target: &Target<'_>,
+    prepared: &Prepared,
+    warnings: &mut Warnings,
+) -> Result<Vec<KeyPlan>, ScoreError> {
+    let mut spaces = target.spaces(&view.directories());
+    target.warn(&spaces, warnings);
+
+    // Routes can be recorded before the first event.
+    if spaces.is_empty() && matches!(prepared, Prepared::Tokens(_)) {
+        spaces.extend(target.configured_space());
+    }
+    keys::plans(target, &spaces, prepared)
+}
+
+/// Turns the matches in one store into rows of the answer.
+struct StoreRows<'a> {
+    scoring: &'a Scoring,
+    query: &'a ScoreQuery,
+    candidates: &'a CandidateSet<'a>,
+    plans: &'a [KeyPlan],
+    source: &'a KeySource<'a>,
+}
+
+impl StoreRows<'_> {
+    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch], listing: &mut Listing<'_>) {
+        let directory = store.content.directory();
+        let basis = ScoreBasis {
+            weights: &self.scoring.weights.overridden(&self.query.weights),
+            prompt_tokens: self.source.prepared.prompt_tokens(),
+            keys: self.source.prepared.keys(),
+        };
+        let mut rows = matched_rows(&directory, matches, &basis, self.plans.len() <= 1);
+
+        let shared_tiers = &self.scoring.shared_tiers;
+        if self.query.include_servable || !shared_tiers.is_empty() {
+            // Among several stores, a candidate that none of them knows belongs to none.
+            let named = if self.scoring.replicas.are_several() {
+                &[][..]
+            } else {
+                &self.query.candidates
+            };
+            let tiers = TierLookup {
+                query: store,
+                directory: &directory,
+                source: self.source,
+                basis: &basis,
+                candidates: self.candidates,
+                named,
+            };
+            for plan in self.plans {
+                tiers.add(plan, shared_tiers, self.query.include_servable, &mut rows);
+            }
+        }
+
+        // Endpoints that have stored nothing yet most likely use the block format of all others.
+        let common_format = BlockFormat::of_all(self.plans.iter().map(|plan| &*plan.space));
+        let model = &self.source.target.model;
+        listing.add(store.content, &directory, rows, |known| {
+            let space = known.spaces.iter().find(|space| space.model == *model);
+            let format = space.map(|space| (&**space).into()).or(common_format);
+            serves(known, model).then(|| Row::unmatched(known, format))
+        });
+    }
+}
+
+/// Sets the answer's fields about the model and the prompt.
+fn describe_prompt(
+    answer: &mut ScoreResponse,
+    target: &Target<'_>,
+    prepared: Prepared,
+    include_token_ids: bool,
+) {
+    answer.model.clone_from(&target.model);
+    answer.lora = target.lora.as_ref().map(|lora| lora.name.clone());
+
+    answer.prompt_tokens = prepared.prompt_tokens().unwrap_or(0);
+    answer.prompt_tokens_estimated = !prepared.is_complete();
+    answer.set_prompt_extent(prepared.extent());
+    if include_token_ids && let Prepared::Tokens(prompt) = prepared {
+        answer.token_ids = prompt.text.into_ids();
     }
 }

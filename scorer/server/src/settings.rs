@@ -104,25 +104,25 @@ impl ScorerSettings {
     }
 
     pub fn request_limits(&self) -> RequestLimits {
-        let trusted = usize::from(self.trust_request_chat_template);
+        let template_bytes = if self.trust_request_chat_template {
+            RenderLimits::REQUEST_TEMPLATE_BYTES
+        } else {
+            0
+        };
         RequestLimits {
             body_bytes: self.request_bytes.as_usize(),
-            template_bytes: trusted * RenderLimits::REQUEST_TEMPLATE_BYTES,
+            template_bytes,
             ..RequestLimits::default()
         }
     }
 
     /// The valid entries of `instances`.
     pub fn instance_names(&self) -> InstanceNames {
-        let named = self.instances.iter();
-        let named = named.filter_map(|(endpoint, id)| Some((endpoint.parse().ok()?, id.clone())));
-        InstanceNames::new(named.collect())
-    }
-
-    /// A note on the settings that are set but have no effect.
-    pub fn without_effect(&self) -> Option<&'static str> {
-        self.token_cache
-            .map(|_| "scorer.token_cache does nothing: leave it out")
+        let ids = self
+            .instances
+            .iter()
+            .filter_map(|(endpoint, id)| Some((endpoint.parse().ok()?, id.clone())));
+        InstanceNames::new(ids.collect())
     }
 
     pub fn validate(&self, mistakes: &mut Mistakes) {
@@ -139,6 +139,7 @@ impl ScorerSettings {
                 mistakes.push("instances", error, "endpoints as cluster/ip:port");
             }
         }
+
         mistakes.at_least_one(&[("in_flight", self.in_flight), ("streams", self.streams)]);
         mistakes.some_time(&[("estimated_lifetime", self.estimated_lifetime)]);
         if let Some(size) = self.index_memory.filter(|size| size.bytes() < 1 << 20) {
@@ -147,10 +148,14 @@ impl ScorerSettings {
         if (1..1 << 20).contains(&self.key_cache.bytes()) {
             mistakes.push("key_cache", self.key_cache, "0, or at least 1MiB");
         }
+
         for (index, tier) in self.shared_tiers.iter().enumerate() {
-            mistakes.below(format_args!("shared_tiers.{index}"), |it| tier.validate(it));
+            mistakes.below(format_args!("shared_tiers.{index}"), |mistakes| {
+                tier.validate(mistakes)
+            });
         }
         self.check_stores(mistakes);
+
         let same_port = self.grpc.port() == self.http.port() && self.grpc.port() != 0;
         if same_port && self.grpc.host() == self.http.host() {
             mistakes.push("http", &self.http, "another port than scorer.grpc");

@@ -16,7 +16,7 @@ use scorer_prompt::{
 pub struct Prompts {
     library: Arc<ModelLibrary>,
     limits: RequestLimits,
-    /// Prompts are expected, or one has had to do without a tokenizer.
+    /// Whether prompts are expected, or a prompt has come whose model had no tokenizer.
     pub(crate) needs_tokenizers: AtomicBool,
 }
 
@@ -52,6 +52,21 @@ pub(crate) struct TokenPrompt {
 }
 
 impl TokenPrompt {
+    /// A whole prompt that the engine may find in its cache.
+    fn new(
+        text: PromptText,
+        tokenizer: Option<(Arc<Model>, &'static str)>,
+        extras: PromptExtras,
+    ) -> Self {
+        Self {
+            text: Box::new(text),
+            tokenizer,
+            extras,
+            extent: PromptExtent::Whole,
+            bypasses_cache: false,
+        }
+    }
+
     /// Tokenises until at least `tokens` ids are known or the prompt ends.
     pub(crate) fn tokenize(&mut self, tokens: usize) -> Result<(), PromptsError> {
         if let Some((model, field)) = &self.tokenizer {
@@ -171,8 +186,11 @@ impl Prompts {
             Input::Responses(bytes) => (Some(ChatInterface::Responses), bytes),
             Input::Messages(bytes) => (Some(ChatInterface::Messages), bytes),
         };
-        let (bytes, document) = (&bytes[..], document.take());
-        let body = Body { bytes, document };
+
+        let body = Body {
+            bytes: &bytes[..],
+            document: document.take(),
+        };
         let parsed = match interface {
             Some(interface) => ChatBody::of_body(interface, body, &self.limits)
                 .map(|chat| Parsed::Chat(field, Box::new(chat))),
@@ -191,6 +209,7 @@ impl Prompts {
         max_bytes: usize,
     ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
         self.needs_tokenizers.store(true, Ordering::Relaxed);
+
         let kind = input.kind();
         let plain = match self.parse(input, document)? {
             Parsed::Text(text) => PlainPrompt::of_text(text, max_bytes),
@@ -214,77 +233,108 @@ impl Prompts {
         parsed: Parsed,
         extras: PromptExtras,
     ) -> Result<Prepared, PromptsError> {
-        let salt = extras.salt.as_ref();
-        let failed = |field| move |error| PromptsError::Prompt { field, error };
-        let (mut extent, mut bypasses_cache) = (PromptExtent::Whole, false);
-        let (text, tokenizer) = match parsed {
+        let prompt = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
-            Parsed::Tokens(ids) => (PromptText::of_ids(ids), None),
-            Parsed::Text(text) => {
-                let options = TokenizeOptions {
-                    add_special_tokens: true,
-                    truncate: None,
-                    truncate_right: false,
-                };
-                let model = self.model(model)?;
-                let text = model.begin(text, options, salt);
-                (text.map_err(failed("text"))?, Some((model, "text")))
-            }
-            Parsed::Chat(field, body) => {
-                // A fault of the body is reported before a missing tokenizer.
-                let model = self.model(model);
-                let chat = match &model {
-                    Ok(model) => model.read_chat(*body),
-                    Err(_) => body.into_chat(),
-                };
-                let chat = chat.map_err(|error| PromptsError::Body { field, error })?;
-                let model = model?;
-                bypasses_cache = chat.prompt_logprobs().bypass_cache_of(model.engine());
-                let text = model.begin_chat(chat, salt);
-                let text = text.map_err(failed(field))?;
-                if text.until_media() {
-                    extent = PromptExtent::UntilMedia;
-                }
-                (text, Some((model, field)))
-            }
-            Parsed::Completion(request) => {
-                extent = extent_of(&request);
-                let engine = self.library.loaded(model).map(|model| model.engine());
-                bypasses_cache = request
-                    .prompt_logprobs()
-                    .bypass_cache_of(engine.unwrap_or_default());
-                let options = request.tokenize_options();
-                let field = "completion";
-                let (prompt, suffix) = request.into_first_prompt();
-                match prompt {
-                    CompletionPrompt::Text(text) => {
-                        let model = self.model(model)?;
-                        let text = model.completion_text(text, suffix.as_deref());
-                        let options = model.completion_options(options);
-                        let text = model.begin(text, options, salt);
-                        (text.map_err(failed(field))?, Some((model, field)))
-                    }
-                    // Ready-made tokens need no tokenizer, and so no model files.
-                    CompletionPrompt::Tokens(ids) if options.truncate.is_none() => {
-                        (PromptText::of_ids(ids), None)
-                    }
-                    CompletionPrompt::Tokens(ids) => {
-                        let model = self.model(model)?;
-                        let ids = model.truncate(ids, model.completion_options(options));
-                        (PromptText::of_ids(ids.map_err(failed(field))?), None)
-                    }
-                }
-            }
+            Parsed::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
+            Parsed::Text(text) => self.prepare_text(model, text, extras)?,
+            Parsed::Chat(field, body) => self.prepare_chat(model, field, *body, extras)?,
+            Parsed::Completion(request) => self.prepare_completion(model, *request, extras)?,
         };
-        Ok(Prepared::Tokens(TokenPrompt {
-            text: Box::new(text),
-            tokenizer,
-            extras,
-            extent,
-            bypasses_cache,
-        }))
+        Ok(Prepared::Tokens(prompt))
     }
 
+    fn prepare_text(
+        &self,
+        model: &str,
+        text: String,
+        extras: PromptExtras,
+    ) -> Result<TokenPrompt, PromptsError> {
+        let field = "text";
+        let options = TokenizeOptions {
+            add_special_tokens: true,
+            truncate: None,
+            truncate_right: false,
+        };
+
+        let model = self.model(model)?;
+        let text = model
+            .begin(text, options, extras.salt.as_ref())
+            .map_err(|error| PromptsError::Prompt { field, error })?;
+        Ok(TokenPrompt::new(text, Some((model, field)), extras))
+    }
+
+    fn prepare_chat(
+        &self,
+        model: &str,
+        field: &'static str,
+        body: ChatBody,
+        extras: PromptExtras,
+    ) -> Result<TokenPrompt, PromptsError> {
+        // A fault of the body is reported before a missing tokenizer.
+        let model = self.model(model);
+        let read = match &model {
+            Ok(model) => model.read_chat(body),
+            Err(_) => body.into_chat(),
+        };
+        let chat = read.map_err(|error| PromptsError::Body { field, error })?;
+        let model = model?;
+
+        let bypasses_cache = chat.prompt_logprobs().bypass_cache_of(model.engine());
+        let text = model
+            .begin_chat(chat, extras.salt.as_ref())
+            .map_err(|error| PromptsError::Prompt { field, error })?;
+
+        let mut prompt = TokenPrompt::new(text, Some((model, field)), extras);
+        prompt.bypasses_cache = bypasses_cache;
+        if prompt.text.until_media() {
+            prompt.extent = PromptExtent::UntilMedia;
+        }
+        Ok(prompt)
+    }
+
+    fn prepare_completion(
+        &self,
+        model: &str,
+        request: CompletionRequest,
+        extras: PromptExtras,
+    ) -> Result<TokenPrompt, PromptsError> {
+        let field = "completion";
+        let failed = |error| PromptsError::Prompt { field, error };
+        let extent = extent_of(&request);
+        let engine = self.library.loaded(model).map(|model| model.engine());
+        let bypasses_cache = request
+            .prompt_logprobs()
+            .bypass_cache_of(engine.unwrap_or_default());
+
+        let options = request.tokenize_options();
+        let (first, suffix) = request.into_first_prompt();
+        let mut prompt = match first {
+            CompletionPrompt::Text(text) => {
+                let model = self.model(model)?;
+                let text = model.completion_text(text, suffix.as_deref());
+                let options = model.completion_options(options);
+                let text = model
+                    .begin(text, options, extras.salt.as_ref())
+                    .map_err(failed)?;
+                TokenPrompt::new(text, Some((model, field)), extras)
+            }
+            CompletionPrompt::Tokens(mut ids) => {
+                // Ready-made tokens need the model's files only to be truncated.
+                if options.truncate.is_some() {
+                    let model = self.model(model)?;
+                    let options = model.completion_options(options);
+                    ids = model.truncate(ids, options).map_err(failed)?;
+                }
+                TokenPrompt::new(PromptText::of_ids(ids), None, extras)
+            }
+        };
+
+        prompt.extent = extent;
+        prompt.bypasses_cache = bypasses_cache;
+        Ok(prompt)
+    }
+
+    /// A model's tokenizer and templates. The first call for a model starts to load them.
     pub(crate) fn model(&self, model: &str) -> Result<Arc<Model>, PromptsError> {
         self.library
             .try_get(model)

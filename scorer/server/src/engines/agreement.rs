@@ -69,22 +69,32 @@ impl Agreement {
     /// probe, since they may lack what the probe has.
     pub(crate) fn is_doubted(&self, model: &str, input: &str) -> bool {
         let models = self.0.read();
-        let api = APIS.iter().position(|api| *api == input);
-        models.get(model).zip(api).is_some_and(|(model, api)| {
-            let is_chat = input != "completion";
-            let mut probes = model.probes.values().flatten();
-            let hits = &model.hits[api];
-            hits.finding.is_some() || (!hits.agree() && probes.any(|it| it.is_chat == is_chat))
-        })
+        let Some(model) = models.get(model) else {
+            return false;
+        };
+        let Some(api) = APIS.iter().position(|api| *api == input) else {
+            return false;
+        };
+
+        let hits = &model.hits[api];
+        let is_chat = input != "completion";
+        let mut probes = model.probes.values().flatten();
+        hits.finding.is_some() || (!hits.agree() && probes.any(|probe| probe.is_chat == is_chat))
     }
 
     /// The first probe that differs, and the APIs whose hits do.
     pub(super) fn finding(&self, model: &str) -> Option<String> {
         let models = self.0.read();
         let model = models.get(model)?;
-        let probe = model.probes.values().flatten().next();
+
+        let probe = model
+            .probes
+            .values()
+            .flatten()
+            .next()
+            .map(|probe| &*probe.text);
         let hits = model.hits.iter().filter_map(|hits| hits.finding.as_deref());
-        let found: Vec<_> = probe.map(|it| &*it.text).into_iter().chain(hits).collect();
+        let found: Vec<_> = probe.into_iter().chain(hits).collect();
         (!found.is_empty()).then(|| found.join("; "))
     }
 
@@ -99,11 +109,14 @@ impl Agreement {
             }
             return;
         };
+
         if before.is_none() {
             let difference = &first.text;
             tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
             // Earlier agreement was with other engines.
-            known.hits.iter_mut().for_each(|hits| hits.latest.clear());
+            for hits in &mut known.hits {
+                hits.latest.clear();
+            }
         }
         known.probes.insert(version.to_owned(), differences);
     }
@@ -116,9 +129,12 @@ impl Agreement {
             hits.latest.pop_front();
         }
         hits.latest.push_back(difference.is_some());
+
         let different = hits.latest.iter().filter(|differs| **differs).count();
         let api = APIS[api];
-        if let Some(last) = difference.filter(|_| different >= DIFFERENT_MIN) {
+        if different >= DIFFERENT_MIN
+            && let Some(last) = difference
+        {
             let difference = format!(
                 "{different} of the last {} cache hits of {api} requests were not as predicted; \
                  last, {} tokens were predicted and the engine {} reported {}",

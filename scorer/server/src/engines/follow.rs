@@ -14,8 +14,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::call::TokenizeError;
-use super::judge::{Difference, template_of};
-use super::peers::Peer;
+use super::clients::IdentifiedEngine;
+use super::comparisons::{Difference, template_of};
 use super::served::{ServedModels, rules_of};
 use super::{Probe, agreement::ProbeDifference};
 use crate::scoring::Scoring;
@@ -33,17 +33,20 @@ impl Scoring {
     pub fn describe(&self, engines: &[Arc<EngineDescription>]) {
         let served = Arc::new(ServedModels::new(engines, self.catalog()));
         let before = std::mem::replace(&mut *self.engines().served.write(), Arc::clone(&served));
+
         for engine in engines {
             let address = engine.location.address.to_string();
             self.replicas()
                 .set_decode_engine(&address, engine.only_decodes);
         }
+
         let library = self.library();
         for (name, base) in served.bases() {
             // Events may have any of the names.
             for name in base.names.iter().map(String::as_str).chain([name]) {
                 library.describe(name, base.root.as_deref(), base.rules());
             }
+
             let known = before.find(name);
             if known.is_none_or(|(_, known, _)| known.root != base.root) {
                 // Starts the load. The library logs the reason of a failure.
@@ -83,28 +86,22 @@ pub(crate) async fn follow(scoring: &Arc<Scoring>, descriptions: Descriptions) {
     }
 }
 
+/// Keeps the tokenizers of the pool's models loaded, and set to their engines' rules.
 async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
     let library = scoring.library();
-    // Each is tried or logged once.
-    let (mut failed, mut missing) = (HashSet::<(String, String)>::new(), HashSet::new());
+    let mut failed_rules = HashSet::new();
+    let mut logged_missing = HashSet::new();
     scoring.describe(&descriptions.borrow_and_update());
+
     loop {
         let served = scoring.engines().served();
         for (model, base) in served.bases() {
             for name in base.names.iter().map(String::as_str).chain([model]) {
-                let rules = (name.to_owned(), library.engine(name).to_string());
-                if scoring.has_old_rules(name) && !failed.contains(&rules) {
-                    let (library, name) = (Arc::clone(library), name.to_owned());
-                    let reload = move || library.set_engine(&name, library.engine(&name));
-                    if let Ok(Err(error)) = spawn_blocking(reload).await {
-                        let error = with_causes(&error);
-                        tracing::warn!(model, error, "the engine's rules cannot be applied");
-                        failed.insert(rules);
-                    }
-                }
+                apply_new_rules(scoring, model, name, &mut failed_rules).await;
             }
+
             let is_missing = !library.is_loading(model) && library.loaded(model).is_none();
-            if is_missing && missing.insert(model.to_owned()) {
+            if is_missing && logged_missing.insert(model.to_owned()) {
                 tracing::warn!(
                     model,
                     "no tokenizer: prompts are compared as text; \
@@ -112,10 +109,14 @@ async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
                 );
             }
         }
-        missing.retain(|model| served.find(model).is_some());
-        failed.retain(|(name, _)| library.loaded(name).is_some());
-        let is_loading = library.is_loading_any();
-        let tick = if is_loading { LOADING_TICK } else { TICK };
+        logged_missing.retain(|model| served.find(model).is_some());
+        failed_rules.retain(|(name, _)| library.loaded(name).is_some());
+
+        let tick = if library.is_loading_any() {
+            LOADING_TICK
+        } else {
+            TICK
+        };
         match timeout(tick, descriptions.changed()).await {
             Ok(Ok(())) => scoring.describe(&descriptions.borrow_and_update()),
             Ok(Err(_)) => return,
@@ -124,73 +125,129 @@ async fn prepare(scoring: &Arc<Scoring>, mut descriptions: Descriptions) {
     }
 }
 
-/// The last probes of one model at one version of an engine.
-struct Probed {
-    at: Instant,
+/// Reloads `model` under one of its names if its engines' rules have changed. `failed` has the names
+/// and rules that have failed, which are not tried again.
+async fn apply_new_rules(
+    scoring: &Scoring,
+    model: &str,
+    name: &str,
+    failed: &mut HashSet<(String, String)>,
+) {
+    let attempt = (name.to_owned(), scoring.library().engine(name).to_string());
+    if !scoring.has_old_rules(name) || failed.contains(&attempt) {
+        return;
+    }
+
+    let library = Arc::clone(scoring.library());
+    let name = name.to_owned();
+    let reload = move || library.set_engine(&name, library.engine(&name));
+    if let Ok(Err(error)) = spawn_blocking(reload).await {
+        let error = with_causes(&error);
+        tracing::warn!(model, error, "the engine's rules cannot be applied");
+        failed.insert(attempt);
+    }
+}
+
+/// A model at one kind and version of engine.
+#[derive(PartialEq, Eq, Hash)]
+struct ModelVersion {
+    model: String,
+    version: String,
+}
+
+/// The last probes of one [`ModelVersion`].
+struct ProbeRound {
+    ended_at: Instant,
     is_answered: bool,
-    /// The rules that our side was rendered by.
+    /// The rules by which the scorer rendered its side.
     rules: Engine,
-    /// How many rounds there were, so that each goes to another engine.
-    rounds: usize,
+    /// Counts the rounds, so that each goes to another engine.
+    number: usize,
 }
 
 async fn probe_new_versions(scoring: &Arc<Scoring>) {
     let agreement = &scoring.engines().agreement;
-    let mut probed: HashMap<(String, String), Probed> = HashMap::new();
+    let mut rounds: HashMap<ModelVersion, ProbeRound> = HashMap::new();
     loop {
         let served = scoring.engines().served();
-        let mut versions: HashMap<(String, String), Vec<&EngineDescription>> = HashMap::new();
-        for (model, base) in served.bases() {
-            for engine in &base.engines {
-                if let Some(version) = &engine.version {
-                    let key = (model.to_owned(), format!("{} {version}", engine.kind));
-                    versions.entry(key).or_default().push(engine);
-                }
-            }
+        let versions = engines_by_version(&served);
+
+        // The findings about a version end with its last engine.
+        for (gone, _) in rounds.extract_if(|key, _| !versions.contains_key(key)) {
+            agreement.probed(&gone.model, &gone.version, Vec::new());
         }
-        probed.retain(|key, _| {
-            let stays = versions.contains_key(key);
-            if !stays {
-                agreement.probed(&key.0, &key.1, Vec::new());
-            }
-            stays
-        });
+
         for (key, engines) in versions {
-            let (model, version) = &key;
-            if scoring.library().loaded(model).is_none() || scoring.has_old_rules(model) {
-                continue;
+            let last = rounds.get(&key);
+            if is_probe_due(scoring, &key.model, last) {
+                let number = last.map_or(0, |last| last.number + 1);
+                let round = probe(scoring, &key, engines[number % engines.len()], number).await;
+                rounds.insert(key, round);
             }
-            let (rules, last) = (scoring.library().engine(model), probed.get(&key));
-            let is_due = last.is_none_or(|last| {
-                let is_open = !last.is_answered || agreement.finding(model).is_some();
-                last.rules != rules || (is_open && last.at.elapsed() >= PROBE_INTERVAL)
-            });
-            if !is_due {
-                continue;
-            }
-            let rounds = last.map_or(0, |last| last.rounds + 1);
-            let engine = engines[rounds % engines.len()];
-            let found = compare(scoring, model, engine).await;
-            let last = Probed {
-                at: Instant::now(),
-                is_answered: found.is_ok(),
-                rules,
-                rounds,
-            };
-            match found {
-                Ok(differences) => agreement.probed(model, version, differences),
-                Err(error) => {
-                    let (engine, error) = (&engine.name, with_causes(&error));
-                    tracing::debug!(engine, error, "probes have no answer");
-                }
-            }
-            probed.insert(key, last);
         }
         sleep(TICK).await;
     }
 }
 
-/// The probes that differ. One that either side refuses says nothing.
+fn engines_by_version(served: &ServedModels) -> HashMap<ModelVersion, Vec<&EngineDescription>> {
+    let mut versions = HashMap::<_, Vec<&EngineDescription>>::new();
+    for (model, base) in served.bases() {
+        for engine in &base.engines {
+            if let Some(version) = &engine.version {
+                let key = ModelVersion {
+                    model: model.to_owned(),
+                    version: format!("{} {version}", engine.kind),
+                };
+                versions.entry(key).or_default().push(engine);
+            }
+        }
+    }
+    versions
+}
+
+fn is_probe_due(scoring: &Scoring, model: &str, last: Option<&ProbeRound>) -> bool {
+    if scoring.library().loaded(model).is_none() || scoring.has_old_rules(model) {
+        return false;
+    }
+    let Some(last) = last else {
+        return true;
+    };
+
+    let is_in_doubt = !last.is_answered || scoring.engines().agreement.finding(model).is_some();
+    last.rules != scoring.library().engine(model)
+        || (is_in_doubt && last.ended_at.elapsed() >= PROBE_INTERVAL)
+}
+
+/// Sends all probes to one engine, and records which of them differ.
+async fn probe(
+    scoring: &Arc<Scoring>,
+    ModelVersion { model, version }: &ModelVersion,
+    engine: &EngineDescription,
+    number: usize,
+) -> ProbeRound {
+    let rules = scoring.library().engine(model);
+    let compared = compare(scoring, model, engine).await;
+    let round = ProbeRound {
+        ended_at: Instant::now(),
+        is_answered: compared.is_ok(),
+        rules,
+        number,
+    };
+
+    match compared {
+        Ok(differences) => scoring
+            .engines()
+            .agreement
+            .probed(model, version, differences),
+        Err(error) => {
+            let error = with_causes(&error);
+            tracing::debug!(engine = &engine.name, error, "probes have no answer");
+        }
+    }
+    round
+}
+
+/// The probes that differ. A probe that either side refuses says nothing.
 async fn compare(
     scoring: &Arc<Scoring>,
     model: &str,
@@ -201,13 +258,17 @@ async fn compare(
     let (Some(rules), Some(Ok(loaded))) = (rules, scoring.library().known(model)) else {
         return Ok(differences);
     };
+
     // Before 0.33, vLLM's `/tokenize` does not know the format of gpt-oss.
     let knows_chats = !loaded.model.is_harmony() || rules.since(0, 33, 0);
     let client = EngineClient::new(engine.location.clone(), scoring.engines().key.clone());
+
+    // The probes must have a name that this engine knows.
     let served = scoring.engines().served();
     let is_ours = |id: &&str| served.find(id).is_some_and(|(base, ..)| base == model);
     let listed = engine.models.iter().flat_map(|list| list.base_models());
     let name = listed.map(|listed| listed.id.as_str()).find(is_ours);
+
     for probe in Probe::all(name.unwrap_or(model)) {
         if probe.is_chat && !knows_chats {
             continue;
@@ -225,9 +286,10 @@ async fn compare(
             ) => break,
             Err(error) => return Err(error),
         };
-        let peer = Peer::new(engine.location.address, rules);
+
+        let identified = IdentifiedEngine::new(engine.location.address, rules);
         let template = template_of(scoring, model, &loaded);
-        let difference = Difference::first(&ours, &theirs, peer, template);
+        let difference = Difference::first(&ours, &theirs, identified, template);
         differences.extend(difference.map(|difference| ProbeDifference {
             is_chat: probe.is_chat,
             text: format!("{difference}, in the probe \"{}\"", probe.name),
@@ -237,7 +299,10 @@ async fn compare(
 }
 
 async fn own_tokens(scoring: &Arc<Scoring>, model: &str, probe: &Probe) -> Option<Vec<TokenId>> {
-    let (scoring, model, input) = (Arc::clone(scoring), model.to_owned(), probe.input());
+    let scoring = Arc::clone(scoring);
+    let model = model.to_owned();
+    let input = probe.input();
+
     let tokenize = move || {
         let parsed = scoring.prompts().parse(input, &Default::default()).ok()?;
         let prepared = scoring

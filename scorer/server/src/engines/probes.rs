@@ -18,8 +18,8 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Roles, blanks, line ends, text beyond ASCII, text that looks like a special token, parts,
-    /// tools and thinking.
+    /// The probes cover roles, blanks, line ends, text beyond ASCII, text that looks like a special
+    /// token, content parts, tools and thinking.
     pub fn all(model: &str) -> Vec<Self> {
         let probe = |name, mut body: Value| {
             body["model"] = model.into();
@@ -29,6 +29,7 @@ impl Probe {
                 body: body.to_string().into(),
             }
         };
+
         let user = |text: &str| json!({"role": "user", "content": text});
         let turns = json!([
             {"role": "system", "content": "You are  helpful.\n"},
@@ -39,6 +40,7 @@ impl Probe {
         let parts = json!([{"role": "user", "content": [
             {"type": "text", "text": "One part."}, {"type": "text", "text": "Another."},
         ]}]);
+
         let city = json!({"type": "string", "description": "Such as K\u{f6}ln"});
         let tools = json!([{"type": "function", "function": {
             "name": "weather",
@@ -52,6 +54,7 @@ impl Probe {
                 "tool_calls": [{"id": "abc123xyz", "type": "function", "function": function}]},
             {"role": "tool", "tool_call_id": "abc123xyz", "content": "-3"},
         ]);
+
         // Each engine's `/tokenize` reads only one of the two names.
         let thought = json!([
             user("2 + 2?"),
@@ -59,6 +62,7 @@ impl Probe {
             user("And 3 + 3?"),
         ]);
         let off = json!({"enable_thinking": false});
+
         vec![
             probe(
                 "chat, one message",
@@ -91,9 +95,10 @@ impl Probe {
     }
 
     pub(super) fn input(&self) -> Input {
-        match self.is_chat {
-            true => Input::Chat(self.body.clone()),
-            false => Input::Completion(self.body.clone()),
+        if self.is_chat {
+            Input::Chat(self.body.clone())
+        } else {
+            Input::Completion(self.body.clone())
         }
     }
 }

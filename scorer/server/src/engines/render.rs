@@ -48,7 +48,7 @@ impl RenderRequest {
         model: &str,
         adapter: Option<&str>,
     ) -> Option<Self> {
-        let (render, own) = match input {
+        let (render, original) = match input {
             Input::Chat(_) => ("/v1/chat/completions/render", None),
             Input::Responses(body) => (RESPONSES, Some(body)),
             Input::Messages(body) => (MESSAGES, Some(body)),
@@ -56,13 +56,14 @@ impl RenderRequest {
             Input::Text(_) => ("/v1/completions/render", None),
             Input::Tokens(_) | Input::Keys(_) => return None,
         };
-        let mut own = own.and_then(|body| serde_json::from_slice(&body).ok());
+        let mut original = original.and_then(|body| serde_json::from_slice(&body).ok());
         let mut fields = match parsed {
             Parsed::Chat(_, chat) => chat.into_completions_body(Engine::default()).ok()?,
             Parsed::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
-            Parsed::Completion(_) => one_prompt(own.take()?)?,
+            Parsed::Completion(_) => one_prompt(original.take()?)?,
             Parsed::Tokens(_) | Parsed::Keys(_) => return None,
         };
+
         let has = |name: &str| fields.get(name).is_some_and(|value| !value.is_null());
         // Engines handle these two cases by probing their renderer. `/tokenize` does not.
         let is_probed = render == MESSAGES && (has("thinking_off") || has_late_system(&fields));
@@ -71,18 +72,19 @@ impl RenderRequest {
         let needs_new_tokenize = ["reasoning_effort", "documents", "response_format"]
             .into_iter()
             .any(has);
+
         fields.shift_remove("model");
         let plain = body(fields, adapter)?;
-        let read = prompts.parse(Input::Chat(plain.clone()), &Default::default());
-        let has_media = match read {
+        let has_media = match prompts.parse(Input::Chat(plain.clone()), &Default::default()) {
             Ok(Parsed::Chat(_, chat)) => chat.into_chat().is_ok_and(|chat| chat.has_media()),
             _ => false,
         };
+
         Some(Self {
             render,
-            names_model: adapter.is_some() || own.is_some(),
-            body: match own {
-                Some(own) => body(own, Some(adapter.unwrap_or(model)))?,
+            names_model: adapter.is_some() || original.is_some(),
+            body: match original {
+                Some(original) => body(original, Some(adapter.unwrap_or(model)))?,
                 None => plain.clone(),
             },
             plain,
@@ -105,12 +107,14 @@ impl RenderRequest {
         if path != TOKENIZE {
             return self.body.clone();
         }
+
         let mut fields: Value = serde_json::from_slice(&self.plain).unwrap_or_default();
         if let Some(mut chat) = self.chat_of_sglang(engine) {
             let model = fields.get_mut("model").map(Value::take);
             chat.extend(model.map(|model| ("model".to_owned(), model)));
             fields = chat.into();
         }
+
         for message in elements(&mut fields, "messages") {
             self.normalize_content(message);
             if let Engine::Vllm(_) = engine {
@@ -143,6 +147,7 @@ impl RenderRequest {
             let joined: String = texts.iter().filter_map(Value::as_str).collect();
             message["content"] = joined.into();
         }
+
         for part in elements(message, "content") {
             if part["type"] == "input_text" || part["type"] == "output_text" {
                 part["type"] = "text".into();
@@ -153,9 +158,11 @@ impl RenderRequest {
     /// Whether the engine's `/tokenize` returns the request's real ids. Before 0.33, vLLM's does
     /// not know the format of gpt-oss.
     pub(super) fn suits_tokenize(&self, engine: Engine) -> bool {
-        let newer = matches!(engine, Engine::Sglang(_)) || engine.since(0, 35, 0);
-        let known = newer || (!self.needs_new_tokenize && engine.since(0, 33, 0));
-        known && !self.needs_render && !self.has_media
+        if self.needs_render || self.has_media {
+            return false;
+        }
+        let reads_all_fields = matches!(engine, Engine::Sglang(_)) || engine.since(0, 35, 0);
+        reads_all_fields || (!self.needs_new_tokenize && engine.since(0, 33, 0))
     }
 
     /// Whether the engine's render endpoints can serve the request. Before vLLM 0.32 they returned
@@ -219,7 +226,10 @@ fn has_late_system(fields: &Map<String, Value>) -> bool {
 fn one_prompt(mut fields: Map<String, Value>) -> Option<Map<String, Value>> {
     let prompt = fields.get_mut("prompt")?;
     if let Value::Array(prompts) = prompt {
-        *prompt = prompts.pop().filter(|_| prompts.is_empty())?;
+        if prompts.len() != 1 {
+            return None;
+        }
+        *prompt = prompts.pop()?;
     }
     prompt.is_string().then_some(fields)
 }
@@ -272,6 +282,7 @@ impl EngineTokens {
     pub(super) fn read(answer: &[u8]) -> Result<Self, serde_json::Error> {
         let (RenderResponse::One(rendered) | RenderResponse::Each([rendered])) =
             serde_json::from_slice(answer)?;
+
         let mut items = Vec::new();
         if let Some(mut features) = rendered.features {
             for (kind, names) in features.mm_hashes {
@@ -291,6 +302,7 @@ impl EngineTokens {
         })
     }
 
+    /// About the memory that the tokens take in the cache.
     pub(super) fn bytes(&self) -> u64 {
         let items = self.items.iter().map(|item| item.identifier.len() + 64);
         (size_of_val(&*self.ids) + items.sum::<usize>() + 128) as u64

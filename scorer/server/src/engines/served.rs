@@ -44,18 +44,22 @@ impl ServedModels {
     }
 
     fn add(&mut self, engine: &Arc<EngineDescription>, list: &ModelList, catalog: &ModelCatalog) {
+        // Names with the same root are one model. A name without a root is a model of its own.
         let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
         for model in list.base_models() {
             let root = model.root.as_deref().filter(|root| !root.is_empty());
-            let own = if root.is_some() { "" } else { &model.id };
-            groups.entry((root, own)).or_default().push(model);
+            let own_name = if root.is_some() { "" } else { &model.id };
+            groups.entry((root, own_name)).or_default().push(model);
         }
+
         let mut bases = HashMap::new();
         for ((root, _), group) in groups {
             let configured = group.iter().find_map(|model| catalog.find(&model.id));
             let name = configured.map_or(&group[0].id, |(model, _)| &model.name);
             let base = self.bases.entry(name.clone()).or_default();
-            base.root = base.root.take().or_else(|| root.map(str::to_owned));
+            if base.root.is_none() {
+                base.root = root.map(str::to_owned);
+            }
             base.engines.push(Arc::clone(engine));
             for model in group {
                 if !base.names.contains(&model.id) {
@@ -64,19 +68,23 @@ impl ServedModels {
                 bases.insert(&model.id, name);
             }
         }
+
         for model in list.iter() {
-            let Some(base) = bases.get(model.parent.as_ref().unwrap_or(&model.id)) else {
-                continue;
-            };
-            let meaning = Some(Meaning {
-                base: (*base).clone(),
-                is_adapter: model.parent.is_some(),
-            });
-            let known = self.names.entry(model.id.clone());
-            let known = known.or_insert_with(|| meaning.clone());
-            if *known != meaning {
-                *known = None;
+            if let Some(base) = bases.get(model.parent.as_ref().unwrap_or(&model.id)) {
+                let meaning = Meaning {
+                    base: (*base).clone(),
+                    is_adapter: model.parent.is_some(),
+                };
+                self.add_name(&model.id, meaning);
             }
+        }
+    }
+
+    fn add_name(&mut self, name: &str, meaning: Meaning) {
+        match self.names.get_mut(name) {
+            None => _ = self.names.insert(name.to_owned(), Some(meaning)),
+            Some(Some(known)) if *known == meaning => {}
+            Some(ambiguous) => *ambiguous = None,
         }
     }
 
@@ -99,15 +107,18 @@ impl BaseModel {
     /// The rendering rules of most of its engines. They differ during an upgrade.
     pub(super) fn rules(&self) -> Option<Engine> {
         let mut counts: BTreeMap<String, (usize, Engine)> = BTreeMap::new();
-        let described = self.engines.iter();
-        for rules in described.filter_map(|engine| rules_of(engine.kind, engine.version.as_deref()))
-        {
-            counts.entry(rules.to_string()).or_insert((0, rules)).0 += 1;
+        for engine in &self.engines {
+            if let Some(rules) = rules_of(engine.kind, engine.version.as_deref()) {
+                let (count, _) = counts.entry(rules.to_string()).or_insert((0, rules));
+                *count += 1;
+            }
         }
-        let most = counts
+
+        // Unlike `max_by_key`, this takes the first among equals.
+        let (_, rules) = counts
             .into_values()
-            .min_by_key(|(count, _)| Reverse(*count));
-        most.map(|(_, rules)| rules)
+            .min_by_key(|(count, _)| Reverse(*count))?;
+        Some(rules)
     }
 }
 

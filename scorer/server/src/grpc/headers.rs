@@ -18,6 +18,7 @@ pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let value: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(value * 3600),
@@ -50,6 +51,7 @@ pub(super) fn map_stream_status(status: Status) -> Status {
 pub(super) fn map_unary_status<B>(mut response: Response<B>) -> Response<B> {
     let malformed = is_malformed(response.headers());
     if let Some(code) = response.headers_mut().get_mut("grpc-status") {
+        // 11 is "out of range", 8 "resource exhausted", 13 "internal" and 3 "invalid argument".
         if code == "11" {
             *code = HeaderValue::from_static("8");
         } else if code == "13" && malformed {

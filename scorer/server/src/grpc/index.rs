@@ -36,6 +36,7 @@ impl GrpcService {
                 (FailureKind::NotFound, seen)
             }
         };
+
         let names: Vec<_> = replicas.iter().map(|replica| replica.name()).collect();
         let text = format!("{seen}; set cluster to one of {}", names.join(", "));
         Err(Failure::of_field(kind, "cluster", text))
@@ -80,12 +81,14 @@ impl Index for GrpcService {
         let request = request.into_inner();
         let store = self.store(request.cluster.as_deref())?;
         let permit = self.scorer.open_stream().map_err(Failure::from)?;
+
         let items = store.watch_from(Position::requested(&request));
         let responses = items.map(move |item| {
             // The closure owns the permit, so dropping the stream releases it.
             let _ = &permit;
             item.map(WatchResponse::from).map_err(failure)
         });
+
         // A watch never ends by itself, so a shutdown must end it.
         let stopped = self.stop.clone().cancelled_owned();
         Ok(Response::new(Box::pin(responses.take_until(stopped))))

@@ -6,18 +6,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tower::ServiceBuilder;
 
-use super::{FRAME_BYTES, GrpcError, GrpcSettings, SMALL_MESSAGE_BYTES, headers, reflection};
+use super::{FRAME_BYTES, GrpcError, GrpcSettings, headers, with_reflection};
 
 /// Each service sets its own limits on messages and time.
 #[derive(Default)]
 pub struct MoreServices {
     pub routes: tonic::service::Routes,
-    /// For reflection.
+    /// The services' full names, for reflection.
     pub names: Vec<&'static str>,
 }
 
 impl MoreServices {
-    /// Serves them and reflection, without a scorer, until `stop`.
+    /// Serves these services and reflection, without a scorer, until `stop`.
     pub async fn serve(
         self,
         port: BoundPort,
@@ -30,8 +30,8 @@ impl MoreServices {
             ..Default::default()
         };
         let incoming = port.listen(connections, stop.clone());
-        let v1 = reflection(&self.names).build_v1()?;
-        let v1alpha = reflection(&self.names).build_v1alpha()?;
+        let services = with_reflection(self.routes, &self.names)?;
+
         let served = Server::builder()
             .layer(TraceRequests)
             .layer(access)
@@ -39,9 +39,7 @@ impl MoreServices {
             .max_concurrent_streams(settings.per_connection)
             .http2_keepalive_interval(Some(settings.keepalive))
             .max_frame_size(FRAME_BYTES)
-            .add_routes(self.routes)
-            .add_service(v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
-            .add_service(v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+            .add_routes(services)
             .serve_with_incoming_shutdown(
                 incoming.grpc(settings.last_answers),
                 stop.cancelled_owned(),

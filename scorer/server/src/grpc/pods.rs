@@ -32,8 +32,10 @@ impl IndexerService for GrpcService {
             .as_ref()
             .map(|query| query.candidates.clone())
             .unwrap_or_default();
+
         let query = query.map_err(Into::into);
         let outcome = self.scorer.score(Rpc::GetPodScores, query, timeout).await?;
+
         let scoring = self.scorer.scoring();
         let listed = outcome.rows.iter().map(|row| &row.publisher.endpoint);
         let view = View::of(scoring.replicas());
@@ -59,6 +61,7 @@ fn pod_scores(
         let best = scores.entry(pod).or_default();
         *best = best.max(score);
     };
+
     for row in outcome.rows.iter().filter(|row| row.held.matched > 0) {
         let score = weighted_blocks(row, weights);
         if set.is_all() {
@@ -68,6 +71,7 @@ fn pod_scores(
             add(candidates[index].to_string(), score);
         }
     }
+
     scores
         .into_iter()
         .map(|(pod, score)| PodScore { pod, score })

@@ -35,6 +35,7 @@ impl RoutesRpc for GrpcService {
             Some(rank) => format!("remove rank {rank} of {}", request.address),
             None => format!("remove {}", request.address),
         };
+
         let removed = self.routes.remove(request.try_into(), timeout).await;
         caller.audit(&change, removed.is_ok());
         let revision = removed?.0;

@@ -25,11 +25,8 @@ impl ScorerRpc for GrpcService {
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let query = ScoreQuery::try_from(request).map_err(Into::into);
-        let outcome = self
-            .scorer
-            .score(Rpc::Score, query, timeout)
-            .await
-            .map_err(Status::from)?;
+
+        let outcome = self.scorer.score(Rpc::Score, query, timeout).await?;
         Ok(Response::new(outcome.into_response(request_id)))
     }
 
@@ -40,7 +37,9 @@ impl ScorerRpc for GrpcService {
         requests: Request<Streaming<ScoreRequest>>,
     ) -> Result<Response<Self::ScoreStreamStream>, Status> {
         let permit = self.scorer.open_stream().map_err(Failure::from)?;
-        let (scorer, span) = (Arc::clone(&self.scorer), Span::current());
+        let scorer = Arc::clone(&self.scorer);
+        let span = Span::current();
+
         let answers = requests
             .into_inner()
             // On shutdown no more requests are read, but those already read are answered.
@@ -64,10 +63,12 @@ async fn answer(
 ) -> Result<ScoreResponse, Status> {
     let request = request.map_err(headers::map_stream_status)?;
     let request_id = truncated_id(&request.request_id);
-    let query = match request.request_id.is_empty() {
-        true => Err(InvalidQuery::RequestIdMissing.into()),
-        false => ScoreQuery::try_from(request).map_err(Into::into),
+    let query = if request.request_id.is_empty() {
+        Err(InvalidQuery::RequestIdMissing.into())
+    } else {
+        ScoreQuery::try_from(request).map_err(Into::into)
     };
+
     let work = scorer.score(Rpc::ScoreStream, query, None);
     // A panic must not end the stream and its other requests.
     let outcome = isolate_panic(scorer.metrics(), work).await.flatten();

@@ -43,6 +43,7 @@ pub(super) fn read(body: &[u8], from: usize, ids: &mut Vec<u32>) -> usize {
     if from < DIGITS {
         return from;
     }
+
     let rest = &body[from..];
     let first = rest.iter().take_while(|byte| byte.is_ascii_digit());
     match rest.get(first.count() + 1) {
@@ -69,11 +70,15 @@ fn digits(block: &[u8; BLOCK]) -> u64 {
 /// `GAP` is the length of the separator: `,` or `, `.
 #[inline]
 fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> usize {
-    let (mut block_at, mut start) = (from, from);
-    // Whether the byte before the block is a digit, and whether it ends a number.
-    let (mut digit_before, mut end_before) = (0, 0);
+    let mut block_offset = from;
+    // The offset of the first number that has not been read.
+    let mut start = from;
+    // 1 if the byte before the block is a digit, and 1 if that byte ends a number.
+    let mut digit_before = 0;
+    let mut end_before = 0;
     let mut read = [0; BLOCK];
-    while let Some(block) = block_from(body, block_at) {
+
+    while let Some(block) = block_from(body, block_offset) {
         let digits = digits(block);
         // With a one-byte separator, every non-digit ends a number, possibly an empty one.
         let (mut ends, stray) = match GAP {
@@ -81,16 +86,22 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
             _ => {
                 let ends = !digits & (digits << 1 | digit_before);
                 let gaps = ends | ends << 1 | end_before;
-                (digit_before, end_before) = (digits >> 63, ends >> 63);
+                digit_before = digits >> 63;
+                end_before = ends >> 63;
                 (ends, !digits & !gaps)
             }
         };
+
+        // The faults of all numbers in the block are combined without a branch.
         let block_start = start;
-        let (mut wrong_gaps, mut lengths, mut padded) = (0, 0, 0);
+        let mut wrong_gaps = 0;
+        let mut lengths = 0;
+        let mut padded = 0;
         let mut count = 0;
         while ends != 0 {
-            let end = block_at + ends.trailing_zeros() as usize;
+            let end = block_offset + ends.trailing_zeros() as usize;
             ends &= ends - 1;
+
             // The number's last eight bytes, and the two bytes after them.
             let around = body.get(end - DIGITS..);
             let Some(around) = around.and_then(|bytes| bytes.first_chunk::<{ DIGITS + 2 }>())
@@ -101,6 +112,7 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
             let length = end.wrapping_sub(start);
             let word = u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ ZEROS;
             let id = number(word & DIGIT_BYTES[length % 16]);
+
             wrong_gaps |= match GAP {
                 1 => u16::from(gap[0] ^ b','),
                 _ => u16::from_le_bytes(gap) ^ u16::from_le_bytes(*b", "),
@@ -108,24 +120,26 @@ fn read_gaps<const GAP: usize>(body: &[u8], from: usize, ids: &mut Vec<u32>) -> 
             // Length 0 sets all bits.
             lengths |= length.wrapping_sub(1);
             padded |= id.wrapping_sub(SMALLEST[length % 16]);
+
             read[count % BLOCK] = id;
             count += 1;
             start = end + GAP;
         }
+
         // Numbers are below 10^8, so the high bit of `padded` means that a subtraction wrapped: a
         // number has a leading zero.
         if stray != 0 || wrong_gaps != 0 || lengths >= DIGITS || padded >> 31 != 0 {
             return block_start;
         }
         ids.extend_from_slice(&read[..count % BLOCK]);
-        block_at += BLOCK;
+        block_offset += BLOCK;
     }
     start
 }
 
 #[inline]
-fn block_from(body: &[u8], at: usize) -> Option<&[u8; BLOCK]> {
-    body.get(at..)?.first_chunk()
+fn block_from(body: &[u8], offset: usize) -> Option<&[u8; BLOCK]> {
+    body.get(offset..)?.first_chunk()
 }
 
 /// The value of eight digits, the first digit in the lowest byte.

@@ -56,10 +56,10 @@ async fn answer(
 }
 
 fn reply(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Response, HttpFailure> {
-    let wanted = rows
+    let mut rows: Vec<_> = rows
         .iter()
-        .filter(|row| selection.wants(row, &http.instances));
-    let mut rows: Vec<_> = wanted.collect();
+        .filter(|row| selection.wants(row, &http.instances))
+        .collect();
     if selection.dialect == Dialect::Dynamo {
         if rows.is_empty()
             && let Some(failure) = selection.unknown_group()
@@ -68,10 +68,12 @@ fn reply(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Response, H
         }
         rows.retain(|row| row.held.matched > 0);
     }
+
     let listed = rows.iter().map(|row| &row.publisher.endpoint);
     let view = View::of(http.scorer.scoring().replicas());
     let shared = SharedAddresses::among(&view.directories(), listed);
     let counts = InstanceMatches::of(&rows, |endpoint| http.instances.id(endpoint, &shared));
+
     match selection.dialect {
         Dialect::Dynamo => json::ok_response(&replies::dynamo(&rows, &counts)),
         Dialect::Mooncake => json::ok_response(&replies::mooncake(&selection.group, &counts)),
@@ -100,8 +102,11 @@ fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
     let all = || directories.iter().flat_map(Directory::publishers);
     let shared = SharedAddresses::among(&directories, all().map(|known| &known.name.endpoint));
     let model = parameters.model_name.as_deref();
-    let group = parameters.routing_group.as_deref();
-    let group = group.filter(|group| *group != DEFAULT_GROUP);
+    let group = parameters
+        .routing_group
+        .as_deref()
+        .filter(|group| *group != DEFAULT_GROUP);
+
     let mut workers: BTreeMap<_, Value> = BTreeMap::new();
     for known in all() {
         let endpoint = &known.name.endpoint;
@@ -110,6 +115,7 @@ fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
         {
             continue;
         }
+
         let worker = workers.entry(endpoint).or_insert_with(|| {
             json!({
                 "instance_id": number_or_text(&http.instances.id(endpoint, &shared)),
@@ -122,7 +128,8 @@ fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
                 "listeners": {},
             })
         });
-        let (rank, address) = (known.name.rank.0.to_string(), endpoint.address());
+        let rank = known.name.rank.0.to_string();
+        let address = endpoint.address();
         worker["endpoints"][&rank] = address.into();
         worker["listeners"][&rank] = json!({ "endpoint": address, "status": "active" });
     }

@@ -31,14 +31,16 @@ impl InstanceNames {
     }
 
     /// Gives this id to all endpoints on the host of `url`. Fails if the host has a different id,
-    /// or if there is no room for another host.
+    /// or if the limit on hosts is reached.
     pub(super) fn register(&self, id: &str, url: &str) -> Result<(), Failure> {
         let host = Candidate::host_of(url.split_once("://").map_or(url, |(_, rest)| rest));
         if host.len() > limits::HOST_BYTES {
-            let (bytes, most) = (host.len(), limits::HOST_BYTES);
+            let bytes = host.len();
+            let most = limits::HOST_BYTES;
             let text = format!("the endpoint's host has {bytes} bytes; at most {most} are allowed");
             return Err(Failure::new(FailureKind::InvalidArgument, text));
         }
+
         let mut registered = self.registered.lock();
         match registered.get(host) {
             Some(known) if known == id => Ok(()),
@@ -72,14 +74,11 @@ impl InstanceNames {
     }
 
     fn assigned(&self, endpoint: &Endpoint) -> Option<Cow<'_, str>> {
-        let configured = self.ids.get(endpoint).map(|id| Cow::Borrowed(id.as_str()));
-        configured.or_else(|| {
-            let registered = self.registered.lock();
-            registered
-                .get(Candidate::host_of(endpoint.address()))
-                .cloned()
-                .map(Cow::Owned)
-        })
+        if let Some(configured) = self.ids.get(endpoint) {
+            return Some(Cow::Borrowed(configured));
+        }
+        let host = Candidate::host_of(endpoint.address());
+        self.registered.lock().get(host).cloned().map(Cow::Owned)
     }
 
     pub(super) fn id<'a>(
@@ -93,14 +92,14 @@ impl InstanceNames {
 
     /// Whether `id` in a request refers to this endpoint.
     pub(super) fn refers_to(&self, id: &str, endpoint: &Endpoint) -> bool {
-        match self.assigned(endpoint) {
-            Some(assigned) => assigned == id,
-            None => match id.split_once('/') {
-                Some((cluster, address)) => {
-                    cluster == endpoint.cluster() && address == endpoint.address()
-                }
-                None => id == endpoint.address(),
-            },
+        if let Some(assigned) = self.assigned(endpoint) {
+            return assigned == id;
+        }
+        match id.split_once('/') {
+            Some((cluster, address)) => {
+                cluster == endpoint.cluster() && address == endpoint.address()
+            }
+            None => id == endpoint.address(),
         }
     }
 }

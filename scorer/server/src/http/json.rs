@@ -37,6 +37,7 @@ pub fn read<T>(
             return Ok(read);
         }
     }
+
     // Errors come from the whole body, so that line and column are right.
     parse(&bytes, None)
 }
@@ -58,29 +59,38 @@ pub fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
             text,
         ));
     }
+
     serde_json::from_slice(body).map_err(|error| {
-        // Following the path costs time, so only a body that has failed pays for it.
-        let mut again = serde_json::Deserializer::from_slice(body);
-        let traced = serde_path_to_error::deserialize::<_, T>(&mut again).err();
-        let traced = traced.filter(|it| error.is_data() && it.path().iter().next().is_some());
-        not_json(
-            &error,
-            traced.map(|it| format!("{:.64}", it.path().to_string())),
-        )
+        let field = if error.is_data() {
+            field_at_fault::<T>(body)
+        } else {
+            None
+        };
+        not_json(&error, field)
     })
+}
+
+/// Parses the body again, to find the path of its first error. Following the path costs time, so
+/// only a body that has failed pays for it.
+fn field_at_fault<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Option<String> {
+    let mut deserializer = serde_json::Deserializer::from_slice(body);
+    let error = serde_path_to_error::deserialize::<_, T>(&mut deserializer).err()?;
+    let is_root = error.path().iter().next().is_none();
+    (!is_root).then(|| format!("{:.64}", error.path().to_string()))
 }
 
 /// The only input that is set, if any.
 pub fn one_input<T>(inputs: impl IntoIterator<Item = Option<T>>) -> Result<Option<T>, Failure> {
     let mut inputs = inputs.into_iter().flatten();
-    let (input, None) = (inputs.next(), inputs.next()) else {
+    let input = inputs.next();
+    if inputs.next().is_some() {
         let text = "several inputs are set; set one, such as text, chat or tokens";
         return Err(Failure::of_field(
             FailureKind::InvalidArgument,
             "input",
             text,
         ));
-    };
+    }
     Ok(input)
 }
 
@@ -149,8 +159,8 @@ impl From<Failure> for HttpFailure {
 impl IntoResponse for HttpFailure {
     fn into_response(self) -> Response {
         let Self(failure) = self;
-        let status = StatusCode::from_u16(failure.kind.http_status());
-        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status = StatusCode::from_u16(failure.kind.http_status())
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         error_response(status, &failure.message, failure.field.as_deref())
     }
 }

@@ -1,7 +1,7 @@
 //! Listings for operators: endpoints, sizes, blocks that endpoints share, and routing decisions.
 
 use std::collections::HashSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
@@ -45,17 +45,20 @@ pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFa
 
 fn sharing_json(scoring: &Scoring) -> Value {
     let view = View::of(scoring.replicas());
-    let (mut endpoints, mut groups) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut groups = Vec::new();
+
     for content in view.contents() {
         // Routes have holders of their own, and say only where a request went.
         let confirmed: HashSet<_> = content
             .directory()
             .publishers()
-            .filter_map(|it| it.holder)
+            .filter_map(|known| known.holder)
             .collect();
         let sharing = content
             .index()
             .sharing(&|holder| confirmed.contains(&holder));
+
         let directory = content.directory();
         for known in directory.publishers() {
             let Some(holder) = known.holder else { continue };
@@ -76,11 +79,12 @@ fn sharing_json(scoring: &Scoring) -> Value {
 }
 
 fn group_json(group: &SharedBlocks, directory: &Directory) -> Value {
-    let known = group.holders.iter();
-    let known = known.filter_map(|holder| Some(directory.holder(*holder)?.0));
-    let named: Vec<_> = known
+    let named: Vec<_> = group
+        .holders
+        .iter()
+        .filter_map(|holder| directory.holder(*holder))
         .take(GROUP_NAMES_MAX)
-        .map(|known| known.name.to_string())
+        .map(|(known, _)| known.name.to_string())
         .collect();
     json!({ "blocks": group.blocks, "endpoints": group.holders.len(), "named": named })
 }
@@ -98,13 +102,13 @@ pub(super) async fn decisions(
 ) -> Result<Response, HttpFailure> {
     let wanted = json::parameters(parameters)?;
     let limit = wanted.limit.unwrap_or(DECISIONS_DEFAULT).min(DECISIONS_MAX);
+
     let decisions = http.scorer.decisions();
     let latest = decisions.latest(wanted.request_id.as_deref(), limit);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.map_or(0, |now| now.as_millis() as u64);
+    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
     json::ok_response(&json!({
         "decisions": latest,
-        "requests_per_second": decisions.requests_per_second(now),
+        "requests_per_second": decisions.requests_per_second(now_ms),
     }))
 }
 

@@ -66,6 +66,7 @@ async fn record(
         lifetime_ms: route.lifetime_ms,
         capacity: route.capacity,
     };
+
     let revision = routes.record(route.try_into(), None).await?.0;
     json::ok_response(&serde_json::json!({ "revision": revision }))
 }

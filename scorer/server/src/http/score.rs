@@ -20,15 +20,17 @@ pub(super) async fn score(
 ) -> Result<Response, HttpFailure> {
     let request = json::read(body, "tokens", ScoreJson::read)?;
     let request_id = request.request_id.clone();
-    let estimated = request.estimation.is_some();
-    let is_counted = !estimated && !matches!(request.input, Some(Input::Keys(_)));
+    let is_estimated = request.estimation.is_some();
+    let is_counted = !is_estimated && !matches!(request.input, Some(Input::Keys(_)));
+
     let query = ScoreQuery::try_from(request).map_err(Into::into);
     let outcome = http.scorer.score(Rpc::HttpScore, query, None).await?;
     let answer = outcome.into_response(request_id);
+
     // A count of 0 is written as unknown. Only the request shows that it is a real one.
     let zero = match (answer.prompt_tokens, answer.prompt_blocks) {
         (0, _) if is_counted => "prompt_tokens",
-        (_, 0) if estimated => "prompt_blocks",
+        (_, 0) if is_estimated => "prompt_blocks",
         _ => return json::ok_response(&answer),
     };
     let mut answer = serde_json::json!(answer);
@@ -111,6 +113,7 @@ impl ScoreJson<'_> {
             self.token_ids_le.map(|ids| Input::TokenIdsLe(ids.0)),
             self.keys.map(|keys| Input::Keys(keys.into())),
         ])?;
+
         Ok(ScoreRequest {
             request_id: self.request_id,
             model: self.model,

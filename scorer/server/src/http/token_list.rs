@@ -19,16 +19,16 @@ pub(super) struct TokenList {
 /// Finds the top-level member `field`, if it is a plainly written list of 32-bit numbers. The bytes
 /// after the list are not examined.
 pub(super) fn find(body: &[u8], field: &str) -> Option<TokenList> {
-    let mut reader = Reader { body, at: 0 };
+    let mut reader = Reader { body, offset: 0 };
     reader.expect(b'{')?;
     loop {
         let name = reader.plain_string()?;
         reader.expect(b':')?;
         reader.skip_whitespace();
         if name == field.as_bytes() {
-            let start = reader.at;
+            let start = reader.offset;
             let ids = reader.list()?;
-            let range = start..reader.at;
+            let range = start..reader.offset;
             return Some(TokenList { ids, range });
         }
         reader.skip_value()?;
@@ -38,35 +38,40 @@ pub(super) fn find(body: &[u8], field: &str) -> Option<TokenList> {
 
 struct Reader<'a> {
     body: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     fn peek(&self) -> Option<u8> {
-        self.body.get(self.at).copied()
+        self.body.get(self.offset).copied()
     }
 
     fn skip_whitespace(&mut self) {
         while let Some(b' ' | b'\n' | b'\r' | b'\t') = self.peek() {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
     /// Skips whitespace and the byte `wanted`.
     fn expect(&mut self, wanted: u8) -> Option<()> {
         self.skip_whitespace();
-        (self.peek()? == wanted).then(|| self.at += 1)
+        if self.peek()? != wanted {
+            return None;
+        }
+        self.offset += 1;
+        Some(())
     }
 
     /// The bytes of a string without escapes.
     fn plain_string(&mut self) -> Option<&'a [u8]> {
         self.expect(b'"')?;
-        let rest = self.body.get(self.at..)?;
+        let rest = self.body.get(self.offset..)?;
         let length = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-        (rest[length] == b'"').then(|| {
-            self.at += length + 1;
-            &rest[..length]
-        })
+        if rest[length] != b'"' {
+            return None;
+        }
+        self.offset += length + 1;
+        Some(&rest[..length])
     }
 
     /// Skips a string, number, boolean or null, but no array or object.
@@ -75,7 +80,7 @@ impl<'a> Reader<'a> {
             return self.plain_string().map(|_| ());
         }
         while let Some(b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'+' | b'.') = self.peek() {
-            self.at += 1;
+            self.offset += 1;
         }
         Some(())
     }
@@ -83,11 +88,13 @@ impl<'a> Reader<'a> {
     fn list(&mut self) -> Option<Vec<u32>> {
         self.expect(b'[')?;
         self.skip_whitespace();
+
         // Sized for five-digit ids and their commas. With shorter ids the vector grows.
-        let mut ids = Vec::with_capacity((self.body.len() - self.at) / 6 + 1);
-        let mut rest = self
-            .body
-            .get(decimals::read(self.body, self.at, &mut ids)..)?;
+        let mut ids = Vec::with_capacity((self.body.len() - self.offset) / 6 + 1);
+        let unread = decimals::read(self.body, self.offset, &mut ids);
+
+        // The last numbers, and all from an unusual separator on, are read one by one.
+        let mut rest = self.body.get(unread..)?;
         loop {
             let (id, digits) = number(rest)?;
             ids.push(id);
@@ -96,7 +103,7 @@ impl<'a> Reader<'a> {
                 other => match other.trim_ascii_start() {
                     [b',', next @ ..] => next.trim_ascii_start(),
                     [b']', after @ ..] => {
-                        self.at = self.body.len() - after.len();
+                        self.offset = self.body.len() - after.len();
                         return Some(ids);
                     }
                     _ => return None,

@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use proto_api::ReplicaState;
 use scorer_index::IndexStats;
 
+use crate::compat::{TOKEN_CACHE_COUNTERS, TOKEN_CACHE_GAUGES, TOKEN_CACHE_HELP};
 use crate::replica::{Replica, Replicas};
 use crate::scoring::KeyCache;
 
@@ -30,61 +31,107 @@ struct ReplicaSample {
     index: IndexStats,
 }
 
-#[rustfmt::skip]
 const GAUGES: [ReplicaMetric; 10] = [
-    ("revision", "Revision up to which answers count everything", |_, read| read.revision),
-    ("age_milliseconds", "Time since the store was last heard", |replica, _| replica.age_ms()),
-    ("live", "1 while the store is heard",
-        |replica, _| u64::from(replica.state() == ReplicaState::Live)),
-    ("loaded", "1 once a first snapshot has been taken over",
-        |replica, _| u64::from(replica.is_complete())),
-    ("followed", "1 while the follower runs; 0 before the end is a fault",
-        |replica, _| u64::from(replica.is_followed())),
-    ("store_went_back",
+    (
+        "revision",
+        "Revision up to which answers count everything",
+        |_, sample| sample.revision,
+    ),
+    (
+        "age_milliseconds",
+        "Time since the store was last heard",
+        |replica, _| replica.age_ms(),
+    ),
+    ("live", "1 while the store is heard", |replica, _| {
+        u64::from(replica.state() == ReplicaState::Live)
+    }),
+    (
+        "loaded",
+        "1 once a first snapshot has been taken over",
+        |replica, _| u64::from(replica.is_complete()),
+    ),
+    (
+        "followed",
+        "1 while the follower runs; 0 before the end is a fault",
+        |replica, _| u64::from(replica.is_followed()),
+    ),
+    (
+        "store_went_back",
         "1 while the store keeps offering an older history than was answered from",
-        |replica, _| u64::from(replica.store_went_back())),
-    ("publishers", "Endpoints times ranks", |_, read| read.publishers),
-    ("memberships", "(endpoint, medium, block) triples", |_, read| read.index.memberships),
-    ("blocks", "Distinct blocks", |_, read| read.index.blocks as u64),
-    ("index_bytes", "Memory of the index", |_, read| read.index.bytes as u64),
+        |replica, _| u64::from(replica.store_went_back()),
+    ),
+    ("publishers", "Endpoints times ranks", |_, sample| {
+        sample.publishers
+    }),
+    (
+        "memberships",
+        "(endpoint, medium, block) triples",
+        |_, sample| sample.index.memberships,
+    ),
+    ("blocks", "Distinct blocks", |_, sample| {
+        sample.index.blocks as u64
+    }),
+    ("index_bytes", "Memory of the index", |_, sample| {
+        sample.index.bytes as u64
+    }),
 ];
 
-/// Read in milliseconds.
+/// Its function gives milliseconds, which are converted when they are written.
 const AGE: ReplicaMetric = (
     "age_seconds",
     "Time since the store was last heard",
     |replica, _| replica.age_ms(),
 );
 
-#[rustfmt::skip]
 const COUNTERS: [ReplicaMetric; 4] = [
-    ("replica_resets", "Snapshots taken over", |replica, _| replica.resets()),
-    ("store_reconnects", "Watches that ended", |replica, _| replica.reconnects()),
-    ("snapshots_refused", "Snapshots older than what was answered from",
-        |replica, _| replica.refusals()),
-    ("index_overflowed", "Memberships refused for lack of memory",
-        |_, read| read.index.overflowed),
+    ("replica_resets", "Snapshots taken over", |replica, _| {
+        replica.resets()
+    }),
+    ("store_reconnects", "Watches that ended", |replica, _| {
+        replica.reconnects()
+    }),
+    (
+        "snapshots_refused",
+        "Snapshots older than what was answered from",
+        |replica, _| replica.refusals(),
+    ),
+    (
+        "index_overflowed",
+        "Memberships refused for lack of memory",
+        |_, sample| sample.index.overflowed,
+    ),
 ];
+
+impl ReplicaSample {
+    fn of(replica: &Arc<Replica>) -> Self {
+        let content = replica.content();
+        Self {
+            revision: content.revision().0,
+            publishers: content.directory().len() as u64,
+            index: content.index().stats(),
+        }
+    }
+}
 
 impl ReplicaCollector {
     fn write<M: EncodeMetric>(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
-        (name, help, of): ReplicaMetric,
-        read: &[ReplicaSample],
+        (name, help, read): ReplicaMetric,
+        samples: &[ReplicaSample],
         metric: fn(u64) -> M,
     ) -> fmt::Result {
         let name = format!("kvatlas_scorer_{name}");
         let kind = metric(0).metric_type();
         let mut family = encoder.encode_descriptor(&name, help, None, kind)?;
-        for (replica, read) in self.0.iter().zip(read) {
-            let value = metric(of(replica, read));
-            if self.0.are_several() {
-                let labels = [("cluster", replica.name())];
-                value.encode(family.encode_family(&labels)?)?;
-            } else {
+
+        for (replica, sample) in self.0.iter().zip(samples) {
+            let value = metric(read(replica, sample));
+            if !self.0.are_several() {
                 return value.encode(family);
             }
+            let labels = [("cluster", replica.name())];
+            value.encode(family.encode_family(&labels)?)?;
         }
         Ok(())
     }
@@ -92,23 +139,16 @@ impl ReplicaCollector {
 
 impl Collector for ReplicaCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let read = |replica: &Replica| {
-            let content = replica.content();
-            ReplicaSample {
-                revision: content.revision().0,
-                publishers: content.directory().len() as u64,
-                index: content.index().stats(),
-            }
-        };
-        let read: Vec<_> = self.0.iter().map(|replica| read(replica)).collect();
-        for number in GAUGES {
-            self.write(&mut encoder, number, &read, ConstGauge::<u64>::new)?;
+        let samples: Vec<_> = self.0.iter().map(ReplicaSample::of).collect();
+
+        for gauge in GAUGES {
+            self.write(&mut encoder, gauge, &samples, ConstGauge::<u64>::new)?;
         }
-        self.write(&mut encoder, AGE, &read, |ms| {
-            ConstGauge::new(ms as f64 / 1e3)
-        })?;
-        for number in COUNTERS {
-            self.write(&mut encoder, number, &read, ConstCounter::<u64>::new)?;
+        let in_seconds = |ms| ConstGauge::new(ms as f64 / 1e3);
+        self.write(&mut encoder, AGE, &samples, in_seconds)?;
+
+        for counter in COUNTERS {
+            self.write(&mut encoder, counter, &samples, ConstCounter::<u64>::new)?;
         }
         Ok(())
     }
@@ -117,13 +157,12 @@ impl Collector for ReplicaCollector {
 #[derive(Debug)]
 pub(crate) struct CacheCollector(pub(crate) Arc<KeyCache>);
 
-/// There is no token cache, but dashboards ask for its names.
-const UNUSED: &str = "Always 0";
-
 impl Collector for CacheCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let stats = self.0.stats();
-        for (name, help, value) in [
+        let unused = |name| (name, TOKEN_CACHE_HELP, 0);
+
+        let gauges = [
             ("key_cache_chunks", "Chunks of prompts held", stats.chunks),
             ("key_cache_bytes", "Memory of the chunks held", stats.bytes),
             (
@@ -131,13 +170,12 @@ impl Collector for CacheCollector {
                 "Bound on that memory",
                 stats.capacity_bytes,
             ),
-            ("token_cache_pieces", UNUSED, 0),
-            ("token_cache_bytes", UNUSED, 0),
-            ("token_cache_capacity_bytes", UNUSED, 0),
-        ] {
+        ];
+        for (name, help, value) in gauges.into_iter().chain(TOKEN_CACHE_GAUGES.map(unused)) {
             write(&mut encoder, name, help, &ConstGauge::new(value))?;
         }
-        for (name, help, value) in [
+
+        let counters = [
             ("key_cache_hits", "Chunks of prompts found", stats.hits),
             ("key_cache_misses", "Chunks of prompts hashed", stats.misses),
             (
@@ -145,11 +183,8 @@ impl Collector for CacheCollector {
                 "Chunks dropped to make room",
                 stats.evictions,
             ),
-            ("token_cache_hits", UNUSED, 0),
-            ("token_cache_misses", UNUSED, 0),
-            ("token_cache_evictions", UNUSED, 0),
-            ("token_cache_bypassed", UNUSED, 0),
-        ] {
+        ];
+        for (name, help, value) in counters.into_iter().chain(TOKEN_CACHE_COUNTERS.map(unused)) {
             write(&mut encoder, name, help, &ConstCounter::new(value))?;
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Passes pickers' readings of engines on to the other pickers of their group. The scorer does not
-//! decode them.
+//! Passes the engines' metrics samples from one picker on to the other pickers of its group. The API
+//! calls them readings. The scorer does not decode them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use proto_api::v1::{ShareReadingsRequest, ShareReadingsResponse, SharedReadings};
 
-/// Longer than a picker without company waits between two calls.
+/// Longer than the interval between the calls of a picker that is alone in its group.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 const KEPT_BYTES_MAX: usize = 32 << 20;
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-/// What a batch counts beside its readings.
+/// The bytes that are counted for a batch beside its samples.
 const BATCH_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
@@ -42,47 +42,72 @@ impl Batch {
 }
 
 impl ReadingRelay {
-    /// Keeps the caller's readings, and answers with those that others have sent since its last call.
+    /// Keeps the caller's samples, and answers with those that others have sent since its last call.
     pub fn exchange(&self, request: ShareReadingsRequest, now: Instant) -> ShareReadingsResponse {
-        let (group, picker) = (request.group, request.picker);
-        let mut batches = self.0.lock();
-        batches.last_number += 1;
-        let batch = Batch {
-            number: batches.last_number,
-            group,
-            arrived: now,
-            shared: SharedReadings {
-                picker,
-                age_us: 0,
-                readings: request.readings.into(),
-            },
+        let shared = SharedReadings {
+            picker: request.picker,
+            age_us: 0,
+            readings: request.readings.into(),
         };
-        batches.bytes += batch.bytes();
-        batches.kept.push_back(batch);
-        while let Some(oldest) = batches.kept.front()
-            && (batches.bytes > KEPT_BYTES_MAX || now.duration_since(oldest.arrived) > KEPT_FOR)
-        {
-            batches.bytes -= oldest.bytes();
-            batches.kept.pop_front();
-        }
-        let mut bytes = 0;
-        let mut others: Vec<_> = (batches.kept.iter().rev())
-            .take_while(|batch| batch.number > request.cursor)
-            .filter(|batch| batch.group == group && batch.shared.picker != picker)
-            .take_while(|batch| {
-                bytes += batch.bytes();
-                bytes <= ANSWER_BYTES_MAX
-            })
-            .map(|batch| SharedReadings {
-                age_us: now.duration_since(batch.arrived).as_micros() as u64,
-                ..batch.shared.clone()
-            })
-            .collect();
-        others.reverse();
+
+        let mut batches = self.0.lock();
+        batches.push(request.group, shared, now);
+        batches.drop_oldest(now);
         ShareReadingsResponse {
             cursor: batches.last_number,
-            others,
+            others: batches.of_others(request.group, request.picker, request.cursor, now),
         }
+    }
+}
+
+impl Batches {
+    fn push(&mut self, group: u64, shared: SharedReadings, now: Instant) {
+        self.last_number += 1;
+        let batch = Batch {
+            number: self.last_number,
+            group,
+            arrived: now,
+            shared,
+        };
+        self.bytes += batch.bytes();
+        self.kept.push_back(batch);
+    }
+
+    fn drop_oldest(&mut self, now: Instant) {
+        while let Some(oldest) = self.kept.front()
+            && (self.bytes > KEPT_BYTES_MAX || now.duration_since(oldest.arrived) > KEPT_FOR)
+        {
+            self.bytes -= oldest.bytes();
+            self.kept.pop_front();
+        }
+    }
+
+    /// The batches of the group's other pickers after `cursor`, oldest first. If they do not fit into
+    /// one answer, the oldest are left out.
+    fn of_others(&self, group: u64, picker: u64, cursor: u64, now: Instant) -> Vec<SharedReadings> {
+        let mut others = Vec::new();
+        let mut bytes = 0;
+        for batch in self
+            .kept
+            .iter()
+            .rev()
+            .take_while(|batch| batch.number > cursor)
+        {
+            if batch.group != group || batch.shared.picker == picker {
+                continue;
+            }
+            bytes += batch.bytes();
+            if bytes > ANSWER_BYTES_MAX {
+                break;
+            }
+            others.push(SharedReadings {
+                age_us: now.duration_since(batch.arrived).as_micros() as u64,
+                ..batch.shared.clone()
+            });
+        }
+
+        others.reverse();
+        others
     }
 }
 

@@ -99,8 +99,9 @@ impl Content {
         for known in directory.publishers() {
             let holders = [known.speculative, known.estimated];
             routed.holders += holders.iter().flatten().count();
-            let blocks = known.speculative.map(|holder| self.index.held_by(holder));
-            routed.speculative += blocks.unwrap_or_default().iter().sum::<u64>();
+            if let Some(holder) = known.speculative {
+                routed.speculative += self.index.held_by(holder).iter().sum::<u64>();
+            }
         }
         routed
     }

@@ -110,8 +110,7 @@ impl Directory {
     ) -> impl Iterator<Item = &'a KnownPublisher> + use<'a> {
         use std::ops::Bound::{Included, Unbounded};
         // `None` sorts before every original cluster.
-        let from = from.map(|name| (name.clone(), None));
-        let from = from.map_or(Unbounded, Included);
+        let from = from.map_or(Unbounded, |name| Included((name.clone(), None)));
         let slots = self.by_name.range((from, Unbounded));
         slots.map(|(_, slot)| &self.publishers[*slot])
     }
@@ -133,10 +132,10 @@ impl Directory {
     /// The listed cluster, if all publishers share one.
     pub fn only_cluster(&self) -> Option<&str> {
         // Names are in the order of their clusters.
-        let (first, _) = self.by_name.first_key_value()?;
-        let (last, _) = self.by_name.last_key_value()?;
-        let (first, last) = (first.0.endpoint.cluster(), last.0.endpoint.cluster());
-        (first == last).then_some(first)
+        let ((first, _), _) = self.by_name.first_key_value()?;
+        let ((last, _), _) = self.by_name.last_key_value()?;
+        let cluster = first.endpoint.cluster();
+        (cluster == last.endpoint.cluster()).then_some(cluster)
     }
 
     /// Whether any publisher of the model has announced a KV-cache group.
@@ -147,13 +146,16 @@ impl Directory {
 
     /// Whether another publisher of the model has announced a group that `known` has not.
     pub(crate) fn lacks_group(&self, known: &KnownPublisher, model: &str) -> bool {
-        let has = |number: u16| {
-            let groups = known.groups.iter().filter(|space| space.model == model);
-            let mut numbers = groups.filter_map(|space| Some(space.group()?.number));
-            numbers.any(|known| known == number)
+        let Some(of_model) = self.models.get(model) else {
+            return false;
         };
-        let known = self.models.get(model);
-        known.is_some_and(|known| known.groups.keys().any(|number| !has(*number)))
+        let has_group = |number: &u16| {
+            let spaces = known.groups.iter().filter(|space| space.model == model);
+            spaces
+                .filter_map(KeySpace::group)
+                .any(|group| group.number == *number)
+        };
+        !of_model.groups.keys().all(has_group)
     }
 
     pub fn len(&self) -> usize {
@@ -197,61 +199,72 @@ impl Directory {
                 holder,
                 publisher,
                 source,
-            } => {
-                let key = self.key(publisher);
-                let known = self.entry(&key);
-                let replaced = known.holder_of(*source).replace(*holder);
-                if *source == Source::Confirmed {
-                    // The engine may have restarted with other groups.
-                    let groups = std::mem::take(&mut known.groups);
-                    self.forget_groups(&groups);
-                }
-                if let Some(replaced) = replaced {
-                    self.holders.remove(&replaced);
-                }
-                self.holders.insert(*holder, (self.by_name[&key], *source));
-            }
+            } => self.begin(*holder, publisher, *source),
             Delta::HolderEnded { holder } => self.end(*holder),
-            Delta::Status(status) => {
-                let key = self.key(&status.publisher);
-                let listed = PublisherStatus {
-                    publisher: key.0.clone(),
-                    ..status.clone()
-                };
-                let before = self.entry(&key).status.replace(listed);
-                let before = before.map_or_else(String::new, |before| before.model);
-                if before != status.model {
-                    self.change_model(&before, |model| model.serving -= 1);
-                    self.change_model(&status.model, |model| model.serving += 1);
-                }
-            }
+            Delta::Status(status) => self.set_status(status),
             Delta::Space(announced) => self.announce(announced),
             Delta::PublisherRemoved { publisher } => self.remove(publisher),
             Delta::Stored { .. } | Delta::Removed { .. } => {}
         }
     }
 
+    fn begin(&mut self, holder: Holder, publisher: &Publisher, source: Source) {
+        let key = self.key(publisher);
+        let known = self.entry(&key);
+        let replaced = known.holder_of(source).replace(holder);
+
+        if source == Source::Confirmed {
+            // The engine may have restarted with other groups.
+            let groups = std::mem::take(&mut known.groups);
+            self.forget_groups(&groups);
+        }
+
+        if let Some(replaced) = replaced {
+            self.holders.remove(&replaced);
+        }
+        self.holders.insert(holder, (self.by_name[&key], source));
+    }
+
+    fn set_status(&mut self, status: &PublisherStatus) {
+        let key = self.key(&status.publisher);
+        let listed = PublisherStatus {
+            publisher: key.0.clone(),
+            ..status.clone()
+        };
+        let before = self.entry(&key).status.replace(listed);
+
+        let model_before = before.map_or_else(String::new, |before| before.model);
+        if model_before != status.model {
+            self.change_model(&model_before, |model| model.serving -= 1);
+            self.change_model(&status.model, |model| model.serving += 1);
+        }
+    }
+
     fn key(&self, publisher: &Publisher) -> Key {
-        let (mut listed, mut own) = (publisher.clone(), None);
         if let Some(label) = &self.label
             && let Ok(endpoint) = Endpoint::new(label, publisher.endpoint.address())
         {
-            listed.endpoint = endpoint;
-            own = Some(publisher.endpoint.cluster().to_owned());
+            let listed = Publisher {
+                endpoint,
+                rank: publisher.rank,
+            };
+            return (listed, Some(publisher.endpoint.cluster().to_owned()));
         }
-        (listed, own)
+        (publisher.clone(), None)
     }
 
+    /// The publisher with this key, which is added if it is new.
     fn entry(&mut self, key: &Key) -> &mut KnownPublisher {
+        let (name, own_cluster) = key;
         let slot = *self.by_name.entry(key.clone()).or_insert_with(|| {
             self.hosts
-                .add(key.0.endpoint.address(), self.publishers.vacant_key());
-            if let Some(cluster) = &key.1 {
+                .add(name.endpoint.address(), self.publishers.vacant_key());
+            if let Some(cluster) = own_cluster {
                 *self.own_clusters.entry(cluster.clone()).or_default() += 1;
             }
             self.publishers.insert(KnownPublisher {
-                name: Arc::new(key.0.clone()),
-                own_cluster: key.1.clone(),
+                name: Arc::new(name.clone()),
+                own_cluster: own_cluster.clone(),
                 status: None,
                 holder: None,
                 speculative: None,
@@ -273,7 +286,8 @@ impl Directory {
     }
 
     fn announce(&mut self, announced: &SpaceAnnounced) {
-        let (space, key) = (&announced.space, self.key(&announced.publisher));
+        let space = &announced.space;
+        let key = self.key(&announced.publisher);
         if let Some(number) = space.group().map(|group| group.number) {
             self.entry(&key).groups.push(space.clone());
             self.change_model(&space.model, |model| {
@@ -281,10 +295,10 @@ impl Directory {
             });
             return;
         }
-        // One copy of a space, however many publishers use it.
-        let known = self.models.get(&space.model);
-        let known = known.and_then(|known| known.spaces.get_key_value(space));
-        let shared = match known {
+
+        // There is one copy of a space, however many publishers use it.
+        let model = self.models.get(&space.model);
+        let shared = match model.and_then(|model| model.spaces.get_key_value(space)) {
             Some((known, _)) => Arc::clone(known),
             None => Arc::new(space.clone()),
         };
@@ -328,10 +342,12 @@ impl Directory {
         if let Some(cluster) = &known.own_cluster {
             decrement(&mut self.own_clusters, cluster);
         }
+
         // The slot will be reused, so no holder may still point to it.
         for holder in known.holders() {
             self.holders.remove(&holder);
         }
+
         self.change_model(known.model(), |model| model.serving -= 1);
         self.forget_groups(&known.groups);
         for space in &known.spaces {

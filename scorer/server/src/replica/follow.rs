@@ -1,6 +1,6 @@
 //! The follower: one watch after another, each from where the last one ended.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::StreamExt;
 use indexer_store::{Backoff, IndexWatch, Position, WatchError, WatchItem, report_divergence};
@@ -43,10 +43,10 @@ enum WatchEnd {
     Failed(#[from] WatchError),
     #[error("the store has been silent for {0:?}")]
     Silent(Duration),
-    #[error("the store stood at revision {} for {timeout:?}, but this replica stands at {}", .seen.0, .at.0)]
+    #[error("the store stood at revision {} for {timeout:?}, but this replica stands at {}", .seen.0, .own.0)]
     Behind {
         seen: Revision,
-        at: Revision,
+        own: Revision,
         timeout: Duration,
     },
     #[error("the watch ended without a word")]
@@ -74,12 +74,14 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
     let mut failures = 0_u32;
     let mut resume = replica.resume_from().map(Position::from);
     loop {
-        let (began, mut progressed) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut progressed = false;
         let end = tokio::select! {
             () = stop.cancelled() => return,
             end = follow_watch(replica, watch, &mut progressed, &mut resume) => end,
         };
         replica.freshness.disconnected(end.to_string());
+
         if progressed {
             failures = 0;
         }
@@ -98,6 +100,7 @@ pub(super) async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &Can
             WatchEnd::Failed(error) if !error.retryable() => failures = u32::MAX,
             _ => {}
         }
+
         let wait = wait.max(settings.backoff.delay(failures));
         warn!(store, error = %end, retry_in = ?wait, "lost the store");
         tokio::select! {
@@ -142,11 +145,10 @@ async fn follow_watch(
             Ok(None) => return WatchEnd::Finished,
             Ok(Some(Err(WatchError::WentBack { offered, at }))) => {
                 *resume = None;
-                return RevisionWentBack {
+                return WatchEnd::WentBack(RevisionWentBack {
                     from: at,
                     to: offered,
-                }
-                .into();
+                });
             }
             Ok(Some(Err(error))) => {
                 if let WatchError::Lagged { .. } | WatchError::Diverged { .. } = error {
@@ -156,25 +158,29 @@ async fn follow_watch(
             }
             Ok(Some(Ok(item))) => item,
         };
+
         if item == WatchItem::SnapshotBegin {
             *resume = None;
         } else if resume.is_none() && staged.is_none() {
             return WatchEnd::Unexpected("no snapshot at its beginning");
         }
+
         let position = item.position();
         match apply_item(replica, &mut staged, item) {
             Ok(ItemEffect::Progress) => {
-                (*progressed, *resume) = (true, position);
+                *progressed = true;
+                *resume = position;
                 deadline = Instant::now() + timeout;
             }
             Ok(ItemEffect::Staged) => deadline = Instant::now() + timeout,
             Ok(ItemEffect::Behind(seen)) if Instant::now() >= deadline => {
-                let at = replica.content().revision();
-                return WatchEnd::Behind { seen, at, timeout };
+                let own = replica.content().revision();
+                return WatchEnd::Behind { seen, own, timeout };
             }
             Ok(ItemEffect::Behind(_)) => {}
             Err(end) => return end,
         }
+
         // Applying never awaits, so a flood of changes would starve this thread's queries.
         tokio::task::yield_now().await;
     }
@@ -197,9 +203,9 @@ fn delay(item: &WatchItem) -> Duration {
     if at_ms == 0 {
         return Duration::ZERO;
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default()
-        .saturating_sub(Duration::from_millis(at_ms))
+
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(Duration::from_millis(at_ms))
 }
 
 /// Applies one item. `staged` is the snapshot that is being received.
@@ -208,57 +214,61 @@ fn apply_item(
     staged: &mut Option<StagedSnapshot>,
     item: WatchItem,
 ) -> Result<ItemEffect, WatchEnd> {
-    let delay = delay(&item);
-    let effect = match (item, staged.take()) {
-        (WatchItem::SnapshotBegin, _) => {
-            *staged = Some(StagedSnapshot {
-                content: replica.empty_content(),
-                since: Instant::now(),
-            });
-            ItemEffect::Staged
-        }
-        (WatchItem::Snapshot(deltas), Some(snapshot)) => {
+    if item == WatchItem::SnapshotBegin {
+        *staged = Some(StagedSnapshot {
+            content: replica.empty_content(),
+            since: Instant::now(),
+        });
+        return Ok(ItemEffect::Staged);
+    }
+    let Some(snapshot) = staged.take() else {
+        return apply_change(replica, item);
+    };
+
+    match item {
+        WatchItem::Snapshot(deltas) => {
             let change = || snapshot.content.apply(&deltas);
             replica.memory.within(snapshot.content.index(), change);
-            *staged = Some(snapshot);
-            ItemEffect::Staged
         }
-        (WatchItem::SnapshotEnd(revision, _), Some(snapshot)) => {
+        WatchItem::SnapshotEnd(revision, _) => {
             install_snapshot(replica, snapshot.content, revision)?;
             replica
                 .freshness
                 .snapshot_received(snapshot.since.elapsed());
             return Ok(ItemEffect::Progress);
         }
-        (WatchItem::Snapshot(_), None) => {
-            return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
-        }
-        (WatchItem::SnapshotEnd(_, _), None) => {
-            return Err(WatchEnd::Unexpected("an end outside a snapshot"));
-        }
-        (WatchItem::Deltas { .. }, Some(_)) => {
-            return Err(WatchEnd::Unexpected("a change inside a snapshot"));
-        }
-        (WatchItem::Heartbeat { .. }, Some(snapshot)) => {
-            *staged = Some(snapshot);
-            ItemEffect::Staged
-        }
-        (
-            WatchItem::Deltas {
-                revision,
-                deltas,
-                applied_at_ms,
-                ..
-            },
-            None,
-        ) => advance(replica, revision, |content| {
+        WatchItem::Deltas { .. } => return Err(WatchEnd::Unexpected("a change inside a snapshot")),
+        WatchItem::Heartbeat { .. } | WatchItem::SnapshotBegin => {}
+    }
+    *staged = Some(snapshot);
+    Ok(ItemEffect::Staged)
+}
+
+/// Applies an item that arrives outside a snapshot.
+fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchEnd> {
+    let delay = delay(&item);
+    let effect = match item {
+        WatchItem::Deltas {
+            revision,
+            deltas,
+            applied_at_ms,
+            ..
+        } => advance(replica, revision, |content| {
+            // The count of stored blocks applies each delta after it has looked at it.
             replica
                 .stored_blocks
                 .observe(content, &deltas, applied_at_ms);
             content.notify_observer(&deltas);
         }),
-        (WatchItem::Heartbeat { revision, .. }, None) => advance(replica, revision, |_| ()),
+        WatchItem::Heartbeat { revision, .. } => advance(replica, revision, |_| ()),
+        WatchItem::SnapshotBegin | WatchItem::Snapshot(_) => {
+            return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
+        }
+        WatchItem::SnapshotEnd(..) => {
+            return Err(WatchEnd::Unexpected("an end outside a snapshot"));
+        }
     };
+
     if effect == ItemEffect::Progress {
         replica.freshness.up_to_date(delay);
     }
@@ -274,6 +284,7 @@ fn install_snapshot(
     let memberships = content.index().stats().memberships;
     let old = replica.install(content)?;
     replica.stored_blocks.start_over();
+
     // Freeing millions of blocks would block this thread's queries for too long.
     tokio::task::spawn_blocking(move || drop(old));
     info!(
@@ -288,15 +299,17 @@ fn install_snapshot(
 /// Applies the changes up to `revision` and then publishes it. Skips revisions already applied.
 fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) -> ItemEffect {
     let content = replica.content();
-    let at = content.revision();
-    if revision > at {
+    let current = content.revision();
+    if revision > current {
         replica.memory.within(content.index(), || apply(&content));
         content.reached(revision);
         replica.freshness.reached(revision);
     }
     content.index().sweep(SWEEP_STEPS);
-    match revision < at {
-        true => ItemEffect::Behind(revision),
-        false => ItemEffect::Progress,
+
+    if revision < current {
+        ItemEffect::Behind(revision)
+    } else {
+        ItemEffect::Progress
     }
 }

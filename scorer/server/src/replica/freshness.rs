@@ -102,8 +102,10 @@ impl Freshness {
 
     /// Why the last watch ended; `None` while connected.
     pub(super) fn last_error(&self) -> Option<String> {
-        let last_error = || self.last_error.lock().clone();
-        (!self.connected()).then(last_error).flatten()
+        if self.connected() {
+            return None;
+        }
+        self.last_error.lock().clone()
     }
 
     /// Milliseconds since the replica was last up to date, or else since the start.

@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 use proto_api::host_and_port;
 
 /// Slots in the directory, by a keyed hash of host and [`Port`]. A query visits dozens of publishers
-/// that are in no cache, so each step to one counts.
+/// that are in no CPU cache, so every pointer on the way to one costs a cache miss.
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     hasher: RandomState,
@@ -40,10 +40,10 @@ impl Hosts {
     /// The publishers at the address. A port is compared only if both sides have one.
     pub(super) fn at(&self, address: &str) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(address);
-        let at = |port: Port<'_>| self.slots.get(&self.hasher.hash_one((host, port)));
+        let slots = |port: Port<'_>| self.slots.get(&self.hasher.hash_one((host, port)));
         let lists = match port {
-            Some(_) => [at(Port::Exactly(None)), at(Port::Exactly(port))],
-            None => [at(Port::Any), None],
+            Some(_) => [slots(Port::Exactly(None)), slots(Port::Exactly(port))],
+            None => [slots(Port::Any), None],
         };
         lists.into_iter().flatten().flatten().copied()
     }

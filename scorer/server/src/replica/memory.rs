@@ -7,8 +7,8 @@ use scorer_index::{IndexLimits, PrefixIndex};
 
 /// One index's share of a memory limit for all indexes.
 ///
-/// Half of the memory is reserved in equal parts, so that a small cluster has room however large
-/// another one grows. Any index may borrow from the other half. A follower reads the others' usage
+/// Half of the memory is reserved in equal parts, so that a small cluster has capacity however
+/// large another one grows. Any index may borrow from the other half. A follower reads the others' usage
 /// before every change, so the limit is exceeded by at most one change per index.
 #[derive(Debug, Clone)]
 pub(super) struct MemoryShare {
@@ -38,18 +38,17 @@ impl MemoryShare {
     }
 
     pub(super) fn limits(&self) -> IndexLimits {
-        let others = self.used.iter().enumerate();
-        let others = others.filter(|(number, _)| *number != self.number);
         let reserved = self.max_bytes / (2 * self.used.len());
-        let borrowed = |(_, used): (usize, &AtomicUsize)| {
-            used.load(Ordering::Relaxed).saturating_sub(reserved)
-        };
-        let shared = self.max_bytes - reserved * self.used.len();
-        let left = others
-            .map(borrowed)
-            .fold(shared, |left, used| left.saturating_sub(used));
+
+        let mut unborrowed = self.max_bytes - reserved * self.used.len();
+        for (number, used) in self.used.iter().enumerate() {
+            if number != self.number {
+                let borrowed = used.load(Ordering::Relaxed).saturating_sub(reserved);
+                unborrowed = unborrowed.saturating_sub(borrowed);
+            }
+        }
         IndexLimits {
-            max_bytes: reserved + left,
+            max_bytes: reserved + unborrowed,
         }
     }
 

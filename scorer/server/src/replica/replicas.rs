@@ -59,15 +59,6 @@ impl From<Arc<Replica>> for Replicas {
 }
 
 impl Replicas {
-    /// Says whether an engine is handed prompts that others have computed.
-    pub(crate) fn set_decode_engine(&self, address: &str, only_decodes: bool) {
-        for replica in self.iter() {
-            replica
-                .stored_blocks
-                .set_decode_engine(address, only_decodes);
-        }
-    }
-
     /// Empty replicas, one per entry of `labels`. A label replaces the cluster in the names of that
     /// store's endpoints. `limits` applies to all indexes together.
     pub fn new(
@@ -80,6 +71,7 @@ impl Replicas {
             count if count > limits::STORES => return Err(ReplicasError::TooMany { count }),
             _ => {}
         }
+
         let mut names = BTreeSet::new();
         let mut all = Vec::with_capacity(labels.len());
         for (share, label) in MemoryShare::of(limits, labels.len()).zip(labels) {
@@ -88,6 +80,7 @@ impl Replicas {
                 let refused = |source| ReplicasError::Label { number, source };
                 Endpoint::new(label, "any").map_err(refused)?;
             }
+
             let replica = Replica::numbered(number, label.clone(), share, settings);
             let name = replica.name().to_owned();
             if !names.insert(name.clone()) {
@@ -104,6 +97,13 @@ impl Replicas {
 
     pub(crate) fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
         self.iter().map(|replica| &replica.stored_blocks)
+    }
+
+    /// Says whether an engine gets its prompts' blocks by KV transfer, and so computes none.
+    pub(crate) fn set_decode_engine(&self, address: &str, only_decodes: bool) {
+        for stored_blocks in self.stored_blocks() {
+            stored_blocks.set_decode_engine(address, only_decodes);
+        }
     }
 
     pub fn first(&self) -> &Arc<Replica> {
@@ -156,21 +156,28 @@ impl Replicas {
                 stores: Vec::new(),
             };
         }
-        let each = self.iter().zip(revisions);
-        let each = each.map(|(replica, revision)| StoreStanding {
-            cluster: replica.name().to_owned(),
-            revision: revision.0,
-            age_ms: replica.age_ms(),
-            state: replica.state().into(),
-        });
-        let stores: Vec<_> = each.collect();
-        let mut states = stores.iter().map(StoreStanding::state);
+
+        let stores: Vec<_> = self
+            .iter()
+            .zip(revisions)
+            .map(|(replica, revision)| StoreStanding {
+                cluster: replica.name().to_owned(),
+                revision: revision.0,
+                age_ms: replica.age_ms(),
+                state: replica.state().into(),
+            })
+            .collect();
+
+        let are_live = stores
+            .iter()
+            .all(|store| store.state() == ReplicaState::Live);
         StoreFreshness {
             revision: Revision(0),
             age_ms: stores.iter().map(|store| store.age_ms).max().unwrap_or(0),
-            state: match states.all(|state| state == ReplicaState::Live) {
-                true => ReplicaState::Live,
-                false => ReplicaState::Stale,
+            state: if are_live {
+                ReplicaState::Live
+            } else {
+                ReplicaState::Stale
             },
             stores,
         }

@@ -20,22 +20,24 @@ pub(super) fn store_of(
     own: &str,
     endpoint: &RouteEndpoint,
 ) -> Result<usize, RouteError> {
-    let only = (!replicas.are_several()).then(|| replicas.first());
-    let cluster = match (endpoint.cluster(), only) {
-        // There is only one store.
-        (None, Some(_)) => return Ok(0),
-        (Some(_), Some(only)) if only.label().is_none() => return Ok(0),
-        (given, _) => given.unwrap_or(own),
-    };
+    // The only store takes every endpoint, unless the request names a cluster other than its label.
+    let is_unchecked = endpoint.cluster().is_none() || replicas.first().label().is_none();
+    if !replicas.are_several() && is_unchecked {
+        return Ok(0);
+    }
+
+    let cluster = endpoint.cluster().unwrap_or(own);
     let labelled = replicas
         .iter()
         .position(|replica| replica.label() == Some(cluster));
     if let Some(labelled) = labelled {
         return Ok(labelled);
     }
+
     // A store without a label lists endpoints under their own cluster names.
-    let unlabelled = replicas.iter().enumerate();
-    let unlabelled: Vec<_> = unlabelled
+    let unlabelled: Vec<_> = replicas
+        .iter()
+        .enumerate()
         .filter(|(_, replica)| replica.label().is_none())
         .collect();
     let lists = |replica: &Replica| {
@@ -78,16 +80,18 @@ impl<'a> NamedEndpoint<'a> {
         own: &str,
         endpoint: &RouteEndpoint,
     ) -> Result<Self, EndpointError> {
-        let (address, named) = (endpoint.address(), endpoint.cluster().unwrap_or(own));
-        let (listed, own) = match replica.label() {
-            None => (named, named.to_owned()),
+        let named = endpoint.cluster().unwrap_or(own);
+        let listed_cluster = replica.label().unwrap_or(named);
+        let own_cluster = match replica.label() {
+            None => named,
             // The label stands in while the store's own cluster is unknown or not unique.
-            Some(label) => (label, directory.own_cluster().unwrap_or(label).to_owned()),
+            Some(label) => directory.own_cluster().unwrap_or(label),
         };
+
         Ok(Self {
             directory,
-            listed: Endpoint::new(listed, address)?,
-            own: Endpoint::new(&own, address)?,
+            listed: Endpoint::new(listed_cluster, endpoint.address())?,
+            own: Endpoint::new(own_cluster, endpoint.address())?,
         })
     }
 
@@ -96,13 +100,9 @@ impl<'a> NamedEndpoint<'a> {
     pub(super) fn publisher(&self, rank: Rank) -> Publisher {
         let exact: Vec<_> =
             publishers_at(self.directory, self.listed.clone(), Some(rank)).collect();
-        let mut by_events = exact
-            .iter()
-            .copied()
-            .filter(|known| !known.is_routed_only());
+        let by_events = exact.iter().copied().find(|known| !known.is_routed_only());
         let known = by_events
-            .next()
-            .or_else(|| only(self.at_host(Some(rank))))
+            .or_else(|| only(&self.at_host(Some(rank))))
             .or_else(|| exact.first().copied());
         Publisher {
             endpoint: known.map_or_else(|| self.own.clone(), |known| self.own_name(known)),
@@ -115,11 +115,13 @@ impl<'a> NamedEndpoint<'a> {
     pub(super) fn endpoints(&self, rank: Option<Rank>) -> BTreeSet<Endpoint> {
         let exact = publishers_at(self.directory, self.listed.clone(), rank);
         let mut removed: BTreeSet<_> = exact.map(|known| self.own_name(known)).collect();
+
         let at_host = self.at_host(rank);
         let others: BTreeSet<_> = at_host.iter().map(|known| self.own_name(known)).collect();
         if others.len() == 1 && !removed.iter().any(|name| self.has_events(name)) {
             removed.extend(others);
         }
+
         if removed.is_empty() {
             removed.insert(self.own.clone());
         }
@@ -150,9 +152,11 @@ impl<'a> NamedEndpoint<'a> {
 
     fn own_name(&self, known: &KnownPublisher) -> Endpoint {
         let address = known.name.endpoint.address();
-        let own = known.own_cluster.as_deref();
-        let own = own.and_then(|cluster| Endpoint::new(cluster, address).ok());
-        own.unwrap_or_else(|| known.name.endpoint.clone())
+        known
+            .own_cluster
+            .as_deref()
+            .and_then(|cluster| Endpoint::new(cluster, address).ok())
+            .unwrap_or_else(|| known.name.endpoint.clone())
     }
 }
 
@@ -170,6 +174,9 @@ fn publishers_at(
         .take_while(move |known| rank.is_none_or(|rank| known.name.rank == rank))
 }
 
-fn only<T>(mut found: Vec<T>) -> Option<T> {
-    found.pop().filter(|_| found.is_empty())
+fn only<T: Copy>(found: &[T]) -> Option<T> {
+    match found {
+        [only] => Some(*only),
+        _ => None,
+    }
 }

@@ -32,6 +32,7 @@ const GATHER: Duration = Duration::from_millis(1);
 
 const BATCHES_IN_FLIGHT: usize = 2;
 
+/// The bytes that are counted for a command beside its keys.
 const COMMAND_BYTES: usize = 256;
 
 #[derive(Debug)]
@@ -83,8 +84,10 @@ impl Queue {
     ) -> Result<Revision, RouteError> {
         let weight = weight(&command);
         let permits = u32::try_from(weight).unwrap_or(u32::MAX);
-        let reserved = Arc::clone(&self.bytes).try_acquire_many_owned(permits);
-        let reserved = reserved.map_err(|_| RouteError::Full { what: "8 MiB" })?;
+        let reserved = Arc::clone(&self.bytes)
+            .try_acquire_many_owned(permits)
+            .map_err(|_| RouteError::Full { what: "8 MiB" })?;
+
         let (done, answer) = oneshot::channel();
         let job = Job {
             command,
@@ -101,6 +104,7 @@ impl Queue {
             },
             TrySendError::Closed(_) => RouteError::Stopping,
         })?;
+
         match timeout_at(until.into(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(RouteError::Stopping),
@@ -121,6 +125,7 @@ impl QueueWorker {
     pub(super) async fn run(mut self, writer: Arc<dyn IndexWriter>, stop: CancellationToken) {
         let batch_permits = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT));
         let mut in_flight = JoinSet::new();
+
         // While all permits are taken, commands accumulate in the queue.
         while let Ok(permit) = Arc::clone(&batch_permits).acquire_owned().await {
             let first = tokio::select! {
@@ -133,6 +138,7 @@ impl QueueWorker {
             };
             let Some(first) = first else { break };
             let jobs = self.gather(first).await;
+
             let writer = Arc::clone(&writer);
             let metrics = self.metrics.clone();
             in_flight.spawn(async move {
@@ -141,6 +147,7 @@ impl QueueWorker {
             });
             while in_flight.try_join_next().is_some() {}
         }
+
         in_flight.join_all().await;
     }
 
@@ -168,10 +175,13 @@ const BACKOFF: Backoff = Backoff {
 /// Appends the batch, and retries while the error is retryable and some caller's deadline has not
 /// passed. Retrying the same batch is safe, because its commands are idempotent.
 async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics) {
-    let jobs = jobs.into_iter();
-    let jobs = jobs.map(|job| (job.command, Some(job.waiting)));
-    let (commands, mut waiting): (Vec<_>, Vec<_>) = jobs.unzip();
+    // A call that has had its reply becomes `None`, so that the others keep their commands' indexes.
+    let (commands, mut waiting): (Vec<_>, Vec<_>) = jobs
+        .into_iter()
+        .map(|job| (job.command, Some(job.waiting)))
+        .unzip();
     let batch = Batch { commands };
+
     let mut failures = 0;
     loop {
         let error = match writer.append(&batch).await {
@@ -183,17 +193,18 @@ async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics
         };
         metrics.appended("failed");
         failures += 1;
+
         let pause = BACKOFF.delay(failures);
         let next = Instant::now() + pause;
         let is_final = !error.retryable();
         for call in &mut waiting {
             // Reply before the caller's deadline, so that the caller learns the cause.
             if let Some(late) = call.take_if(|waiting| is_final || waiting.until <= next) {
-                let _ = late
-                    .done
-                    .send(Err(RouteError::StoreFailed(error.to_string())));
+                let failure = RouteError::StoreFailed(error.to_string());
+                let _ = late.done.send(Err(failure));
             }
         }
+
         if waiting.iter().all(Option::is_none) {
             tracing::warn!(%error, "routes could not be recorded");
             return;

@@ -26,13 +26,11 @@ pub struct Outcome {
 impl Outcome {
     /// `request_id` is the request's.
     pub fn into_response(self, request_id: String) -> ScoreResponse {
-        let mut sizes = self.rows.iter().map(Row::block_size);
-        let common = sizes
-            .next()
-            .filter(|first| sizes.all(|size| size == *first));
+        let first_size = self.rows.first().map_or(0, Row::block_size);
+        let is_common = self.rows.iter().all(|row| row.block_size() == first_size);
         ScoreResponse {
             request_id,
-            block_size: common.unwrap_or(0),
+            block_size: if is_common { first_size } else { 0 },
             endpoints: self.rows.iter().map(Row::to_score).collect(),
             ..self.answer
         }
@@ -100,6 +98,7 @@ impl Row {
             _ => blocks.saturating_mul(block_size),
         };
         let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
+
         // Without a cursor, no event of the publisher is known.
         let trust = self.cursor.map_or(Trust::Estimated, |cursor| cursor.trust);
         EndpointScore {
@@ -181,6 +180,7 @@ impl ScoreBasis<'_> {
             Some(tokens) => f64::from(tokens),
             None => f64::from(self.keys) * size,
         };
+
         let weighted =
             |medium| self.weights.get(medium) * f64::from(held.reusable_on[medium as usize]) * size;
         let sum: f64 = Medium::ALL.into_iter().map(weighted).sum();
@@ -218,7 +218,8 @@ pub(crate) fn matched_rows(
 pub(crate) struct Listing<'a> {
     candidates: &'a CandidateSet<'a>,
     /// Whether endpoints that hold nothing are listed, too.
-    unmatched: bool,
+    lists_unmatched: bool,
+    /// For each candidate, whether any store knows it.
     seen: Vec<bool>,
     rows: Vec<Row>,
     pub(crate) warnings: Warnings,
@@ -232,7 +233,8 @@ impl<'a> Listing<'a> {
     ) -> Self {
         Self {
             candidates,
-            unmatched: (query.include_unmatched && query.best_holders == 0) || !candidates.is_all(),
+            lists_unmatched: (query.include_unmatched && query.best_holders == 0)
+                || !candidates.is_all(),
             seen: vec![false; candidates.len()],
             rows: Vec::new(),
             warnings,
@@ -248,32 +250,45 @@ impl<'a> Listing<'a> {
         mut rows: Vec<Row>,
         unmatched: impl Fn(&KnownPublisher) -> Option<Row>,
     ) {
-        if self.unmatched {
-            let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
-            // An endpoint that matched by a route only may not be known to serve the model.
-            for row in rows.iter().filter(|row| row.cursor.is_none()) {
-                self.mark(&row.publisher);
-            }
-            rows.reserve(self.candidates.len());
-            for known in self.candidates.known(directory) {
-                if let Some(row) = unmatched(known) {
-                    self.mark(&known.name);
-                    if !listed.contains(&Arc::as_ptr(&known.name)) {
-                        rows.push(row);
-                    }
-                }
-            }
+        if self.lists_unmatched {
+            self.add_unmatched(directory, &mut rows, unmatched);
         }
+
         if content.has_overflowed() {
             let text = "the index has reached its memory limit; matches may be short";
             self.warnings.push(text);
-            rows.iter_mut()
-                .for_each(|row| row.cap_trust(Trust::Suspect));
+            for row in &mut rows {
+                row.cap_trust(Trust::Suspect);
+            }
         }
         self.rows.append(&mut rows);
     }
 
-    fn mark(&mut self, publisher: &Publisher) {
+    fn add_unmatched(
+        &mut self,
+        directory: &Directory,
+        rows: &mut Vec<Row>,
+        unmatched: impl Fn(&KnownPublisher) -> Option<Row>,
+    ) {
+        // An endpoint that matched by a route only may not be known to serve the model.
+        for row in rows.iter().filter(|row| row.cursor.is_none()) {
+            self.set_seen(&row.publisher);
+        }
+
+        let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
+        rows.reserve(self.candidates.len());
+        for known in self.candidates.known(directory) {
+            let Some(row) = unmatched(known) else {
+                continue;
+            };
+            self.set_seen(&known.name);
+            if !listed.contains(&Arc::as_ptr(&known.name)) {
+                rows.push(row);
+            }
+        }
+    }
+
+    fn set_seen(&mut self, publisher: &Publisher) {
         for index in self.candidates.matching(publisher) {
             self.seen[index] = true;
         }
@@ -292,7 +307,8 @@ impl<'a> Listing<'a> {
         sort(&mut self.rows);
         let limit = query.limit.unwrap_or(limits::ENDPOINTS);
         self.rows.truncate(limit.min(limits::ENDPOINTS));
-        // The best holders follow the query's own candidates.
+
+        // The best holders follow the query's own candidates, and are never called unknown.
         self.seen.truncate(query.candidates.len());
         let freshness = view.into_freshness();
         Outcome {
@@ -311,6 +327,7 @@ impl<'a> Listing<'a> {
     }
 }
 
+/// Whether the publisher's status or one of its key spaces names this base model.
 pub(crate) fn serves(known: &KnownPublisher, model: &str) -> bool {
     known.model() == model || known.spaces.iter().any(|space| space.model == model)
 }

@@ -11,21 +11,39 @@ use scorer_index::{Match, Scratch};
 
 use super::lookup::IndexQuery;
 use super::{CandidateSet, View, Weights};
+use crate::replica::Directory;
 
 pub(super) struct BestHolders<'a> {
     query: &'a ScoreQuery,
     weights: Weights,
     ties: SmallRng,
-    /// Of each lookup, one more than was asked for.
+    /// From each lookup, one endpoint more than was asked for.
     found: Vec<Holding>,
 }
 
 struct Holding {
     /// Matched tokens, weighted by medium.
     worth: f64,
+    /// Orders equal matches: the query's own candidates first, and then at random.
     tie: (bool, u32),
     blocks: u32,
     endpoint: Endpoint,
+}
+
+/// What holders with equal matches have in common.
+#[derive(Clone, Copy, PartialEq)]
+struct Rating {
+    worth: f64,
+    blocks: u32,
+    /// Whether the holders belong to the query's own candidates.
+    is_named: bool,
+}
+
+pub(super) struct BestCandidates {
+    /// The query's candidates, followed by the best holders.
+    pub(super) candidates: Vec<Candidate>,
+    /// The matched blocks of the next best holder.
+    pub(super) unlisted_blocks: u32,
 }
 
 impl<'a> BestHolders<'a> {
@@ -42,7 +60,9 @@ impl<'a> BestHolders<'a> {
     /// For each store, the holders of the query's own candidates.
     pub(super) fn named<'v>(&self, view: &'v View) -> Vec<IndexQuery<'v>> {
         let named = CandidateSet::new(&self.query.candidates);
-        IndexQuery::of_all(view, &named, |it| [it.holder, it.speculative, it.estimated])
+        IndexQuery::of_all(view, &named, |known| {
+            [known.holder, known.speculative, known.estimated]
+        })
     }
 
     /// Takes the best holders in one store. Only those that are drawn are looked up in the directory.
@@ -53,32 +73,47 @@ impl<'a> BestHolders<'a> {
         block_size: u32,
         scratch: &mut Scratch,
     ) {
-        let (index, mut named) = (content.index(), Vec::new());
+        let index = content.index();
+        let mut named = Vec::new();
         if filter.is_some() {
             named.extend(index.lookup(keys, scratch, filter.as_ref()).iter());
         }
-        let worth = |of: &Match| {
-            let on = |medium| self.weights.get(medium) * f64::from(of.fastest_on(medium));
-            Medium::ALL.into_iter().map(on).sum::<f64>() * f64::from(block_size)
-        };
-        let named = named
-            .iter()
-            .map(|of| (*of, true, std::slice::from_ref(&of.holder)));
-        let runs = index.lookup(keys, scratch, None).runs();
-        let mut runs: Vec<_> = named
-            .chain(runs.map(|(of, all)| (of, false, all)))
-            .map(|(of, is_named, all)| ((worth(&of), of.blocks, is_named), all))
-            .collect();
-        // Stable, so the named ones stay first.
-        runs.sort_by(|(a, _), (b, _)| b.0.total_cmp(&a.0).then(b.1.cmp(&a.1)));
-        let directory = content.directory();
+
+        let mut runs = Vec::new();
+        for found in &named {
+            let holders = std::slice::from_ref(&found.holder);
+            runs.push((self.rate(found, block_size, true), holders));
+        }
+        for (found, holders) in index.lookup(keys, scratch, None).runs() {
+            runs.push((self.rate(&found, block_size, false), holders));
+        }
+        // The sort is stable, so the named ones stay first among equals.
+        runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
+
+        self.draw(&runs, &content.directory());
+    }
+
+    fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> Rating {
+        let weighted = |medium| self.weights.get(medium) * f64::from(found.fastest_on(medium));
+        let weighted_blocks: f64 = Medium::ALL.into_iter().map(weighted).sum();
+        Rating {
+            worth: weighted_blocks * f64::from(block_size),
+            blocks: found.blocks,
+            is_named,
+        }
+    }
+
+    /// Takes endpoints from sorted runs of holders, at random among equals, until there is one more
+    /// than was asked for.
+    fn draw(&mut self, runs: &[(Rating, &[Holder])], directory: &Directory) {
         let mut listed = HashSet::new();
         let mut tied = Vec::<Holder>::new();
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
-            let ((worth, blocks, is_named), _) = equal[0];
+            let (rating, _) = equal[0];
             for (_, holders) in equal {
                 tied.extend_from_slice(holders);
             }
+
             while !tied.is_empty() {
                 if listed.len() > self.query.best_holders {
                     return;
@@ -88,9 +123,9 @@ impl<'a> BestHolders<'a> {
                     && listed.insert(&known.name.endpoint)
                 {
                     self.found.push(Holding {
-                        worth,
-                        tie: (!is_named, self.ties.random()),
-                        blocks,
+                        worth: rating.worth,
+                        tie: (!rating.is_named, self.ties.random()),
+                        blocks: rating.blocks,
                         endpoint: known.name.endpoint.clone(),
                     });
                 }
@@ -98,15 +133,23 @@ impl<'a> BestHolders<'a> {
         }
     }
 
-    /// The query's candidates followed by the best holders, and the blocks of the next best holder.
-    pub(super) fn into_candidates(mut self) -> (Vec<Candidate>, u32) {
+    pub(super) fn into_candidates(mut self) -> BestCandidates {
         let order = |a: &Holding, b: &Holding| b.worth.total_cmp(&a.worth).then(a.tie.cmp(&b.tie));
         self.found.sort_by(order);
+
+        // An endpoint may have matched in several lookups.
         let mut listed = HashSet::new();
-        let mut best = self.found.iter().filter(|it| listed.insert(&it.endpoint));
+        let mut best = self
+            .found
+            .iter()
+            .filter(|holding| listed.insert(&holding.endpoint));
+
         let mut candidates = self.query.candidates.clone();
         let asked_for = best.by_ref().take(self.query.best_holders);
-        candidates.extend(asked_for.map(|it| Candidate::from(it.endpoint.clone())));
-        (candidates, best.next().map_or(0, |next| next.blocks))
+        candidates.extend(asked_for.map(|holding| Candidate::from(holding.endpoint.clone())));
+        BestCandidates {
+            candidates,
+            unlisted_blocks: best.next().map_or(0, |next| next.blocks),
+        }
     }
 }

@@ -30,6 +30,7 @@ impl Scoring {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let (plain, extent) = self.prompts.plain(input, &query.document, max_bytes)?;
+
         let named = match query.model.as_str() {
             "" => plain.model().unwrap_or_default(),
             model => model,
@@ -42,6 +43,7 @@ impl Scoring {
         } = &query.extras;
         let lora = lora.as_ref().map(|lora| lora.name.as_str());
         let (model, lora) = self.configured_name(named, lora)?;
+
         let space = TextSpace {
             model: &model,
             lora: lora.as_deref(),
@@ -50,6 +52,7 @@ impl Scoring {
         };
         let mut keys = Vec::new();
         space.keys(plain.bytes(), estimation.max_blocks as usize, &mut keys);
+
         let mut outcome = self.estimate_keys(query, estimation.block_bytes, &keys);
         outcome.answer.set_prompt_extent(extent);
         outcome.answer.model = model.into_owned();
@@ -72,8 +75,9 @@ impl Scoring {
         if name.len() > limits::NAME_BYTES {
             return Err(ScoreError::NameTooLong(name.len()));
         }
+
         let (model, adapter) = match self.catalog.find(name) {
-            Some((found, adapter)) => (&found.name[..], adapter.map(|of| &of.name[..])),
+            Some((found, adapter)) => (&found.name[..], adapter.map(|lora| &lora.name[..])),
             None => (name, None),
         };
         Ok((model.into(), lora.or(adapter).map(Cow::from)))
@@ -83,12 +87,16 @@ impl Scoring {
         let view = View::of(&self.replicas);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
-        let best = BestHolders::new(query, &self.weights);
-        let best = best.map(|best| best.look_up_keys(&view, keys).into_candidates());
-        let (with_best, unlisted_blocks) = best.unzip();
-        let candidates = CandidateSet::new(with_best.as_ref().unwrap_or(&query.candidates));
+
+        let best = BestHolders::new(query, &self.weights)
+            .map(|best| best.look_up_keys(&view, keys).into_candidates());
+        let named = best
+            .as_ref()
+            .map_or(&query.candidates, |best| &best.candidates);
+        let candidates = CandidateSet::new(named);
         let queries = IndexQuery::of_all(&view, &candidates, |known| [known.estimated]);
         let found = lookup::lookup_keys(&queries, keys);
+
         let format = BlockFormat {
             profile: Profile::Text,
             block_size: block_bytes,
@@ -103,11 +111,11 @@ impl Scoring {
                 let (known, source) = directory.holder(found.holder)?;
                 (source == Source::Estimated).then(|| row(known, found.blocks))
             });
-            let matched = matched.collect();
-            listing.add(content, &directory, matched, |known| {
+            listing.add(content, &directory, matched.collect(), |known| {
                 known.estimated.map(|_| row(known, 0))
             });
         }
+
         let mut outcome = listing.into_outcome(self, query, view);
         if keys.is_empty() {
             // The prompt is shorter than a block, so nothing can match.
@@ -118,7 +126,7 @@ impl Scoring {
             lists.add(Profile::Text, block_bytes, keys);
             outcome.answer.route_keys = lists.into_lists();
         }
-        outcome.answer.unlisted_blocks = unlisted_blocks;
+        outcome.answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         outcome.answer.prompt_blocks = prompt_blocks;
         outcome
     }

@@ -27,21 +27,21 @@ pub(super) fn reusable_prefixes(
     let mut agreed = HashMap::new();
     let by_needs = by_needs(&content.directory(), space, held, &mut agreed);
     let scope = space.scope();
+
     for (needs, mut by_length) in by_needs {
+        // The longest prefix comes first, because a holder that fails is tried with a shorter one.
         while let Some((length, mut holders)) = by_length.pop_last() {
             for (group, blocks) in &needs {
                 let needed = length.min(*blocks as usize);
-                let last = keys[length - needed..length].iter().rev();
-                let markers: Vec<_> = last
+                let markers: Vec<_> = keys[length - needed..length]
+                    .iter()
+                    .rev()
                     .map(|key| space.marker_key(scope, *group, *key))
                     .collect();
-                let held = content.index().lookup(&markers, scratch, None);
-                let held: HashMap<_, _> = held
-                    .iter()
-                    .map(|held| (held.holder, held.blocks as usize))
-                    .collect();
+                let held_markers = matched_blocks(content, &markers, scratch);
+
                 holders.retain(|holder| {
-                    let held = held.get(holder).copied().unwrap_or(0);
+                    let held = held_markers.get(holder).copied().unwrap_or(0);
                     if held < needed {
                         // Try next the longest prefix that ends before the missing block.
                         let shorter = by_length.entry(length - held - 1).or_default();
@@ -56,6 +56,19 @@ pub(super) fn reusable_prefixes(
     agreed
 }
 
+/// How many of the leading `keys` each holder has.
+fn matched_blocks(
+    content: &Content,
+    keys: &[BlockKey],
+    scratch: &mut Scratch,
+) -> HashMap<Holder, usize> {
+    let matches = content.index().lookup(keys, scratch, None);
+    matches
+        .iter()
+        .map(|found| (found.holder, found.blocks as usize))
+        .collect()
+}
+
 /// The holders whose groups must be looked up. A route says nothing about what groups will hold, so
 /// routed holders of hybrid models get 0 blocks in `agreed`.
 fn by_needs(
@@ -68,6 +81,7 @@ fn by_needs(
     if !directory.is_hybrid(&space.model) {
         return by_needs;
     }
+
     for (holder, blocks) in held {
         let Some((known, source)) = directory.holder(holder) else {
             continue;
@@ -78,6 +92,7 @@ fn by_needs(
             agreed.insert(holder, 0);
             continue;
         }
+
         let needs: Vec<Need> = needs(known, space).flatten().collect();
         if !needs.is_empty() {
             let by_length = by_needs.entry(needs).or_default();

@@ -77,7 +77,7 @@ impl Weighter<u64, Arc<HashedChunk>> for ChunkWeight {
     }
 }
 
-/// Counts the chunks that were dropped to make room.
+/// Counts the chunks that were evicted from the full cache.
 #[derive(Debug, Clone, Default)]
 struct Evictions(Arc<AtomicU64>);
 
@@ -137,12 +137,11 @@ impl KeyCache {
         out: &mut Vec<BlockKey>,
     ) {
         out.clear();
-        let Some(size) = usize::try_from(space.block_size)
-            .ok()
-            .filter(|size| *size > 0)
-        else {
+        let size = space.block_size as usize;
+        if size == 0 {
             return;
-        };
+        }
+
         out.reserve(tokens.len() / size);
         let scope = space.scope();
         let mut add = |hashes: &[u64]| {
@@ -155,7 +154,9 @@ impl KeyCache {
             block_size: space.block_size,
             parent: hasher.none_hash(),
         };
-        let (mut hits, mut misses) = (0, 0);
+
+        let mut hits = 0;
+        let mut misses = 0;
         let chunks = tokens.chunks_exact(size * (CHUNK_TOKENS / size).max(1));
         let rest = chunks.remainder();
         for tokens in chunks {
@@ -179,7 +180,10 @@ impl KeyCache {
             add(&chunk.hashes);
             context.parent = chunk.last;
         }
-        add(&hashes(hasher, context.parent, rest.chunks_exact(size)).0);
+
+        let (last_hashes, _) = hashes(hasher, context.parent, rest.chunks_exact(size));
+        add(&last_hashes);
+
         self.hits.fetch_add(hits, Ordering::Relaxed);
         self.misses.fetch_add(misses, Ordering::Relaxed);
     }
@@ -205,8 +209,10 @@ fn hashes<'t>(
         hasher.after_digest(parent)
     };
     let mut chain = after.unwrap_or_else(|| hasher.root());
-    let hashes = blocks.map(|block| chain.push(block, &EngineExtras::default()).0);
-    let hashes = hashes.collect();
+
+    let hashes = blocks
+        .map(|block| chain.push(block, &EngineExtras::default()).0)
+        .collect();
     (hashes, chain.digest())
 }
 

@@ -7,7 +7,7 @@ use proto_api::v1::{self, RouteKeys};
 use proto_api::{KeyForm, KeyList, limits};
 use proto_model::engine::EngineHasher;
 use proto_model::{
-    BlockKey, ContentChain, Coverage, ItemForm, KeySpace, LocalHash, Profile, content_keys,
+    BlockKey, ContentChain, Coverage, Extras, ItemForm, KeySpace, LocalHash, Profile, content_keys,
     engine_keys,
 };
 
@@ -29,7 +29,7 @@ pub(crate) fn plans(
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     match prepared {
         Prepared::Tokens(prompt) => token_plans(target, spaces, prompt),
-        Prepared::Keys(keys) => key_plans(target, spaces, keys),
+        Prepared::Keys(keys) => key_list_plans(target, spaces, keys),
     }
 }
 
@@ -39,9 +39,8 @@ fn token_plans(
     prompt: &TokenPrompt,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     let hasher = target.configured.and_then(|model| model.hasher.as_ref());
-    let form = hasher.map(EngineHasher::item_form);
-    let plain = prompt.extras.context().is_plain();
-    let forms = match form {
+    let is_plain = prompt.extras.context().is_plain();
+    let forms = match hasher.map(EngineHasher::item_form) {
         Some(form) => vec![form],
         // A wrong form matches nothing, so trying both is safe.
         None if !prompt.extras.items.is_empty() => {
@@ -49,27 +48,31 @@ fn token_plans(
         }
         None => vec![ItemForm::default()],
     };
+
     let mut seen = BTreeSet::new();
     let mut plans = Vec::new();
     for space in spaces {
         if space.profile == Profile::Engine && hasher.is_none() {
             continue;
         }
-        // Spaces that differ only in whether extras are published have the
-        // same keys for a prompt without any.
-        let hidden = !plain && space.extras == proto_model::Extras::Hidden;
-        if seen.insert((space.scope().0, hidden)) {
-            let forms = if space.profile == Profile::Engine || hidden {
-                &forms[..1]
-            } else {
-                &forms
-            };
-            plans.extend(forms.iter().map(|form| KeyPlan {
-                space: Arc::clone(space),
-                form: *form,
-            }));
+        // Spaces that differ only in whether extras are published have the same keys for a prompt
+        // without any.
+        let hides_extras = !is_plain && space.extras == Extras::Hidden;
+        if !seen.insert((space.scope().0, hides_extras)) {
+            continue;
         }
+
+        let forms = if space.profile == Profile::Engine || hides_extras {
+            &forms[..1]
+        } else {
+            &forms
+        };
+        plans.extend(forms.iter().map(|form| KeyPlan {
+            space: Arc::clone(space),
+            form: *form,
+        }));
     }
+
     if plans.is_empty() && !spaces.is_empty() {
         return Err(ScoreError::HashRulesMissing {
             model: target.model.clone(),
@@ -78,48 +81,60 @@ fn token_plans(
     Ok(plans)
 }
 
-fn key_plans(
+fn key_list_plans(
     target: &Target<'_>,
     spaces: &[Arc<KeySpace>],
     keys: &KeyList,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
-    let any_profile = keys.form == KeyForm::Key;
-    let usable = |space: &&Arc<KeySpace>| any_profile || space.profile == Profile::Content;
-    let usable: Vec<_> = spaces.iter().filter(usable).collect();
-    let sizes: BTreeSet<u32> = usable.iter().map(|space| space.block_size).collect();
-    let model = || target.model.clone();
-    let size = match (keys.block_size, sizes.first()) {
-        (_, None) if spaces.is_empty() => return Ok(Vec::new()),
-        (_, None) => return Err(ScoreError::KeysNeedContent { model: model() }),
-        (Some(given), _) if sizes.contains(&given) => given,
-        (None, Some(only)) if sizes.len() == 1 => *only,
-        (given, _) => {
-            let known = sizes.into_iter().collect();
-            return Err(match given {
-                Some(given) => ScoreError::UnknownBlockSize {
-                    model: model(),
-                    given,
-                    known,
-                },
-                None => ScoreError::AmbiguousBlockSize {
-                    model: model(),
-                    known,
-                },
+    if spaces.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // Hashes of tokens match only in profile `content`, whereas finished keys match in any.
+    let are_finished = keys.form == KeyForm::Key;
+    let usable = spaces
+        .iter()
+        .filter(|space| are_finished || space.profile == Profile::Content);
+    let sizes = usable.clone().map(|space| space.block_size).collect();
+    let block_size = block_size_of_keys(&target.model, keys.block_size, sizes)?;
+
+    let mut scopes = BTreeSet::new();
+    let mut plans = Vec::new();
+    for space in usable.filter(|space| space.block_size == block_size) {
+        // Finished keys carry their scope, so one plan finds them all.
+        let scope = if are_finished { 0 } else { space.scope().0 };
+        if scopes.insert(scope) {
+            plans.push(KeyPlan {
+                space: Arc::clone(space),
+                form: ItemForm::default(),
             });
         }
-    };
-    let mut scopes = BTreeSet::new();
-    let plans = usable.into_iter().filter(|space| {
-        // Keys carry their scope, so one plan finds them all.
-        let scope = if any_profile { 0 } else { space.scope().0 };
-        space.block_size == size && scopes.insert(scope)
-    });
-    Ok(plans
-        .map(|space| KeyPlan {
-            space: Arc::clone(space),
-            form: ItemForm::default(),
-        })
-        .collect())
+    }
+    Ok(plans)
+}
+
+/// The block size that a caller's keys mean: the given one, or else the only one in use.
+fn block_size_of_keys(
+    model: &str,
+    given: Option<u32>,
+    in_use: BTreeSet<u32>,
+) -> Result<u32, ScoreError> {
+    match (given, in_use.first()) {
+        (_, None) => Err(ScoreError::KeysNeedContent {
+            model: model.to_owned(),
+        }),
+        (Some(given), _) if in_use.contains(&given) => Ok(given),
+        (Some(given), _) => Err(ScoreError::UnknownBlockSize {
+            model: model.to_owned(),
+            given,
+            known: in_use.into_iter().collect(),
+        }),
+        (None, Some(only)) if in_use.len() == 1 => Ok(*only),
+        (None, _) => Err(ScoreError::AmbiguousBlockSize {
+            model: model.to_owned(),
+            known: in_use.into_iter().collect(),
+        }),
+    }
 }
 
 /// What a prompt's keys are made from.
@@ -145,13 +160,15 @@ impl KeySource<'_> {
         warnings: &mut Warnings,
         out: &mut Vec<BlockKey>,
     ) {
-        let (space, ids) = (&plan.space, prompt.text.ids());
+        let space = &plan.space;
+        let ids = prompt.text.ids();
         let configured = self.target.configured;
         let hasher = configured.and_then(|model| model.hasher.as_ref());
         let context = prompt.extras.context();
-        let plain = context.is_plain() && context.lora.is_none();
+        let is_cacheable = context.is_plain() && context.lora.is_none();
+
         let coverage = match (space.profile, hasher) {
-            (Profile::Engine, Some(hasher)) if plain && self.cache.serves(hasher) => {
+            (Profile::Engine, Some(hasher)) if is_cacheable && self.cache.serves(hasher) => {
                 self.cache.keys(space, hasher, ids, out);
                 Coverage::Complete
             }
@@ -172,11 +189,11 @@ fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<BlockKey>) {
         KeyForm::Rolling => out.extend(keys.values.iter().map(|chain| scope.key(*chain))),
         KeyForm::Local => {
             let mut chain = ContentChain::root();
-            let values = keys
+            let chained = keys
                 .values
                 .iter()
                 .map(|local| chain.push(LocalHash(*local)));
-            out.extend(values.map(|value| scope.key(value)));
+            out.extend(chained.map(|value| scope.key(value)));
         }
     }
 }
@@ -194,6 +211,7 @@ impl RouteKeyLists {
         if full || keys.is_empty() || self.0.iter().any(same) {
             return;
         }
+
         self.0.push(RouteKeys {
             profile: profile.into(),
             block_size,

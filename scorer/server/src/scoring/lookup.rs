@@ -83,6 +83,14 @@ impl<'a> IndexQuery<'a> {
         };
         view.contents().iter().map(query).collect()
     }
+
+    /// The same query among all holders.
+    pub(crate) fn among_all(&self) -> Self {
+        Self {
+            content: self.content,
+            filter: None,
+        }
+    }
 }
 
 /// The matches of the prompt under every plan, as one list per query. A holder occurs once for each
@@ -99,14 +107,16 @@ pub(crate) fn lookup(
         for plan in plans {
             source.fill(plan, warnings, &mut workspace.keys);
             if let Some(lists) = &mut route_keys {
-                let (profile, size) = (plan.space.profile.into(), plan.space.block_size);
-                lists.add(profile, size, &workspace.keys);
+                let space = &plan.space;
+                lists.add(space.profile.into(), space.block_size, &workspace.keys);
             }
+
             for (query, found) in queries.iter().zip(&mut found) {
                 let reuse = ReuseLimits::of(source, plan, &workspace.keys);
                 add_matches(query, plan, &reuse, workspace, found);
             }
         }
+
         workspace.shrink();
         found
     })
@@ -123,8 +133,7 @@ pub(crate) fn holds_last(
             source.fill(plan, &mut Warnings::default(), keys);
             // A key stands for all blocks up to its own.
             let last = &keys[keys.len().saturating_sub(1)..];
-            let mut indexes = queries.iter();
-            indexes.any(|IndexQuery { content, filter }| {
+            queries.iter().any(|IndexQuery { content, filter }| {
                 let found = content.index().lookup(last, scratch, filter.as_ref());
                 !found.is_empty()
             })
@@ -202,7 +211,10 @@ impl ReuseLimits {
 
     /// How many blocks of a prefix are reused if it ends in an offload tier.
     pub(super) fn of_offloaded(&self, blocks: u32) -> u32 {
-        blocks.saturating_sub(self.drops_last.into()) * u32::from(!self.bypasses_cache)
+        if self.bypasses_cache {
+            return 0;
+        }
+        blocks.saturating_sub(self.drops_last.into())
     }
 
     /// The number of reusable blocks of each holder that reuses fewer than it matches.
@@ -212,25 +224,37 @@ impl ReuseLimits {
         keys: &[BlockKey],
         found: &[HolderMatch],
     ) -> HashMap<Holder, usize> {
+        let mut ends = HashMap::new();
+        let covers_prompt = keys.len() > self.max_blocks;
+        if !covers_prompt && !self.drops_last && !self.bypasses_cache {
+            return ends;
+        }
+
         // Rarely, the blocks cover the whole prompt. The engine then loads the last block if an
         // offload tier has it, although it still computes the last token.
-        let last = keys.last().filter(|_| keys.len() > self.max_blocks);
-        let last = last.map(|last| index.holders(*last));
-        let offloaded: HashSet<Holder> = last
-            .into_iter()
-            .flatten()
-            .filter(|(_, media)| !media.without(Medium::Gpu).is_empty())
-            .map(|(holder, _)| holder)
-            .collect();
-        let end = |found: &HolderMatch| {
+        let mut offloaded = HashSet::new();
+        if covers_prompt && let Some(last) = keys.last() {
+            for (holder, media) in index.holders(*last) {
+                if !media.without(Medium::Gpu).is_empty() {
+                    offloaded.insert(holder);
+                }
+            }
+        }
+
+        for found in found {
             let held = found.full.blocks as usize;
-            let loads = held == keys.len() && offloaded.contains(&found.holder);
-            let limit = if loads { held } else { self.max_blocks };
-            let end = held.min(limit).saturating_sub(usize::from(self.drops_last));
-            let end = if self.bypasses_cache { 0 } else { end };
-            (end < held).then_some((found.holder, end))
-        };
-        found.iter().filter_map(end).collect()
+            let loads_last = held == keys.len() && offloaded.contains(&found.holder);
+            let limit = if loads_last { held } else { self.max_blocks };
+            let end = if self.bypasses_cache {
+                0
+            } else {
+                held.min(limit).saturating_sub(self.drops_last.into())
+            };
+            if end < held {
+                ends.insert(found.holder, end);
+            }
+        }
+        ends
     }
 }
 
@@ -242,32 +266,32 @@ fn add_matches(
     workspace: &mut Workspace,
     found: &mut Vec<HolderMatch>,
 ) {
-    let (index, filter) = (query.content.index(), query.filter.as_ref());
+    let index = query.content.index();
+    let filter = query.filter.as_ref();
     let Workspace { keys, scratch } = workspace;
+
     let first = found.len();
     for full in index.lookup(keys, scratch, filter).iter() {
-        let space = Arc::clone(&plan.space);
         found.push(HolderMatch {
             holder: full.holder,
-            space,
+            space: Arc::clone(&plan.space),
             full,
             reusable: Some(full),
         });
     }
-    let mut ends = HashMap::new();
-    if keys.len() > reuse.max_blocks || reuse.drops_last || reuse.bypasses_cache {
-        ends = reuse.ends(index, keys, &found[first..]);
-    }
-    let reused = |found: &HolderMatch| {
+
+    // Where the reuse of each holder ends, if that may be before the end of its match.
+    let mut ends = reuse.ends(index, keys, &found[first..]);
+    let reused = found[first..].iter().map(|found| {
         let end = ends.get(&found.holder).copied();
         (found.holder, end.unwrap_or(found.full.blocks as usize))
-    };
-    let reused = found[first..].iter().map(reused);
-    let agreed = hybrid::reusable_prefixes(query.content, &plan.space, keys, reused, scratch);
-    ends.extend(&agreed);
+    });
+    let hybrid_ends = hybrid::reusable_prefixes(query.content, &plan.space, keys, reused, scratch);
+    ends.extend(&hybrid_ends);
     if ends.is_empty() {
         return;
     }
+
     // The media of a shorter prefix need another lookup.
     let mut shorter: HashMap<usize, HashMap<Holder, Match>> = HashMap::new();
     for found in &mut found[first..] {
@@ -280,13 +304,15 @@ fn add_matches(
         });
         found.reusable = matches.get(&found.holder).copied();
     }
-    if !agreed.is_empty() {
-        // For a hybrid model, only blocks that it can continue from count as matched.
-        let cut = |found: HolderMatch| match (agreed.contains_key(&found.holder), found.reusable) {
-            (true, reusable) => reusable.map(|full| HolderMatch { full, ..found }),
-            (false, _) => Some(found),
-        };
-        let all = found.split_off(first);
-        found.extend(all.into_iter().filter_map(cut));
+
+    // For a hybrid model, only blocks that it can continue from count as matched.
+    if !hybrid_ends.is_empty() {
+        for added in found.split_off(first) {
+            if !hybrid_ends.contains_key(&added.holder) {
+                found.push(added);
+            } else if let Some(full) = added.reusable {
+                found.push(HolderMatch { full, ..added });
+            }
+        }
     }
 }

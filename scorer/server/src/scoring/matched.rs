@@ -53,7 +53,7 @@ impl MatchedBlocks {
     }
 
     fn confirmed(found: &HolderMatch) -> Self {
-        let by_medium = |of: &Match| Medium::ALL.map(|medium| of.fastest_on(medium));
+        let by_medium = |prefix: &Match| Medium::ALL.map(|medium| prefix.fastest_on(medium));
         Self {
             matched: found.full.blocks,
             on: by_medium(&found.full),
@@ -81,6 +81,7 @@ impl MatchedBlocks {
             self.on[medium] += more;
             self.matched = matched;
         }
+
         if let Some(more) = reusable.checked_sub(self.reusable) {
             self.reusable_on[medium] += more;
             self.reusable = reusable;
@@ -122,11 +123,15 @@ pub(super) fn best_of_each<'a>(
     found: &'a [HolderMatch],
     one_plan: bool,
 ) -> Vec<EndpointMatch<'a>> {
-    let known = found.iter().filter_map(|found| {
-        let (known, source) = directory.holder(found.holder)?;
-        (source != Source::Estimated).then_some((found, known, source))
-    });
-    let mut known: Vec<KnownMatch<'a>> = known.collect();
+    let mut known: Vec<KnownMatch<'a>> = found
+        .iter()
+        .filter_map(|found| {
+            let (known, source) = directory.holder(found.holder)?;
+            (source != Source::Estimated).then_some((found, known, source))
+        })
+        .collect();
+
+    // A group has the matches of one endpoint in one space.
     let group =
         |(found, known, _): &KnownMatch<'a>| (Arc::as_ptr(&known.name), Arc::as_ptr(&found.space));
     // Usually there is one space and only confirmed matches, so each endpoint occurs once.
@@ -134,11 +139,12 @@ pub(super) fn best_of_each<'a>(
     if !one_plan || !known.iter().all(is_confirmed) {
         known.sort_by_key(group);
     }
+
     let mut best: Vec<EndpointMatch<'a>> = Vec::with_capacity(known.len());
     for same in known.chunk_by(|a, b| group(a) == group(b)) {
         let longest = |wanted: Source| {
-            let found = same.iter().filter(|(_, _, source)| *source == wanted);
-            found
+            same.iter()
+                .filter(|(_, _, source)| *source == wanted)
                 .map(|(found, ..)| *found)
                 .max_by_key(|found| found.tokens())
         };
@@ -148,6 +154,8 @@ pub(super) fn best_of_each<'a>(
             space: &found.space,
             held: MatchedBlocks::of(longest(Source::Confirmed), longest(Source::Speculative)),
         };
+
+        // The groups of one endpoint follow each other, and the best one stays.
         let last = best.last_mut();
         match last.filter(|last| Arc::ptr_eq(&last.known.name, &known.name)) {
             Some(last) if last.rank() >= next.rank() => {}

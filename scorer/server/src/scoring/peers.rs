@@ -15,7 +15,7 @@ use crate::relay::{KEYS_MAX, SPACES_MAX, sampled};
 use crate::tokenize::Prepared;
 
 /// A sample that has not been confirmed for this long is not used.
-const USED_FOR: Duration = Duration::from_secs(60);
+const SAMPLE_TTL: Duration = Duration::from_secs(60);
 
 /// The most key spaces in which a prompt is hashed for peers.
 const PLANS_MAX: usize = 4;
@@ -40,13 +40,31 @@ struct SampleCopy {
     read_at: Option<Instant>,
 }
 
+/// A prompt's keys under one plan, as far as they can be in a sample.
+struct SampledPrompt {
+    /// The names of the sampled keys, each with its block's index.
+    keys: Vec<(u32, u32)>,
+    /// The number of all blocks.
+    blocks: u32,
+}
+
+/// What a sample tells about the length of a peer's match, in blocks.
+struct MatchBounds {
+    /// Up to the last of the leading sampled keys that the peer holds.
+    least: u32,
+    /// Up to the first sampled key that the peer lacks; `None` if it lacks none.
+    most: Option<u32>,
+}
+
 impl PeerSample {
+    /// Takes a whole sample, or the changes since the last one.
     pub fn apply(&self, sample: &v1::KeySample) {
         let stored = sample.stored.iter().copied();
-        // A whole sample is large, and queries must not wait for it.
+        // A whole sample is large, so its set is built before queries are locked out.
         let whole: Option<HashSet<_>> = sample
             .whole
             .then(|| stored.clone().take(KEYS_MAX).collect());
+
         let mut copy = self.copy.write();
         if let Some(whole) = whole {
             copy.keys = whole;
@@ -54,9 +72,10 @@ impl PeerSample {
             for key in &sample.removed {
                 copy.keys.remove(key);
             }
-            let room = KEYS_MAX - copy.keys.len();
-            copy.keys.extend(stored.take(room));
+            let capacity = KEYS_MAX - copy.keys.len();
+            copy.keys.extend(stored.take(capacity));
         }
+
         if sample.whole || !sample.spaces.is_empty() {
             copy.spaces.clear();
             for space in sample.key_spaces().take(SPACES_MAX) {
@@ -73,18 +92,73 @@ impl PeerSample {
         Some((copy.keys.len(), copy.read_at?.elapsed()))
     }
 
-    /// The blocks up to the last of the leading sampled keys that the peer holds, and those before
-    /// the first that it lacks. `marks` are the prompt's sampled keys with their positions.
-    fn bounds(&self, marks: &[(u32, u32)]) -> (u32, Option<u32>) {
+    fn bounds(&self, prompt: &SampledPrompt) -> MatchBounds {
         let copy = self.copy.read();
-        let is_used = copy.read_at.is_some_and(|at| at.elapsed() < USED_FOR);
-        if !is_used || copy.keys.is_empty() {
-            return (0, Some(0));
+        let is_fresh = copy
+            .read_at
+            .is_some_and(|read_at| read_at.elapsed() < SAMPLE_TTL);
+        if !is_fresh || copy.keys.is_empty() {
+            return MatchBounds {
+                least: 0,
+                most: Some(0),
+            };
         }
-        let held = marks.iter().take_while(|(key, _)| copy.keys.contains(key));
-        let (held, lacking) = marks.split_at(held.count());
-        let least = held.last().map_or(0, |(_, at)| at + 1);
-        (least, lacking.first().map(|(_, at)| *at))
+
+        let leading = prompt
+            .keys
+            .iter()
+            .take_while(|(key, _)| copy.keys.contains(key));
+        let (held, lacking) = prompt.keys.split_at(leading.count());
+        MatchBounds {
+            least: held.last().map_or(0, |(_, index)| index + 1),
+            most: lacking.first().map(|(_, index)| *index),
+        }
+    }
+
+    /// The peer's estimated match; `None` without one. `own_tokens` is this cluster's longest match.
+    fn score(
+        &self,
+        prompt: &SampledPrompt,
+        space: &KeySpace,
+        prepared: &Prepared,
+        own_tokens: u32,
+    ) -> Option<v1::EndpointScore> {
+        let block_size = space.block_size;
+        let tokens = |blocks: u32| blocks.saturating_mul(block_size);
+
+        // The match ends somewhere between the bounds. But without a key that this cluster lacks, a
+        // guess would send requests away for a prefix that all clusters hold.
+        let MatchBounds { least, most } = self.bounds(prompt);
+        let matched_blocks = if tokens(least.saturating_sub(1)) > own_tokens {
+            least.midpoint(most.unwrap_or(prompt.blocks))
+        } else {
+            least
+        };
+        if matched_blocks == 0 {
+            return None;
+        }
+
+        let prompt_tokens = prepared
+            .prompt_tokens()
+            .unwrap_or_else(|| tokens(prompt.blocks));
+        let reusable_blocks = prepared.reusable_tokens().unwrap_or(u32::MAX) / block_size;
+        let reusable_tokens = tokens(matched_blocks.min(reusable_blocks));
+        Some(v1::EndpointScore {
+            cluster: self.name.clone(),
+            address: self.url.clone(),
+            matched_blocks,
+            matched_tokens: tokens(matched_blocks),
+            reusable_tokens,
+            by_medium: Some(v1::MediumTokens {
+                gpu: reusable_tokens,
+                ..Default::default()
+            }),
+            score: (f64::from(reusable_tokens) / f64::from(prompt_tokens.max(1))).min(1.0),
+            trust: v1::Trust::Estimated.into(),
+            block_size,
+            profile: v1::Profile::from(space.profile).into(),
+            ..Default::default()
+        })
     }
 }
 
@@ -107,8 +181,8 @@ impl PeerSamples {
     }
 
     pub(super) fn know_model(&self, model: &str) -> bool {
-        let mut peers = self.iter();
-        peers.any(|peer| peer.copy.read().spaces.contains_key(model))
+        self.iter()
+            .any(|peer| peer.copy.read().spaces.contains_key(model))
     }
 
     /// The ways in which peers may have keyed the prompt.
@@ -122,15 +196,16 @@ impl PeerSamples {
         if spaces.is_empty() || prepared.bypasses_cache() {
             return Vec::new();
         }
+
         let spaces = Vec::from_iter(spaces.into_iter().take(PLANS_MAX));
         plans(target, &spaces, prepared).unwrap_or_default()
     }
 
-    /// Whether a peer lacks none of the sampled keys of what has been tokenised.
+    /// Whether any peer has all the sampled keys of the part that has been tokenised.
     pub(super) fn may_hold_more(&self, plans: &[KeyPlan], source: &KeySource<'_>) -> bool {
         plans.iter().any(|plan| {
-            let (marks, _) = marks(plan, source);
-            self.iter().any(|peer| peer.bounds(&marks).1.is_none())
+            let prompt = SampledPrompt::of(plan, source);
+            self.iter().any(|peer| peer.bounds(&prompt).most.is_none())
         })
     }
 
@@ -144,42 +219,17 @@ impl PeerSamples {
         if plans.is_empty() {
             return Vec::new();
         }
+
         let own_tokens = own.iter().map(Row::reusable_tokens).max().unwrap_or(0);
         let mut rows = Vec::new();
         for plan in plans {
-            let (marks, blocks) = marks(plan, source);
-            let block_size = plan.space.block_size;
-            let tokens = |blocks: u32| blocks.saturating_mul(block_size);
-            let prompt_tokens = source.prepared.prompt_tokens();
-            let prompt_tokens = prompt_tokens.unwrap_or_else(|| tokens(blocks));
+            let prompt = SampledPrompt::of(plan, source);
             for peer in self.iter() {
-                let (least, most) = peer.bounds(&marks);
-                // The match ends somewhere between the two. But without a key that this cluster
-                // lacks, a guess would send requests away for a prefix that all clusters hold.
-                let matched_blocks = match tokens(least.saturating_sub(1)) > own_tokens {
-                    true => least.midpoint(most.unwrap_or(blocks)),
-                    false => least,
-                };
-                let reusable = source.prepared.reusable_tokens().unwrap_or(u32::MAX);
-                let reusable_tokens = tokens(matched_blocks.min(reusable / block_size));
-                rows.extend((matched_blocks > 0).then(|| v1::EndpointScore {
-                    cluster: peer.name.clone(),
-                    address: peer.url.clone(),
-                    matched_blocks,
-                    matched_tokens: tokens(matched_blocks),
-                    reusable_tokens,
-                    by_medium: Some(v1::MediumTokens {
-                        gpu: reusable_tokens,
-                        ..Default::default()
-                    }),
-                    score: (f64::from(reusable_tokens) / f64::from(prompt_tokens.max(1))).min(1.0),
-                    trust: v1::Trust::Estimated.into(),
-                    block_size,
-                    profile: v1::Profile::from(plan.space.profile).into(),
-                    ..Default::default()
-                }));
+                rows.extend(peer.score(&prompt, &plan.space, source.prepared, own_tokens));
             }
         }
+
+        // A peer that matches under several plans is listed with its longest match.
         rows.sort_by_key(|row| std::cmp::Reverse(row.matched_tokens));
         let mut listed = BTreeSet::new();
         rows.retain(|row| listed.insert(row.cluster.clone()));
@@ -187,11 +237,18 @@ impl PeerSamples {
     }
 }
 
-/// The prompt's sampled keys with their positions, and the number of all its blocks.
-fn marks(plan: &KeyPlan, source: &KeySource<'_>) -> (Vec<(u32, u32)>, u32) {
-    let mut keys = Vec::new();
-    source.fill(plan, &mut Warnings::default(), &mut keys);
-    let marks = keys.iter().zip(0..);
-    let marks = marks.filter_map(|(key, at)| Some((sampled(*key)?, at)));
-    (marks.collect(), keys.len() as u32)
+impl SampledPrompt {
+    fn of(plan: &KeyPlan, source: &KeySource<'_>) -> Self {
+        let mut all = Vec::new();
+        source.fill(plan, &mut Warnings::default(), &mut all);
+
+        let keys = all
+            .iter()
+            .zip(0..)
+            .filter_map(|(key, index)| Some((sampled(*key)?, index)));
+        Self {
+            keys: keys.collect(),
+            blocks: all.len() as u32,
+        }
+    }
 }

@@ -23,7 +23,8 @@ pub(crate) struct Target<'a> {
 
 impl<'a> Target<'a> {
     /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
-    /// then by the engines' lists. An empty name means the only known model.
+    /// then by the engines' lists, then by the peers' samples. An empty name means the only known
+    /// model.
     pub(crate) fn resolve(
         scoring: &'a Scoring,
         directories: &Directories<'_>,
@@ -35,24 +36,24 @@ impl<'a> Target<'a> {
             "" => only(known(catalog, directories)).ok_or(ScoreError::ModelMissing)?,
             model => model,
         };
-        let (model, named) = match catalog.find(model) {
-            Some((found, adapter)) => (found.name.clone(), adapter.cloned()),
-            None => announced(directories, model)?
-                .or_else(|| listed(scoring, directories, model))
-                .or_else(|| {
-                    scoring
-                        .peers
-                        .know_model(model)
-                        .then(|| (model.to_owned(), None))
-                })
-                .ok_or_else(|| unknown(catalog, directories, model))?,
+
+        let (model, named_adapter) = if let Some((found, adapter)) = catalog.find(model) {
+            (found.name.clone(), adapter.cloned())
+        } else if let Some(found) = announced(directories, model)? {
+            found
+        } else if let Some(found) = listed(scoring, directories, model) {
+            found
+        } else if scoring.peers.know_model(model) {
+            (model.to_owned(), None)
+        } else {
+            return Err(unknown(catalog, directories, model));
         };
+
+        // The configuration adds an adapter's id and path.
         let configured = catalog.find(&model).map(|(found, _)| found);
-        let lora = lora.map(Lora::named).or(named).map(|lora| {
-            configured
-                .and_then(|found| found.adapter(&lora.name))
-                .cloned()
-                .unwrap_or(lora)
+        let lora = lora.map(Lora::named).or(named_adapter).map(|lora| {
+            let adapter = configured.and_then(|found| found.adapter(&lora.name));
+            adapter.cloned().unwrap_or(lora)
         });
         Ok(Self {
             model,
@@ -62,18 +63,19 @@ impl<'a> Target<'a> {
     }
 
     /// Reads the names as SGLang does, if it serves the model: only `base:adapter` or `lora_path`
-    /// select an adapter, and any other name gets the base model. Where `selects` is false, nothing
-    /// selects one.
+    /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
+    /// nothing selects one.
     pub(crate) fn of_body(
         scoring: &'a Scoring,
         directories: &Directories<'_>,
         model: &str,
         lora_path: Option<&str>,
-        selects: bool,
+        selects_adapter: bool,
     ) -> Result<Self, ScoreError> {
         let resolve = |model: &str, lora| Self::resolve(scoring, directories, model, lora);
         let is_sglang =
             |target: &Self| matches!(scoring.library().engine(&target.model), Engine::Sglang(_));
+
         let (target, adapter) = match resolve(model, None) {
             Ok(target) if is_sglang(&target) => (target, None),
             Err(error @ ScoreError::UnknownModel { .. }) => {
@@ -86,8 +88,12 @@ impl<'a> Target<'a> {
             }
             resolved => return resolved,
         };
+
+        if !selects_adapter {
+            return resolve(&target.model, None);
+        }
         let adapter = adapter.map(str::trim).filter(|name| !name.is_empty());
-        resolve(&target.model, adapter.or(lora_path).filter(|_| selects))
+        resolve(&target.model, adapter.or(lora_path))
     }
 
     /// The spaces in which the query's blocks can have keys.
@@ -124,14 +130,12 @@ impl<'a> Target<'a> {
                 None => format!("no endpoint has stored blocks of model {}", self.model),
             });
         }
-        let Some(configured) = self.configured else {
+
+        let Some(size) = self.configured.and_then(|model| model.block_size) else {
             return;
         };
         for space in spaces {
-            if let Some(size) = configured
-                .block_size
-                .filter(|size| *size != space.block_size)
-            {
+            if space.block_size != size {
                 warnings.push(format!(
                     "endpoints store blocks of {} tokens, but {size} is configured for model {}",
                     space.block_size, self.model
@@ -161,6 +165,7 @@ fn announced(
     if directories.know_model(name) {
         return Ok(Some((name.to_owned(), None)));
     }
+
     let mut models = directories.models_with_adapter(name).into_iter();
     match (models.next(), models.next()) {
         (Some(_), Some(_)) => Err(ambiguous(directories, name)),
@@ -176,12 +181,16 @@ fn listed(
 ) -> Option<(String, Option<Lora>)> {
     let served = scoring.engines().served();
     let (first, base, is_adapter) = served.find(name)?;
-    let mut names = base.names.iter().map(String::as_str);
-    let model = match scoring.catalog().find(first) {
-        Some(_) => first,
-        None => names
-            .find(|name| directories.know_model(name))
-            .or_else(|| scoring.library().loaded(first).map(|_| first))?,
+    let mut names = base.names.iter();
+
+    let model = if scoring.catalog().find(first).is_some() {
+        first
+    } else if let Some(with_events) = names.find(|name| directories.know_model(name)) {
+        with_events
+    } else if scoring.library().loaded(first).is_some() {
+        first
+    } else {
+        return None;
     };
     Some((model.to_owned(), is_adapter.then(|| Lora::named(name))))
 }
@@ -210,7 +219,8 @@ fn known<'a>(catalog: &'a ModelCatalog, directories: &'a Directories<'_>) -> BTr
 /// The name, if there is exactly one.
 pub(super) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut names = names.into_iter();
-    names.next().filter(|_| names.next().is_none())
+    let first = names.next()?;
+    names.next().is_none().then_some(first)
 }
 
 /// Up to this many publishers per candidate, scanning all publishers is faster than looking up each
@@ -234,7 +244,10 @@ impl<'a> CandidateSet<'a> {
             let ports = by_host.entry(host).or_insert_with(|| Vec::with_capacity(1));
             ports.push((port, index));
         }
-        by_host.values_mut().for_each(|ports| ports.sort_unstable());
+        for ports in by_host.values_mut() {
+            ports.sort_unstable();
+        }
+
         Self {
             candidates,
             by_host,
@@ -249,13 +262,18 @@ impl<'a> CandidateSet<'a> {
     pub(crate) fn matching(&self, publisher: &Publisher) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(publisher.endpoint.address());
         let at_host = self.by_host.get(host).map_or(&[][..], Vec::as_slice);
-        let first = at_host.partition_point(|(own, _)| *own < port);
-        let (lower, others) = at_host.split_at(first);
+
+        // A port is compared only if both sides have one. Candidates without a port sort first.
+        let (lower, others) = at_host.split_at(at_host.partition_point(|(own, _)| *own < port));
         let any_port = lower.iter().take_while(|(own, _)| own.is_none());
-        let is_same = move |(own, _): &&(Option<&str>, usize)| port.is_none() || *own == port;
-        let indexes = any_port.chain(others.iter().take_while(is_same));
-        let indexes = indexes.map(|(_, index)| *index);
-        indexes.filter(|index| self.candidates[*index].matches_cluster_and_rank(publisher))
+        let same_port = others
+            .iter()
+            .take_while(move |(own, _)| port.is_none() || *own == port);
+
+        any_port
+            .chain(same_port)
+            .map(|(_, index)| *index)
+            .filter(|index| self.candidates[*index].matches_cluster_and_rank(publisher))
     }
 
     /// The publishers that match a candidate, each once; all publishers if there are no candidates.
@@ -264,20 +282,22 @@ impl<'a> CandidateSet<'a> {
         if self.is_all() {
             return directory.publishers().collect();
         }
-        let named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
+
+        let is_named = |known: &&KnownPublisher| self.matching(&known.name).next().is_some();
         if directory.len() <= SCAN_RATIO * self.len() {
-            return directory.publishers().filter(named).collect();
+            return directory.publishers().filter(is_named).collect();
         }
+
         let mut listed = HashSet::new();
-        let near = self
-            .candidates
+        self.candidates
             .iter()
-            .flat_map(|candidate| directory.at_address(candidate.address()));
-        let once = near.filter(|known| listed.insert(std::ptr::from_ref(*known)));
-        once.filter(named).collect()
+            .flat_map(|candidate| directory.at_address(candidate.address()))
+            .filter(|known| listed.insert(std::ptr::from_ref(*known)))
+            .filter(is_named)
+            .collect()
     }
 
-    /// The names of the candidates that `seen` has no mark for.
+    /// The names of the candidates whose flag in `seen` is false.
     pub(crate) fn unseen(&self, seen: &[bool]) -> Vec<String> {
         let unseen = self.candidates.iter().zip(seen).filter(|(_, seen)| !**seen);
         unseen.map(|(candidate, _)| candidate.to_string()).collect()

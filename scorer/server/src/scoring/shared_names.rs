@@ -27,41 +27,49 @@ pub(crate) fn deduplicate(
     rows: &mut Vec<Row>,
     warnings: &mut Warnings,
 ) {
-    let mut shared: BTreeMap<Arc<Publisher>, NameCount> = BTreeMap::new();
-    for row in &*rows {
-        if shared.contains_key(&row.publisher) {
-            continue;
-        }
-        let listed = directories.count_named(&row.publisher);
-        if listed.all > 1 {
-            shared.insert(Arc::clone(&row.publisher), listed);
-        }
-    }
+    let shared = shared_names(directories, rows);
     if shared.is_empty() {
         return;
     }
-    let mut doubtful = shared.iter().filter(|(_, listed)| listed.by_events > 1);
-    let first = doubtful.next().map(|(name, _)| name.to_string());
-    let more = doubtful.count();
-    let (mut of_shared, mut others): (Vec<_>, Vec<_>) = std::mem::take(rows)
-        .into_iter()
-        .partition(|row| shared.contains_key(&row.publisher));
+
+    let mut of_shared: Vec<_> = rows
+        .extract_if(.., |row| shared.contains_key(&row.publisher))
+        .collect();
     of_shared.sort_by(|a, b| a.publisher.cmp(&b.publisher));
     for same in of_shared.chunk_by(|a, b| a.publisher == b.publisher) {
-        let listed = shared.get(&same[0].publisher).copied().unwrap_or_default();
-        others.extend(match listed.by_events {
+        rows.extend(match shared[&same[0].publisher].by_events {
             0 | 1 => best(same),
             by_events => worst(same, by_events),
         });
     }
-    *rows = others;
-    if let Some(first) = first {
+
+    let mut doubtful = shared.iter().filter(|(_, count)| count.by_events > 1);
+    if let Some((first, _)) = doubtful.next() {
+        let more = doubtful.count();
         warnings.push(format!(
             "{first} and {more} other names are listed by several stores, or by several clusters \
              of one; the least of what each of them holds is told. Give every store a cluster of \
              its own",
         ));
     }
+}
+
+/// The names in `rows` that several publishers have.
+fn shared_names(
+    directories: &Directories<'_>,
+    rows: &[Row],
+) -> BTreeMap<Arc<Publisher>, NameCount> {
+    let mut shared = BTreeMap::new();
+    for row in rows {
+        if shared.contains_key(&row.publisher) {
+            continue;
+        }
+        let count = directories.count_named(&row.publisher);
+        if count.all > 1 {
+            shared.insert(Arc::clone(&row.publisher), count);
+        }
+    }
+    shared
 }
 
 fn by_score(a: &&Row, b: &&Row) -> Ordering {
@@ -100,28 +108,28 @@ impl SharedAddresses {
         if in_one_cluster(directories) {
             return Self::default();
         }
-        let elsewhere = |endpoint: &&Endpoint| {
-            let near = directories
+
+        let mut shared = BTreeSet::new();
+        for endpoint in endpoints {
+            let address = endpoint.address();
+            let is_in_other_cluster = directories
                 .iter()
-                .flat_map(|directory| directory.at_address(endpoint.address()));
-            let mut names = near.map(|known| &known.name.endpoint);
-            names.any(|name| {
-                name.address() == endpoint.address() && name.cluster() != endpoint.cluster()
-            })
-        };
-        let shared = endpoints.filter(elsewhere);
-        Self(
-            shared
-                .map(|endpoint| endpoint.address().to_owned())
-                .collect(),
-        )
+                .flat_map(|directory| directory.at_address(address))
+                .map(|known| &known.name.endpoint)
+                .any(|other| other.address() == address && other.cluster() != endpoint.cluster());
+            if is_in_other_cluster {
+                shared.insert(address.to_owned());
+            }
+        }
+        Self(shared)
     }
 
     /// The endpoint's address, or its full name if the address is shared.
     pub(crate) fn name<'a>(&self, endpoint: &'a Endpoint) -> Cow<'a, str> {
-        match self.0.contains(endpoint.address()) {
-            true => Cow::Owned(endpoint.to_string()),
-            false => Cow::Borrowed(endpoint.address()),
+        if self.0.contains(endpoint.address()) {
+            Cow::Owned(endpoint.to_string())
+        } else {
+            Cow::Borrowed(endpoint.address())
         }
     }
 }

@@ -30,12 +30,15 @@ pub struct SharedTierSettings {
 
 impl SharedTierSettings {
     pub(crate) fn validate(&self, mistakes: &mut Mistakes) {
-        if !self.medium.parse().is_ok_and(|it: Medium| it > Medium::Cpu) {
+        let medium = self.medium.parse::<Medium>();
+        if !medium.is_ok_and(|medium| medium > Medium::Cpu) {
             mistakes.push("medium", format!("{:?}", self.medium), "disk or remote");
         }
-        let parsed = self.endpoints.iter().map(|it| it.parse::<Candidate>());
-        for error in parsed.filter_map(Result::err) {
-            mistakes.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
+
+        for endpoint in &self.endpoints {
+            if let Err(error) = endpoint.parse::<Candidate>() {
+                mistakes.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
+            }
         }
     }
 }
@@ -43,14 +46,14 @@ impl SharedTierSettings {
 #[derive(Debug)]
 pub(super) struct SharedTier {
     medium: Medium,
-    /// Empty: all.
+    /// An empty list means all engines.
     engines: Vec<Candidate>,
 }
 
 impl SharedTier {
     /// `None` for invalid settings.
     pub(super) fn new(settings: &SharedTierSettings) -> Option<Self> {
-        let engines = settings.endpoints.iter().map(|it| it.parse().ok());
+        let engines = settings.endpoints.iter().map(|name| name.parse().ok());
         Some(Self {
             medium: settings.medium.parse().ok()?,
             engines: engines.collect::<Option<_>>()?,
@@ -58,11 +61,11 @@ impl SharedTier {
     }
 
     fn has(&self, publisher: &Publisher) -> bool {
-        self.engines.is_empty() || self.engines.iter().any(|it| it.matches(publisher))
+        self.engines.is_empty() || self.engines.iter().any(|engine| engine.matches(publisher))
     }
 }
 
-/// Adds to the rows of one store.
+/// Adds what the tiers hold to the rows of one store.
 pub(super) struct TierLookup<'a> {
     pub(super) query: &'a IndexQuery<'a>,
     pub(super) directory: &'a Directory,
@@ -87,36 +90,64 @@ impl TierLookup<'_> {
         if wants_servable {
             self.set_servable(plan, &keys, rows);
         }
+
         // A hybrid model also needs the states of its other groups.
         if self.directory.is_hybrid(&plan.space.model) {
             return;
         }
-        let reuse = ReuseLimits::of(self.source, plan, &keys);
-        let format = BlockFormat::from(&*plan.space);
         for tier in shared {
-            let writer = |holder| self.directory.holder(holder);
-            let counts = |holder| writer(holder).is_some_and(|(known, _)| tier.has(&known.name));
-            let index = self.query.content.index();
-            let ranges = index.ranges_on(&keys, tier.medium, counts);
-            if ranges.first().is_some_and(|first| first.start == 0) {
-                self.add_readers(plan, tier, rows);
+            self.extend_by_tier(plan, tier, &keys, rows);
+        }
+    }
+
+    /// Lengthens the match of each of the tier's readers by the blocks that the tier has next.
+    fn extend_by_tier(
+        &self,
+        plan: &KeyPlan,
+        tier: &SharedTier,
+        keys: &[BlockKey],
+        rows: &mut Vec<Row>,
+    ) {
+        let is_writer = |holder| {
+            let writer = self.directory.holder(holder);
+            writer.is_some_and(|(known, _)| tier.has(&known.name))
+        };
+        let index = self.query.content.index();
+        let ranges = index.ranges_on(keys, tier.medium, is_writer);
+
+        // With the first block in the tier, even an engine that holds nothing has a match.
+        if ranges.first().is_some_and(|first| first.start == 0) {
+            self.add_readers(plan, tier, rows);
+        }
+
+        let reuse = ReuseLimits::of(self.source, plan, keys);
+        let format = BlockFormat::from(&*plan.space);
+        for row in rows {
+            if row.format != Some(format) || !tier.has(&row.publisher) {
+                continue;
             }
-            let reads = |row: &&mut Row| row.format == Some(format) && tier.has(&row.publisher);
-            for row in rows.iter_mut().filter(reads) {
-                let goes_on = |it: &&Range<u32>| (it.start..=it.end).contains(&row.held.matched);
-                if let Some(end) = ranges.iter().find(goes_on).map(|range| range.end) {
-                    row.held.extend(tier.medium, end, reuse.of_offloaded(end));
-                    row.score = self.basis.score(&row.held, format.block_size);
-                }
+            let continues =
+                |range: &&Range<u32>| (range.start..=range.end).contains(&row.held.matched);
+            if let Some(range) = ranges.iter().find(continues) {
+                row.held
+                    .extend(tier.medium, range.end, reuse.of_offloaded(range.end));
+                row.score = self.basis.score(&row.held, format.block_size);
             }
         }
     }
 
+    /// Sets how many blocks each endpoint could serve as a P2P source.
     fn set_servable(&self, plan: &KeyPlan, keys: &[BlockKey], rows: &mut [Row]) {
-        let (index, filter) = (self.query.content.index(), self.query.filter.as_ref());
-        let prefixes = index.prefixes_on(keys, Medium::Cpu, filter).into_iter();
-        let named = |(holder, blocks)| Some((&self.directory.holder(holder)?.0.name, blocks));
-        let prefixes: HashMap<_, u32> = prefixes.filter_map(named).collect();
+        let index = self.query.content.index();
+        let prefixes: HashMap<_, u32> = index
+            .prefixes_on(keys, Medium::Cpu, self.query.filter.as_ref())
+            .into_iter()
+            .filter_map(|(holder, blocks)| {
+                let (known, _) = self.directory.holder(holder)?;
+                Some((&known.name, blocks))
+            })
+            .collect();
+
         let format = Some(BlockFormat::from(&*plan.space));
         for row in rows.iter_mut().filter(|row| row.format == format) {
             let blocks = prefixes.get(&row.publisher).copied().unwrap_or(0);
@@ -126,31 +157,29 @@ impl TierLookup<'_> {
 
     /// Adds an empty row for each reader of the tier that has none.
     fn add_readers(&self, plan: &KeyPlan, tier: &SharedTier, rows: &mut Vec<Row>) {
-        let (model, format) = (&plan.space.model, BlockFormat::from(&*plan.space));
+        let model = &plan.space.model;
+        let format = BlockFormat::from(&*plan.space);
         let listed: HashSet<_> = rows.iter().map(|row| Arc::clone(&row.publisher)).collect();
-        let is_new = |name: &Publisher| tier.has(name) && !listed.contains(name);
-        let is_alike = |known: &&KnownPublisher| {
-            let spaces = known.spaces.iter().filter(|space| space.model == *model);
-            let own = BlockFormat::of_all(spaces.map(|space| &**space));
-            (known.is_routed_only() || serves(known, model)) && own.is_none_or(|it| it == format)
-        };
-        let known = self.candidates.known(self.directory).into_iter();
-        let known = known.filter(is_alike).filter(|known| is_new(&known.name));
-        rows.extend(known.map(|known| Row::unmatched(known, Some(format))));
+        let is_new_reader = |name: &Publisher| tier.has(name) && !listed.contains(name);
+
+        for known in self.candidates.known(self.directory) {
+            if may_read(known, model, format) && is_new_reader(&known.name) {
+                rows.push(Row::unmatched(known, Some(format)));
+            }
+        }
+
+        // Candidates that the store does not know are taken to be in the cluster of the others.
         let is_member = |known: &&KnownPublisher| serves(known, model) && tier.has(&known.name);
         let Some(member) = self.directory.publishers().find(is_member) else {
             return;
         };
-        let unheard = |candidate: &Candidate| {
-            let mut known = self.directory.at_address(candidate.address());
-            let endpoint = Endpoint::new(member.name.endpoint.cluster(), candidate.address());
-            let (endpoint, rank) = (endpoint.ok()?, Rank(0));
-            let name = Publisher { endpoint, rank };
-            let is_unheard = !known.any(|known| candidate.matches(&known.name));
-            (is_unheard && candidate.matches(&name) && is_new(&name)).then_some(name)
-        };
-        let unheard: HashSet<_> = self.named.iter().filter_map(unheard).collect();
-        rows.extend(unheard.into_iter().map(|name| Row {
+        let unknown: HashSet<_> = self
+            .named
+            .iter()
+            .filter_map(|candidate| self.name_if_unknown(candidate, member.name.endpoint.cluster()))
+            .filter(is_new_reader)
+            .collect();
+        rows.extend(unknown.into_iter().map(|name| Row {
             publisher: Arc::new(name),
             held: Default::default(),
             cursor: None,
@@ -158,4 +187,25 @@ impl TierLookup<'_> {
             score: 0.0,
         }));
     }
+
+    /// The name that a candidate would have as rank 0 in `cluster`; `None` if the store knows it.
+    fn name_if_unknown(&self, candidate: &Candidate, cluster: &str) -> Option<Publisher> {
+        let mut at_address = self.directory.at_address(candidate.address());
+        if at_address.any(|known| candidate.matches(&known.name)) {
+            return None;
+        }
+
+        let name = Publisher {
+            endpoint: Endpoint::new(cluster, candidate.address()).ok()?,
+            rank: Rank(0),
+        };
+        candidate.matches(&name).then_some(name)
+    }
+}
+
+/// Whether nothing is known against the publisher's reading blocks of this model and format.
+fn may_read(known: &KnownPublisher, model: &str, format: BlockFormat) -> bool {
+    let spaces = known.spaces.iter().filter(|space| space.model == model);
+    let own_format = BlockFormat::of_all(spaces.map(|space| &**space));
+    (known.is_routed_only() || serves(known, model)) && own_format.is_none_or(|own| own == format)
 }

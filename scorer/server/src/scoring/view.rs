@@ -52,6 +52,7 @@ impl View {
             let names = stores.filter(|store| store.state() == state);
             names.map(|store| &store.cluster[..]).collect::<Vec<_>>()
         };
+
         let stale = named(ReplicaState::Stale);
         if !stale.is_empty() {
             warnings.push(format!(
@@ -59,6 +60,7 @@ impl View {
                 stale.join(", ")
             ));
         }
+
         let starting = named(ReplicaState::Starting);
         if !starting.is_empty() {
             warnings.push(format!(
@@ -117,7 +119,9 @@ impl Directories<'_> {
             let from = directory.publishers_from(Some(name));
             for known in from.take_while(|known| *known.name == *name) {
                 count.all += 1;
-                count.by_events += usize::from(!known.is_routed_only());
+                if !known.is_routed_only() {
+                    count.by_events += 1;
+                }
             }
         }
         count

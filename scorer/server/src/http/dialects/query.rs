@@ -59,15 +59,21 @@ impl DialectJson {
     }
 
     pub(super) fn into_query(mut self) -> Result<(Selection, ScoreQuery), Failure> {
-        let ids = self.token_ids.take();
-        let ids = ids.ok_or_else(|| missing("token_ids", "/query"))?;
+        let ids = self
+            .token_ids
+            .take()
+            .ok_or_else(|| missing("token_ids", "/query"))?;
         if ids.len() > limits::TOKENS {
             return Err(too_large("token_ids", ids.len(), limits::TOKENS));
         }
+
         let salt = self.cache_salt.take().filter(|salt| !salt.is_empty());
-        if let Some(salt) = salt.as_ref().filter(|salt| salt.len() > limits::SALT_BYTES) {
+        if let Some(salt) = &salt
+            && salt.len() > limits::SALT_BYTES
+        {
             return Err(InvalidQuery::Salt(salt.len()).into());
         }
+
         let (selection, mut query) = self.into_parts(Input::Tokens(ids))?;
         query.extras.salt = salt.map(CacheSalt::new);
         Ok((selection, query))
@@ -88,6 +94,7 @@ impl DialectJson {
         if values.len() > limits::KEYS {
             return Err(too_large(field, values.len(), limits::KEYS));
         }
+
         let keys = KeyList {
             values: values.into_iter().map(|hash| hash.0).collect(),
             form,
@@ -106,16 +113,20 @@ impl DialectJson {
             // Dynamo's block size is the indexer's, and tenant_id is ignored.
             Dialect::Dynamo => (self.model_name, self.routing_group, None),
             Dialect::Mooncake => {
-                let size = self.block_size.filter(|size| *size != 0);
-                let size = size.ok_or_else(|| missing("block_size", "Mooncake's query routes"))?;
+                let size = self
+                    .block_size
+                    .filter(|size| *size != 0)
+                    .ok_or_else(|| missing("block_size", "Mooncake's query routes"))?;
                 (self.model, self.tenant_id, Some(size))
             }
         };
+
         let mut query = ScoreQuery::new(model.unwrap_or_default(), input);
         query.extras.lora = lora.map(Lora::named);
         let group = group.filter(|group| !group.is_empty());
         // Dynamo's reply omits unmatched endpoints, but they show whether a group exists.
         query.include_unmatched = dialect == Dialect::Mooncake || group.is_some();
+
         let selection = Selection {
             dialect,
             group: group.unwrap_or_else(|| DEFAULT_GROUP.to_owned()),
@@ -127,20 +138,15 @@ impl DialectJson {
     }
 
     fn dialect(&self) -> Result<Dialect, Failure> {
-        let named = |name: &Option<String>| name.as_ref().is_some_and(|name| !name.is_empty());
-        match (named(&self.model_name), named(&self.model)) {
-            (true, false) => Ok(Dialect::Dynamo),
-            (false, true) => Ok(Dialect::Mooncake),
-            (both, _) => {
-                let seen = if both {
-                    "both are set"
-                } else {
-                    "neither is set"
-                };
-                let text = format!("set model_name (Dynamo) or model (Mooncake); {seen}");
-                Err(invalid("model", text))
-            }
-        }
+        let is_set = |name: &Option<String>| name.as_ref().is_some_and(|name| !name.is_empty());
+        let seen = match (is_set(&self.model_name), is_set(&self.model)) {
+            (true, false) => return Ok(Dialect::Dynamo),
+            (false, true) => return Ok(Dialect::Mooncake),
+            (true, true) => "both are set",
+            (false, false) => "neither is set",
+        };
+        let text = format!("set model_name (Dynamo) or model (Mooncake); {seen}");
+        Err(invalid("model", text))
     }
 
     fn lora(&self) -> Result<Option<String>, Failure> {

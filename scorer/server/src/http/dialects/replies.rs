@@ -34,6 +34,7 @@ impl<'a> InstanceMatches<'a> {
         });
         let mut ranks: Vec<_> = counted.collect();
         ranks.sort_unstable_by(|a, b| a.id.cmp(&b.id).then(a.rank.cmp(&b.rank)));
+
         // Several endpoints may have the same id.
         ranks.dedup_by(|other, kept| {
             let same = (&other.id, other.rank) == (&kept.id, kept.rank);
@@ -100,6 +101,7 @@ struct GpuByRank<'a>(&'a [RankTokens<'a>]);
 
 struct Instances<'a> {
     counts: &'a InstanceMatches<'a>,
+    /// The dialect's names of an instance's fields.
     names: &'static [&'static str; 5],
 }
 
@@ -132,6 +134,7 @@ impl Serialize for Instance<'_> {
         // An instance with several ranks reports the best rank's counts.
         let ranked = ranks.iter().map(|rank| rank.tokens);
         let [on_gpu, on_cpu, on_disk, all] = ranked.fold(Tokens::default(), max_per_medium);
+
         let mut map = serializer.serialize_map(Some(5))?;
         map.serialize_entry(longest, &all)?;
         map.serialize_entry(gpu, &on_gpu)?;
@@ -142,16 +145,20 @@ impl Serialize for Instance<'_> {
     }
 }
 
-/// One pass over the rows and one over the blocks.
+/// For every block, how many rows reach it on the GPU. Takes one pass over the rows and one over the
+/// blocks.
 fn frequencies(rows: &[&Row]) -> Vec<u64> {
     let depths = || {
         rows.iter()
             .map(|row| row.held.within[Medium::Gpu as usize] as usize)
     };
+
+    // First the rows that end at each block, and then the sums from the last block backwards.
     let mut ends = vec![0_u64; depths().max().unwrap_or(0)];
     for depth in depths().filter(|depth| *depth > 0) {
         ends[depth - 1] += 1;
     }
+
     let mut ranks = 0;
     for count in ends.iter_mut().rev() {
         ranks += *count;

@@ -10,7 +10,7 @@ use proto_model::TokenId;
 use scorer_prompt::LoadedModel;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::peers::Peer;
+use super::clients::IdentifiedEngine;
 use crate::metrics::Counters;
 use crate::scoring::Scoring;
 
@@ -28,7 +28,7 @@ pub(super) fn template_of(scoring: &Scoring, model: &str, loaded: &LoadedModel) 
 /// prompt except the two tokens at that position.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Difference {
-    peer: Peer,
+    identified: IdentifiedEngine,
     template: String,
     /// The length of the common prefix.
     same: usize,
@@ -42,13 +42,14 @@ impl Difference {
     pub(super) fn first(
         ours: &[TokenId],
         theirs: &[TokenId],
-        peer: Peer,
+        identified: IdentifiedEngine,
         template: String,
     ) -> Option<Self> {
         let same = ours.iter().zip(theirs).take_while(|(a, b)| a == b).count();
-        let (ours, theirs) = (ours.get(same).copied(), theirs.get(same).copied());
+        let ours = ours.get(same).copied();
+        let theirs = theirs.get(same).copied();
         (ours != theirs).then_some(Self {
-            peer,
+            identified,
             template,
             same,
             ours,
@@ -69,8 +70,8 @@ impl fmt::Display for Difference {
             token(self.ours),
             self.template,
             token(self.theirs),
-            self.peer.address,
-            self.peer.engine,
+            self.identified.address,
+            self.identified.version,
         )
     }
 }
@@ -124,13 +125,16 @@ impl Comparisons {
 
     pub(super) fn record_difference(&self, model: &str, difference: Difference) {
         self.count("different");
+
         let mut differences = self.differences.lock();
         let is_logged = |before: &Difference| {
-            (before.peer.engine, &before.template) == (difference.peer.engine, &difference.template)
+            before.identified.version == difference.identified.version
+                && before.template == difference.template
         };
         if !differences.get(model).is_some_and(is_logged) {
             tracing::warn!(model, %difference, "engine makes other tokens of a request: prefixes are missed");
         }
+
         differences.remove(model);
         super::agreement::entry(&mut differences, model, || difference);
     }
@@ -165,9 +169,9 @@ mod tests {
 
     #[test]
     fn the_first_different_token_is_found() {
-        let peer = Peer::new("127.0.0.1:1".parse().unwrap(), Engine::default());
+        let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
         let first = |ours: &[TokenId], theirs: &[TokenId]| {
-            let found = Difference::first(ours, theirs, peer, String::new())?;
+            let found = Difference::first(ours, theirs, identified, String::new())?;
             Some((found.same, found.ours, found.theirs))
         };
         assert_eq!(first(&[1, 2], &[1, 2]), None);

@@ -20,10 +20,11 @@ const VERSION_TTL: Duration = Duration::from_secs(600);
 /// How long an engine is skipped after it failed.
 const PAUSE: Duration = Duration::from_secs(30);
 
+/// An engine whose kind and version are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Peer {
+pub(super) struct IdentifiedEngine {
     pub(super) address: SocketAddr,
-    pub(super) engine: Engine,
+    pub(super) version: Engine,
     /// Whether the engine has render endpoints. Only vLLM does, since 0.30 only with
     /// `--enable-scale-out`.
     renders: bool,
@@ -33,20 +34,29 @@ pub(super) struct Peer {
 #[derive(Debug)]
 pub(super) struct Refused;
 
+/// What was last learnt about the engine at an address.
+#[derive(Debug, Clone, Copy)]
+enum EngineState {
+    Usable(IdentifiedEngine),
+    /// The engine has failed, and is skipped.
+    Paused,
+}
+
+/// Asks engines for token ids, each at the route that its version has.
 #[derive(Debug)]
-pub(super) struct Peers {
+pub(super) struct EngineClients {
     key: EngineKey,
     /// The clients of the engines in `known`, which keep their connections.
     clients: Mutex<HashMap<SocketAddr, EngineClient>>,
-    /// Each engine's description and when that expires. `None`: the engine is paused.
-    known: Mutex<HashMap<SocketAddr, (Option<Peer>, Instant)>>,
+    /// Each engine's state, and when that expires.
+    known: Mutex<HashMap<SocketAddr, (EngineState, Instant)>>,
     /// The last failure, unless an engine has answered since.
     failure: Mutex<Option<String>>,
     /// When a failure was last logged.
     logged: Mutex<Option<Instant>>,
 }
 
-impl Peers {
+impl EngineClients {
     pub(super) fn new(key: EngineKey) -> Self {
         Self {
             key,
@@ -65,8 +75,9 @@ impl Peers {
     pub(super) fn report(&self, engine: impl Display, error: &TokenizeError) {
         let error = with_causes(error);
         *self.failure.lock() = Some(format!("engine {engine}: {error}"));
+
         let mut logged = self.logged.lock();
-        if logged.is_none_or(|at| at.elapsed() >= PAUSE) {
+        if logged.is_none_or(|logged_at| logged_at.elapsed() >= PAUSE) {
             *logged = Some(Instant::now());
             tracing::warn!(%engine, error, "engine cannot say which tokens a request becomes");
         }
@@ -75,27 +86,30 @@ impl Peers {
     /// False if the engine is paused or known to lack an endpoint for the request.
     pub(super) fn may_answer(&self, address: SocketAddr, request: &RenderRequest) -> bool {
         match self.known(address) {
-            Some(Some(peer)) => self.path(peer, request).is_some(),
-            Some(None) => false,
+            Some(EngineState::Usable(engine)) => self.path(engine, request).is_some(),
+            Some(EngineState::Paused) => false,
             None => true,
         }
     }
 
     /// The engine at an address, from the cache or by asking for its version. `None` if the engine
     /// cannot be used.
-    pub(super) async fn identify(&self, address: SocketAddr) -> Option<Peer> {
-        if let Some(known) = self.known(address) {
-            return known;
+    pub(super) async fn identify(&self, address: SocketAddr) -> Option<IdentifiedEngine> {
+        match self.known(address) {
+            Some(EngineState::Usable(engine)) => return Some(engine),
+            Some(EngineState::Paused) => return None,
+            None => {}
         }
+
         match self.fetch_version(address).await {
-            Ok(engine) => {
-                let peer = Peer::new(address, engine);
-                if matches!(engine, Engine::Vllm(_)) && !engine.since(0, 18, 0) {
-                    self.pause(address, &TokenizeError::TooOld(engine));
-                    return None;
-                }
-                self.remember(address, Some(peer), VERSION_TTL);
-                Some(peer)
+            Ok(version @ Engine::Vllm(_)) if !version.since(0, 18, 0) => {
+                self.pause(address, &TokenizeError::TooOld(version));
+                None
+            }
+            Ok(version) => {
+                let engine = IdentifiedEngine::new(address, version);
+                self.remember(address, EngineState::Usable(engine), VERSION_TTL);
+                Some(engine)
             }
             Err(error) => {
                 self.pause(address, &error);
@@ -109,25 +123,27 @@ impl Peers {
         &self,
         address: SocketAddr,
         request: &RenderRequest,
-    ) -> Result<Option<(Peer, EngineTokens)>, Refused> {
-        let Some(mut peer) = self.identify(address).await else {
+    ) -> Result<Option<(IdentifiedEngine, EngineTokens)>, Refused> {
+        let Some(mut identified) = self.identify(address).await else {
             return Ok(None);
         };
-        while let Some(path) = self.path(peer, request) {
-            let body = request.body_for(path, peer.engine);
+
+        // If the render endpoint is missing, the second round tries `/tokenize`.
+        while let Some(path) = self.path(identified, request) {
+            let body = request.body_for(path, identified.version);
             match call::tokens(&self.client(address), path, body).await {
                 Ok(tokens) => {
                     *self.failure.lock() = None;
-                    return Ok(Some((peer, tokens)));
+                    return Ok(Some((identified, tokens)));
                 }
                 Err(TokenizeError::Status(
                     status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
                 )) if path == request.render => {
-                    peer.renders = false;
+                    identified.renders = false;
                     // A 404 may also mean that the engine does not know the model.
                     if status == StatusCode::FORBIDDEN || !request.names_model {
-                        self.remember(address, Some(peer), VERSION_TTL);
-                        tracing::info!(engine = %address, version = %peer.engine,
+                        self.remember(address, EngineState::Usable(identified), VERSION_TTL);
+                        tracing::info!(engine = %address, version = %identified.version,
                             "engine has no render endpoints; start it with --enable-scale-out. Without them vLLM 0.33 and later tell the tokens of chats without pictures");
                     }
                 }
@@ -147,11 +163,14 @@ impl Peers {
         Ok(None)
     }
 
-    /// As [`Peer::path`]; a missing path is reported.
-    fn path(&self, peer: Peer, request: &RenderRequest) -> Option<&'static str> {
-        let path = peer.path(request);
+    /// As [`IdentifiedEngine::path`]; a missing path is reported.
+    fn path(&self, identified: IdentifiedEngine, request: &RenderRequest) -> Option<&'static str> {
+        let path = identified.path(request);
         if path.is_none() {
-            self.report(peer.address, &TokenizeError::NoEndpoint(peer.engine));
+            self.report(
+                identified.address,
+                &TokenizeError::NoEndpoint(identified.version),
+            );
         }
         path
     }
@@ -172,43 +191,44 @@ impl Peers {
             .clone()
     }
 
-    fn known(&self, address: SocketAddr) -> Option<Option<Peer>> {
+    fn known(&self, address: SocketAddr) -> Option<EngineState> {
         let known = self.known.lock();
-        let (peer, until) = known.get(&address)?;
-        (Instant::now() < *until).then_some(*peer)
+        let (state, until) = known.get(&address)?;
+        (Instant::now() < *until).then_some(*state)
     }
 
-    fn remember(&self, address: SocketAddr, peer: Option<Peer>, ttl: Duration) {
+    fn remember(&self, address: SocketAddr, state: EngineState, ttl: Duration) {
         let now = Instant::now();
         let mut known = self.known.lock();
         // The remaining entries are bounded by the number of engines.
         known.retain(|_, (_, until)| now < *until);
-        known.insert(address, (peer, now + ttl));
+        known.insert(address, (state, now + ttl));
+
         self.clients
             .lock()
             .retain(|address, _| known.contains_key(address));
     }
 
     fn pause(&self, address: SocketAddr, error: &TokenizeError) {
-        self.remember(address, None, PAUSE);
+        self.remember(address, EngineState::Paused, PAUSE);
         self.report(address, error);
     }
 }
 
-impl Peer {
-    pub(super) fn new(address: SocketAddr, engine: Engine) -> Self {
+impl IdentifiedEngine {
+    pub(super) fn new(address: SocketAddr, version: Engine) -> Self {
         Self {
             address,
-            engine,
+            version,
             renders: true,
         }
     }
 
     /// The best path at which this engine tokenises the request.
     fn path(self, request: &RenderRequest) -> Option<&'static str> {
-        if self.renders && request.suits_render(self.engine) {
+        if self.renders && request.suits_render(self.version) {
             return Some(request.render);
         }
-        request.suits_tokenize(self.engine).then_some(TOKENIZE)
+        request.suits_tokenize(self.version).then_some(TOKENIZE)
     }
 }
