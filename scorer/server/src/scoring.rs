@@ -7,29 +7,20 @@
 //! Each lookup runs in the index of every followed store.
 
 mod answer;
-mod best_holders;
 mod error;
 mod estimate;
-mod hybrid;
-mod key_cache;
 mod keys;
 mod lookup;
-mod matched;
-mod peers;
 mod resolve;
-mod shared_names;
-mod tiers;
 mod view;
 
 pub use answer::{Outcome, Row, Weights};
 pub use error::ScoreError;
-pub use key_cache::{KeyCache, KeyCacheStats};
-pub use peers::{PeerSample, PeerSamples};
-pub use tiers::SharedTierSettings;
+pub use keys::{KeyCache, KeyCacheStats};
+pub use lookup::{PeerSample, PeerSamples, SharedTierSettings};
 
-pub(crate) use answer::serves;
+pub(crate) use answer::{SharedAddresses, serves};
 pub(crate) use resolve::{CandidateSet, Target};
-pub(crate) use shared_names::SharedAddresses;
 pub(crate) use view::{Directories, View, Warnings};
 
 use std::sync::Arc;
@@ -47,10 +38,8 @@ use crate::models::ModelCatalog;
 use crate::replica::{KnownPublisher, Replicas};
 use crate::tokenize::{Parsed, Prepared, Prompts};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
-use best_holders::BestHolders;
 use keys::{KeyPlan, KeySource, RouteKeyLists};
-use lookup::{HolderMatch, IndexQuery};
-use tiers::{SharedTier, TierLookup};
+use lookup::{BestHolders, HolderMatch, IndexQuery, SharedTier, TierLookup};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
 /// prompts differ from all others early.

@@ -1,5 +1,10 @@
 //! The answer: endpoints with their names and scores, best first.
 
+mod matched;
+mod shared_names;
+
+pub(crate) use shared_names::SharedAddresses;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -9,11 +14,11 @@ use proto_api::{MediumWeights, PromptExtent, ScoreQuery, limits, v1};
 use proto_model::{Cursor, KeySpace, Medium, Publisher, Trust};
 use serde::{Deserialize, Serialize};
 
-use super::lookup::HolderMatch;
-use super::matched::{self, EndpointMatch, MatchedBlocks};
+use super::lookup::{HolderMatch, hybrid};
 use super::resolve::CandidateSet;
-use super::{Scoring, View, Warnings, hybrid, shared_names};
+use super::{Scoring, View, Warnings};
 use crate::replica::{Content, Directory, KnownPublisher};
+use matched::{EndpointMatch, MatchedBlocks};
 
 #[derive(Debug)]
 pub struct Outcome {

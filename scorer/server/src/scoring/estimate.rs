@@ -13,9 +13,8 @@ use proto_api::{Estimation, Input, ScoreQuery, limits};
 use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
 
 use super::answer::{BlockFormat, Listing};
-use super::best_holders::BestHolders;
 use super::keys::RouteKeyLists;
-use super::lookup::{self, IndexQuery};
+use super::lookup::{self, BestHolders, IndexQuery};
 use super::resolve::only;
 use super::{CandidateSet, Outcome, Row, ScoreError, Scoring, View, Warnings};
 use crate::replica::KnownPublisher;

@@ -1,5 +1,9 @@
 //! A prepared prompt's block keys, in every key space of its model.
 
+mod cache;
+
+pub use cache::{KeyCache, KeyCacheStats};
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,7 +15,7 @@ use proto_model::{
     engine_keys,
 };
 
-use super::{KeyCache, ScoreError, Target, Warnings};
+use super::{ScoreError, Target, Warnings};
 use crate::tokenize::{Prepared, TokenPrompt};
 
 /// One way to compute the prompt's keys.

@@ -1,5 +1,15 @@
 //! From a prepared prompt to the best match of every holder.
 
+mod best_holders;
+pub(super) mod hybrid;
+mod peers;
+mod tiers;
+
+pub(super) use best_holders::BestHolders;
+pub use peers::{PeerSample, PeerSamples};
+pub use tiers::SharedTierSettings;
+pub(super) use tiers::{SharedTier, TierLookup};
+
 use std::cell::RefCell;
 use std::sync::Arc;
 
@@ -7,9 +17,8 @@ use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, Holder, KeySpace, Medium};
 use scorer_index::{HolderFilter, Match, PrefixIndex, Scratch};
 
-use super::best_holders::BestHolders;
 use super::keys::{KeyPlan, KeySource, RouteKeyLists};
-use super::{CandidateSet, View, Warnings, hybrid};
+use super::{CandidateSet, View, Warnings};
 use crate::replica::{Content, KnownPublisher};
 
 /// The largest key buffer that a thread keeps between queries.

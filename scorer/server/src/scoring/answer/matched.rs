@@ -9,8 +9,8 @@ use std::sync::Arc;
 use proto_model::{KeySpace, Medium, Source};
 use scorer_index::Match;
 
-use super::lookup::HolderMatch;
 use crate::replica::{Directory, KnownPublisher};
+use crate::scoring::lookup::HolderMatch;
 
 const MEDIA: usize = Medium::ALL.len();
 
@@ -70,7 +70,7 @@ impl MatchedBlocks {
     }
 
     /// Makes the match at least this long, with blocks on `medium`.
-    pub(super) fn extend(&mut self, medium: Medium, matched: u32, reusable: u32) {
+    pub(crate) fn extend(&mut self, medium: Medium, matched: u32, reusable: u32) {
         let medium = medium as usize;
         if let Some(more) = matched.checked_sub(self.matched) {
             for within in &mut self.within[medium..] {
@@ -97,10 +97,10 @@ impl MatchedBlocks {
 
 /// An endpoint's match in its best key space.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct EndpointMatch<'a> {
-    pub(super) known: &'a KnownPublisher,
-    pub(super) space: &'a KeySpace,
-    pub(super) held: MatchedBlocks,
+pub(crate) struct EndpointMatch<'a> {
+    pub(crate) known: &'a KnownPublisher,
+    pub(crate) space: &'a KeySpace,
+    pub(crate) held: MatchedBlocks,
 }
 
 impl EndpointMatch<'_> {
@@ -118,7 +118,7 @@ type KnownMatch<'a> = (&'a HolderMatch, &'a KnownPublisher, Source);
 
 /// The best match of each endpoint, in no particular order. `one_plan` says that no holder can
 /// occur twice in `found`.
-pub(super) fn best_of_each<'a>(
+pub(crate) fn best_of_each<'a>(
     directory: &'a Directory,
     found: &'a [HolderMatch],
     one_plan: bool,

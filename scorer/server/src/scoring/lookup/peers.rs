@@ -9,9 +9,9 @@ use parking_lot::RwLock;
 use proto_api::v1;
 use proto_model::KeySpace;
 
-use super::keys::{KeyPlan, KeySource, plans};
-use super::{Row, Target, Warnings};
 use crate::relay::{KEYS_MAX, SPACES_MAX, sampled};
+use crate::scoring::keys::{KeyPlan, KeySource, plans};
+use crate::scoring::{Row, Target, Warnings};
 use crate::tokenize::Prepared;
 
 /// A sample that has not been confirmed for this long is not used.
@@ -176,17 +176,17 @@ impl PeerSamples {
         self.0.iter()
     }
 
-    pub(super) fn are_empty(&self) -> bool {
+    pub(crate) fn are_empty(&self) -> bool {
         self.iter().all(|peer| peer.copy.read().keys.is_empty())
     }
 
-    pub(super) fn know_model(&self, model: &str) -> bool {
+    pub(crate) fn know_model(&self, model: &str) -> bool {
         self.iter()
             .any(|peer| peer.copy.read().spaces.contains_key(model))
     }
 
     /// The ways in which peers may have keyed the prompt.
-    pub(super) fn plans(&self, target: &Target<'_>, prepared: &Prepared) -> Vec<KeyPlan> {
+    pub(crate) fn plans(&self, target: &Target<'_>, prepared: &Prepared) -> Vec<KeyPlan> {
         let mut spaces = BTreeSet::new();
         for peer in self.iter() {
             let copy = peer.copy.read();
@@ -202,7 +202,7 @@ impl PeerSamples {
     }
 
     /// Whether any peer has all the sampled keys of the part that has been tokenised.
-    pub(super) fn may_hold_more(&self, plans: &[KeyPlan], source: &KeySource<'_>) -> bool {
+    pub(crate) fn may_hold_more(&self, plans: &[KeyPlan], source: &KeySource<'_>) -> bool {
         plans.iter().any(|plan| {
             let prompt = SampledPrompt::of(plan, source);
             self.iter().any(|peer| peer.bounds(&prompt).most.is_none())
@@ -210,7 +210,7 @@ impl PeerSamples {
     }
 
     /// A row for each peer with a match, best first. `own` are the rows of this cluster.
-    pub(super) fn scores(
+    pub(crate) fn scores(
         &self,
         plans: &[KeyPlan],
         source: &KeySource<'_>,

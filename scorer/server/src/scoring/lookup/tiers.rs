@@ -10,11 +10,11 @@ use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
 use serde::{Deserialize, Serialize};
 
-use super::answer::{BlockFormat, ScoreBasis};
-use super::keys::{KeyPlan, KeySource};
-use super::lookup::{IndexQuery, ReuseLimits};
-use super::{CandidateSet, Row, Warnings, serves};
+use super::{IndexQuery, ReuseLimits};
 use crate::replica::{Directory, KnownPublisher};
+use crate::scoring::answer::{BlockFormat, ScoreBasis};
+use crate::scoring::keys::{KeyPlan, KeySource};
+use crate::scoring::{CandidateSet, Row, Warnings, serves};
 
 /// A folder or store that several engines write and read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl SharedTierSettings {
 }
 
 #[derive(Debug)]
-pub(super) struct SharedTier {
+pub(crate) struct SharedTier {
     medium: Medium,
     /// An empty list means all engines.
     engines: Vec<Candidate>,
@@ -52,7 +52,7 @@ pub(super) struct SharedTier {
 
 impl SharedTier {
     /// `None` for invalid settings.
-    pub(super) fn new(settings: &SharedTierSettings) -> Option<Self> {
+    pub(crate) fn new(settings: &SharedTierSettings) -> Option<Self> {
         let engines = settings.endpoints.iter().map(|name| name.parse().ok());
         Some(Self {
             medium: settings.medium.parse().ok()?,
@@ -66,19 +66,19 @@ impl SharedTier {
 }
 
 /// Adds what the tiers hold to the rows of one store.
-pub(super) struct TierLookup<'a> {
-    pub(super) query: &'a IndexQuery<'a>,
-    pub(super) directory: &'a Directory,
-    pub(super) source: &'a KeySource<'a>,
-    pub(super) basis: &'a ScoreBasis<'a>,
-    pub(super) candidates: &'a CandidateSet<'a>,
+pub(crate) struct TierLookup<'a> {
+    pub(crate) query: &'a IndexQuery<'a>,
+    pub(crate) directory: &'a Directory,
+    pub(crate) source: &'a KeySource<'a>,
+    pub(crate) basis: &'a ScoreBasis<'a>,
+    pub(crate) candidates: &'a CandidateSet<'a>,
     /// Candidates that count as readers even if the store does not know them. An engine sends no
     /// event before its first request.
-    pub(super) named: &'a [Candidate],
+    pub(crate) named: &'a [Candidate],
 }
 
 impl TierLookup<'_> {
-    pub(super) fn add(
+    pub(crate) fn add(
         &self,
         plan: &KeyPlan,
         shared: &[SharedTier],

@@ -9,11 +9,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use scorer_index::{Match, Scratch};
 
-use super::lookup::IndexQuery;
-use super::{CandidateSet, View, Weights};
+use super::IndexQuery;
 use crate::replica::Directory;
+use crate::scoring::{CandidateSet, View, Weights};
 
-pub(super) struct BestHolders<'a> {
+pub(crate) struct BestHolders<'a> {
     query: &'a ScoreQuery,
     weights: Weights,
     ties: SmallRng,
@@ -39,16 +39,16 @@ struct Rating {
     is_named: bool,
 }
 
-pub(super) struct BestCandidates {
+pub(crate) struct BestCandidates {
     /// The query's candidates, followed by the best holders.
-    pub(super) candidates: Vec<Candidate>,
+    pub(crate) candidates: Vec<Candidate>,
     /// The matched blocks of the next best holder.
-    pub(super) unlisted_blocks: u32,
+    pub(crate) unlisted_blocks: u32,
 }
 
 impl<'a> BestHolders<'a> {
     /// `None` if the query does not ask for them.
-    pub(super) fn new(query: &'a ScoreQuery, weights: &Weights) -> Option<Self> {
+    pub(crate) fn new(query: &'a ScoreQuery, weights: &Weights) -> Option<Self> {
         (query.best_holders > 0).then(|| Self {
             query,
             weights: weights.overridden(&query.weights),
@@ -58,7 +58,7 @@ impl<'a> BestHolders<'a> {
     }
 
     /// For each store, the holders of the query's own candidates.
-    pub(super) fn named<'v>(&self, view: &'v View) -> Vec<IndexQuery<'v>> {
+    pub(crate) fn named<'v>(&self, view: &'v View) -> Vec<IndexQuery<'v>> {
         let named = CandidateSet::new(&self.query.candidates);
         IndexQuery::of_all(view, &named, |known| {
             [known.holder, known.speculative, known.estimated]
@@ -66,7 +66,7 @@ impl<'a> BestHolders<'a> {
     }
 
     /// Takes the best holders in one store. Only those that are drawn are looked up in the directory.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         IndexQuery { content, filter }: &IndexQuery<'_>,
         keys: &[BlockKey],
@@ -133,7 +133,7 @@ impl<'a> BestHolders<'a> {
         }
     }
 
-    pub(super) fn into_candidates(mut self) -> BestCandidates {
+    pub(crate) fn into_candidates(mut self) -> BestCandidates {
         let order = |a: &Holding, b: &Holding| b.worth.total_cmp(&a.worth).then(a.tie.cmp(&b.tie));
         self.found.sort_by(order);
 

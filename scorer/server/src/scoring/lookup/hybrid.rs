@@ -17,7 +17,7 @@ type ByNeeds = HashMap<Vec<Need>, BTreeMap<usize, Vec<Holder>>>;
 
 /// For every holder of a hybrid model, the longest prefix that all its groups can continue from.
 /// `held` gives each holder's upper bound, in blocks.
-pub(super) fn reusable_prefixes(
+pub(crate) fn reusable_prefixes(
     content: &Content,
     space: &KeySpace,
     keys: &[BlockKey],
@@ -105,7 +105,7 @@ fn by_needs(
 /// Whether the publisher may reuse less than the index shows. That is so if one of its groups has
 /// unknown needs or another block size, or if it has not announced a group that another publisher
 /// of the model has.
-pub(super) fn is_doubtful(directory: &Directory, known: &KnownPublisher, space: &KeySpace) -> bool {
+pub(crate) fn is_doubtful(directory: &Directory, known: &KnownPublisher, space: &KeySpace) -> bool {
     needs(known, space).any(|need| need.is_none())
         || (!known.is_routed_only() && directory.lacks_group(known, &space.model))
 }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use proto_model::{Endpoint, Publisher, Trust};
 
-use super::Warnings;
-use super::answer::Row;
-use super::view::{Directories, NameCount};
+use super::Row;
 use crate::replica::Directory;
+use crate::scoring::Warnings;
+use crate::scoring::view::{Directories, NameCount};
 
 /// Leaves one row per name.
 pub(crate) fn deduplicate(
