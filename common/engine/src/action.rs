@@ -1,4 +1,4 @@
-//! The administration that operators ask for by name, and each kind's request for it.
+//! Administrative actions that operators ask for by name, and the request for each kind of engine.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -33,32 +33,42 @@ impl Action {
     /// such route.
     #[must_use]
     pub fn request(&self, kind: EngineKind) -> Option<(&str, Value)> {
-        let empty = || json!({});
-        let (vllm, sglang) = match self {
-            Self::Post { path, body } => return Some((path, body.clone().unwrap_or_else(empty))),
-            Self::LoadAdapter { name, path } => {
-                let body = json!({"lora_name": name, "lora_path": path});
-                let vllm = ("/v1/load_lora_adapter", body.clone());
-                (vllm, ("/load_lora_adapter", body))
+        let request = match (self, kind) {
+            (Self::Post { path, body }, _) => {
+                (path.as_str(), body.clone().unwrap_or_else(|| json!({})))
             }
-            Self::UnloadAdapter { name } => {
-                let body = json!({"lora_name": name});
-                let vllm = ("/v1/unload_lora_adapter", body.clone());
-                (vllm, ("/unload_lora_adapter", body))
+
+            (Self::LoadAdapter { name, path }, EngineKind::Vllm) => (
+                "/v1/load_lora_adapter",
+                json!({"lora_name": name, "lora_path": path}),
+            ),
+            (Self::UnloadAdapter { name }, EngineKind::Vllm) => {
+                ("/v1/unload_lora_adapter", json!({"lora_name": name}))
             }
-            Self::LoadWeights { path } => {
-                let call = json!({"method": "reload_weights", "kwargs": {"weights_path": path}});
-                let sglang = ("/update_weights_from_disk", json!({"model_path": path}));
-                (("/collective_rpc", call), sglang)
+            (Self::LoadWeights { path }, EngineKind::Vllm) => (
+                "/collective_rpc",
+                json!({"method": "reload_weights", "kwargs": {"weights_path": path}}),
+            ),
+            (Self::Pause, EngineKind::Vllm) => ("/pause", json!({})),
+            (Self::Resume, EngineKind::Vllm) => ("/resume", json!({})),
+            (Self::Reset, EngineKind::Vllm) => ("/reset_prefix_cache", json!({})),
+
+            (Self::LoadAdapter { name, path }, EngineKind::Sglang) => (
+                "/load_lora_adapter",
+                json!({"lora_name": name, "lora_path": path}),
+            ),
+            (Self::UnloadAdapter { name }, EngineKind::Sglang) => {
+                ("/unload_lora_adapter", json!({"lora_name": name}))
             }
-            Self::Pause => (("/pause", empty()), ("/pause_generation", empty())),
-            Self::Resume => (("/resume", empty()), ("/continue_generation", empty())),
-            Self::Reset => (("/reset_prefix_cache", empty()), ("/flush_cache", empty())),
+            (Self::LoadWeights { path }, EngineKind::Sglang) => {
+                ("/update_weights_from_disk", json!({"model_path": path}))
+            }
+            (Self::Pause, EngineKind::Sglang) => ("/pause_generation", json!({})),
+            (Self::Resume, EngineKind::Sglang) => ("/continue_generation", json!({})),
+            (Self::Reset, EngineKind::Sglang) => ("/flush_cache", json!({})),
+
+            _ => return None,
         };
-        match kind {
-            EngineKind::Vllm => Some(vllm),
-            EngineKind::Sglang => Some(sglang),
-            _ => None,
-        }
+        Some(request)
     }
 }

@@ -13,7 +13,8 @@ const NAME_BYTES_MAX: usize = 512;
 /// The longest path on Linux.
 const ROOT_BYTES_MAX: usize = 4096;
 
-/// The engines of a pool that have been asked once. Marked as changed only if one of them differs.
+/// The engines of a pool that have been polled at least once. The channel signals a change only if
+/// a description differs.
 pub type Descriptions = watch::Receiver<Arc<[Arc<EngineDescription>]>>;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -31,7 +32,7 @@ pub struct EngineDescription {
     pub event_sources: Option<Vec<EventSource>>,
     /// Grows with each restart of the engine's process that is seen.
     pub run: u64,
-    /// By its label, other engines compute its prompts.
+    /// Whether the engine's label makes it a decode engine of disaggregated prefill.
     pub only_decodes: bool,
 }
 
@@ -49,7 +50,26 @@ pub struct ServedModel {
     pub listed: Value,
 }
 
-/// Leaves out `listed`, in which vLLM has the time and new ids with every answer.
+impl ServedModel {
+    /// `None` if the entry has no usable id.
+    fn read(listed: Value) -> Option<Self> {
+        let text = |field: &str, bytes_max| {
+            let text = listed[field].as_str()?;
+            (text.len() <= bytes_max).then(|| text.to_owned())
+        };
+        let context = listed["max_model_len"].as_u64();
+
+        Some(Self {
+            id: text("id", NAME_BYTES_MAX)?,
+            root: text("root", ROOT_BYTES_MAX),
+            parent: text("parent", ROOT_BYTES_MAX),
+            context: context.and_then(|tokens| tokens.try_into().ok()),
+            listed,
+        })
+    }
+}
+
+/// Leaves out `listed`, because vLLM writes the current time and new ids into every answer.
 impl PartialEq for ServedModel {
     fn eq(&self, other: &Self) -> bool {
         (&self.id, &self.root, &self.parent, self.context)
@@ -70,21 +90,8 @@ impl ModelList {
     pub fn read(body: &[u8]) -> Option<Self> {
         let mut body: Value = serde_json::from_slice(body).ok()?;
         let entries = body.get_mut("data")?.as_array_mut()?.drain(..);
-        let model = |listed: Value| {
-            let text = |field: &str, bytes_max| {
-                let text = listed[field].as_str()?;
-                (text.len() <= bytes_max).then(|| text.to_owned())
-            };
-            let context = listed["max_model_len"].as_u64();
-            Some(ServedModel {
-                id: text("id", NAME_BYTES_MAX)?,
-                root: text("root", ROOT_BYTES_MAX),
-                parent: text("parent", ROOT_BYTES_MAX),
-                context: context.and_then(|tokens| tokens.try_into().ok()),
-                listed,
-            })
-        };
-        let models: Vec<_> = entries.filter_map(model).collect();
+        let models: Vec<_> = entries.filter_map(ServedModel::read).collect();
+
         let ids = models.iter().map(|model| model.id.clone());
         let by_id = ids.zip(0..).collect();
         Some(Self { models, by_id })
@@ -94,7 +101,7 @@ impl ModelList {
         self.models.iter()
     }
 
-    /// The models that are no adapters.
+    /// The models that are not adapters.
     pub fn base_models(&self) -> impl Iterator<Item = &ServedModel> {
         self.iter().filter(|model| model.parent.is_none())
     }
@@ -103,14 +110,15 @@ impl ModelList {
     /// name without its `:latest`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&ServedModel> {
-        let get = |id: &str| self.by_id.get(id).map(|at| &self.models[*at]);
+        let get = |id: &str| self.by_id.get(id).map(|index| &self.models[*index]);
         get(name).or_else(|| match name.split_once(':') {
             Some((base, adapter)) => get(base).and_then(|_| get(adapter)),
             None => get(&format!("{name}:latest")),
         })
     }
 
-    /// The context of a model. An adapter has its parent's.
+    /// The context length of a model. An adapter has its parent's, and an unknown name has that of
+    /// the first base model.
     #[must_use]
     pub fn context(&self, name: &str) -> Option<u32> {
         let model = self.find(name).or_else(|| self.base_models().next())?;
@@ -122,8 +130,9 @@ impl ModelList {
     #[must_use]
     pub fn kind(&self) -> Option<EngineKind> {
         let owner = self.models.first()?.listed["owned_by"].as_str()?;
-        let mut kinds = EngineKind::KNOWN.into_iter();
-        kinds.find(|kind| kind.traits().owner == Some(owner))
+        EngineKind::KNOWN
+            .into_iter()
+            .find(|kind| kind.traits().owner == Some(owner))
     }
 }
 

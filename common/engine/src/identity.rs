@@ -33,60 +33,80 @@ pub struct EventSource {
 }
 
 impl EngineClient {
-    /// Asks the routes of `kind`. Without a kind, an engine is what answers first: vLLM or SGLang.
-    /// An error means that asking again may tell more.
+    /// Asks the routes of `kind`. Without a kind, it tries vLLM's and then SGLang's, and takes the
+    /// first kind that reports a version. An error means that asking again may tell more.
     pub async fn identify(&self, kind: Option<EngineKind>) -> Result<Identity, CallError> {
-        let kinds = kind.map_or_else(|| vec![EngineKind::Vllm, EngineKind::Sglang], |it| vec![it]);
-        for candidate in kinds {
-            let (routes, field) = candidate.traits().version;
-            let mut about = None;
-            for route in routes {
-                about = self.json(route).await?;
-                if about.is_some() {
-                    break;
-                }
-            }
-            let about = about.unwrap_or_default();
-            let version = about[field].as_str();
+        let candidates = match kind {
+            Some(kind) => vec![kind],
+            None => vec![EngineKind::Vllm, EngineKind::Sglang],
+        };
+
+        for candidate in candidates {
+            let (routes, version_field) = candidate.traits().version;
+            let server_info = self.first_json(routes).await?.unwrap_or_default();
+            let version = server_info[version_field].as_str();
             if version.is_none() && kind.is_none() {
                 continue;
             }
-            let event_sources = match candidate {
-                EngineKind::Vllm => {
-                    let sources = self.json("/kv_event_sources").await?;
-                    sources.and_then(|sources| self.vllm_sources(&sources))
-                }
-                EngineKind::Sglang => about.get("kv_events").map(|events| {
-                    let host = events["endpoint_host"].as_str().unwrap_or("*");
-                    let mut sources = sglang_sources(events);
-                    sources.retain(|_| self.listens_at(host));
-                    sources
-                }),
-                _ => None,
-            };
-            let printable = |text: &str| {
-                let chars = text.chars().filter(char::is_ascii_graphic);
-                chars.take(VERSION_CHARS_MAX).collect()
-            };
+
             return Ok(Identity {
                 kind: candidate,
-                version: version.map(printable),
-                event_sources,
+                version: version.map(printable_version),
+                event_sources: self.event_sources(candidate, &server_info).await?,
             });
         }
+
         Ok(Identity::default())
+    }
+
+    /// `server_info` is the answer that had the engine's version.
+    async fn event_sources(
+        &self,
+        kind: EngineKind,
+        server_info: &Value,
+    ) -> Result<Option<Vec<EventSource>>, CallError> {
+        match kind {
+            EngineKind::Vllm => {
+                let by_rank = self.json("/kv_event_sources").await?;
+                Ok(by_rank.and_then(|by_rank| self.vllm_sources(&by_rank)))
+            }
+            EngineKind::Sglang => {
+                let Some(events) = server_info.get("kv_events") else {
+                    return Ok(None);
+                };
+                let host = events["endpoint_host"].as_str().unwrap_or("*");
+                if !self.listens_at(host) {
+                    return Ok(Some(Vec::new()));
+                }
+                Ok(Some(sglang_sources(events)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// The answer of the first route that responds with JSON.
+    async fn first_json(&self, paths: &[&str]) -> Result<Option<Value>, CallError> {
+        for path in paths {
+            if let Some(answer) = self.json(path).await? {
+                return Ok(Some(answer));
+            }
+        }
+        Ok(None)
     }
 
     async fn json(&self, path: &str) -> Result<Option<Value>, CallError> {
         let answer = self.get(path, TIMEOUT).await?;
-        let body = (answer.status == StatusCode::OK).then_some(answer.body);
-        Ok(body.and_then(|body| serde_json::from_slice(&body).ok()))
+        if answer.status != StatusCode::OK {
+            return Ok(None);
+        }
+        Ok(serde_json::from_slice(&answer.body).ok())
     }
 
     /// A socket with another host than the engine's is one that the engine connects to. With
     /// `tcp://*:0` vLLM names the address that it has bound.
     fn listens_at(&self, host: &str) -> bool {
-        let (own, host) = (self.location(), host.trim_matches(['[', ']']));
+        let own = self.location();
+        let host = host.trim_matches(['[', ']']);
         matches!(host, "*" | "0.0.0.0" | "::")
             || host.parse() == Ok(own.address.ip())
             || host == own.url.host()
@@ -94,25 +114,43 @@ impl EngineClient {
 
     /// vLLM lists its settings by rank.
     fn vllm_sources(&self, by_rank: &Value) -> Option<Vec<EventSource>> {
-        let split = |endpoint: &Value| {
-            let endpoint = endpoint.as_str()?.strip_prefix("tcp://")?;
-            let (host, port) = endpoint.rsplit_once(':')?;
-            let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
-            Some((host.to_owned(), port))
-        };
-        let source = |(rank, settings): (&String, &Value)| {
-            let (host, port) = split(&settings["endpoint"])?;
-            let is_on = settings["enable_kv_cache_events"] != false;
-            (self.listens_at(&host) && is_on).then_some(EventSource {
-                rank: rank.parse().ok()?,
-                port,
-                replay_port: split(&settings["replay_endpoint"]).map(|(_, port)| port),
-                topic: topic(settings)?,
-            })
-        };
-        let sources = by_rank.as_object()?.iter().filter_map(source);
-        Some(sources.take(RANKS_MAX).collect())
+        let sources = by_rank
+            .as_object()?
+            .iter()
+            .filter_map(|(rank, settings)| self.vllm_source(rank, settings))
+            .take(RANKS_MAX);
+        Some(sources.collect())
     }
+
+    fn vllm_source(&self, rank: &str, settings: &Value) -> Option<EventSource> {
+        let (host, port) = tcp_host_and_port(&settings["endpoint"])?;
+        let is_enabled = settings["enable_kv_cache_events"] != false;
+        if !is_enabled || !self.listens_at(host) {
+            return None;
+        }
+
+        Some(EventSource {
+            rank: rank.parse().ok()?,
+            port,
+            replay_port: tcp_host_and_port(&settings["replay_endpoint"]).map(|(_, port)| port),
+            topic: topic(settings)?,
+        })
+    }
+}
+
+fn printable_version(text: &str) -> String {
+    text.chars()
+        .filter(char::is_ascii_graphic)
+        .take(VERSION_CHARS_MAX)
+        .collect()
+}
+
+/// Splits ZeroMQ's `tcp://host:port`. `None` for other transports and for port 0.
+fn tcp_host_and_port(endpoint: &Value) -> Option<(&str, u16)> {
+    let address = endpoint.as_str()?.strip_prefix("tcp://")?;
+    let (host, port) = address.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
+    Some((host, port))
 }
 
 fn topic(settings: &Value) -> Option<String> {
@@ -134,6 +172,7 @@ fn sglang_sources(events: &Value) -> Vec<EventSource> {
             topic: topic(events)?,
         })
     };
+
     let ranks = events["dp_size"].as_u64().unwrap_or(1);
     (0..ranks.min(RANKS_MAX as u64) as u32)
         .filter_map(source)

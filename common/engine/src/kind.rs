@@ -24,7 +24,7 @@ pub struct KindTraits {
     pub owner: Option<&'static str>,
     /// A cheap route that answers 5xx while the engine takes no work.
     pub health: Option<&'static str>,
-    /// Whether 503 at `health` is a pause or a shutdown, and no failure.
+    /// Whether 503 at `health` means a pause or a shutdown rather than a failure.
     pub unhealthy_is_paused: bool,
     /// A route that answers `{"is_paused": ...}`.
     pub paused: Option<&'static str>,
@@ -35,7 +35,7 @@ pub struct KindTraits {
     /// The segments that make a path of its API administration, such as `set_lora` in
     /// `/v1/set_lora`. Routes outside the API need no entry, because the gateway closes them all.
     pub administration: &'static [&'static str],
-    /// Its routes below `/api` that are no administration.
+    /// Its routes below `/api` that are not administration.
     pub below_api: &'static [&'static str],
 }
 
@@ -44,7 +44,7 @@ pub struct KindTraits {
 pub struct PrioritySense {
     /// 1 if a higher number is earlier, -1 if a lower one is.
     pub earlier: i64,
-    /// Wins over the field where it is read.
+    /// Takes precedence over the field on the routes that read this header.
     pub header: &'static str,
     /// Whether all routes that generate read the header, without a setting.
     pub generation_reads_header: bool,
@@ -56,7 +56,7 @@ pub struct MetricNames {
     pub path: &'static str,
     pub prefix: &'static str,
     pub waiting: &'static str,
-    /// Further queues, of requests that wait for a transfer between prefill and decode.
+    /// Further queues, of requests that wait for a KV transfer between prefill and decode.
     pub also_waiting: &'static [&'static str],
     pub running: &'static str,
     /// The share of the KV cache in use, newest name first.
@@ -65,7 +65,7 @@ pub struct MetricNames {
     pub cached_tokens: [&'static str; 2],
     /// Numbers that change while the engine computes, beside `usage`.
     pub work: &'static [&'static str],
-    /// Whether one of them changes with every few tokens, and not only when a request ends.
+    /// Whether a metric in `work` changes with every few tokens, and not only when a request ends.
     pub counts_tokens: bool,
 }
 
@@ -116,7 +116,7 @@ const VLLM: KindTraits = KindTraits {
     ..UNKNOWN
 };
 
-/// Its `/health` generates a token.
+/// SGLang's `/health` generates a token, so `/ready` is asked instead.
 const SGLANG: KindTraits = KindTraits {
     name: "sglang",
     owner: Some("sglang"),

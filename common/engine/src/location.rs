@@ -13,6 +13,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
+use common_server::config::host_port;
 use common_server::listener::prepare;
 use common_server::tls::system_authorities;
 
@@ -40,6 +41,7 @@ impl EngineLocation {
         if !self.url.is_https() {
             return Ok(Either::Left(stream));
         }
+
         let name = ServerName::try_from(self.url.host().to_owned()).map_err(io::Error::other)?;
         let stream = TLS.connect(name, stream).await?;
         Ok(Either::Right(Box::new(stream)))
@@ -52,6 +54,7 @@ pub type EngineStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
     let mut trusted = RootCertStore::empty();
     trusted.add_parsable_certificates(system_authorities().iter().cloned());
+
     let mut config = ClientConfig::builder()
         .with_root_certificates(trusted)
         .with_no_client_auth();
@@ -88,8 +91,9 @@ impl BaseUrl {
     #[must_use]
     pub fn host(&self) -> &str {
         let host = self.authority.host();
-        let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-        bare.unwrap_or(host)
+        host.strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+            .unwrap_or(host)
     }
 
     #[must_use]
@@ -100,10 +104,8 @@ impl BaseUrl {
     /// Whether `text` is this URL, with or without the scheme, in any spelling that people use.
     #[must_use]
     pub fn matches_text(&self, text: &str) -> bool {
-        let (url, text) = (
-            self.to_string(),
-            common_server::config::host_port::tidy(text),
-        );
+        let url = self.to_string();
+        let text = host_port::tidy(text);
         url == text || url.split_once("://").is_some_and(|(_, rest)| rest == text)
     }
 }
