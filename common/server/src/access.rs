@@ -61,8 +61,8 @@ impl FromStr for Right {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let all = [Self::Ask, Self::Write, Self::Administer];
-        all.into_iter()
+        [Self::Ask, Self::Write, Self::Administer]
+            .into_iter()
             .find(|right| right.as_str() == text)
             .ok_or(())
     }
@@ -144,13 +144,14 @@ impl AllowedClients {
             reviews: Reviews::new(account_of_token),
         });
         tokio::spawn(reload_clients(Arc::downgrade(&state)));
+
         Ok(Self {
             list: Some(state),
             boundary: None,
         })
     }
 
-    /// The same clients, within a boundary that comes before their rights.
+    /// The same clients, with a boundary that is checked before their rights.
     #[must_use]
     pub fn within(mut self, boundary: Boundary) -> Self {
         self.boundary = Some(boundary);
@@ -161,12 +162,17 @@ impl AllowedClients {
     /// it to identify the client.
     fn review<B>(&self, request: &Request<B>) -> Option<BoxFuture<'static, Reviewed>> {
         let state = self.list.as_ref()?;
-        (state.needed)(request.method(), request.uri().path())?;
         let token = bearer_token(request.headers())?;
+
+        let is_public = (state.needed)(request.method(), request.uri().path()).is_none();
+        if is_public {
+            return None;
+        }
         let clients = state.clients();
         if !clients.have_accounts() || clients.with_token(token).is_some() {
             return None;
         }
+
         let token = str::from_utf8(token).ok()?.to_owned();
         let state = Arc::clone(state);
         Some(Box::pin(async move { state.reviews.account(token).await }))
@@ -181,6 +187,7 @@ impl AllowedClients {
         let Some(needed) = (state.needed)(request.method(), request.uri().path()) else {
             return Ok(());
         };
+
         let clients = state.clients();
         let token = bearer_token(request.headers());
         let by_token = token.and_then(|token| clients.with_token(token));
@@ -189,8 +196,11 @@ impl AllowedClients {
             let connection = request.extensions().get::<ClientInfo>()?;
             clients.with_certificate(connection.certificate_names())
         };
-        let client = by_token.or_else(by_account).or_else(by_certificate);
-        let client = client.ok_or(Denied::Unknown)?;
+        let client = by_token
+            .or_else(by_account)
+            .or_else(by_certificate)
+            .ok_or(Denied::Unknown)?;
+
         if client.right < needed {
             return Err(Denied::Right {
                 name: Arc::clone(&client.name),
@@ -198,8 +208,8 @@ impl AllowedClients {
                 needed,
             });
         }
-        let client = client.clone();
-        request.extensions_mut().insert(client);
+
+        request.extensions_mut().insert(client.clone());
         Ok(())
     }
 }
@@ -219,6 +229,7 @@ async fn reload_clients(state: Weak<AccessState>) {
         let Some(state) = state.upgrade() else {
             return;
         };
+
         match Clients::read(&state.file).await {
             Ok(clients) => {
                 *state.clients.write() = Arc::new(clients);
@@ -235,6 +246,7 @@ fn unreadable(file: &Path, error: &ClientFileError) -> Diagnosis {
         ClientFileError::Line { line, .. } => format!(", line {line}"),
         ClientFileError::Read { .. } => String::new(),
     };
+
     Diagnosis {
         level: Level::Error,
         subject: format!("access.clients {}{line}", file.display()),

@@ -30,9 +30,8 @@ pub fn router(metrics: Metrics, readiness: Readiness) -> Router {
 /// Serves an OpenAPI description, which is written in YAML, as JSON and with this build's version.
 pub fn openapi(yaml: &'static str) -> Router {
     let describe = move || async move {
-        let read = serde_yaml_ng::from_str::<serde_json::Value>(yaml);
-        let mut description =
-            read.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        let mut description = serde_yaml_ng::from_str::<serde_json::Value>(yaml)
+            .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
         description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
         Ok::<_, (StatusCode, String)>(Json(description))
     };
@@ -69,25 +68,27 @@ async fn readyz(State(readiness): State<Readiness>) -> Response {
 
 /// Responds in OpenMetrics if `Accept` names it, as Prometheus does, and otherwise in plain text.
 async fn encode_metrics(State(metrics): State<Metrics>, headers: HeaderMap) -> Response {
-    let accepted = headers.get(header::ACCEPT).map(HeaderValue::as_bytes);
-    let mut parts = accepted
-        .unwrap_or_default()
-        .windows(OPENMETRICS_MEDIA_TYPE.len());
-    let text = metrics.encode();
-    let (content_type, text) = match parts.any(|part| part == OPENMETRICS_MEDIA_TYPE) {
-        true => (CONTENT_TYPE, text),
-        false => {
-            let plain = text.map(|text| plain_text::from_openmetrics(&text));
-            (plain_text::CONTENT_TYPE, plain)
-        }
-    };
-    match text {
-        Ok(text) => ([(header::CONTENT_TYPE, content_type)], text).into_response(),
+    let text = match metrics.encode() {
+        Ok(text) => text,
         Err(error) => {
             tracing::error!(%error, "metrics could not be written");
-            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         }
+    };
+
+    if accepts_openmetrics(&headers) {
+        return ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response();
     }
+    let plain = plain_text::from_openmetrics(&text);
+    ([(header::CONTENT_TYPE, plain_text::CONTENT_TYPE)], plain).into_response()
+}
+
+fn accepts_openmetrics(headers: &HeaderMap) -> bool {
+    let accepted = headers.get(header::ACCEPT).map(HeaderValue::as_bytes);
+    accepted
+        .unwrap_or_default()
+        .windows(OPENMETRICS_MEDIA_TYPE.len())
+        .any(|part| part == OPENMETRICS_MEDIA_TYPE)
 }
 
 /// The readiness conditions of one process. Clones share them. A process without conditions is
@@ -150,13 +151,15 @@ impl Readiness {
 
     #[must_use]
     pub fn report(&self) -> ReadinessReport {
-        let draining = self.draining.is_cancelled().then(|| NotReady {
-            name: "process".to_owned(),
-            reason: "draining".to_owned(),
-        });
-        let gates = self.gates.lock();
-        let closed = gates.iter().filter_map(|gate| gate.not_ready());
-        let waiting: Vec<_> = draining.into_iter().chain(closed).collect();
+        let mut waiting = Vec::new();
+        if self.draining.is_cancelled() {
+            waiting.push(NotReady {
+                name: "process".to_owned(),
+                reason: "draining".to_owned(),
+            });
+        }
+        waiting.extend(self.gates.lock().iter().filter_map(|gate| gate.not_ready()));
+
         ReadinessReport {
             ready: waiting.is_empty(),
             waiting,

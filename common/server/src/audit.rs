@@ -67,7 +67,8 @@ impl Caller {
             None => certificate.map(String::as_str),
         };
         let from = self.address().map(tracing::field::display);
-        // Truncated, because the caller controls part of the text.
+
+        // The text is truncated, because the caller controls part of it.
         let change = format!("{change:.256}");
         tracing::info!(target: AUDIT, who, from, change, done, "changed by hand");
     }

@@ -58,9 +58,12 @@ pub fn current() -> Vec<Diagnosis> {
 /// Keeps one finding per subject: several ports may report the same broken file.
 fn by_subject(found: &ByPart) -> Vec<Diagnosis> {
     let mut listed = BTreeSet::new();
-    let found = found.values().flatten();
-    let found = found.filter(|diagnosis| listed.insert(&diagnosis.subject));
-    found.cloned().collect()
+    found
+        .values()
+        .flatten()
+        .filter(|diagnosis| listed.insert(&diagnosis.subject))
+        .cloned()
+        .collect()
 }
 
 /// The findings of one part of this process. Dropping it withdraws them.
@@ -84,19 +87,21 @@ impl Diagnoses {
     /// Replaces this part's findings.
     pub fn set(&self, found: Vec<Diagnosis>) {
         let (new, mended) = self.replace(found);
-        for Diagnosis {
-            level,
-            subject,
-            seen,
-            expected,
-            advice,
-        } in new
-        {
+
+        for diagnosis in new {
+            let Diagnosis {
+                level,
+                subject,
+                seen,
+                expected,
+                advice,
+            } = diagnosis;
             match level {
                 Level::Warning => tracing::warn!(expected, advice, "{subject}: {seen}"),
                 Level::Error => tracing::error!(expected, advice, "{subject}: {seen}"),
             }
         }
+
         for subject in mended {
             tracing::info!("{subject}: mended");
         }
@@ -114,22 +119,34 @@ impl Diagnoses {
     fn replace(&self, found: Vec<Diagnosis>) -> (Vec<Diagnosis>, Vec<String>) {
         self.has_findings
             .store(!found.is_empty(), Ordering::Relaxed);
-        let mut all = FINDINGS.lock();
-        let before = by_subject(&all);
-        match found.is_empty() {
-            true => all.remove(&self.part),
-            false => all.insert(self.part, found),
+
+        let mut by_part = FINDINGS.lock();
+        let before = by_subject(&by_part);
+        if found.is_empty() {
+            by_part.remove(&self.part);
+        } else {
+            by_part.insert(self.part, found);
+        }
+        let after = by_subject(&by_part);
+        COUNT.set(i64::try_from(after.len()).unwrap_or(i64::MAX));
+        drop(by_part);
+
+        let mended = before
+            .iter()
+            .filter(|old| after.iter().all(|current| current.subject != old.subject))
+            .map(|old| old.subject.clone())
+            .collect();
+
+        let was_known = |current: &Diagnosis| {
+            before
+                .iter()
+                .any(|old| old.subject == current.subject && old.level == current.level)
         };
-        let mut new = by_subject(&all);
-        COUNT.set(i64::try_from(new.len()).unwrap_or(i64::MAX));
-        drop(all);
-        let mut mended: Vec<_> = before.iter().map(|old| old.subject.clone()).collect();
-        mended.retain(|subject| new.iter().all(|new| new.subject != *subject));
-        let is_known = |new: &Diagnosis| {
-            let mut before = before.iter();
-            before.any(|old| old.subject == new.subject && old.level == new.level)
-        };
-        new.retain(|new| !is_known(new));
+        let new = after
+            .into_iter()
+            .filter(|current| !was_known(current))
+            .collect();
+
         (new, mended)
     }
 }

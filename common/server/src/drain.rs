@@ -103,33 +103,38 @@ impl Roles {
     /// The first failure, or else the roles that did not end in time.
     pub async fn serve(mut self, grace: Duration) -> Result<(), ServeError> {
         let stop = self.stop.clone();
-        let mut first = match stop
+        let first_end = stop
             .run_until_cancelled(self.tasks.join_next_with_id())
-            .await
-        {
-            // The last role has ended, or there never was one.
-            Some(None) | None => None,
+            .await;
+        let mut first_failure = match first_end {
             // A role may react to the cancellation before this task sees it.
             Some(Some(ended)) => self.failure(ended, !stop.is_cancelled()),
+            // The token was cancelled, or there never was a role.
+            None | Some(None) => None,
         };
+
         stop.cancel();
-        let drained = tokio::time::timeout(grace, async {
+        let join_remaining = async {
             while let Some(ended) = self.tasks.join_next_with_id().await {
                 let failure = self.failure(ended, false);
-                first = first.take().or(failure);
+                if first_failure.is_none() {
+                    first_failure = failure;
+                }
             }
-        })
-        .await
-        .is_ok();
-        if drained {
-            return first.map_or(Ok(()), Err);
+        };
+        let is_drained = tokio::time::timeout(grace, join_remaining).await.is_ok();
+        if is_drained {
+            return first_failure.map_or(Ok(()), Err);
         }
+
         let roles: Vec<String> = self.names.into_values().collect();
         tracing::error!(?roles, ?grace, "cut off after the grace period");
         self.tasks.shutdown().await;
-        Err(first.unwrap_or(ServeError::Overdue { roles, grace }))
+        Err(first_failure.unwrap_or(ServeError::Overdue { roles, grace }))
     }
 
+    /// Logs the end of a role, and returns the failure that it means. `is_early` says that nobody
+    /// had asked the role to end.
     fn failure(
         &mut self,
         ended: Result<(Id, Result<(), RoleError>), JoinError>,
@@ -140,6 +145,7 @@ impl Roles {
             Err(error) => error.id(),
         };
         let role = self.names.remove(&id).unwrap_or_default();
+
         let failure = match ended {
             Ok((_, Ok(()))) if is_early => ServeError::Ended { role },
             Ok((_, Ok(()))) => {
@@ -150,6 +156,7 @@ impl Roles {
             Err(error) if error.is_panic() => ServeError::Panicked { role },
             Err(_) => ServeError::Ended { role },
         };
+
         tracing::error!(error = %failure, cause = failure.source().map(tracing::field::display));
         Some(failure)
     }
@@ -167,10 +174,12 @@ pub const FORCED_EXIT_CODE: i32 = 130;
 pub fn cancel_on_signal(token: CancellationToken) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
     tokio::spawn(async move {
         let first = next_signal(&mut terminate, &mut interrupt).await;
         tracing::info!(signal = first, "draining; once more to end at once");
         token.cancel();
+
         let second = next_signal(&mut terminate, &mut interrupt).await;
         tracing::warn!(signal = second, "ending without drain");
         std::process::exit(FORCED_EXIT_CODE);

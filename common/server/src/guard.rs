@@ -19,7 +19,7 @@ pub struct Panicked;
 /// Runs `work` and catches its panic. An uncaught panic would end the whole task: an HTTP
 /// connection without a response, or a stream with all its requests.
 pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked> {
-    // Unwind safe, because the work shares state only through locks and atomics.
+    // The work is unwind safe, because it shares state only through locks and atomics.
     let ended = AssertUnwindSafe(work).catch_unwind().await;
     ended.map_err(|_| Panicked)
 }
@@ -33,8 +33,7 @@ where
 {
     MapFutureLayer::new(move |response: F| {
         let refusal = refusal.clone();
-        let result = catch_panic(response);
-        result
+        catch_panic(response)
             .map(move |result| result.unwrap_or_else(|Panicked| Ok(refusal())))
             .boxed()
     })

@@ -83,6 +83,7 @@ where
             stop,
         ));
     }
+
     drop(listener);
     connections.close();
     connections.wait().await;
@@ -116,12 +117,14 @@ async fn serve_connection<S, B>(
             Ok::<_, S::Error>(response.map(|body| ResponseBody::new(body, exchange)))
         }
     });
+
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(settings.head_timeout)
         .max_buf_size(settings.max_head_bytes.max(MIN_HEAD_BYTES));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(connection), served));
+
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
         () = permit.evicted().cancelled() => return,
@@ -135,6 +138,7 @@ async fn serve_connection<S, B>(
             }
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(%error, "a connection ended");
     }
@@ -142,9 +146,11 @@ async fn serve_connection<S, B>(
 
 /// Completes if no request begins within `timeout` of the connection's start.
 async fn first_request_timeout(permit: &ConnectionPermit, timeout: Duration) {
-    let first = permit.idle_period();
+    let first_period = permit.idle_period();
     sleep(timeout).await;
-    if first.is_none() || permit.idle_period() != first {
+
+    let has_had_request = first_period.is_none() || permit.idle_period() != first_period;
+    if has_had_request {
         std::future::pending().await
     }
 }

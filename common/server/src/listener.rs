@@ -102,6 +102,7 @@ impl Listener {
             stop: self.stop.clone(),
             close_after,
         };
+
         futures::stream::unfold((self, rules), |(mut listener, rules)| async move {
             loop {
                 let tcp = listener.accept().await?;
@@ -120,6 +121,7 @@ impl Listener {
         let tcp = self.accept().await?;
         let stop = self.stop.clone();
         let permit = stop.run_until_cancelled(self.permits.take()).await?;
+
         let rules = OpeningRules {
             timeout: self.settings.opening_timeout,
             preface_bytes: 0,
@@ -153,6 +155,7 @@ impl Listener {
                     continue;
                 }
             };
+
             match accepted {
                 Ok((tcp, _)) => {
                     if let Err(error) = prepare(&tcp) {
@@ -171,7 +174,7 @@ impl Listener {
     }
 }
 
-/// Sets `TCP_NODELAY`, and TCP keepalive to detect peers that vanish without closing.
+/// Sets `TCP_NODELAY`, and TCP keepalive to detect a remote end that vanishes without closing.
 pub fn prepare(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()

@@ -8,10 +8,12 @@ const FALLBACK_BYTES: u64 = 16 << 30;
 
 /// The machine's memory, or the container's limit if that is lower, divided by `parts`.
 pub fn share(parts: u64) -> usize {
-    let machine = read_to_string("/proc/meminfo").ok();
-    let machine = machine.as_deref().and_then(total);
+    let meminfo = read_to_string("/proc/meminfo").unwrap_or_default();
+    let machine = total(&meminfo);
+
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = limits(Path::new("/sys/fs/cgroup"), &groups);
+
     let memory = limits
         .into_iter()
         .chain(machine)
@@ -39,15 +41,15 @@ fn limits(root: &Path, groups: &str) -> Vec<u64> {
             Some("memory") => (root.join("memory"), "memory.limit_in_bytes"),
             _ => continue,
         };
+
         // Within a container the tree may begin at the container's own group.
         let group = Path::new(parts.next().unwrap_or_default().trim_start_matches('/'));
         for above in group.ancestors() {
-            let limit = read_to_string(tree.join(above).join(file));
-            limits.extend(
-                limit
-                    .ok()
-                    .and_then(|limit| limit.trim().parse::<u64>().ok()),
-            );
+            if let Ok(text) = read_to_string(tree.join(above).join(file))
+                && let Ok(limit) = text.trim().parse()
+            {
+                limits.push(limit);
+            }
         }
     }
     limits

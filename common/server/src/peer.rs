@@ -34,8 +34,11 @@ impl PeerClient {
     pub fn new(url: &str, name: Option<&str>, tls: ClientTls, token: Option<PathBuf>) -> Self {
         let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
         let authority = authority.trim_end_matches('/');
-        let host = authority.rsplit_once(':').map_or(authority, |it| it.0);
+        let host = authority
+            .rsplit_once(':')
+            .map_or(authority, |(host, _port)| host);
         let name = name.unwrap_or_else(|| host.trim_matches(['[', ']']));
+
         Self {
             authority: authority.to_owned(),
             tls: (scheme == "https").then(|| (tls, name.to_owned())),
@@ -54,28 +57,36 @@ impl PeerClient {
         let Some((tls, name)) = &self.tls else {
             return self.ask(tcp, path).await;
         };
+
         let mut config = tls.config().await.map_err(io::Error::other)?;
         config.alpn_protocols.clear();
         let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
-        let connecting = TlsConnector::from(Arc::new(config)).connect(name, tcp);
-        self.ask(connecting.await?, path).await
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(name, tcp)
+            .await?;
+        self.ask(stream, path).await
     }
 
     async fn ask<S>(&self, stream: S, path: &str) -> io::Result<Response<Body>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-        let (mut requests, connection) = opened.map_err(io::Error::other)?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         // The task ends when the request or its response is dropped.
         tokio::spawn(connection);
+
         let mut request = Request::get(path).header(HOST, &self.authority);
         if let Some(token) = self.token.as_ref().and_then(TokenFile::header) {
             request = request.header(AUTHORIZATION, token);
         }
         let request = request.body(Body::empty()).map_err(io::Error::other)?;
-        let response = requests.send_request(request).await;
-        let response = response.map_err(io::Error::other)?;
+
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
         let kind = match response.status() {
             StatusCode::OK => return Ok(response.map(Body::new)),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => io::ErrorKind::PermissionDenied,

@@ -44,7 +44,7 @@ const QUIET_TARGETS: [&str; 13] = [
 ];
 
 /// Targets that are logged only if `log_level` names them: libraries that repeat errors while a
-/// peer is down, and request spans ([`SPANS`]).
+/// Raft member or the API server is down, and request spans ([`SPANS`]).
 const NAMED_ONLY: &str = "openraft=off,kube_client=off,kvatlas_spans=off";
 
 /// The running telemetry. Call [`Telemetry::shutdown`] last.
@@ -83,12 +83,14 @@ pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, Telem
     let log = log_layer::<Registry, _>(settings, io::stderr, colours)?;
     let traces = otlp::provider(&settings.otlp, role)?;
     let spans = traces.as_ref().map(otlp::layer);
+
     let layers: Vec<_> = spans.into_iter().chain([log]).collect();
     tracing_subscriber::registry()
         .with(layers)
         .try_init()
         .map_err(TelemetryError::Twice)?;
     log_panics();
+
     if let Some(protocol) = otlp::other_protocol(&settings.otlp) {
         tracing::warn!(
             protocol,
@@ -119,6 +121,7 @@ where
             source,
         })?
         .and(cap);
+
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_ansi(colours);
@@ -138,6 +141,7 @@ impl Telemetry {
     /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`].
     pub async fn shutdown(self) {
         let Some(provider) = self.traces else { return };
+
         // The exporter blocks its thread while the runtime sends for it.
         let flushed =
             tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(MAX_FLUSH_TIME));
@@ -155,7 +159,7 @@ fn log_panics() {
 }
 
 fn log_panic(info: &PanicHookInfo<'_>) {
-    // Empty unless RUST_BACKTRACE asks for it.
+    // The backtrace is empty unless RUST_BACKTRACE asks for it.
     let backtrace = Backtrace::capture();
     let thread = std::thread::current();
     tracing::error!(
@@ -170,8 +174,7 @@ fn log_panic(info: &PanicHookInfo<'_>) {
 /// The panic's message if it is a literal. A formatted message may quote a prompt (slicing a string
 /// inside a character does), and prompts are never logged. The location identifies the panic.
 fn message(info: &PanicHookInfo<'_>) -> &'static str {
-    let payload = info.payload();
-    payload
+    info.payload()
         .downcast_ref::<&'static str>()
         .copied()
         .unwrap_or("(text left out: it may quote what a user sent)")

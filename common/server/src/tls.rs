@@ -121,27 +121,17 @@ impl Certificates {
             TlsSource::Plaintext => return Ok(None),
             TlsSource::SelfSigned => (self_signed()?, None),
             TlsSource::Files(files) => {
-                let contents = files.read().await?;
-                let (config, expiry) = files.parse(&contents)?;
-                expiry.check();
-                let mut reload_timer =
-                    interval_at(Instant::now() + reload_interval, reload_interval);
-                reload_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                let files = WatchedFiles {
-                    files: files.clone(),
-                    contents,
-                    unusable: Diagnoses::default(),
-                    expiry,
-                    reload_timer,
-                };
-                (config, Some(files))
+                let (config, watched) = WatchedFiles::load(files, reload_interval).await?;
+                (config, Some(watched))
             }
         };
+
         let protocols: Vec<_> = protocols
             .iter()
             .map(|name| name.as_bytes().to_vec())
             .collect();
         config.alpn_protocols.clone_from(&protocols);
+
         Ok(Some(Self {
             current: Arc::new(config),
             files,
@@ -177,32 +167,67 @@ impl Certificates {
             return;
         };
         watched.expiry.check();
-        let certificate = watched.files.certificate.display();
-        let parsed = match watched.files.read().await {
-            Ok(contents) if contents == watched.contents => return watched.unusable.clear(),
-            Ok(contents) => watched
-                .files
-                .parse(&contents)
-                .map(|parsed| (contents, parsed)),
-            Err(error) => Err(error),
-        };
-        match parsed {
-            Ok((contents, (mut config, expiry))) => {
-                tracing::info!(%certificate, "certificate read");
+
+        match watched.read_if_changed().await {
+            Ok(None) => watched.unusable.clear(),
+            Ok(Some(mut config)) => {
                 watched.unusable.clear();
-                (watched.contents, watched.expiry) = (contents, expiry);
                 config.alpn_protocols.clone_from(&self.protocols);
                 self.current = Arc::new(config);
             }
-            Err(error) => watched.unusable.set(vec![Diagnosis {
-                level: Level::Error,
-                subject: format!("new files of certificate {certificate}"),
-                seen: with_causes(&error),
-                expected: "a certificate and its key in PEM form".to_owned(),
-                advice: "repair the file; it is read again by itself. Until then the certificate \
-                         from before is in use"
-                    .to_owned(),
-            }]),
+            Err(error) => watched.unusable.set(vec![watched.diagnosis(&error)]),
+        }
+    }
+}
+
+impl WatchedFiles {
+    async fn load(
+        files: &CertificateFiles,
+        reload_interval: Duration,
+    ) -> Result<(ServerConfig, Self), TlsError> {
+        let contents = files.read().await?;
+        let (config, expiry) = files.parse(&contents)?;
+        expiry.check();
+
+        let mut reload_timer = interval_at(Instant::now() + reload_interval, reload_interval);
+        reload_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        let watched = Self {
+            files: files.clone(),
+            contents,
+            unusable: Diagnoses::default(),
+            expiry,
+            reload_timer,
+        };
+        Ok((config, watched))
+    }
+
+    /// The configuration from the files, or `None` if their contents are the same as before.
+    async fn read_if_changed(&mut self) -> Result<Option<ServerConfig>, TlsError> {
+        let contents = self.files.read().await?;
+        if contents == self.contents {
+            return Ok(None);
+        }
+
+        let (config, expiry) = self.files.parse(&contents)?;
+        let certificate = self.files.certificate.display();
+        tracing::info!(%certificate, "certificate read");
+
+        self.contents = contents;
+        self.expiry = expiry;
+        Ok(Some(config))
+    }
+
+    fn diagnosis(&self, error: &TlsError) -> Diagnosis {
+        let certificate = self.files.certificate.display();
+        Diagnosis {
+            level: Level::Error,
+            subject: format!("new files of certificate {certificate}"),
+            seen: with_causes(error),
+            expected: "a certificate and its key in PEM form".to_owned(),
+            advice: "repair the file; it is read again by itself. Until then the certificate \
+                     from before is in use"
+                .to_owned(),
         }
     }
 }
@@ -223,37 +248,42 @@ impl CertificateFiles {
         let chain = certificates(&self.certificate, &contents.certificate)?;
         let expiry = Expiry::new(&self.certificate, &chain);
         let key = private_key(&self.key, &contents.key)?;
-        let authority = self.client_authority.as_deref();
-        let authority = match authority.zip(contents.client_authority.as_deref()) {
-            Some((path, pem)) => Some(certificates(path, pem)?),
-            None => None,
+        let authority = match (&self.client_authority, &contents.client_authority) {
+            (Some(path), Some(pem)) => Some(certificates(path, pem)?),
+            _ => None,
         };
+
         let config = server_config(chain, key, authority, self.anonymous_clients)?;
         Ok((config, expiry))
     }
 }
 
 async fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let read = tokio::fs::read(path).await;
-    // Text before a PEM block may be in any encoding.
-    let read = read.map(|pem| crate::config::decode_text(&pem).map_or(pem, String::into_bytes));
-    read.map_err(|source| TlsError::Read {
-        path: path.to_owned(),
-        source,
-    })
+    let pem = tokio::fs::read(path)
+        .await
+        .map_err(|source| TlsError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+
+    // Text before a PEM block may be in any encoding, so undecodable bytes are kept as they are.
+    Ok(crate::config::decode_text(&pem).map_or(pem, String::into_bytes))
 }
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let parsed = parsed.and_then(|chain| match chain.is_empty() {
-        true => Err(pem::Error::NoItemsFound),
-        false => Ok(chain),
-    });
-    parsed.map_err(|source| TlsError::Pem {
+    let invalid = |source| TlsError::Pem {
         path: path.to_owned(),
         what: "certificate",
         source,
-    })
+    };
+
+    let chain = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(invalid)?;
+    if chain.is_empty() {
+        return Err(invalid(pem::Error::NoItemsFound));
+    }
+    Ok(chain)
 }
 
 fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -271,6 +301,7 @@ fn self_signed() -> Result<ServerConfig, TlsError> {
     params
         .distinguished_name
         .push(DnType::OrganizationName, "KVAtlas");
+
     let key = KeyPair::generate().map_err(TlsError::SelfSigned)?;
     let certificate = params.self_signed(&key).map_err(TlsError::SelfSigned)?;
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
@@ -285,25 +316,28 @@ fn server_config(
     client_authority: Option<Vec<CertificateDer<'static>>>,
     anonymous_clients: bool,
 ) -> Result<ServerConfig, TlsError> {
-    // Explicit, so that no other linked provider is picked.
+    // The provider is named explicitly, so that no other linked provider is picked.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Pair)?;
+
     let config = match client_authority {
         None => config.with_no_client_auth(),
         Some(authority) => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(authority);
+
+            let mut verifier =
+                WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+            if anonymous_clients {
+                verifier = verifier.allow_unauthenticated();
+            }
             // `build` fails without a usable root, so a broken authority cannot open the port.
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-            let verifier = match anonymous_clients {
-                true => verifier.allow_unauthenticated(),
-                false => verifier,
-            };
             let verifier = verifier.build().map_err(TlsError::ClientAuthority)?;
             config.with_client_cert_verifier(verifier)
         }
     };
+
     config.with_single_cert(chain, key).map_err(TlsError::Pair)
 }

@@ -1,16 +1,17 @@
-//! What a port refuses whatever the caller's rights: other machines, and other sites' pages.
+//! Requests that a port refuses whatever the caller's rights: those from other machines to a
+//! private process, and changes from the web pages of other sites (cross-site request forgery).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Request};
+use axum::http::{HeaderMap, Method, Request};
 
 use super::{Denied, NeededRight, Right};
 use crate::listener::ClientInfo;
 
-/// Empty where the system does not say.
+/// This machine's name, or an empty text if the system does not tell it.
 static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.unwrap_or_default().trim().to_owned()
@@ -20,65 +21,88 @@ static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
 pub struct Boundary {
     /// A request that needs more than [`Right::Ask`] is a change.
     pub needed: NeededRight,
-    /// Other machines get only probes and metrics.
+    /// Whether other machines get only probes and metrics.
     pub is_private: bool,
 }
 
 impl Boundary {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
-        let (path, headers) = (request.uri().path(), request.headers());
-        let peer = request.extensions().get().and_then(ClientInfo::address);
+        let path = request.uri().path();
+        let headers = request.headers();
+        let remote_address = request.extensions().get().and_then(ClientInfo::address);
+
         let is_public = matches!(path, "/healthz" | "/readyz" | "/metrics")
             || path.starts_with("/grpc.health.v1.Health/");
-        if self.is_private && !is_public && !is_local(peer, headers) {
+        if self.is_private && !is_public && !is_local(remote_address, headers) {
             return Err(Denied::NotLocal);
         }
-        // A pick needs only the right to ask, but it adds load, and perhaps engines.
-        let is_change = || {
-            (self.needed)(request.method(), path) > Some(Right::Ask) || path.starts_with("/v1/pick")
-        };
-        match is_from_other_site(peer, headers) && is_change() {
-            true => Err(Denied::OtherSite),
-            false => Ok(()),
+
+        if is_from_other_site(remote_address, headers) && self.is_change(request.method(), path) {
+            return Err(Denied::OtherSite);
         }
+        Ok(())
+    }
+
+    /// A pick needs only the right to ask. It counts as a change because it adds load, and perhaps
+    /// engines.
+    fn is_change(&self, method: &Method, path: &str) -> bool {
+        (self.needed)(method, path) > Some(Right::Ask) || path.starts_with("/v1/pick")
     }
 }
 
 /// Whether a request comes over loopback and names this machine. A web page whose name resolves to
 /// 127.0.0.1 comes over loopback too, but with its own name as `Host`.
-pub(crate) fn is_local(peer: Option<SocketAddr>, headers: &HeaderMap) -> bool {
-    let names_this_machine = |host: Authority| {
-        let host = host.host().trim_matches(['[', ']']).trim_end_matches('.');
-        let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-        is_loopback(host) || is_unspecified || host.eq_ignore_ascii_case(&HOST_NAME)
-    };
-    // gRPC has no `Host`, and browsers cannot speak it.
-    let host = headers.get(HOST).map(|host| host.as_bytes().try_into());
-    is_over_loopback(peer) && host.is_none_or(|host| host.is_ok_and(names_this_machine))
+pub(crate) fn is_local(remote_address: Option<SocketAddr>, headers: &HeaderMap) -> bool {
+    if !is_over_loopback(remote_address) {
+        return false;
+    }
+
+    match headers.get(HOST) {
+        Some(host) => Authority::try_from(host.as_bytes()).is_ok_and(names_this_machine),
+        // gRPC has no `Host`, and browsers cannot speak it.
+        None => true,
+    }
+}
+
+fn names_this_machine(authority: Authority) -> bool {
+    let host = authority
+        .host()
+        .trim_matches(['[', ']'])
+        .trim_end_matches('.');
+    let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    is_loopback(host) || is_unspecified || host.eq_ignore_ascii_case(&HOST_NAME)
 }
 
 /// Whether a host's name or address is that of the loopback interface.
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
-    match host.parse::<IpAddr>() {
-        Ok(ip) => ip.to_canonical().is_loopback(),
-        Err(_) => (host.rsplit('.').next()).is_some_and(|it| it.eq_ignore_ascii_case("localhost")),
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return ip.to_canonical().is_loopback();
     }
+    let last_label = host.rsplit('.').next().unwrap_or_default();
+    last_label.eq_ignore_ascii_case("localhost")
 }
 
 /// Whether a browser sends the request for a page that this port did not serve.
 #[must_use]
-pub fn is_from_other_site(peer: Option<SocketAddr>, headers: &HeaderMap) -> bool {
-    headers.get(ORIGIN).is_some_and(|origin| {
-        let site = origin.to_str().ok().and_then(|it| it.split_once("://"));
-        let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-        let is_same = (site.zip(host)).is_some_and(|((_, a), b)| a.eq_ignore_ascii_case(b));
-        !is_same || (is_over_loopback(peer) && !is_local(peer, headers))
-    })
+pub fn is_from_other_site(remote_address: Option<SocketAddr>, headers: &HeaderMap) -> bool {
+    let Some(origin) = headers.get(ORIGIN) else {
+        return false;
+    };
+
+    let origin = origin.to_str().ok().and_then(|url| url.split_once("://"));
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let is_same_origin = match (origin, host) {
+        (Some((_scheme, site)), Some(host)) => site.eq_ignore_ascii_case(host),
+        _ => false,
+    };
+
+    // After DNS rebinding, a foreign page has the same origin as the `Host` that it sends.
+    !is_same_origin || (is_over_loopback(remote_address) && !is_local(remote_address, headers))
 }
 
-fn is_over_loopback(peer: Option<SocketAddr>) -> bool {
-    peer.is_some_and(|peer| peer.ip().to_canonical().is_loopback())
+fn is_over_loopback(remote_address: Option<SocketAddr>) -> bool {
+    remote_address.is_some_and(|address| address.ip().to_canonical().is_loopback())
 }
 
 #[cfg(test)]

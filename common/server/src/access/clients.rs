@@ -33,11 +33,12 @@ impl Clients {
     pub(super) async fn read(path: &Path) -> Result<Self, ClientFileError> {
         let text = tokio::fs::read(path)
             .await
-            .and_then(|bytes| decode_text(&bytes));
-        let text = text.map_err(|source| ClientFileError::Read {
-            path: path.to_owned(),
-            source,
-        })?;
+            .and_then(|bytes| decode_text(&bytes))
+            .map_err(|source| ClientFileError::Read {
+                path: path.to_owned(),
+                source,
+            })?;
+
         Self::parse(&text).map_err(|line| ClientFileError::Line {
             path: path.to_owned(),
             line,
@@ -47,41 +48,48 @@ impl Clients {
     /// Fails with the number of the first line that is wrong.
     fn parse(text: &str) -> Result<Self, usize> {
         let mut clients = Self::default();
-        for (number, line) in (1..).zip(text.lines()) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let client = |right: &str, name: &str| -> Result<Client, usize> {
-                let right = right.parse::<Right>().map_err(|()| number)?;
-                let name = name.into();
-                Ok(Client { name, right })
-            };
-            // A token may begin with `#`, so a comment begins only behind a whole entry.
-            let ends = |rest: &[&str]| rest.first().is_none_or(|word| word.starts_with('#'));
-            let replaced = match words.as_slice() {
-                words if ends(words) => None,
-                [right, "token", name, token, rest @ ..] if ends(rest) && *token != "#" => {
-                    let client = client(right, name)?;
-                    clients.by_token.insert(digest(token.as_bytes()), client)
-                }
-                [right, "certificate", name, rest @ ..] if ends(rest) => {
-                    let client = client(right, name)?;
-                    clients.by_certificate.insert((*name).to_owned(), client)
-                }
-                [right, "service-account", account, rest @ ..]
-                    if ends(rest) && account.contains('/') =>
-                {
-                    let client = client(right, account)?;
-                    clients.by_account.insert((*account).to_owned(), client)
-                }
-                _ => return Err(number),
-            };
-            clients.repeated.extend(replaced.map(|Client { name, .. }| {
-                format!(
+        for (number, line) in (1_usize..).zip(text.lines()) {
+            let replaced = clients.add_line(line).map_err(|()| number)?;
+            if let Some(Client { name, .. }) = replaced {
+                clients.repeated.push(format!(
                     "access.clients, line {number}: the same credential as that of {name:?}, whose \
                      name and right it replaces; give each client its own"
-                )
-            }));
+                ));
+            }
         }
         Ok(clients)
+    }
+
+    /// Adds the line's client, if it has one. Returns the earlier client with the same credential.
+    fn add_line(&mut self, line: &str) -> Result<Option<Client>, ()> {
+        let client = |right: &str, name: &str| -> Result<Client, ()> {
+            Ok(Client {
+                name: name.into(),
+                right: right.parse()?,
+            })
+        };
+        // A token may begin with `#`, so a comment begins only after a whole entry.
+        let is_end = |rest: &[&str]| rest.first().is_none_or(|word| word.starts_with('#'));
+
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match words.as_slice() {
+            words if is_end(words) => Ok(None),
+            [right, "token", name, token, rest @ ..] if is_end(rest) && *token != "#" => {
+                let client = client(right, name)?;
+                Ok(self.by_token.insert(digest(token.as_bytes()), client))
+            }
+            [right, "certificate", name, rest @ ..] if is_end(rest) => {
+                let client = client(right, name)?;
+                Ok(self.by_certificate.insert((*name).to_owned(), client))
+            }
+            [right, "service-account", account, rest @ ..]
+                if is_end(rest) && account.contains('/') =>
+            {
+                let client = client(right, account)?;
+                Ok(self.by_account.insert((*account).to_owned(), client))
+            }
+            _ => Err(()),
+        }
     }
 
     pub(super) fn with_token(&self, token: &[u8]) -> Option<&Client> {

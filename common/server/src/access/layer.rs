@@ -88,17 +88,23 @@ where
         // Only `self` has been polled ready, so use it and leave the clone behind.
         let next = self.clone();
         let GuardedService { mut inner, layer } = std::mem::replace(self, next);
+
         Box::pin(async move {
-            if let Some(Err(denied)) = layer.clients.boundary.map(|it| it.check(&request)) {
+            if let Some(boundary) = layer.clients.boundary
+                && let Err(denied) = boundary.check(&request)
+            {
                 return Ok((layer.refusal)(denied));
             }
+
             let review = layer.clients.review(&request);
             let account = match review {
                 Some(review) => review.await,
                 None => Ok(None),
             };
-            let known = account.as_ref().ok().and_then(Option::as_deref);
-            match layer.clients.authorize(&mut request, known) {
+
+            // A failed review matters only if no other credential identifies the client.
+            let reviewed_account = account.as_ref().ok().and_then(Option::as_deref);
+            match layer.clients.authorize(&mut request, reviewed_account) {
                 Ok(()) => inner.call(request).await,
                 Err(Denied::Unknown) if account.is_err() => Ok((layer.refusal)(Denied::Unreviewed)),
                 Err(denied) => Ok((layer.refusal)(denied)),

@@ -56,9 +56,11 @@ impl Reviews {
         if let Some(review) = self.cached(&key) {
             return Ok(review.account);
         }
-        let reviewed = tokio::time::timeout(REVIEW_TIMEOUT, self.review(key, token)).await;
-        let reviewed =
-            reviewed.unwrap_or_else(|_| Err(format!("no answer within {REVIEW_TIMEOUT:?}")));
+
+        let reviewed = tokio::time::timeout(REVIEW_TIMEOUT, self.review(key, token))
+            .await
+            .unwrap_or_else(|_| Err(format!("no answer within {REVIEW_TIMEOUT:?}")));
+
         reviewed.map_err(|seen| {
             self.failure.set(vec![Diagnosis {
                 level: Level::Error,
@@ -76,10 +78,12 @@ impl Reviews {
     async fn review(&self, key: [u8; 32], token: String) -> Result<Option<String>, String> {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
+
         // Another request may have reviewed the token during the wait.
         if let Some(review) = self.cached(&key) {
             return Ok(review.account);
         }
+
         let account = (self.account_of_token)(token).await?;
         self.failure.clear();
         self.insert(key, account.clone());
@@ -103,8 +107,10 @@ impl Reviews {
             account,
             valid_until: now + ttl,
         };
+
         let mut by_token = self.by_token.lock();
         by_token.insert(key, review);
+
         if by_token.len() > CACHED_REVIEWS_MAX {
             let evicted = by_token.iter().min_by_key(|(_, review)| {
                 let is_valid = review.account.is_some() && review.valid_until > now;

@@ -14,7 +14,7 @@ use crate::diagnosis::{Diagnoses, Diagnosis, Level};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest file of keys: room for a million of them.
+/// The longest file of keys. It is enough for a million keys.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The token of `Authorization: Bearer TOKEN`.
@@ -48,8 +48,8 @@ pub fn read_keys(path: &Path) -> io::Result<Vec<(usize, String)>> {
 
 /// `Bearer KEY`, as a header's value that is never logged.
 pub fn bearer_header(key: &str) -> io::Result<HeaderValue> {
-    let header = HeaderValue::try_from(format!("Bearer {}", key.trim()));
-    let mut header = header.map_err(io::Error::other)?;
+    let text = format!("Bearer {}", key.trim());
+    let mut header = HeaderValue::try_from(text).map_err(io::Error::other)?;
     header.set_sensitive(true);
     Ok(header)
 }
@@ -85,31 +85,41 @@ impl TokenFile {
     /// `None` if no token was ever read.
     pub fn header(&self) -> Option<HeaderValue> {
         let mut last = self.last.lock();
-        if last.read_at.is_none_or(|at| at.elapsed() > RELOAD_INTERVAL) {
+        let is_due = last
+            .read_at
+            .is_none_or(|read_at| read_at.elapsed() > RELOAD_INTERVAL);
+
+        if is_due {
             last.read_at = Some(Instant::now());
             match self.read() {
                 Ok(header) => {
                     last.header = Some(header);
                     self.unreadable.clear();
                 }
-                Err(error) => self.unreadable.set(vec![Diagnosis {
-                    level: Level::Error,
-                    subject: format!("{} {}", self.setting, self.path.display()),
-                    seen: error.to_string(),
-                    expected: "a file with a key on its first line".to_owned(),
-                    advice:
-                        "repair the file; it is read again by itself. Until then the token from \
-                             before is sent"
-                            .to_owned(),
-                }]),
+                Err(error) => self.unreadable.set(vec![self.diagnosis(&error)]),
             }
         }
+
         last.header.clone()
     }
 
-    /// Reads the file at once, and says why it cannot be used.
+    /// Reads the file at once. An error says why the file cannot be used.
     pub fn read(&self) -> io::Result<HeaderValue> {
-        bearer_header(&read_keys(&self.path)?[0].1)
+        let keys = read_keys(&self.path)?;
+        let (_line, first_key) = &keys[0];
+        bearer_header(first_key)
+    }
+
+    fn diagnosis(&self, error: &io::Error) -> Diagnosis {
+        Diagnosis {
+            level: Level::Error,
+            subject: format!("{} {}", self.setting, self.path.display()),
+            seen: error.to_string(),
+            expected: "a file with a key on its first line".to_owned(),
+            advice: "repair the file; it is read again by itself. Until then the token from \
+                     before is sent"
+                .to_owned(),
+        }
     }
 }
 

@@ -56,12 +56,7 @@ impl ListenAddress {
     /// Opens the listener. On every interface, a machine without IPv6 gets an IPv4 listener.
     pub async fn bind(&self) -> Result<TcpListener, BindError> {
         let bound = if self.host.is_empty() {
-            match TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port)).await {
-                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                    TcpListener::bind(("0.0.0.0", self.port)).await
-                }
-                other => other,
-            }
+            bind_every_interface(self.port).await
         } else {
             TcpListener::bind((self.host.as_str(), self.port)).await
         };
@@ -75,6 +70,7 @@ impl ListenAddress {
         if let Ok(port) = text.trim().parse() {
             return Some(Self::any(port));
         }
+
         let text = super::host_port::plain(text);
         let (host, port) = text.rsplit_once(':')?;
         let host = match host.strip_prefix('[') {
@@ -87,10 +83,20 @@ impl ListenAddress {
             None if host == "*" => "",
             None => host,
         };
+
         Some(Self {
             host: host.to_owned(),
             port: port.parse().ok()?,
         })
+    }
+}
+
+async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind(("0.0.0.0", port)).await
+        }
+        bound => bound,
     }
 }
 

@@ -1,32 +1,43 @@
 //! Addresses of other processes, as people type them: `host:port`, where the host may be a DNS name.
 
+use std::net::Ipv6Addr;
+
 use serde::{Deserialize, Deserializer};
 
 use super::Mistakes;
 
 const WANT: &str = "host:port, such as store-1:7400 or 10.0.0.1:7400";
 
+/// The paths of OpenAI's API that people paste together with an address.
+const PASTED_PATHS: [&str; 4] = [
+    "/v1",
+    "/v1/models",
+    "/v1/completions",
+    "/v1/chat/completions",
+];
+
 /// Removes what people paste with an address: blanks, a last slash, and OpenAI's `/v1` with its
-/// usual routes. A bare port is one of this machine.
+/// usual routes. A bare port means that port on this machine.
 #[must_use]
 pub fn tidy(text: &str) -> String {
     let text = text.trim().trim_end_matches('/');
-    let routes = [
-        "/v1",
-        "/v1/models",
-        "/v1/completions",
-        "/v1/chat/completions",
-    ];
-    let base = routes.iter().find_map(|route| text.strip_suffix(route));
-    let base = base.filter(|base| !base.ends_with('/')).unwrap_or(text);
-    match (base.split_once("://"), base.parse::<u16>()) {
-        (Some((scheme, rest)), _) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
-        (None, Ok(port)) => format!("127.0.0.1:{port}"),
-        (None, Err(_)) => base.to_owned(),
+    // In `http://v1`, the `v1` is a host and not a path.
+    let base = PASTED_PATHS
+        .iter()
+        .find_map(|path| text.strip_suffix(path))
+        .filter(|base| !base.ends_with('/'))
+        .unwrap_or(text);
+
+    if let Some((scheme, rest)) = base.split_once("://") {
+        format!("{}://{rest}", scheme.to_ascii_lowercase())
+    } else if let Ok(port) = base.parse::<u16>() {
+        format!("127.0.0.1:{port}")
+    } else {
+        base.to_owned()
     }
 }
 
-/// Like [`tidy`], and without a scheme that says nothing. `https://` stays.
+/// Like [`tidy`], but also removes a plaintext scheme. `https://` stays.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let text = tidy(text);
@@ -50,17 +61,20 @@ pub fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D
 /// every part begins with an address, because a name may have commas and blanks.
 #[must_use]
 pub fn split(text: &str) -> Vec<&str> {
-    let parts = text.split(|c: char| c == ',' || c.is_whitespace());
-    let parts: Vec<_> = parts.filter(|part| !part.is_empty()).collect();
-    let is_address = |part: &&str| {
+    let parts: Vec<_> = text
+        .split(|character: char| character == ',' || character.is_whitespace())
+        .filter(|part| !part.is_empty())
+        .collect();
+
+    let begins_with_address = |part: &&str| {
         let address = tidy(part.split('=').next().unwrap_or_default());
         address.contains("://") || is_host_port(&address)
     };
-    let has_name = text.contains('=') && !parts.iter().all(is_address);
-    match has_name || parts.is_empty() {
-        true => vec![text],
-        false => parts,
+    let is_one_named_address = text.contains('=') && !parts.iter().all(begins_with_address);
+    if is_one_named_address || parts.is_empty() {
+        return vec![text];
     }
+    parts
 }
 
 pub fn check(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
@@ -80,15 +94,21 @@ pub fn is_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
-    let host = match host.strip_prefix('[') {
-        Some(bracketed) => bracketed
+    is_host(host) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+/// Accepts a name, an IPv4 address, or an IPv6 address in brackets.
+fn is_host(host: &str) -> bool {
+    if let Some(bracketed) = host.strip_prefix('[') {
+        return bracketed
             .strip_suffix(']')
-            .filter(|host| host.parse::<std::net::Ipv6Addr>().is_ok()),
-        None => Some(host).filter(|host| !host.contains(':')),
+            .is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok());
+    }
+
+    let is_forbidden = |character: char| {
+        character.is_whitespace() || character.is_control() || ":/*@[]".contains(character)
     };
-    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/*@[]".contains(c);
-    host.is_some_and(|host| !host.is_empty() && !host.contains(is_forbidden))
-        && port.parse::<u16>().is_ok_and(|port| port > 0)
+    !host.is_empty() && !host.contains(is_forbidden)
 }
 
 #[cfg(test)]

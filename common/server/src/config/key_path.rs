@@ -62,6 +62,7 @@ impl FromStr for KeyPath {
                 }
             }
         }
+
         if quoted {
             return Err("a quote without its end");
         }

@@ -12,18 +12,20 @@ use super::key_path::KeyPath;
 /// Marks the deliberate error at the wanted key. Any other error means that the key is absent.
 const FOUND_MARKER: &str = "(the wanted key)";
 
-/// The 1-based line of the key at `path`, or of the nearest section above it if `or_above`.
-pub(super) fn line_of(text: &str, path: &KeyPath, or_above: bool) -> Option<usize> {
+/// The 1-based line of the key at `path`.
+pub(super) fn line_of(text: &str, path: &KeyPath) -> Option<usize> {
+    let parser = serde_yaml_ng::Deserializer::from_str(text);
+    let error = Seek(path.keys()).deserialize(parser).err()?;
+    if !error.to_string().contains(FOUND_MARKER) {
+        return None;
+    }
+    error.location().map(|location| location.line())
+}
+
+/// The line of the key at `path`, or else that of the nearest section above it.
+pub(super) fn nearest_line_of(text: &str, path: &KeyPath) -> Option<usize> {
     path.with_ancestors()
-        .take(if or_above { usize::MAX } else { 1 })
-        .find_map(|candidate| {
-            let seek = Seek(candidate.keys());
-            let parsed = seek.deserialize(serde_yaml_ng::Deserializer::from_str(text));
-            let error = parsed
-                .err()
-                .filter(|error| error.to_string().contains(FOUND_MARKER))?;
-            error.location().map(|location| location.line())
-        })
+        .find_map(|candidate| line_of(text, &candidate))
 }
 
 /// Descends along the keys and fails at the value that they lead to.
@@ -125,7 +127,7 @@ z.y: {q: 1}
 ";
 
     fn line(path: &str) -> Option<usize> {
-        line_of(TEXT, &path.parse().unwrap(), false)
+        line_of(TEXT, &path.parse().unwrap())
     }
 
     #[test]
@@ -145,6 +147,6 @@ z.y: {q: 1}
         assert_eq!(line("b.f.7"), None);
         assert_eq!(line("a.b"), None);
         let absent = "b.f.x.y".parse().unwrap();
-        assert_eq!(line_of(TEXT, &absent, true), Some(5));
+        assert_eq!(nearest_line_of(TEXT, &absent), Some(5));
     }
 }

@@ -90,9 +90,10 @@ impl Mistakes {
         section: impl fmt::Display,
         check: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        let known = self.list.len();
+        let count_before = self.list.len();
         let checked = check(self);
-        for Mistake { path, .. } in &mut self.list[known..] {
+
+        for Mistake { path, .. } in &mut self.list[count_before..] {
             *path = match path.as_str() {
                 "" => section.to_string(),
                 key => format!("{section}.{key}"),
@@ -108,10 +109,12 @@ impl Mistakes {
         want: &str,
         origin: Origin,
     ) {
-        self.push(path, saw, want);
-        if let Some(last) = self.list.last_mut() {
-            last.origin = Some(origin);
-        }
+        self.list.push(Mistake {
+            path: path.to_owned(),
+            saw: saw.to_string(),
+            want: want.to_owned(),
+            origin: Some(origin),
+        });
     }
 
     #[must_use]
@@ -162,6 +165,7 @@ impl fmt::Display for Mistakes {
             1 => f.write_str("1 mistake in the configuration")?,
             count => write!(f, "{count} mistakes in the configuration")?,
         }
+
         for mistake in self.list.iter().take(MAX_LISTED) {
             write!(f, "\n  {mistake}")?;
         }

@@ -33,6 +33,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
         tree,
         removed: BTreeSet::new(),
     };
+
     for _ in 0..MISTAKES_MAX {
         let error = match serde_path_to_error::deserialize::<_, T>(&remaining.tree) {
             Ok(settings) => return Some(settings),
@@ -40,46 +41,29 @@ pub(super) fn read_all<T: DeserializeOwned>(
         };
         let setting = remaining.locate(error.path());
         let message = error.into_inner().to_string();
-        let want = message.rsplit_once(", expected ").map(|(_, want)| want);
-        if let Some(value) = remaining.at_mut(&setting)
-            && let Some(coerced) = coerce(value, raw_texts.remove(&setting.original), want)
-        {
-            *value = coerced;
-            expand_homes(value);
-            continue;
-        }
-        let mut report = |path: &KeyPath, saw: String, want: String| {
-            mistakes.push(path.to_string(), saw, want);
-        };
-        if let Some(field) = message.strip_prefix("missing field ") {
-            // A field that was removed for a wrong value has been reported already.
-            let missing = setting.original.child(field.trim_matches('`'));
-            if !remaining.removed.contains(&missing) {
-                let want = "a value: it has no default".to_owned();
-                report(&missing, "nothing".to_owned(), want);
-            }
-        } else if message.starts_with("unknown field ") {
-            let key = setting.original.keys().last().map_or("", String::as_str);
-            let known = names_in(want.unwrap_or_default());
-            let saw = match key.starts_with('\u{a0}') {
-                true => NO_BREAK_SPACE,
-                false => "an unknown key",
-            };
-            let want = hint(key.trim_start(), &known, defaults);
-            report(&setting.original, saw.to_owned(), want);
-        } else {
-            let value = remaining.at_mut(&setting).map(|value| &*value);
-            // `key:` with nothing after it means that the key is not given.
-            if setting.current.is_empty() || value.is_some_and(|value| !value.is_null()) {
-                let want = in_words(want.unwrap_or(&message));
-                report(&setting.original, shown(value), want);
+
+        if let Some(value) = remaining.value_mut(&setting) {
+            let raw_text = raw_texts.remove(&setting.original);
+            if let Some(coerced) = coerce(value, raw_text, expectation(&message)) {
+                *value = coerced;
+                expand_homes(value);
+                continue;
             }
         }
+
+        remaining.report(&setting, &message, defaults, mistakes);
         if !remaining.remove(setting) {
             return None;
         }
     }
+
     None
+}
+
+/// The part of serde's message that says what was expected.
+fn expectation(message: &str) -> Option<&str> {
+    let (_, expected) = message.rsplit_once(", expected ")?;
+    Some(expected)
 }
 
 /// The tree without the wrong values found so far.
@@ -101,26 +85,68 @@ impl Remaining {
             current: Vec::new(),
             original: KeyPath::root(),
         };
+
         for segment in path {
-            let original = match segment {
+            let original_key = match segment {
                 Segment::Seq { index } => {
-                    let is_kept = |at: &usize| {
-                        let element = setting.original.child(at.to_string());
-                        !self.removed.contains(&element)
-                    };
-                    let original = (0..).filter(is_kept).nth(*index).unwrap_or(*index);
-                    original.to_string()
+                    self.original_index(&setting.original, *index).to_string()
                 }
                 Segment::Map { key } => key.clone(),
                 Segment::Enum { .. } | Segment::Unknown => break,
             };
             setting.current.push(segment.clone());
-            setting.original = setting.original.child(original);
+            setting.original = setting.original.child(original_key);
         }
+
         setting
     }
 
-    fn at_mut(&mut self, setting: &SettingPath) -> Option<&mut Value> {
+    /// The index that an element of `list` had before any element was removed.
+    fn original_index(&self, list: &KeyPath, index: usize) -> usize {
+        let is_kept = |original: &usize| !self.removed.contains(&list.child(original.to_string()));
+        (0..).filter(is_kept).nth(index).unwrap_or(index)
+    }
+
+    /// Records the mistake that serde's `message` describes, in words for an operator.
+    fn report(
+        &mut self,
+        setting: &SettingPath,
+        message: &str,
+        defaults: &Value,
+        mistakes: &mut Mistakes,
+    ) {
+        if let Some(field) = message.strip_prefix("missing field ") {
+            // A field that was removed for a wrong value has been reported already.
+            let missing = setting.original.child(field.trim_matches('`'));
+            if !self.removed.contains(&missing) {
+                mistakes.push(missing.to_string(), "nothing", "a value: it has no default");
+            }
+            return;
+        }
+
+        if message.starts_with("unknown field ") {
+            let key = setting.original.keys().last().map_or("", String::as_str);
+            let saw = if key.starts_with('\u{a0}') {
+                NO_BREAK_SPACE
+            } else {
+                "an unknown key"
+            };
+            let known = names_in(expectation(message).unwrap_or_default());
+            let want = hint(key.trim_start(), &known, defaults);
+            mistakes.push(setting.original.to_string(), saw, want);
+            return;
+        }
+
+        // `key:` with nothing after it means that the key is not given, which is no mistake.
+        let value = self.value_mut(setting).map(|value| &*value);
+        let is_given = value.is_some_and(|value| !value.is_null());
+        if is_given || setting.current.is_empty() {
+            let want = in_words(expectation(message).unwrap_or(message));
+            mistakes.push(setting.original.to_string(), shown(value), want);
+        }
+    }
+
+    fn value_mut(&mut self, setting: &SettingPath) -> Option<&mut Value> {
         setting
             .current
             .iter()
@@ -136,8 +162,9 @@ impl Remaining {
         let Some(last) = setting.current.pop() else {
             return false;
         };
-        let original = setting.original.clone();
-        let removed = match (self.at_mut(&setting), last) {
+
+        let parent = self.value_mut(&setting);
+        let was_removed = match (parent, last) {
             (Some(Value::Mapping(section)), Segment::Map { key }) => section.remove(key).is_some(),
             (Some(Value::Sequence(list)), Segment::Seq { index }) if index < list.len() => {
                 list.remove(index);
@@ -145,8 +172,9 @@ impl Remaining {
             }
             _ => false,
         };
-        self.removed.insert(original);
-        removed
+
+        self.removed.insert(setting.original);
+        was_removed
     }
 }
 
@@ -156,25 +184,25 @@ fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option
     let list = |text: &str| {
         text.split(',')
             .map(str::trim)
-            .filter(|it| !it.is_empty())
+            .filter(|element| !element.is_empty())
             .collect()
     };
+
     match (value, want?) {
         (Value::Number(_) | Value::Bool(_) | Value::Null, "a string" | "path string") => {
             raw_text.map(Value::String)
         }
         (Value::Number(_), "a sequence") => Some(list(&raw_text?)),
         (Value::String(text), "a sequence") => Some(list(text)),
-        (Value::String(text), want) => {
-            let mut names = names_in(want).into_iter();
-            let name = names.find(|name| name != text && name.eq_ignore_ascii_case(text.trim()));
-            name.map(Value::from)
-        }
+        (Value::String(text), want) => names_in(want)
+            .into_iter()
+            .find(|name| name != text && name.eq_ignore_ascii_case(text.trim()))
+            .map(Value::from),
         _ => None,
     }
 }
 
-/// No shell has seen the values of a file, or those behind a `=`.
+/// Expands `~/` in every text. No shell has done that for a value in a file or after a `=`.
 fn expand_homes(value: &mut Value) {
     match value {
         Value::String(text) if text.starts_with("~/") => {
@@ -245,6 +273,7 @@ fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
     if let Some((_, name)) = nearest {
         return format!("{name} (the nearest known key)");
     }
+
     let mut elsewhere = Vec::new();
     find_key(key, defaults, &KeyPath::root(), &mut elsewhere);
     match (elsewhere.as_slice(), known) {
@@ -254,10 +283,11 @@ fn hint(key: &str, known: &[&str], defaults: &Value) -> String {
     }
 }
 
-fn find_key(key: &str, section: &Value, at: &KeyPath, found: &mut Vec<KeyPath>) {
+/// Adds the path of every setting named `key` in `section` or below it to `found`.
+fn find_key(key: &str, section: &Value, section_path: &KeyPath, found: &mut Vec<KeyPath>) {
     for (name, value) in section.as_mapping().into_iter().flatten() {
         let Some(name) = name.as_str() else { continue };
-        let path = at.child(name);
+        let path = section_path.child(name);
         find_key(key, value, &path, found);
         if name == key {
             found.push(path);

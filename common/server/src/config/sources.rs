@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_yaml_ng::{Mapping, Value};
 
 use super::key_path::KeyPath;
-use super::lines::line_of;
+use super::lines::{line_of, nearest_line_of};
 use super::mistakes::{Mistakes, Origin};
 use super::read::read_all;
 use super::text::read_text;
@@ -98,99 +98,116 @@ impl Sources {
     ) -> Result<T, Mistakes> {
         let mut mistakes = Mistakes::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
-        let (text, file) = self.read_file(&mut mistakes);
-        // Stop here: any setting that seems to be missing may be in the unreadable file.
-        if !mistakes.is_empty() {
-            return Err(mistakes.sorted());
-        }
-        let mut tree = normalise(file, &defaults);
+
+        // An unreadable file is reported alone: any setting that seems to be missing may be in it.
+        let (text, file_tree) = match &self.file {
+            Some(path) => read_file(path)?,
+            None => (String::new(), Value::Null),
+        };
+
+        let mut tree = normalise(file_tree, &defaults);
         let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
             if let Some(path) = apply(&mut tree, setting, &mut mistakes) {
                 applied.insert(path, setting);
             }
         }
-        let raw_texts = applied.iter();
-        let raw_texts = raw_texts.map(|(path, setting)| (path.clone(), setting.text.clone()));
-        let settings = read_all::<T>(tree.clone(), &defaults, raw_texts.collect(), &mut mistakes);
+
+        let raw_texts = applied
+            .iter()
+            .map(|(path, setting)| (path.clone(), setting.text.clone()))
+            .collect();
+        let settings = read_all::<T>(tree.clone(), &defaults, raw_texts, &mut mistakes);
         if let Some(settings) = &settings {
             check(settings, &mut mistakes);
         }
+
         mistakes.locate(|path| {
             let path: KeyPath = path.parse().ok()?;
-            if let Some(setting) = path.with_ancestors().find_map(|above| applied.get(&above)) {
-                return Some(setting.origin.clone());
+            match path.with_ancestors().find_map(|above| applied.get(&above)) {
+                Some(setting) => Some(setting.origin.clone()),
+                None => self.origin_in_file(&text, &tree, &path),
             }
-            let file = self.file.clone()?;
-            let line = line_of(&text, &path, !is_given(&tree, &path));
-            Some(line.map_or(Origin::Default, |line| Origin::File {
-                path: file,
-                line: Some(line),
-            }))
         });
+
         match settings {
             Some(settings) => mistakes.into_result().map(|()| settings),
             None => Err(mistakes.sorted()),
         }
     }
 
-    /// The file's text and tree; both empty if there is no file to read.
-    fn read_file(&self, mistakes: &mut Mistakes) -> (String, Value) {
-        let Some(path) = &self.file else {
-            return (String::new(), Value::Null);
+    /// The line of a setting in the file's `text`. A setting that is absent from `tree` gets the
+    /// line of its section. `None` if there is no file.
+    fn origin_in_file(&self, text: &str, tree: &Value, path: &KeyPath) -> Option<Origin> {
+        let file = self.file.clone()?;
+        let line = if is_given(tree, path) {
+            line_of(text, path)
+        } else {
+            nearest_line_of(text, path)
         };
-        let mut wrong = |saw: String, want: &str, line| {
-            let path = path.clone();
-            mistakes.push_from("", saw, want, Origin::File { path, line });
-            (String::new(), Value::Null)
-        };
-        let text = match read_text(path, MAX_FILE_BYTES) {
-            Ok(text) => text,
-            Err(error) => return wrong(error.to_string(), "a file of at most 1 MiB of text", None),
-        };
-        // YAML refuses the surrogate pairs that JSON has for emoji.
-        let as_json = |error| serde_json::from_str(&text).map_err(|_| error);
-        match serde_yaml_ng::from_str::<Value>(&text).or_else(as_json) {
-            Ok(tree) if depth(&tree) > MAX_DEPTH => {
-                let want = "at most 16 sections or lists inside each other";
-                wrong("deeper nesting".to_owned(), want, None)
-            }
-            Ok(tree @ (Value::Mapping(_) | Value::Null)) => (text, tree),
-            Ok(_) => {
-                let want = "lines of the form key: value";
-                wrong("no section".to_owned(), want, None)
-            }
-            Err(error) => match stray_characters(&text) {
-                Some((line, saw)) => wrong(saw.to_owned(), "valid YAML", Some(line)),
-                None => {
-                    let line = error.location().map(|location| location.line());
-                    wrong(error.to_string(), "valid YAML", line)
-                }
-            },
+
+        if line.is_none() {
+            return Some(Origin::Default);
         }
+        Some(Origin::File { path: file, line })
     }
+}
+
+/// The text of a configuration file, and its tree.
+fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
+    let mistake = |saw: &str, want: &str, line| {
+        let mut mistakes = Mistakes::new();
+        let path = path.to_owned();
+        mistakes.push_from("", saw, want, Origin::File { path, line });
+        mistakes
+    };
+
+    let text = read_text(path, MAX_FILE_BYTES)
+        .map_err(|error| mistake(&error.to_string(), "a file of at most 1 MiB of text", None))?;
+
+    // YAML refuses the surrogate pairs that JSON has for emoji, so JSON is tried too.
+    let parsed = serde_yaml_ng::from_str::<Value>(&text)
+        .or_else(|yaml_error| serde_json::from_str(&text).map_err(|_| yaml_error));
+    let tree = parsed.map_err(|error| match stray_characters(&text) {
+        Some((line, saw)) => mistake(saw, "valid YAML", Some(line)),
+        None => {
+            let line = error.location().map(|location| location.line());
+            mistake(&error.to_string(), "valid YAML", line)
+        }
+    })?;
+
+    if depth(&tree) > MAX_DEPTH {
+        let want = "at most 16 sections or lists inside each other";
+        return Err(mistake("deeper nesting", want, None));
+    }
+    if !matches!(tree, Value::Mapping(_) | Value::Null) {
+        return Err(mistake("no section", "lines of the form key: value", None));
+    }
+    Ok((text, tree))
 }
 
 /// Finds characters that break YAML and are invisible or come from copy and paste. Returns the line
 /// number and a description.
 #[must_use]
 pub fn stray_characters(yaml: &str) -> Option<(usize, &'static str)> {
-    let what = |line: &str| {
-        let start = line.trim_start();
-        let indentation = &line[..line.len() - start.len()];
-        if start.starts_with("```") {
-            Some("the ``` that marks code in Markdown")
-        } else if indentation.contains('\t') {
-            Some("a tab where YAML wants spaces")
-        } else if indentation.contains('\u{a0}') || line.contains(":\u{a0}") {
-            Some(NO_BREAK_SPACE)
-        } else {
-            None
-        }
-    };
     (1..)
         .zip(yaml.lines())
-        .find_map(|(number, line)| Some((number, what(line)?)))
+        .find_map(|(number, line)| Some((number, stray_character_in(line)?)))
+}
+
+fn stray_character_in(line: &str) -> Option<&'static str> {
+    let content = line.trim_start();
+    let indentation = &line[..line.len() - content.len()];
+
+    if content.starts_with("```") {
+        Some("the ``` that marks code in Markdown")
+    } else if indentation.contains('\t') {
+        Some("a tab where YAML wants spaces")
+    } else if indentation.contains('\u{a0}') || line.contains(":\u{a0}") {
+        Some(NO_BREAK_SPACE)
+    } else {
+        None
+    }
 }
 
 pub(super) const NO_BREAK_SPACE: &str = "a no-break space where YAML wants an ordinary one";
@@ -201,6 +218,7 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
     let Value::Mapping(section) = tree else {
         return tree;
     };
+
     let mut normalised = Mapping::new();
     for (key, value) in section {
         let key = match key {
@@ -210,11 +228,13 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
                 text.trim_end().to_owned()
             }
         };
+
         let default = defaults.get(&key).unwrap_or(&Value::Null);
         if !(value.is_null() && default.is_sequence()) {
             normalised.insert(key.into(), normalise(value, default));
         }
     }
+
     Value::Mapping(normalised)
 }
 
@@ -225,6 +245,7 @@ fn apply(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option
         mistakes.push_from(path, saw, want, setting.origin.clone());
         None
     };
+
     let path = match &setting.path {
         Ok(path) => path,
         Err(error) => {
@@ -239,6 +260,7 @@ fn apply(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option
         let saw = "a setting below one that has none";
         return wrong(&path.to_string(), saw, "the path of a section");
     };
+
     // A value that is not valid YAML, or is nested too deeply, is taken as a string.
     *slot = match serde_yaml_ng::from_str(&setting.text) {
         Ok(value) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
@@ -252,6 +274,7 @@ fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
     let Some((key, below)) = keys.split_first() else {
         return Some(tree);
     };
+
     if tree.is_null() {
         *tree = Value::Mapping(Mapping::new());
     }
@@ -266,12 +289,12 @@ fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
         }
         _ => return None,
     };
+
     slot(next, below)
 }
 
 fn is_given(tree: &Value, path: &KeyPath) -> bool {
-    let mut keys = path.keys().iter();
-    let found = keys.try_fold(tree, |value, key| match value {
+    let found = path.keys().iter().try_fold(tree, |value, key| match value {
         Value::Sequence(list) => list.get(key.parse::<usize>().ok()?),
         other => other.get(key),
     });

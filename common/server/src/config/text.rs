@@ -15,57 +15,73 @@ pub fn read_bounded(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = File::open(from_home(path))?;
     file.take(bytes_max + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 > bytes_max {
-        true => Err(io::Error::other(format!("more than {bytes_max} bytes"))),
-        false => Ok(bytes),
+
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::other(format!("more than {bytes_max} bytes")));
     }
+    Ok(bytes)
 }
 
-/// Reads UTF-8, or UTF-16 with its byte order mark. The result has no marks at the beginning of a
-/// line, where joined files have them too, and every line ends with `\n`.
+/// Reads UTF-8, or UTF-16 with its byte order mark. Line ends become `\n`. A byte order mark is
+/// removed from the beginning of every line, because concatenated files have several.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (units, rest) = bytes.as_chunks();
-        let text = char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<_, _>>();
-        text.ok().filter(|_| rest.is_empty())
-    };
-    let text: Option<String> = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+    let decoded = match bytes {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => str::from_utf8(bytes).ok().map(str::to_owned),
     };
-    let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
+    // UTF-16 without a byte order mark can pass as UTF-8, but it has zero bytes.
+    let Some(text) = decoded.filter(|text| !text.contains('\0')) else {
         let reason = "not UTF-8, and not UTF-16 with a byte order mark; save it as UTF-8";
-        io::Error::new(io::ErrorKind::InvalidData, reason)
-    })?;
-    let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let lines = text.split_inclusive('\n');
-    Ok(lines
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+    };
+
+    Ok(text
+        .replace("\r\n", "\n")
+        .replace('\r', "\n")
+        .split_inclusive('\n')
         .map(|line| line.trim_start_matches('\u{feff}'))
         .collect())
+}
+
+fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, odd_byte) = bytes.as_chunks();
+    if !odd_byte.is_empty() {
+        return None;
+    }
+
+    let units = pairs.iter().copied().map(read_unit);
+    char::decode_utf16(units).collect::<Result<_, _>>().ok()
 }
 
 /// The lines that are not empty, trimmed and numbered from 1. A word that begins with `#` opens a
 /// comment.
 pub fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    (1..).zip(text.lines()).filter_map(|(number, line)| {
-        let begins_word = |at: &usize| {
-            line[..*at]
-                .chars()
-                .next_back()
-                .is_none_or(char::is_whitespace)
-        };
-        let comment = line.match_indices('#').map(|(at, _)| at).find(begins_word);
-        let entry = line[..comment.unwrap_or(line.len())].trim();
-        (!entry.is_empty()).then_some((number, entry))
-    })
+    (1..)
+        .zip(text.lines())
+        .map(|(number, line)| (number, without_comment(line).trim()))
+        .filter(|(_, entry)| !entry.is_empty())
+}
+
+fn without_comment(line: &str) -> &str {
+    for (index, _) in line.match_indices('#') {
+        let before = &line[..index];
+        if before.is_empty() || before.ends_with(char::is_whitespace) {
+            return before;
+        }
+    }
+    line
 }
 
 /// Replaces a leading `~/` with the home folder, unless the path exists as it is written.
 pub(super) fn from_home(path: &Path) -> PathBuf {
-    let below = path.strip_prefix("~").ok().filter(|_| !path.exists());
-    let expanded = below.and_then(|below| Some(std::env::home_dir()?.join(below)));
-    expanded.unwrap_or_else(|| path.to_owned())
+    if let Ok(below_home) = path.strip_prefix("~")
+        && !path.exists()
+        && let Some(home) = std::env::home_dir()
+    {
+        return home.join(below_home);
+    }
+    path.to_owned()
 }
 
 #[cfg(test)]

@@ -62,12 +62,17 @@ impl HumanDuration {
             "0" => "0s",
             other => other,
         };
+
         let mut micros = 0_u64;
         loop {
-            let (count, after) = split_number(rest);
-            let (unit, after) = after.split_at(after.find(char::is_numeric).unwrap_or(after.len()));
+            let (count, after_count) = split_number(rest);
+            let unit_end = after_count
+                .find(char::is_numeric)
+                .unwrap_or(after_count.len());
+            let (unit, after_unit) = after_count.split_at(unit_end);
             micros = micros.checked_add(scaled(count, unit, &DURATION_UNITS)?)?;
-            rest = after;
+
+            rest = after_unit;
             if rest.is_empty() {
                 return Some(Self(Duration::from_micros(micros)));
             }
@@ -100,7 +105,7 @@ impl ByteSize {
 
 /// The number at the beginning of `text`, and the rest.
 fn split_number(text: &str) -> (&str, &str) {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
+    let end = text.find(|character: char| !character.is_ascii_digit() && character != '.');
     text.split_at(end.unwrap_or(text.len()))
 }
 
@@ -111,13 +116,17 @@ fn scaled(number: &str, unit: &str, units: &[Unit]) -> Option<u64> {
     let is_unit =
         |name: &&str| *name == unit || (name.len() > 1 && name.eq_ignore_ascii_case(unit));
     let (_, scale) = units.iter().find(|(names, _)| names.iter().any(is_unit))?;
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = format!("{whole}{fraction}").parse::<u128>().ok();
-    let digits = digits.filter(|_| *scale > 1 || fraction.is_empty())?;
+    if *scale == 1 && !fraction.is_empty() {
+        return None;
+    }
+
+    // Integer arithmetic keeps large sizes exact: 1.5 is 15 divided by 10.
+    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-    (digits.checked_mul(u128::from(*scale))? / divisor)
-        .try_into()
-        .ok()
+    let value = digits.checked_mul(u128::from(*scale))? / divisor;
+    value.try_into().ok()
 }
 
 impl fmt::Display for HumanDuration {
@@ -126,6 +135,7 @@ impl fmt::Display for HumanDuration {
         if micros == 0 {
             return f.write_str("0s");
         }
+
         for (unit, scale) in DURATION_UNITS {
             if micros >= scale {
                 write!(f, "{}{}", micros / scale, unit[0])?;
@@ -138,7 +148,8 @@ impl fmt::Display for HumanDuration {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let exact = SIZE_UNITS[..4]
+        let binary_units = &SIZE_UNITS[..4];
+        let exact = binary_units
             .iter()
             .find(|(_, scale)| self.0 >= *scale && self.0.is_multiple_of(*scale));
         match exact {

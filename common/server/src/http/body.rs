@@ -30,9 +30,10 @@ impl Exchange {
     }
 
     fn set_busy(&self, busy: bool) {
-        let before = self.busy.swap(busy, Ordering::Relaxed);
-        if !(before && busy) {
-            self.permit.request_changed(before, busy);
+        let was_busy = self.busy.swap(busy, Ordering::Relaxed);
+        // An idle request that stays idle is reported too, because its client has made progress.
+        if !(was_busy && busy) {
+            self.permit.request_changed(was_busy, busy);
         }
     }
 }
@@ -57,6 +58,7 @@ impl RequestBody {
     /// Call when the request head has arrived: the timeouts start here.
     pub(super) fn new(inner: Incoming, exchange: Arc<Exchange>, settings: &HttpSettings) -> Self {
         exchange.set_busy(inner.is_end_stream());
+
         let HttpSettings {
             body_timeout,
             piece_timeout,
@@ -64,6 +66,7 @@ impl RequestBody {
         } = *settings;
         let now = Instant::now();
         let deadline = now + body_timeout;
+
         Self {
             inner,
             exchange,
@@ -75,10 +78,8 @@ impl RequestBody {
     }
 
     fn timed_out(&self) -> BoxError {
-        let (whole, piece) = (
-            self.body_timeout.as_millis(),
-            self.piece_timeout.as_millis(),
-        );
+        let whole = self.body_timeout.as_millis();
+        let piece = self.piece_timeout.as_millis();
         let text = format!(
             "the body did not arrive in time: {whole} ms in all, {piece} ms for its next piece"
         );
@@ -107,9 +108,8 @@ impl Body for RequestBody {
                 } else if now >= this.deadline {
                     return Poll::Ready(Some(Err(this.timed_out())));
                 } else {
-                    this.timer
-                        .as_mut()
-                        .reset(this.deadline.min(now + this.piece_timeout));
+                    let next_deadline = this.deadline.min(now + this.piece_timeout);
+                    this.timer.as_mut().reset(next_deadline);
                 }
                 Poll::Ready(Some(Ok(frame)))
             }

@@ -38,23 +38,25 @@ pub fn error_response(status: StatusCode, error: &str, field: Option<&str>) -> R
     (status, Json(ErrorBody { error, code, field })).into_response()
 }
 
-/// Brings an error in plain text, such as an extractor's or the router's own, into that form.
+/// Converts an error in plain text, such as axum's own, into the form of [`error_response`].
 pub async fn with_json_errors(response: Response) -> Response {
-    let kind = response.headers().get(CONTENT_TYPE);
-    let is_json = kind.is_some_and(|kind| kind == "application/json");
+    let content_type = response.headers().get(CONTENT_TYPE);
+    let is_json = content_type.is_some_and(|value| value == "application/json");
     if response.status().as_u16() < 400 || is_json {
         return response;
     }
+
     let (mut head, body) = response.into_parts();
-    let text = to_bytes(body, TEXT_BYTES_MAX).await.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let text = match (text.trim(), head.status.as_u16()) {
+    let bytes = to_bytes(body, TEXT_BYTES_MAX).await.unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let message = match (text.trim(), head.status.as_u16()) {
         ("", 404 | 405) => "this process has no such route: GET /openapi.json describes them",
         ("", _) => head.status.canonical_reason().unwrap_or("failed"),
         (text, _) => text,
     };
-    let (json, body) = error_response(head.status, text, None).into_parts();
+
+    let (json_head, json_body) = error_response(head.status, message, None).into_parts();
     head.headers.remove(CONTENT_LENGTH);
-    head.headers.extend(json.headers);
-    Response::from_parts(head, body)
+    head.headers.extend(json_head.headers);
+    Response::from_parts(head, json_body)
 }

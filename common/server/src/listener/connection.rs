@@ -66,7 +66,9 @@ impl Connection {
     ) -> Self {
         // Every pending read polls the token. A child token avoids contention on its lock.
         rules.stop = rules.stop.child_token();
-        let (evicted, stop) = (permit.evicted().clone(), rules.stop.clone());
+
+        let evicted = permit.evicted().clone();
+        let stop = rules.stop.clone();
         let end = async move {
             tokio::select! {
                 () = evicted.cancelled() => {}
@@ -74,6 +76,7 @@ impl Connection {
                 () = sleep(rules.timeout) => {}
             }
         };
+
         let mut connection = Self {
             client: ClientInfo::new(tcp.peer_addr().ok()),
             io: match acceptor {
@@ -105,24 +108,31 @@ impl Connection {
         if self.preface_bytes_missing > 0 || matches!(self.io, Io::Handshake(_)) {
             return;
         }
-        let (evicted, stop) = (self.permit.evicted().clone(), self.stop.clone());
+
+        let evicted = self.permit.evicted().clone();
+        let stop = self.stop.clone();
         let close_after = self.close_after;
         self.end = Box::pin(async move {
-            let Some(()) = evicted.run_until_cancelled(stop.cancelled()).await else {
-                return;
-            };
-            sleep(close_after).await;
+            let was_evicted = evicted
+                .run_until_cancelled(stop.cancelled())
+                .await
+                .is_none();
+            if !was_evicted {
+                sleep(close_after).await;
+            }
         });
     }
 
     fn received(&mut self, bytes: usize) {
-        if bytes > 0 && self.preface_bytes_missing > 0 {
-            self.preface_bytes_missing = self.preface_bytes_missing.saturating_sub(bytes);
-            if self.preface_bytes_missing == 0 {
-                // Tonic's requests are not visible here, so the connection stays busy from now on.
-                self.permit.request_changed(false, true);
-                self.opened_if_complete();
-            }
+        if self.preface_bytes_missing == 0 {
+            return;
+        }
+
+        self.preface_bytes_missing = self.preface_bytes_missing.saturating_sub(bytes);
+        if self.preface_bytes_missing == 0 {
+            // Tonic's requests are not visible here, so the connection stays busy from now on.
+            self.permit.request_changed(false, true);
+            self.opened_if_complete();
         }
     }
 
@@ -136,6 +146,7 @@ impl Connection {
         if self.ended {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+
         let polled = match self.poll_handshake(context) {
             Poll::Ready(Ok(io)) => operation(Pin::new(io), context),
             Poll::Ready(Err(error)) => {
@@ -144,6 +155,7 @@ impl Connection {
             }
             Poll::Pending => Poll::Pending,
         };
+
         if polled.is_pending() && self.end.as_mut().poll(context).is_ready() {
             self.ended = true;
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -159,13 +171,16 @@ impl Connection {
                     warn_of_client(&self.client, &error.to_string(), expected);
                 }
             })?;
-            let certificates = tls.get_ref().1.peer_certificates();
-            if let Some(certificate) = certificates.and_then(<[_]>::first) {
+
+            let (_, session) = tls.get_ref();
+            if let Some([certificate, ..]) = session.peer_certificates() {
                 self.client.set_certificate(certificate);
             }
+
             self.io = Io::Open(Either::Right(Box::new(tls)));
             self.opened_if_complete();
         }
+
         match &mut self.io {
             Io::Open(io) => Poll::Ready(Ok(io)),
             Io::Handshake(_) => Poll::Pending,
@@ -195,6 +210,7 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = self.poll_io(context, |io, context| io.poll_read(context, buffer));
+
         let received = &buffer.filled()[before..];
         if self.preface_bytes_missing > 0 && received.first() == Some(&TLS_HANDSHAKE) {
             warn_of_client(&self.client, "TLS", "a connection without TLS");
@@ -283,9 +299,14 @@ fn certificate_names(certificate: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = parse_x509_certificate(certificate) else {
         return Vec::new();
     };
-    let common = certificate.subject().iter_common_name();
-    let common = common.filter_map(|name| name.as_str().ok());
-    let mut names: Vec<String> = common.map(str::to_owned).collect();
+
+    let mut names: Vec<String> = certificate
+        .subject()
+        .iter_common_name()
+        .filter_map(|name| name.as_str().ok())
+        .map(str::to_owned)
+        .collect();
+
     if let Ok(Some(alternative)) = certificate.subject_alternative_name() {
         for name in &alternative.value.general_names {
             if let GeneralName::DNSName(name) | GeneralName::URI(name) = name {

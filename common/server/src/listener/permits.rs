@@ -77,12 +77,13 @@ impl ConnectionPermits {
 
     /// Returns `false` if no connection is idle.
     pub(super) fn evict_longest_idle(&self) -> bool {
-        let longest = self.idle.lock().pop_first();
-        if let Some((_, evicted)) = &longest {
-            tracing::debug!("an idle connection is closed in favour of a new one");
-            evicted.cancel();
-        }
-        longest.is_some()
+        let Some((_, evicted)) = self.idle.lock().pop_first() else {
+            return false;
+        };
+
+        tracing::debug!("an idle connection is closed in favour of a new one");
+        evicted.cancel();
+        true
     }
 }
 
@@ -94,6 +95,8 @@ impl ConnectionPermit {
             activity: Mutex::default(),
             _permit: permit,
         };
+
+        // A new connection is idle until its first request.
         new.request_changed(false, false);
         new
     }
@@ -102,12 +105,18 @@ impl ConnectionPermit {
     /// is busy afterwards, a new idle period begins.
     pub(crate) fn request_changed(&self, was_busy: bool, is_busy: bool) {
         let mut activity = self.activity.lock();
-        activity.busy_requests += usize::from(is_busy);
-        activity.busy_requests -= usize::from(was_busy);
+        if is_busy {
+            activity.busy_requests += 1;
+        }
+        if was_busy {
+            activity.busy_requests -= 1;
+        }
+
         let mut idle = self.permits.idle.lock();
         if let Some(before) = activity.idle_period.take() {
             idle.remove(&before);
         }
+
         if activity.busy_requests == 0 {
             let period = self.permits.idle_periods.fetch_add(1, Ordering::Relaxed);
             activity.idle_period = Some(period);

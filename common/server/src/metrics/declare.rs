@@ -10,7 +10,7 @@ use prometheus_client::registry::{Metric, Registry};
 
 pub type Gauge = gauge::Gauge<u64, AtomicU64>;
 
-/// For durations from a decision's to an answer's.
+/// Buckets from 100 µs to a minute, which cover both a decision and an engine's whole answer.
 #[must_use]
 pub fn seconds_histogram() -> Histogram {
     Histogram::new([

@@ -12,6 +12,7 @@ pub(crate) fn from_openmetrics(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut help = "";
     let mut is_omitted = false;
+
     for line in text.lines() {
         let Some(comment) = line.strip_prefix("# ") else {
             if !is_omitted {
@@ -19,27 +20,33 @@ pub(crate) fn from_openmetrics(text: &str) -> String {
             }
             continue;
         };
+
         let mut words = comment.splitn(3, ' ');
         match (words.next(), words.next(), words.next()) {
             (Some("HELP"), _, Some(text)) => help = text,
             (Some("TYPE"), Some(name), Some(kind)) => {
                 is_omitted = FORBIDDEN_UNITS.iter().any(|unit| name.ends_with(unit));
-                if is_omitted {
-                    continue;
+                if !is_omitted {
+                    plain += &header(name, kind, help);
                 }
-                // OpenMetrics names families, this format names their samples.
-                let (suffix, kind) = match kind {
-                    "counter" => ("_total", "counter"),
-                    "info" => ("_info", "gauge"),
-                    "unknown" => ("", "untyped"),
-                    kind => ("", kind),
-                };
-                plain += &format!("# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n");
             }
             _ => {}
         }
     }
+
     plain
+}
+
+/// The `HELP` and `TYPE` lines of a metric. OpenMetrics names the family in them, whereas the
+/// classic format names the samples.
+fn header(family: &str, kind: &str, help: &str) -> String {
+    let (suffix, kind) = match kind {
+        "counter" => ("_total", "counter"),
+        "info" => ("_info", "gauge"),
+        "unknown" => ("", "untyped"),
+        kind => ("", kind),
+    };
+    format!("# HELP {family}{suffix} {help}\n# TYPE {family}{suffix} {kind}\n")
 }
 
 #[cfg(test)]

@@ -31,11 +31,13 @@ impl ProcessCollector {
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        // Where there is no `/proc`, these are left out.
+        // Where there is no `/proc`, the metrics that come from it are left out.
         let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-        let (status, limits) = (text("status"), text("limits"));
+        let status = text("status");
+        let limits = text("limits");
         let resident = first_number(&status, "VmRSS:").map(|kib| kib * 1024.0);
         let open = read_dir("/proc/self/fd").map(|files| files.count() as f64);
+
         let gauges = [
             (
                 "process_start_time_seconds",
@@ -64,15 +66,13 @@ impl Collector for ProcessCollector {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
+
         if let Some(secs) = cpu_secs(&text("stat")) {
             let counter = ConstCounter::new(secs);
-            let (name, help) = ("process_cpu_seconds", "CPU time spent, user and system");
-            counter.encode(encoder.encode_descriptor(
-                name,
-                help,
-                None,
-                counter.metric_type(),
-            )?)?;
+            let name = "process_cpu_seconds";
+            let help = "CPU time spent, user and system";
+            let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
+            counter.encode(descriptor)?;
         }
         Ok(())
     }

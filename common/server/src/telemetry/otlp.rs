@@ -49,15 +49,34 @@ pub(super) fn provider(
     let Some(endpoint) = settings.endpoint.clone().or_else(standard) else {
         return Ok(None);
     };
+
+    let mut provider = SdkTracerProvider::builder()
+        .with_batch_exporter(exporter(endpoint)?)
+        .with_resource(resource(role));
+    if settings.sample_ratio < 1.0 {
+        let sampler = Sampler::TraceIdRatioBased(settings.sample_ratio);
+        provider = provider.with_sampler(Sampler::ParentBased(Box::new(sampler)));
+    }
+
+    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
+    Ok(Some(provider.build()))
+}
+
+fn exporter(endpoint: String) -> Result<SpanExporter, TelemetryError> {
     let mut exporter = SpanExporter::builder()
         .with_tonic()
         .with_endpoint(&endpoint);
     if endpoint.starts_with("https://") {
         exporter = exporter.with_tls_config(ClientTlsConfig::new().with_enabled_roots());
     }
-    let exporter = exporter
+
+    exporter
         .build()
-        .map_err(|source| TelemetryError::Exporter { endpoint, source })?;
+        .map_err(|source| TelemetryError::Exporter { endpoint, source })
+}
+
+/// The attributes that identify this process in traces.
+fn resource(role: &str) -> Resource {
     let mut resource = Resource::builder_empty()
         .with_service_name(format!("kvatlas-{role}"))
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
@@ -66,20 +85,11 @@ pub(super) fn provider(
     if let Some(name) = variable("OTEL_SERVICE_NAME") {
         resource = resource.with_service_name(name);
     }
-    let mut provider = SdkTracerProvider::builder()
-        .with_batch_exporter(exporter)
-        .with_resource(resource.build());
-    if settings.sample_ratio < 1.0 {
-        let sampler = Sampler::TraceIdRatioBased(settings.sample_ratio);
-        provider = provider.with_sampler(Sampler::ParentBased(Box::new(sampler)));
-    }
-    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
-    Ok(Some(provider.build()))
+    resource.build()
 }
 
 fn variable(name: &str) -> Option<String> {
-    let value = std::env::var(name).ok();
-    value.filter(|value| !value.is_empty())
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// An exporter variable: the one for traces, or else the general one.
@@ -94,17 +104,20 @@ fn standard_endpoint(variable: &dyn Fn(&str) -> Option<String>) -> Option<String
     if is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
         return None;
     }
+
     let endpoint = exporter_variable("ENDPOINT", variable)?;
-    Some(match endpoint.contains("://") {
-        true => endpoint,
-        false => format!("http://{endpoint}"),
-    })
+    if endpoint.contains("://") {
+        return Some(endpoint);
+    }
+    Some(format!("http://{endpoint}"))
 }
 
 /// The protocol that the standard variables ask for, if it is not gRPC.
 pub(super) fn other_protocol(settings: &OtlpSettings) -> Option<String> {
-    settings.endpoint.is_none().then_some(())?;
-    standard_endpoint(&variable)?;
+    let uses_variables = settings.endpoint.is_none() && standard_endpoint(&variable).is_some();
+    if !uses_variables {
+        return None;
+    }
     exporter_variable("PROTOCOL", &variable).filter(|protocol| protocol != "grpc")
 }
 

@@ -58,24 +58,23 @@ impl TelemetrySettings {
     /// `log_level` with other tools' names of levels replaced. A bare word that is no level names
     /// a crate, and alone it would turn the rest of the log off.
     pub(super) fn filter(&self) -> String {
-        let directives: Vec<_> = self.directives().collect();
-        let usual = self.note().is_some() || directives.is_empty();
-        let has_level = directives
-            .iter()
-            .any(|it| it.parse::<LevelFilter>().is_ok());
-        let usual = (usual && !has_level).then(|| "info".to_owned());
-        usual
-            .into_iter()
-            .chain(directives)
-            .collect::<Vec<_>>()
-            .join(",")
+        let mut directives: Vec<_> = self.directives().collect();
+
+        let has_level = directives.iter().any(|directive| is_level(directive));
+        let would_be_silent = directives.is_empty() || self.note().is_some();
+        if would_be_silent && !has_level {
+            directives.insert(0, "info".to_owned());
+        }
+
+        directives.join(",")
     }
 
     /// A note on a word of `log_level` that is no level.
     #[must_use]
     pub fn note(&self) -> Option<String> {
-        let is_word = |it: &String| !it.contains(['=', '[']) && it.parse::<LevelFilter>().is_err();
-        let word = self.directives().find(is_word)?;
+        let word = self
+            .directives()
+            .find(|directive| !directive.contains(['=', '[']) && !is_level(directive))?;
         Some(format!(
             "telemetry.log_level: {word:?} is no level, and counts as the name of a crate; the \
              levels are error, warn, info, debug and trace"
@@ -83,17 +82,11 @@ impl TelemetrySettings {
     }
 
     fn directives(&self) -> impl Iterator<Item = String> {
-        let directives = self.log_level.split(',').map(str::trim);
-        directives.filter(|it| !it.is_empty()).map(|directive| {
-            let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
-            let level = match level.to_lowercase().as_str() {
-                "warning" => "warn",
-                "critical" | "fatal" => "error",
-                "verbose" => "debug",
-                _ => level,
-            };
-            format!("{target}{level}")
-        })
+        self.log_level
+            .split(',')
+            .map(str::trim)
+            .filter(|directive| !directive.is_empty())
+            .map(with_standard_level)
     }
 
     pub fn validate(&self, mistakes: &mut Mistakes) {
@@ -104,8 +97,10 @@ impl TelemetrySettings {
                 "error, warn, info, debug or trace, or info,some_crate=debug",
             );
         }
-        let endpoint = self.otlp.endpoint.as_deref();
-        if let Some(endpoint) = endpoint.filter(|endpoint| !is_http(endpoint)) {
+
+        if let Some(endpoint) = &self.otlp.endpoint
+            && !is_http(endpoint)
+        {
             mistakes.push(
                 "otlp.endpoint",
                 format_args!("{endpoint:?}"),
@@ -114,6 +109,24 @@ impl TelemetrySettings {
         }
         mistakes.shares(&[("otlp.sample_ratio", self.otlp.sample_ratio)]);
     }
+}
+
+fn is_level(directive: &str) -> bool {
+    directive.parse::<LevelFilter>().is_ok()
+}
+
+/// Replaces another tool's name of a level in `level` or `target=level`.
+fn with_standard_level(directive: &str) -> String {
+    let level_start = directive.rfind('=').map_or(0, |index| index + 1);
+    let (target, level) = directive.split_at(level_start);
+
+    let level = match level.to_lowercase().as_str() {
+        "warning" => "warn",
+        "critical" | "fatal" => "error",
+        "verbose" => "debug",
+        _ => level,
+    };
+    format!("{target}{level}")
 }
 
 fn is_http(endpoint: &str) -> bool {

@@ -25,13 +25,15 @@ pub fn adopt_parent<'h>(span: &Span, header: impl Fn(&str) -> Option<&'h str>) {
     if span.is_disabled() {
         return;
     }
+
     let sent: HashMap<String, String> = ["traceparent", "tracestate"]
         .into_iter()
         .filter_map(|name| Some((name.to_owned(), header(name)?.to_owned())))
         .collect();
     if !sent.is_empty() {
-        let parent = opentelemetry::global::get_text_map_propagator(|from| from.extract(&sent));
-        // Fails only where no traces are configured, and then there is no parent.
+        let parent =
+            opentelemetry::global::get_text_map_propagator(|propagator| propagator.extract(&sent));
+        // This fails only where no traces are configured, and then there is no parent.
         let _ = span.set_parent(parent);
     }
 }
@@ -42,10 +44,12 @@ pub fn inject_current(headers: &mut HeaderMap) {
     if span.is_disabled() {
         return;
     }
+
     let mut fields = HashMap::new();
     opentelemetry::global::get_text_map_propagator(|propagator| {
         propagator.inject_context(&span.context(), &mut fields);
     });
+
     for (name, value) in fields {
         if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::try_from(value)) {
             headers.insert(name, value);

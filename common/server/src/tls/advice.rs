@@ -26,6 +26,14 @@ const DISCONNECT_ERRORS: [&str; 9] = [
     "http parse fail",
 ];
 
+/// Alerts with which a server rejects the client certificate.
+const REJECTION_ALERTS: [&str; 4] = [
+    "alert: unknownca",
+    "alert: badcert",
+    "alert: certificate",
+    "alert: decrypterror",
+];
+
 impl TlsSettingNames {
     /// Appends advice to `text`, an error with its causes, if TLS may be the reason.
     #[must_use]
@@ -46,14 +54,10 @@ impl TlsSettingNames {
         } = self;
         let text = text.to_lowercase();
         let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
-        Some(if has(&["invalidcontenttype", "corrupt message"]) {
+
+        let advice = if has(&["invalidcontenttype", "corrupt message"]) {
             format!("the port answers without TLS: call it without {tls}, or turn TLS on there")
-        } else if has(&[
-            "alert: unknownca",
-            "alert: badcert",
-            "alert: certificate",
-            "alert: decrypterror",
-        ]) {
+        } else if has(&REJECTION_ALERTS) {
             format!("the server accepts certificates of its own authority only: see {certificate}")
         } else if has(&["unknownissuer", "badsignature"]) {
             format!(
@@ -74,7 +78,8 @@ impl TlsSettingNames {
             format!(
                 "TLS expected by the port? then use {tls}; or are HTTP and gRPC ports mixed up?"
             )
-        })
+        };
+        Some(advice)
     }
 }
 

@@ -74,10 +74,13 @@ impl TlsClient {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(endpoint.get_connect_timeout());
+
         let host = host.trim_matches(['[', ']']).to_owned();
         let files = Arc::clone(&self.files);
         endpoint.connect_with_connector_lazy(service_fn(move |url: Uri| {
-            let (files, tcp, host) = (Arc::clone(&files), tcp.clone(), host.clone());
+            let files = Arc::clone(&files);
+            let tcp = tcp.clone();
+            let host = host.clone();
             async move { files.connect(tcp, url, host).await.map(TokioIo::new) }
         }))
     }
@@ -86,24 +89,27 @@ impl TlsClient {
 impl ClientTls {
     pub(crate) async fn config(&self) -> Result<ClientConfig, TlsError> {
         let mut authorities = RootCertStore::empty();
-        match &self.authority {
-            Some(path) => {
-                authorities.add_parsable_certificates(certificates(path, &read(path).await?)?)
-            }
-            None => authorities.add_parsable_certificates(system_authorities().iter().cloned()),
-        };
+        if let Some(path) = &self.authority {
+            let pem = read(path).await?;
+            authorities.add_parsable_certificates(certificates(path, &pem)?);
+        } else {
+            authorities.add_parsable_certificates(system_authorities().iter().cloned());
+        }
+
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Pair)?
             .with_root_certificates(authorities);
+
         let mut config = match &self.identity {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain = certificates(certificate, &read(certificate).await?)?;
                 let key = private_key(key, &read(key).await?)?;
-                let config = config.with_client_auth_cert(chain, key);
-                config.map_err(TlsError::Pair)?
+                config
+                    .with_client_auth_cert(chain, key)
+                    .map_err(TlsError::Pair)?
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -143,18 +149,18 @@ impl ClientFiles {
             }
             Err(error) => error,
         };
+
         self.unusable.set(vec![Diagnosis {
             level: Level::Error,
             subject: "TLS files for outgoing connections".to_owned(),
             seen: with_causes(&error),
             expected: "certificates and a key in PEM form".to_owned(),
-            advice:
-                "repair the file; it is read again by itself. Until then what it held before is \
-                     used"
-                    .to_owned(),
+            advice: "repair the file; it is read again by itself. Until then what it held before \
+                     is used"
+                .to_owned(),
         }]);
-        let last = self.last.lock().clone();
-        last.ok_or(error)
+
+        self.last.lock().clone().ok_or(error)
     }
 }
 

@@ -58,15 +58,17 @@ pub(super) struct Expiry {
 impl Expiry {
     /// Tracks the certificate in `chain` that expires first.
     pub(super) fn new(file: &Path, chain: &[CertificateDer<'_>]) -> Self {
-        let ends = chain.iter().filter_map(|certificate| {
-            let (_, certificate) = parse_x509_certificate(certificate).ok()?;
-            Some(certificate.validity().not_after)
-        });
-        let end = ends.min();
+        let end = chain
+            .iter()
+            .filter_map(|certificate| parse_x509_certificate(certificate).ok())
+            .map(|(_, certificate)| certificate.validity().not_after)
+            .min();
+
         if let Some(end) = end {
             let gauge = EXPIRIES.get_or_create(&[("file", file.display().to_string())]);
             gauge.set(end.timestamp());
         }
+
         Self {
             file: file.to_owned(),
             end,
@@ -91,6 +93,7 @@ impl Expiry {
             1..=WARNING_SECONDS => (Level::Warning, format!("it ends soon: {end}")),
             _ => return None,
         };
+
         Some(Diagnosis {
             level,
             subject: format!("certificate {}", self.file.display()),
