@@ -25,7 +25,7 @@ pub enum Command {
         publisher: Publisher,
         /// The writer's view of the incarnation, so that a late command cannot
         /// touch a newer one. `None` where the writer has not seen the publisher
-        /// in the state; that fits only while the incarnation has no message.
+        /// in the state. `None` matches only while the incarnation has no message.
         incarnation: Option<Incarnation>,
         /// The first sequence that will be delivered.
         next: u64,

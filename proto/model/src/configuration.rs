@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{Delta, Publisher};
+use crate::{BlockKey, Delta, Holder, Medium, Publisher};
 
 /// A version of the rules by which commands are applied, and of what may be stored.
 ///
@@ -30,7 +30,7 @@ pub struct Rules(pub u32);
 impl Rules {
     /// The rules of a history without a [`Configuration`], and of a process that reports none.
     pub const FIRST: Self = Self(1);
-    /// Adds the configuration, the fingerprint, and the shares of a full state.
+    /// Adds the configuration, the fingerprint, and each publisher's share of a full state.
     pub const SECOND: Self = Self(2);
     /// The highest version that this program can apply.
     pub const NEWEST: Self = Self::SECOND;
@@ -65,27 +65,23 @@ pub struct Fingerprint {
     pub hash: u64,
 }
 
-/// XXH3 takes a seed at no cost up to 240 bytes.
+/// Words are hashed 240 bytes at a time, because a seed costs XXH3 nothing up to that length.
 const WORDS_AT_ONCE: usize = 30;
 
 impl Fingerprint {
-    /// Continues the hash with a delta.
+    /// Continues the hash with a delta. The numbers 0 to 6 tell the kinds of deltas apart.
     pub fn add(&mut self, delta: &Delta) {
         match delta {
             Delta::Stored {
                 holder,
                 medium,
                 keys,
-            }
-            | Delta::Removed {
+            } => self.add_keys(1, *holder, *medium, keys),
+            Delta::Removed {
                 holder,
                 medium,
                 keys,
-            } => {
-                let is_stored = matches!(delta, Delta::Stored { .. });
-                let kind = u64::from(holder.0) << 32 | (*medium as u64) << 8 | u64::from(is_stored);
-                self.add_words(std::iter::once(kind).chain(keys.iter().map(|key| key.0)));
-            }
+            } => self.add_keys(0, *holder, *medium, keys),
             Delta::HolderBegan {
                 holder,
                 publisher,
@@ -114,7 +110,9 @@ impl Fingerprint {
 
     /// Continues the hash with numbers.
     pub fn add_words(&mut self, words: impl IntoIterator<Item = u64>) {
-        let (mut buffer, mut filled) = ([[0_u8; 8]; WORDS_AT_ONCE], 0);
+        let mut buffer = [[0_u8; 8]; WORDS_AT_ONCE];
+        let mut filled = 0;
+
         for word in words {
             if filled == WORDS_AT_ONCE {
                 self.add_bytes(buffer.as_flattened());
@@ -123,7 +121,13 @@ impl Fingerprint {
             buffer[filled] = word.to_le_bytes();
             filled += 1;
         }
+
         self.add_bytes(buffer[..filled].as_flattened());
+    }
+
+    fn add_keys(&mut self, kind: u64, holder: Holder, medium: Medium, keys: &[BlockKey]) {
+        let head = u64::from(holder.0) << 32 | (medium as u64) << 8 | kind;
+        self.add_words(std::iter::once(head).chain(keys.iter().map(|key| key.0)));
     }
 
     fn add_about<const N: usize>(&mut self, publisher: &Publisher, words: [u64; N]) {

@@ -25,7 +25,7 @@ pub const SEED: u64 = 1337;
 const OPAQUE_SEED: u64 = 0x6f70_6171_7565;
 
 /// Separates tokens from extra keys; no token id has this value.
-const EXTRAS_MARK: u32 = u32::MAX;
+const EXTRAS_SEPARATOR: u32 = u32::MAX;
 
 /// The secret that XXH3 derives from [`SEED`] for inputs longer than [`SHORT_BYTES`]. It is
 /// precomputed, because deriving it costs as much as hashing a block.
@@ -62,9 +62,10 @@ impl LocalHash {
         if extras.len() == 0 {
             return Self(plain(tokens));
         }
+
         let mut hasher = Xxh3::with_seed(SEED);
         hasher.update(tokens.as_bytes());
-        hasher.update(&EXTRAS_MARK.to_le_bytes());
+        hasher.update(&EXTRAS_SEPARATOR.to_le_bytes());
         for extra in extras {
             update_extra(&mut hasher, extra);
         }
@@ -88,6 +89,7 @@ fn update_extra(hasher: &mut Xxh3, extra: ExtraRef<'_>) {
         hasher.update(&length.to_le_bytes());
         hasher.update(bytes);
     };
+
     match extra {
         ExtraRef::Text(text) => update(1, text.as_bytes()),
         ExtraRef::Item { identifier, offset } => {
@@ -141,6 +143,7 @@ impl ContentChain {
                 xxh3_64_with_seed(&bytes, SEED)
             }
         };
+
         self.parent = Some(value);
         value
     }

@@ -72,6 +72,7 @@ fn canonical_ipv6(address: &str) -> Option<String> {
         None if address.bytes().filter(|byte| *byte == b':').count() < 2 => return None,
         None => (address, ""),
     };
+
     Some(match ip.parse::<Ipv6Addr>().ok()?.to_canonical() {
         IpAddr::V6(ip) if !port.is_empty() => format!("[{ip}]{port}"),
         ip => format!("{ip}{port}"),
@@ -88,9 +89,12 @@ fn check(part: &'static str, text: &str) -> Result<(), EndpointError> {
             length: text.len(),
         });
     }
-    let allowed =
-        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']' | '%');
-    match text.chars().find(|c| !allowed(*c)) {
+
+    let is_allowed = |character: char| {
+        character.is_ascii_alphanumeric()
+            || matches!(character, '.' | ':' | '-' | '_' | '[' | ']' | '%')
+    };
+    match text.chars().find(|character| !is_allowed(*character)) {
         Some(found) => Err(EndpointError::Character { part, found }),
         None => Ok(()),
     }

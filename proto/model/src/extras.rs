@@ -5,7 +5,7 @@
 //! [`PromptExtras`], in events it is read by the ingestor's `decode/extra.rs`, and profile `engine`
 //! hashes it in `engine/tuple.rs`. What all blocks of a stream share is a new last variant in
 //! `space.rs` instead, as the lookahead is (`git grep -il lookahead`). A changed rule raises
-//! `KEY_VERSION` and needs a stored format, because stored keys are finished ones.
+//! `KEY_VERSION` and needs a new stored format, because stores keep keys and cannot derive them again.
 
 use std::fmt;
 
@@ -256,6 +256,7 @@ impl<'a> ExtrasWalk<'a> {
         keys.clear();
         let start = self.block as u64 * self.block_size;
         let end = start + self.block_size;
+
         self.push_items(start, end, lookahead, keys);
         if self.block == 0 {
             keys.extend(self.context.effective_salt().map(ExtraRef::Text));
@@ -263,6 +264,7 @@ impl<'a> ExtrasWalk<'a> {
         if let Some(bytes) = self.context.embeds.get(self.block) {
             keys.push(ExtraRef::Bytes(bytes));
         }
+
         self.block += 1;
     }
 
@@ -272,18 +274,22 @@ impl<'a> ExtrasWalk<'a> {
     fn push_items(&mut self, start: u64, end: u64, lookahead: u64, keys: &mut Vec<ExtraRef<'a>>) {
         let mut cursor = self.next_item;
         while let Some(item) = self.context.items.get(cursor) {
-            let (first, last) = range(item);
-            if first >= end + lookahead {
+            let item_start = u64::from(item.offset);
+            let item_end = item_start + u64::from(item.length);
+            if item_start >= end + lookahead {
                 break;
             }
-            if start < last {
+
+            if start < item_end {
                 keys.push(self.key(item, start));
             }
-            if last > end + lookahead {
+            if item_end > end + lookahead {
                 break;
             }
+
+            // An item that ends within the lookahead belongs to the next block too.
             cursor += 1;
-            if last <= end {
+            if item_end <= end {
                 self.next_item = self.next_item.max(cursor);
             }
         }
@@ -298,12 +304,6 @@ impl<'a> ExtrasWalk<'a> {
             },
         }
     }
-}
-
-/// The item's first token and the one after its last.
-fn range(item: &MediaItem) -> (u64, u64) {
-    let first = u64::from(item.offset);
-    (first, first + u64::from(item.length))
 }
 
 /// The extra keys of one block of a prompt as events carry them: items, salt,

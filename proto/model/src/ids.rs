@@ -25,10 +25,10 @@ impl EngineHash {
     #[must_use]
     pub fn from_digest(digest: &[u8]) -> Self {
         let tail = &digest[digest.len().saturating_sub(8)..];
-        Self(
-            tail.iter()
-                .fold(0, |value, byte| value << 8 | u64::from(*byte)),
-        )
+        let number = tail
+            .iter()
+            .fold(0, |value, byte| value << 8 | u64::from(*byte));
+        Self(number)
     }
 }
 

@@ -52,6 +52,7 @@ pub fn content_keys(
     let blocks = full_blocks(space, tokens, out);
     let mut chain = ContentChain::root();
     let scope = space.scope();
+
     if context.is_plain() {
         out.extend(blocks.map(|block| scope.key(chain.push(LocalHash::of(block, &[])))));
         return Coverage::Complete;
@@ -59,11 +60,13 @@ pub fn content_keys(
     if space.extras == Extras::Hidden {
         return hidden_keys(space, hidden, tokens, context, out);
     }
+
     let mut walk = ExtrasWalk::new(context, form, space.block_size);
     let mut keys = Vec::new();
     for block in blocks {
         walk.next_block(u64::from(space.lookahead()), &mut keys);
-        out.push(scope.key(chain.push(LocalHash::of_iter(block, keys.iter().copied()))));
+        let local = LocalHash::of_iter(block, keys.iter().copied());
+        out.push(scope.key(chain.push(local)));
     }
     Coverage::Complete
 }
@@ -83,15 +86,19 @@ fn hidden_keys(
     };
     // Whether a block has keys does not depend on their form.
     let mut walk = ExtrasWalk::new(context, ItemForm::Identifier, space.block_size);
-    let (mut chain, mut keys, scope) = (ContentChain::root(), Vec::new(), space.scope());
+    let mut keys = Vec::new();
+    let mut chain = ContentChain::root();
+    let scope = space.scope();
+
     for (index, block) in full_blocks(space, tokens, out).enumerate() {
         walk.next_block(0, &mut keys);
-        let local = match &mut engine {
-            _ if keys.is_empty() => LocalHash::of(block, &[]),
-            Ok(engine) => match engine.block(index) {
-                Some(hash) => opaque_local_hash(hash),
-                None => break,
-            },
+        if keys.is_empty() {
+            out.push(scope.key(chain.push(LocalHash::of(block, &[]))));
+            continue;
+        }
+
+        let engine = match &mut engine {
+            Ok(engine) => engine,
             Err(reason) => {
                 return Coverage::Unknowable {
                     from_block: index,
@@ -99,7 +106,10 @@ fn hidden_keys(
                 };
             }
         };
-        out.push(scope.key(chain.push(local)));
+        let Some(hash) = engine.block(index) else {
+            break;
+        };
+        out.push(scope.key(chain.push(opaque_local_hash(hash))));
     }
     Coverage::Complete
 }
@@ -114,7 +124,9 @@ pub fn engine_keys(
     context: &PromptContext<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
+    // This call only prepares `out`. The walk cuts the blocks by the engine's own lookahead.
     let _ = full_blocks(space, tokens, out);
+
     let mut walk = match EngineWalk::new(hasher, space, tokens, context) {
         Ok(walk) => walk,
         Err(error) => {
@@ -124,8 +136,11 @@ pub fn engine_keys(
             };
         }
     };
+
     let scope = space.scope();
-    out.extend(std::iter::from_fn(|| walk.next_block()).map(|hash| scope.engine_key(hash)));
+    while let Some(hash) = walk.next_block() {
+        out.push(scope.engine_key(hash));
+    }
     Coverage::Complete
 }
 
@@ -136,13 +151,13 @@ fn full_blocks<'a>(
     tokens: &'a [TokenId],
     out: &mut Vec<BlockKey>,
 ) -> impl Iterator<Item = &'a [TokenId]> + use<'a> {
-    out.clear();
     // A block size of 0 is refused where spaces are made; here it means no blocks.
-    let (size, tokens) = match space.block_size {
-        0 => (1, &tokens[..0]),
-        size => (size as usize, tokens),
-    };
+    let size = (space.block_size as usize).max(1);
+    let tokens = if space.block_size == 0 { &[] } else { tokens };
+
+    out.clear();
     out.reserve(tokens.len() / size);
+
     tokens
         .windows(size + usize::from(space.lookahead()))
         .step_by(size)
@@ -188,6 +203,7 @@ impl<'a> EngineWalk<'a> {
         if size == 0 || self.rest.len() < size.saturating_add(self.lookahead) {
             return None;
         }
+
         let (block, rest) = self.rest.split_at(size);
         self.extras
             .next_block(self.lookahead as u64, &mut self.keys);
@@ -196,6 +212,7 @@ impl<'a> EngineWalk<'a> {
             lookahead: &rest[..self.lookahead],
             ..self.base
         };
+
         self.rest = rest;
         self.done += 1;
         Some(self.chain.push(block, &extras))

@@ -6,6 +6,7 @@
 //! on one medium.
 
 mod change;
+mod compat;
 mod configuration;
 mod content;
 mod delta;

@@ -1,10 +1,13 @@
 //! The storage tiers that hold copies of blocks.
 //!
-//! A further medium needs a stored format. Variants are ordered fastest first and stored by position,
-//! so one in the middle renumbers stored data. Add it to `ALL` and `MediumSet`. The compiler then
-//! names every match, and the packed numbers of state and index that have no bit left. It does not
-//! name the messages `Medium*` in `proto/kvatlas/v1`, the ingestor's lifetimes, the commands'
-//! columns, the page, the Python client and the index's random tests: `git grep -w remote` finds them.
+//! A further medium needs a new stored format. Variants are ordered fastest first and stored by
+//! position, so one in the middle renumbers stored data. Add the medium to `ALL` and `MediumSet`.
+//! The compiler then names every match, and the packed numbers of state and index that have no bit
+//! left.
+//!
+//! `git grep -w remote` finds the places that the compiler does not name: the messages `Medium*` in
+//! `proto/kvatlas/v1`, the ingestor's lifetimes, the commands' columns, the dashboard, the Python
+//! client and the index's random tests.
 
 use std::fmt;
 use std::str::FromStr;

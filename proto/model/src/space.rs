@@ -75,12 +75,6 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    /// Whether the first release cannot read it.
-    #[must_use]
-    pub fn needs_second_release(&self) -> bool {
-        !matches!(self.extras, Extras::Published | Extras::Hidden)
-    }
-
     /// The number that separates this space's keys from every other's.
     ///
     /// XXH3-64 with seed [`KEY_VERSION`] over
@@ -97,13 +91,17 @@ impl KeySpace {
         });
         bytes.extend_from_slice(&self.block_size.to_le_bytes());
         push_text(&mut bytes, &self.model);
-        if let (Profile::Content, Some(lora)) = (self.profile, &self.lora) {
-            bytes.push(1);
-            push_text(&mut bytes, lora);
+
+        if self.profile == Profile::Content {
+            if let Some(lora) = &self.lora {
+                bytes.push(1);
+                push_text(&mut bytes, lora);
+            }
+            if self.lookahead() > 0 {
+                bytes.extend_from_slice(&[2, self.lookahead()]);
+            }
         }
-        if let (Profile::Content, tokens @ 1..) = (self.profile, self.lookahead()) {
-            bytes.extend_from_slice(&[2, tokens]);
-        }
+
         Scope(xxh3_64_with_seed(&bytes, u64::from(KEY_VERSION)))
     }
 

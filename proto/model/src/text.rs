@@ -39,6 +39,7 @@ impl TextSpace<'_> {
         let mut bytes = vec![TEXT];
         bytes.extend_from_slice(&self.block_bytes.to_le_bytes());
         push_text(&mut bytes, self.model);
+
         if let Some(lora) = self.lora {
             bytes.push(LORA);
             push_text(&mut bytes, lora);
@@ -49,6 +50,7 @@ impl TextSpace<'_> {
             bytes.push(SALT);
             push_text(&mut bytes, salt);
         }
+
         Scope(xxh3_64_with_seed(&bytes, u64::from(KEY_VERSION)))
     }
 
@@ -56,12 +58,15 @@ impl TextSpace<'_> {
     /// hash is XXH3-64 (seed 1337) over its bytes.
     pub fn keys(&self, text: &[u8], max_blocks: usize, out: &mut Vec<BlockKey>) {
         out.clear();
+
         // A block size of 0 is refused where requests are read; here it means no blocks.
         let size = self.block_bytes as usize;
         if size == 0 {
             return;
         }
-        let (scope, mut chain) = (self.scope(), ContentChain::root());
+
+        let scope = self.scope();
+        let mut chain = ContentChain::root();
         let blocks = text.chunks_exact(size).take(max_blocks);
         out.extend(blocks.map(|block| {
             let local = LocalHash(xxh3_64_with_seed(block, CONTENT_SEED));

@@ -23,6 +23,7 @@ impl Cbor<'_> {
         if argument < 24 {
             return self.buffer.push(major | bytes[7]);
         }
+
         let (info, tail) = match argument {
             24..0x100 => (24, &bytes[7..]),
             0x100..0x1_0000 => (25, &bytes[6..]),
@@ -50,13 +51,15 @@ fn unsigned(value: TokenId) -> Packed {
             length: 2,
         };
     }
+
     let NumberEncoding {
         head,
         shift,
         length,
     } = FORMS[(TokenId::BITS - value.leading_zeros()) as usize];
-    // The argument without its leading zero bytes, after one byte for the head. A value below 24 is
-    // its own head and is shifted into that byte.
+
+    // The argument loses its leading zero bytes and follows one byte for the head. A value below 24
+    // is its own head and is shifted into that byte.
     let argument = u64::from(value.swap_bytes()) << 8 >> shift;
     Packed {
         bytes: argument | u64::from(head),

@@ -25,6 +25,7 @@ impl EngineDigest {
         if bytes.is_empty() || bytes.len() > MAX_BYTES {
             return None;
         }
+
         let mut digest = Self {
             bytes: [0; MAX_BYTES],
             length: u8::try_from(bytes.len()).ok()?,
@@ -66,9 +67,9 @@ impl EngineDigest {
 impl fmt::Debug for EngineDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("EngineDigest(")?;
-        self.as_bytes()
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        for byte in self.as_bytes() {
+            write!(f, "{byte:02x}")?;
+        }
         f.write_str(")")
     }
 }
@@ -98,10 +99,12 @@ pub(super) fn sha256(message: &mut Vec<u8>) -> [u8; 32] {
     let length = (message.len() + size_of::<u64>()).next_multiple_of(BLOCK);
     message.resize(length - size_of::<u64>(), 0);
     message.extend_from_slice(&bits.to_be_bytes());
+
     let (blocks, rest) = message.as_chunks::<BLOCK>();
     debug_assert!(rest.is_empty(), "the message is padded to whole blocks");
     let mut state = INITIAL;
     compress256(&mut state, blocks);
+
     let mut digest = [0; 32];
     for (bytes, word) in digest.as_chunks_mut::<4>().0.iter_mut().zip(state) {
         *bytes = word.to_be_bytes();

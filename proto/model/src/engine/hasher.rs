@@ -33,9 +33,11 @@ impl EngineHasher {
             none_hash: EngineDigest::from_u64(0),
             rules,
         };
-        let algorithm = match hasher.rules.root_is_sha256() {
-            true => HashAlgorithm::Sha256,
-            false => hasher.rules.algorithm,
+
+        let algorithm = if hasher.rules.root_is_sha256() {
+            HashAlgorithm::Sha256
+        } else {
+            hasher.rules.algorithm
         };
         let text = Text(hasher.rules.root_text());
         hasher.none_hash = hasher.digest(algorithm, &mut Scratch::default(), &text);
@@ -114,8 +116,8 @@ impl EngineHasher {
         tokens: &[TokenId],
         extras: &EngineExtras<'_>,
     ) -> EngineDigest {
-        let parent = (self.parent_rule, parent);
         let block = Block {
+            parent_rule: self.parent_rule,
             parent,
             tokens,
             key_rule: self.key_rule,
@@ -124,6 +126,8 @@ impl EngineHasher {
         self.digest(self.rules.algorithm, scratch, &block)
     }
 
+    /// Encodes the value as the algorithm does, and then hashes the bytes. `builtin` hashes the
+    /// value directly.
     fn digest(
         &self,
         algorithm: HashAlgorithm,
@@ -148,6 +152,7 @@ impl EngineHasher {
                 });
             }
         }
+
         match algorithm {
             HashAlgorithm::Xxhash | HashAlgorithm::XxhashCbor => {
                 EngineDigest::from_u128(xxh3_128(&scratch.bytes))
@@ -164,13 +169,12 @@ impl EngineHasher {
 /// The key of Python's text hashes, which only `builtin` needs.
 fn secret(rules: &HashRules) -> Result<HashSecret, HashRulesError> {
     match (&rules.seed, rules.algorithm) {
-        (Some(seed), HashAlgorithm::Builtin) => {
-            seed.parse()
-                .map(HashSecret::from_seed)
-                .map_err(|_| HashRulesError::UnusableSeed {
-                    seed: seed.chars().take(64).collect(),
-                })
-        }
+        (Some(seed), HashAlgorithm::Builtin) => match seed.parse() {
+            Ok(number) => Ok(HashSecret::from_seed(number)),
+            Err(_) => Err(HashRulesError::UnusableSeed {
+                seed: seed.chars().take(64).collect(),
+            }),
+        },
         _ => Ok(HashSecret::from_seed(0)),
     }
 }

@@ -12,6 +12,8 @@ use crate::TokenId;
 
 const HEADER: [u8; 3] = [0x80, 0x05, 0x95];
 const FRAME_LENGTH: std::ops::Range<usize> = 3..11;
+
+// The opcodes, by their names in Python's `pickletools`.
 const MARK: u8 = b'(';
 const EMPTY_TUPLE: u8 = b')';
 const TUPLE: u8 = b't';
@@ -19,6 +21,16 @@ const SHORT_TUPLES: [u8; 3] = [0x85, 0x86, 0x87];
 const MEMOIZE: u8 = 0x94;
 const NONE: u8 = b'N';
 const STOP: u8 = b'.';
+const BININT: u8 = b'J';
+const BININT1: u8 = b'K';
+const BININT2: u8 = b'M';
+const LONG1: u8 = 0x8a;
+const BINGET: u8 = b'h';
+const LONG_BINGET: u8 = b'j';
+const SHORT_BINUNICODE: u8 = 0x8c;
+const BINUNICODE: u8 = b'X';
+const SHORT_BINBYTES: u8 = b'C';
+const BINBYTES: u8 = b'B';
 
 /// A memoised text: its range in the buffer and its memo index.
 #[derive(Debug, Clone, Copy)]
@@ -75,35 +87,53 @@ impl<'a> Pickle<'a> {
 
     fn memo_get(&mut self, index: u32) {
         if let Ok(index) = u8::try_from(index) {
-            self.buffer.extend_from_slice(&[b'h', index]);
+            self.buffer.extend_from_slice(&[BINGET, index]);
         } else {
-            self.buffer.push(b'j');
+            self.buffer.push(LONG_BINGET);
             self.buffer.extend_from_slice(&index.to_le_bytes());
         }
     }
 
     /// `LONG1`: little-endian two's complement of a non-negative number.
     fn long(&mut self, digits: &[u8]) {
-        let sign = usize::from(digits.first().is_some_and(|byte| *byte >= 0x80));
-        let length = u8::try_from(digits.len() + sign).unwrap_or(u8::MAX);
-        self.buffer.extend_from_slice(&[0x8a, length]);
+        // A highest bit of 1 would make the number negative, so a zero byte follows it.
+        let sign_bytes = usize::from(digits.first().is_some_and(|byte| *byte >= 0x80));
+        let length = u8::try_from(digits.len() + sign_bytes).unwrap_or(u8::MAX);
+
+        self.buffer.extend_from_slice(&[LONG1, length]);
         self.buffer.extend(digits.iter().rev());
-        self.buffer.extend(std::iter::repeat_n(0, sign));
+        self.buffer.extend(std::iter::repeat_n(0, sign_bytes));
+    }
+
+    /// `LONG1` of a negative number, with only as many bytes as keep the sign.
+    fn negative_long(&mut self, value: i64) {
+        let bytes = value.to_le_bytes();
+        let mut length = bytes.len();
+        while length > 1 && bytes[length - 1] == 0xff && bytes[length - 2] >= 0x80 {
+            length -= 1;
+        }
+
+        self.buffer.extend_from_slice(&[LONG1, length as u8]);
+        self.buffer.extend_from_slice(&bytes[..length]);
     }
 }
 
 /// `BININT1`, `BININT2` or `BININT`: one, two or four bytes, the lowest first.
 #[inline]
 fn pack_int(value: TokenId) -> Packed {
-    let (two, four) = (u32::from(value >= 0x100), u32::from(value >= 0x1_0000));
-    let code = match (two, four) {
-        (_, 1) => b'J',
-        (1, _) => b'M',
-        _ => b'K',
+    // The length is arithmetic on 0 and 1, because a processor cannot predict a branch on the size
+    // of a token id.
+    let needs_two = u32::from(value >= 0x100);
+    let needs_four = u32::from(value >= 0x1_0000);
+    let opcode = match (needs_two, needs_four) {
+        (_, 1) => BININT,
+        (1, _) => BININT2,
+        _ => BININT1,
     };
+
     Packed {
-        bytes: u64::from(code) | u64::from(value) << 8,
-        length: (2 + two + 2 * four) as usize,
+        bytes: u64::from(opcode) | u64::from(value) << 8,
+        length: (2 + needs_two + 2 * needs_four) as usize,
     }
 }
 
@@ -119,8 +149,9 @@ impl Sink for Pickle<'_> {
             self.buffer.push(EMPTY_TUPLE);
             return;
         }
-        self.buffer
-            .push(SHORT_TUPLES.get(length - 1).copied().unwrap_or(TUPLE));
+
+        let opcode = SHORT_TUPLES.get(length - 1).copied().unwrap_or(TUPLE);
+        self.buffer.push(opcode);
         self.memoize();
     }
 
@@ -130,24 +161,17 @@ impl Sink for Pickle<'_> {
 
     fn int(&mut self, value: i64) {
         if let Ok(byte) = u8::try_from(value) {
-            self.buffer.extend_from_slice(&[b'K', byte]);
+            self.buffer.extend_from_slice(&[BININT1, byte]);
         } else if let Ok(short) = u16::try_from(value) {
-            self.buffer.push(b'M');
+            self.buffer.push(BININT2);
             self.buffer.extend_from_slice(&short.to_le_bytes());
         } else if let Ok(int) = i32::try_from(value) {
-            self.buffer.push(b'J');
+            self.buffer.push(BININT);
             self.buffer.extend_from_slice(&int.to_le_bytes());
         } else if value >= 0 {
             self.long(significant(&value.to_be_bytes()));
         } else {
-            let bytes = value.to_le_bytes();
-            // Only as many bytes as keep the sign.
-            let spare = (1..8)
-                .rev()
-                .take_while(|i| bytes[*i] == 0xff && bytes[i - 1] >= 0x80)
-                .count();
-            self.buffer.extend_from_slice(&[0x8a, 8 - spare as u8]);
-            self.buffer.extend_from_slice(&bytes[..8 - spare]);
+            self.negative_long(value);
         }
     }
 
@@ -174,7 +198,8 @@ impl Sink for Pickle<'_> {
             self.memo_get(index);
             return;
         }
-        self.length_prefixed(0x8c, b'X', text.as_bytes());
+
+        self.length_prefixed(SHORT_BINUNICODE, BINUNICODE, text.as_bytes());
         let end = self.buffer.len();
         let index = self.memoize();
         self.texts.push(Memo {
@@ -185,7 +210,7 @@ impl Sink for Pickle<'_> {
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
-        self.length_prefixed(b'C', b'B', bytes);
+        self.length_prefixed(SHORT_BINBYTES, BINBYTES, bytes);
         self.memoize();
     }
 }

@@ -38,6 +38,8 @@ impl HashSecret {
         if seed == 0 {
             return Self { key: [0; 2] };
         }
+
+        // This is CPython's `lcg_urandom`.
         let mut state = seed;
         let mut word = || {
             let mut bytes = [0_u8; 8];
@@ -47,6 +49,7 @@ impl HashSecret {
             }
             u64::from_le_bytes(bytes)
         };
+
         Self {
             key: [word(), word()],
         }
@@ -58,14 +61,15 @@ impl HashSecret {
         let Some(widest) = text.chars().max() else {
             return 0;
         };
+        let width = match u32::from(widest) {
+            0..0x100 => 1,
+            0x100..0x1_0000 => 2,
+            _ => 4,
+        };
+
         let mut sip = Sip13::new(self.key);
         for character in text.chars() {
-            let bytes = u32::from(character).to_le_bytes();
-            match u32::from(widest) {
-                0..0x100 => sip.write(&bytes[..1]),
-                0x100..0x1_0000 => sip.write(&bytes[..2]),
-                _ => sip.write(&bytes),
-            }
+            sip.write(&u32::from(character).to_le_bytes()[..width]);
         }
         never_minus_one(sip.finish() as i64)
     }
@@ -187,11 +191,13 @@ impl Sink for Python<'_> {
     fn close(&mut self, length: usize) {
         let lanes = self.open.pop().unwrap_or(PRIME_5);
         let hash = lanes.wrapping_add(length as u64 ^ PRIME_5 ^ 3_527_539);
-        self.add(if hash == u64::MAX {
-            1_546_275_796
+
+        // CPython's `tuplehash` returns this number in place of -1.
+        if hash == u64::MAX {
+            self.add(1_546_275_796);
         } else {
-            hash as i64
-        });
+            self.add(hash as i64);
+        }
     }
 
     fn none(&mut self) {
@@ -212,15 +218,15 @@ impl Sink for Python<'_> {
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
-        // `bytes` hash like a one-byte-per-character text.
+        if bytes.is_empty() {
+            self.add(0);
+            return;
+        }
+
+        // `bytes` hash like a text with one byte per character.
         let mut sip = Sip13::new(self.secret.key);
         sip.write(bytes);
-        let hash = if bytes.is_empty() {
-            0
-        } else {
-            sip.finish() as i64
-        };
-        self.add(never_minus_one(hash));
+        self.add(never_minus_one(sip.finish() as i64));
     }
 }
 

@@ -72,7 +72,9 @@ impl HashRules {
 
     /// Refuses what cannot be reproduced.
     pub(super) fn check(&self) -> Result<(), HashRulesError> {
-        let (algorithm, version) = (self.algorithm, self.version);
+        let algorithm = self.algorithm;
+        let version = self.version;
+
         let (since, until) = algorithm.versions();
         if version < since || until.is_some_and(|until| version >= until) {
             return Err(HashRulesError::NoSuchAlgorithm {
@@ -82,8 +84,10 @@ impl HashRules {
                 until,
             });
         }
-        let xxhash = matches!(algorithm, HashAlgorithm::Xxhash | HashAlgorithm::XxhashCbor);
-        if self.seed.is_none() && (xxhash || version < EngineVersion::new(0, 29, 0)) {
+
+        let is_xxhash = matches!(algorithm, HashAlgorithm::Xxhash | HashAlgorithm::XxhashCbor);
+        let has_default_seed = !is_xxhash && version >= EngineVersion::new(0, 29, 0);
+        if self.seed.is_none() && !has_default_seed {
             return Err(HashRulesError::RandomRoot { algorithm, version });
         }
         Ok(())

@@ -27,20 +27,23 @@ pub(super) trait Value {
     fn write<S: Sink>(&self, sink: &mut S);
 }
 
-/// Without the leading zeros.
+/// The number without its leading zeros.
 pub(super) fn significant(big_endian: &[u8]) -> &[u8] {
     let zeros = big_endian.iter().take_while(|byte| **byte == 0).count();
     &big_endian[zeros..]
 }
 
-/// As a 64-bit number, if it is one.
+/// The number as `u64`, if it fits.
 pub(super) fn as_u64(big_endian: &[u8]) -> Option<u64> {
     let digits = significant(big_endian);
-    (digits.len() <= 8).then(|| {
+    if digits.len() > 8 {
+        return None;
+    }
+    Some(
         digits
             .iter()
-            .fold(0, |value, byte| value << 8 | u64::from(*byte))
-    })
+            .fold(0, |value, byte| value << 8 | u64::from(*byte)),
+    )
 }
 
 /// An encoded number: the first `length` bytes of `bytes` in little-endian order. The other bytes
@@ -65,18 +68,21 @@ pub(super) fn append_packed(
     let mut end = buffer.len();
     // Whole words are written, so the last one needs spare bytes after it.
     buffer.resize(end + tokens.len() * LONGEST + WORD, 0);
-    let mut room = &mut buffer[end..];
+
+    let mut unwritten = &mut buffer[end..];
     for token in tokens {
         let Packed { bytes, length } = pack(*token);
         debug_assert!(length <= LONGEST, "{length} bytes for {token}");
+
         // A word of fixed length is a single store. The `resize` above guarantees the space.
-        let Some(word) = room.first_chunk_mut::<WORD>() else {
+        let Some(word) = unwritten.first_chunk_mut::<WORD>() else {
             break;
         };
         *word = bytes.to_le_bytes();
-        room = &mut room[length..];
+        unwritten = &mut unwritten[length..];
         end += length;
     }
+
     buffer.truncate(end);
 }
 

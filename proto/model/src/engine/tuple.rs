@@ -66,7 +66,8 @@ impl Value for Text<'_> {
 
 /// `(parent, (token, ..), extra)`.
 pub(super) struct Block<'a> {
-    pub(super) parent: (ParentRule, &'a EngineDigest),
+    pub(super) parent_rule: ParentRule,
+    pub(super) parent: &'a EngineDigest,
     pub(super) tokens: &'a [TokenId],
     pub(super) key_rule: KeyRule,
     pub(super) extras: &'a EngineExtras<'a>,
@@ -74,12 +75,14 @@ pub(super) struct Block<'a> {
 
 impl Value for Block<'_> {
     fn write<S: Sink>(&self, sink: &mut S) {
-        let (tokens, lookahead) = (self.tokens, self.extras.lookahead);
         sink.open(3);
-        write_parent(sink, self.parent.0, self.parent.1);
-        sink.open(tokens.len());
-        sink.tokens(tokens);
-        sink.close(tokens.len());
+        write_parent(sink, self.parent_rule, self.parent);
+
+        sink.open(self.tokens.len());
+        sink.tokens(self.tokens);
+        sink.close(self.tokens.len());
+
+        let lookahead = self.extras.lookahead;
         if lookahead.is_empty() {
             write_extras(sink, self.key_rule, self.extras);
         } else {
@@ -88,6 +91,7 @@ impl Value for Block<'_> {
             sink.tokens(lookahead);
             sink.close(1 + lookahead.len());
         }
+
         sink.close(3);
     }
 }
@@ -108,14 +112,14 @@ fn write_extras<S: Sink>(sink: &mut S, rule: KeyRule, extras: &EngineExtras<'_>)
         sink.none();
         return;
     }
+
     sink.open(length);
     if let Some(lora) = extras.lora {
         write_lora(sink, lora);
     }
-    extras
-        .keys
-        .iter()
-        .for_each(|key| write_key(sink, rule, *key));
+    for key in extras.keys {
+        write_key(sink, rule, *key);
+    }
     sink.close(length);
 }
 
@@ -149,19 +153,21 @@ fn write_key<S: Sink>(sink: &mut S, rule: KeyRule, key: ExtraRef<'_>) {
             sink.int(offset);
             sink.close(3);
         }
+
         (KeyRule::Tagged, ExtraRef::Text(text)) => {
             sink.open(2);
             sink.text("cache_salt");
             sink.text(text);
             sink.close(2);
         }
+        (_, ExtraRef::Text(text)) => sink.text(text),
+
         (KeyRule::Tagged, ExtraRef::Bytes(bytes)) => {
             sink.open(2);
             sink.text("prompt_embeds");
             sink.bytes(bytes);
             sink.close(2);
         }
-        (_, ExtraRef::Text(text)) => sink.text(text),
         (_, ExtraRef::Bytes(bytes)) => sink.bytes(bytes),
     }
 }

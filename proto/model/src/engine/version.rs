@@ -59,18 +59,20 @@ impl FromStr for EngineVersion {
             .trim()
             .trim_start_matches(['v', 'V'])
             .split(['.', '+', '-']);
-        let mut number = || -> Option<u16> {
-            let part = parts.next()?;
-            let end = part
-                .find(|c: char| !c.is_ascii_digit())
-                .unwrap_or(part.len());
-            part[..end].parse().ok()
-        };
-        match (number(), number()) {
-            (Some(major), Some(minor)) => Ok(Self::new(major, minor, number().unwrap_or(0))),
-            _ => Err(EngineVersionError(text.chars().take(64).collect())),
-        }
+        let mut next_number = || leading_number(parts.next()?);
+
+        let invalid = || EngineVersionError(text.chars().take(64).collect());
+        let major = next_number().ok_or_else(invalid)?;
+        let minor = next_number().ok_or_else(invalid)?;
+        let patch = next_number().unwrap_or(0);
+        Ok(Self::new(major, minor, patch))
     }
+}
+
+/// The number at the beginning of a part such as `0rc1`.
+fn leading_number(part: &str) -> Option<u16> {
+    let end = part.find(|character: char| !character.is_ascii_digit());
+    part[..end.unwrap_or(part.len())].parse().ok()
 }
 
 impl TryFrom<String> for EngineVersion {
