@@ -4,6 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use prost::Message;
+use tonic_prost_build::Builder;
 
 const FILES: [&str; 8] = [
     "kvatlas/v1/scorer.proto",
@@ -42,33 +43,81 @@ const ANSWERS: [&str; 18] = [
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
-#[rustfmt::skip]
 const ANSWER_FIELDS: [(&str, &[&str]); 10] = [
-    ("skip", &[
-        "ScoreResponse.block_size", "ScoreResponse.error", "ScoreResponse.no_tokens",
-        "ScoreResponse.by_text", "Space.lookahead", "Space.group", "StatsResponse.left_out",
-        "StatsResponse.trouble", "StoreStats.trouble",
-    ]),
-    (r#"skip_serializing_if = "crate::json::is_default""#, &[
-        "ScoreResponse.request_id", "ScoreResponse.prompt_tokens_estimated", "ScoreResponse.stores",
-        "ScoreResponse.token_ids", "ScoreResponse.route_keys", "ScoreResponse.prompt_blocks",
-        "ListEndpointsResponse.stores", "StatsResponse.stores", "ModelInfo.tokenizer_error",
-        "ModelInfo.commit", "ModelInfo.token_difference", "PickResponse.error", "PickResponse.source",
-        "PickError.field", "ModelInfo.tokenizer_unneeded",
-        "ScoreResponse.peers", "ScoreResponse.unlisted_blocks", "EndpointScore.servable_tokens",
-    ]),
+    (
+        "skip",
+        &[
+            "ScoreResponse.block_size",
+            "ScoreResponse.error",
+            "ScoreResponse.no_tokens",
+            "ScoreResponse.by_text",
+            "Space.lookahead",
+            "Space.group",
+            "StatsResponse.left_out",
+            "StatsResponse.trouble",
+            "StoreStats.trouble",
+        ],
+    ),
+    (
+        r#"skip_serializing_if = "crate::json::is_default""#,
+        &[
+            "ScoreResponse.request_id",
+            "ScoreResponse.prompt_tokens_estimated",
+            "ScoreResponse.stores",
+            "ScoreResponse.token_ids",
+            "ScoreResponse.route_keys",
+            "ScoreResponse.prompt_blocks",
+            "ListEndpointsResponse.stores",
+            "StatsResponse.stores",
+            "ModelInfo.tokenizer_error",
+            "ModelInfo.commit",
+            "ModelInfo.token_difference",
+            "PickResponse.error",
+            "PickResponse.source",
+            "PickError.field",
+            "ModelInfo.tokenizer_unneeded",
+            "ScoreResponse.peers",
+            "ScoreResponse.unlisted_blocks",
+            "EndpointScore.servable_tokens",
+        ],
+    ),
     ("flatten", &["StoreStats.standing"]),
-    (r#"serialize_with = "crate::json::null_if_zero""#, &["ScoreResponse.prompt_tokens"]),
-    (r#"serialize_with = "crate::json::hexadecimal""#, &["Space.scope"]),
-    (r#"serialize_with = "crate::json::keys""#, &["RouteKeys.keys"]),
-    (r#"serialize_with = "crate::json::trust""#, &["EndpointScore.trust", "EndpointInfo.trust"]),
-    (r#"serialize_with = "crate::json::extent""#, &["ScoreResponse.prompt_extent"]),
-    (r#"serialize_with = "crate::json::profile""#, &[
-        "EndpointScore.profile", "RouteKeys.profile", "Space.profile",
-    ]),
-    (r#"serialize_with = "crate::json::state""#, &[
-        "ScoreResponse.state", "StoreStanding.state", "StatsResponse.state",
-    ]),
+    (
+        r#"serialize_with = "crate::json::null_if_zero""#,
+        &["ScoreResponse.prompt_tokens"],
+    ),
+    (
+        r#"serialize_with = "crate::json::hexadecimal""#,
+        &["Space.scope"],
+    ),
+    (
+        r#"serialize_with = "crate::json::keys""#,
+        &["RouteKeys.keys"],
+    ),
+    (
+        r#"serialize_with = "crate::json::trust""#,
+        &["EndpointScore.trust", "EndpointInfo.trust"],
+    ),
+    (
+        r#"serialize_with = "crate::json::extent""#,
+        &["ScoreResponse.prompt_extent"],
+    ),
+    (
+        r#"serialize_with = "crate::json::profile""#,
+        &[
+            "EndpointScore.profile",
+            "RouteKeys.profile",
+            "Space.profile",
+        ],
+    ),
+    (
+        r#"serialize_with = "crate::json::state""#,
+        &[
+            "ScoreResponse.state",
+            "StoreStanding.state",
+            "StatsResponse.state",
+        ],
+    ),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -76,33 +125,41 @@ fn main() -> Result<(), Box<dyn Error>> {
     for folder in ["../kvatlas", "../compat"] {
         println!("cargo:rerun-if-changed={folder}");
     }
+
     let descriptors = protox::compile(FILES, &include)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+
     let mut builder = tonic_prost_build::configure();
+    builder = with_json_answers(builder);
+    builder = with_json_decisions(builder);
+    builder = with_json_requests(builder);
+    builder = with_shared_buffers(builder);
+    builder = with_own_decoders(builder);
+    builder = without_secrets_in_debug(builder);
+    builder.compile_fds(descriptors)?;
+    Ok(())
+}
+
+fn with_json_answers(mut builder: Builder) -> Builder {
     for answer in ANSWERS {
         let path = format!(".kvatlas.v1.{answer}");
         builder = builder.type_attribute(path, "#[derive(serde::Serialize)]");
     }
+
     for (attribute, fields) in ANSWER_FIELDS {
         for field in fields {
             let path = format!(".kvatlas.v1.{field}");
             builder = builder.field_attribute(path, format!("#[serde({attribute})]"));
         }
     }
+
     builder
-        // Prompts stay in the buffer that they came in.
-        .bytes(".kvatlas.v1.ScoreRequest")
-        .bytes(".kvatlas.v1.PickRequest")
-        // So do the entries of a log.
-        .bytes(".kvatlas.v1.RaftAppendRequest")
-        .bytes(".kvatlas.v1.RaftCall")
-        .bytes(".kvatlas.v1.RaftReply")
-        .bytes(".kvatlas.v1.RaftSnapshotPiece")
-        .bytes(".kvatlas.v1.ReportDecisionsRequest")
-        .bytes(".kvatlas.v1.SharedReadings")
-        .bytes(".kvatlas.v1.Decision.marks")
-        // Explained in JSON as they are.
+}
+
+/// Decisions are explained in JSON with the fields that they are reported with.
+fn with_json_decisions(builder: Builder) -> Builder {
+    builder
         .type_attribute(".kvatlas.v1.Decision", JSON)
         .type_attribute(".kvatlas.v1.DecisionResult", JSON)
         .type_attribute(".kvatlas.v1.ConsideredEndpoint", JSON)
@@ -118,21 +175,45 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".kvatlas.v1.ConsideredEndpoint.peer",
             r#"#[serde(default, skip_serializing_if = "Option::is_none")]"#,
         )
-        // Parts of `POST /v1/score`.
+}
+
+/// These messages are parts of the body of `POST /v1/score`.
+fn with_json_requests(builder: Builder) -> Builder {
+    builder
         .type_attribute(".kvatlas.v1.MediaItem", READ_JSON)
         .type_attribute(".kvatlas.v1.MediumWeights", READ_JSON)
         .type_attribute(".kvatlas.v1.Estimation", READ_JSON)
         .field_attribute(".kvatlas.v1.Estimation", "#[serde(default)]")
-        // Batches come from a socket, and are read in bounds (src/batch.rs).
+}
+
+/// Prompts, log entries and reports stay in the buffer that they arrived in, and are not copied.
+fn with_shared_buffers(builder: Builder) -> Builder {
+    builder
+        .bytes(".kvatlas.v1.ScoreRequest")
+        .bytes(".kvatlas.v1.PickRequest")
+        .bytes(".kvatlas.v1.RaftAppendRequest")
+        .bytes(".kvatlas.v1.RaftCall")
+        .bytes(".kvatlas.v1.RaftReply")
+        .bytes(".kvatlas.v1.RaftSnapshotPiece")
+        .bytes(".kvatlas.v1.ReportDecisionsRequest")
+        .bytes(".kvatlas.v1.SharedReadings")
+        .bytes(".kvatlas.v1.Decision.marks")
+}
+
+/// A batch is decoded within a limit on memory, and token ids by a faster decoder.
+fn with_own_decoders(builder: Builder) -> Builder {
+    builder
         .extern_path(".kvatlas.v1.AppendRequest", "crate::AppendRequest")
         .extern_path(".kvatlas.v1.TokenIds", "crate::v1::TokenIds")
-        // A user's text and salt must not be printable by accident.
-        .skip_debug([
-            ".kvatlas.v1.ScoreRequest",
-            ".indexer.v1.GetPodScoresRequest",
-        ])
-        .skip_debug([".kvatlas.v1.ScoreRequest.input"])
-        .skip_debug([".kvatlas.v1.PickRequest", ".kvatlas.v1.PickBatchRequest"])
-        .compile_fds(descriptors)?;
-    Ok(())
+}
+
+/// A user's text and salt must not be printable by accident.
+fn without_secrets_in_debug(builder: Builder) -> Builder {
+    builder.skip_debug([
+        ".kvatlas.v1.ScoreRequest",
+        ".kvatlas.v1.ScoreRequest.input",
+        ".kvatlas.v1.PickRequest",
+        ".kvatlas.v1.PickBatchRequest",
+        ".indexer.v1.GetPodScoresRequest",
+    ])
 }

@@ -73,8 +73,9 @@ impl AppendRequest {
         if self.len() + size_of_messages(&self.bytes, &REPEATED) > memory_max {
             return Err(InvalidBatch::TooLarge { limit: memory_max });
         }
-        let wire = decode_commands(&self.bytes);
-        let wire = wire.map_err(|error| InvalidBatch::of("batch", error))?;
+
+        let wire =
+            decode_commands(&self.bytes).map_err(|error| InvalidBatch::of("batch", error))?;
         let commands = read::list("commands", wire, read::command)?;
         Ok(Batch { commands })
     }
@@ -114,20 +115,23 @@ fn size_of_messages(mut message: &[u8], levels: &[&[(u32, usize)]]) -> usize {
     let Some((fields, below)) = levels.split_first() else {
         return 0;
     };
+
     let mut total = 0;
     while let Ok((tag, wire_type)) = decode_key(&mut message) {
-        let repeated = fields.iter().find(|(field, _)| *field == tag);
-        if let (Some((_, size)), WireType::LengthDelimited) = (repeated, wire_type) {
+        if wire_type == WireType::LengthDelimited
+            && let Some((_, element_size)) = fields.iter().find(|(field, _)| *field == tag)
+        {
             let length = decode_varint(&mut message).unwrap_or(u64::MAX);
-            let Some((inner, rest)) = message.split_at_checked(length as usize) else {
+            let Some((element, rest)) = message.split_at_checked(length as usize) else {
                 break;
             };
-            total += size + size_of_messages(inner, below);
+            total += element_size + size_of_messages(element, below);
             message = rest;
         } else if skip_field(wire_type, tag, &mut message, DecodeContext::default()).is_err() {
             break;
         }
     }
+
     total
 }
 

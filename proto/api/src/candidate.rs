@@ -32,9 +32,16 @@ impl Candidate {
     pub fn matches(&self, publisher: &Publisher) -> bool {
         let (own_host, own_port) = host_and_port(self.endpoint.address());
         let (host, port) = host_and_port(publisher.endpoint.address());
-        own_host == host
-            && own_port.is_none_or(|own| port.is_none_or(|port| own == port))
-            && self.matches_cluster_and_rank(publisher)
+        if own_host != host {
+            return false;
+        }
+
+        let ports_match = match (own_port, port) {
+            (Some(own_port), Some(port)) => own_port == port,
+            _ => true,
+        };
+
+        ports_match && self.matches_cluster_and_rank(publisher)
     }
 
     /// Like [`matches`](Self::matches), for a publisher whose address is known to match.
@@ -47,7 +54,10 @@ impl Candidate {
     /// The publisher, if the candidate has both a cluster and a rank.
     #[must_use]
     pub fn exact(&self) -> Option<Publisher> {
-        let rank = self.rank.filter(|_| !self.any_cluster)?;
+        if self.any_cluster {
+            return None;
+        }
+        let rank = self.rank?;
         Some(Publisher {
             endpoint: self.endpoint.clone(),
             rank,
@@ -91,6 +101,7 @@ impl FromStr for Candidate {
                 (name, Some(Rank(parsed)))
             }
         };
+
         let written: Endpoint = name.parse()?;
         let endpoint = written.clone().canonical();
         Ok(Self {
@@ -107,8 +118,10 @@ impl fmt::Display for Candidate {
         if !self.any_cluster {
             write!(f, "{}/", self.endpoint.cluster())?;
         }
-        let address = || self.endpoint.address();
-        f.write_str(self.written.as_deref().unwrap_or_else(address))?;
+        match &self.written {
+            Some(written) => f.write_str(written)?,
+            None => f.write_str(self.endpoint.address())?,
+        }
         match self.rank {
             Some(rank) => write!(f, "#{}", rank.0),
             None => Ok(()),
@@ -126,11 +139,16 @@ pub fn host_and_port(address: &str) -> (&str, Option<&str>) {
     {
         return (host, rest.strip_prefix(':'));
     }
+
     let bytes = address.as_bytes();
-    match bytes.iter().position(|byte| *byte == b':') {
-        Some(at) if !bytes[at + 1..].contains(&b':') => (&address[..at], Some(&address[at + 1..])),
-        _ => (address, None),
+    let Some(colon) = bytes.iter().position(|byte| *byte == b':') else {
+        return (address, None);
+    };
+    let is_ipv6 = bytes[colon + 1..].contains(&b':');
+    if is_ipv6 {
+        return (address, None);
     }
+    (&address[..colon], Some(&address[colon + 1..]))
 }
 
 #[cfg(test)]

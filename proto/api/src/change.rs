@@ -40,6 +40,7 @@ impl From<&Delta> for v1::Delta {
             }),
             Delta::PublisherRemoved { publisher } => Change::PublisherRemoved(publisher.into()),
         };
+
         Self {
             change: Some(change),
         }
@@ -77,42 +78,36 @@ impl TryFrom<v1::Delta> for Delta {
     type Error = InvalidResponse;
 
     fn try_from(delta: v1::Delta) -> Result<Self, Self::Error> {
-        Ok(
-            match delta.change.ok_or(InvalidResponse::Missing("change"))? {
-                Change::HolderBegan(began) => Self::HolderBegan {
-                    holder: Holder(began.holder),
-                    publisher: publisher(began.publisher.as_ref())?,
-                    source: source(began.source)?,
-                },
-                Change::HolderEnded(ended) => Self::HolderEnded {
-                    holder: Holder(ended.holder),
-                },
-                Change::Stored(blocks) => {
-                    let (holder, medium, keys) = parts(blocks)?;
-                    Self::Stored {
-                        holder,
-                        medium,
-                        keys,
-                    }
-                }
-                Change::Removed(blocks) => {
-                    let (holder, medium, keys) = parts(blocks)?;
-                    Self::Removed {
-                        holder,
-                        medium,
-                        keys,
-                    }
-                }
-                Change::Status(wire) => Self::Status(status(wire)?),
-                Change::Space(announced) => Self::Space(SpaceAnnounced {
-                    publisher: publisher(announced.publisher.as_ref())?,
-                    space: names::space(announced.space.ok_or(InvalidResponse::Missing("space"))?)?,
-                }),
-                Change::PublisherRemoved(name) => Self::PublisherRemoved {
-                    publisher: publisher(Some(&name))?,
-                },
+        let change = delta.change.ok_or(InvalidResponse::Missing("change"))?;
+
+        Ok(match change {
+            Change::HolderBegan(began) => Self::HolderBegan {
+                holder: Holder(began.holder),
+                publisher: publisher(began.publisher.as_ref())?,
+                source: source(began.source)?,
             },
-        )
+            Change::HolderEnded(ended) => Self::HolderEnded {
+                holder: Holder(ended.holder),
+            },
+            Change::Stored(blocks) => Self::Stored {
+                holder: Holder(blocks.holder),
+                medium: names::medium(blocks.medium)?,
+                keys: block_keys(blocks.keys),
+            },
+            Change::Removed(blocks) => Self::Removed {
+                holder: Holder(blocks.holder),
+                medium: names::medium(blocks.medium)?,
+                keys: block_keys(blocks.keys),
+            },
+            Change::Status(wire) => Self::Status(status(wire)?),
+            Change::Space(announced) => Self::Space(SpaceAnnounced {
+                publisher: publisher(announced.publisher.as_ref())?,
+                space: names::space(announced.space.ok_or(InvalidResponse::Missing("space"))?)?,
+            }),
+            Change::PublisherRemoved(name) => Self::PublisherRemoved {
+                publisher: publisher(Some(&name))?,
+            },
+        })
     }
 }
 
@@ -150,10 +145,9 @@ fn publisher(name: Option<&v1::PublisherName>) -> Result<Publisher, InvalidRespo
     Ok(names::publisher(&name.cluster, &name.address, name.rank)?)
 }
 
-fn parts(blocks: v1::BlocksChanged) -> Result<(Holder, Medium, Vec<BlockKey>), InvalidResponse> {
-    // Reuses the allocation, because a key has the layout of its number.
-    let keys = blocks.keys.into_iter().map(BlockKey).collect();
-    Ok((Holder(blocks.holder), names::medium(blocks.medium)?, keys))
+/// Reuses the allocation, because a key has the layout of its number.
+fn block_keys(numbers: Vec<u64>) -> Vec<BlockKey> {
+    numbers.into_iter().map(BlockKey).collect()
 }
 
 fn status(wire: v1::PublisherStatus) -> Result<PublisherStatus, InvalidResponse> {
@@ -161,6 +155,7 @@ fn status(wire: v1::PublisherStatus) -> Result<PublisherStatus, InvalidResponse>
     for (count, seen) in markers.iter_mut().zip(wire.markers) {
         *count = seen;
     }
+
     Ok(PublisherStatus {
         publisher: publisher(wire.publisher.as_ref())?,
         model: wire.model,

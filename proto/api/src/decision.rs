@@ -5,9 +5,9 @@ use prost::Message;
 
 use crate::{Failure, FailureKind, limits, v1};
 
-/// Sees every report of a decision, to sum requests up.
+/// Receives every report of a decision, in order to count requests.
 pub trait DecisionCounter: std::fmt::Debug + Send + Sync {
-    /// `is_new` is true once for each decision. At most one call has its result.
+    /// `is_new` is true once for each decision. At most one call has the decision's result.
     fn count(&self, decision: &v1::Decision, is_new: bool);
 }
 
@@ -32,28 +32,31 @@ impl v1::ReportDecisionsRequest {
     }
 }
 
-fn decode(decision: Bytes) -> Result<v1::Decision, Failure> {
-    let refused = |kind, text: String| Err(Failure::of_field(kind, "decisions", text));
-    let bytes = decision.len();
+fn decode(encoded: Bytes) -> Result<v1::Decision, Failure> {
+    let failure = |kind, text: String| Failure::of_field(kind, "decisions", text);
+
+    let bytes = encoded.len();
     if bytes > limits::DECISION_BYTES {
         let text = format!(
             "a decision has {bytes} bytes; at most {} are allowed",
             limits::DECISION_BYTES
         );
-        return refused(FailureKind::TooLarge, text);
+        return Err(failure(FailureKind::TooLarge, text));
     }
-    match v1::Decision::decode(decision) {
-        Ok(decision) if decision.endpoints.len() > limits::DECISION_ENDPOINTS => {
-            let text = format!(
-                "a decision has {} endpoints; at most {} are allowed",
-                decision.endpoints.len(),
-                limits::DECISION_ENDPOINTS
-            );
-            refused(FailureKind::TooLarge, text)
-        }
-        Ok(decision) => Ok(decision),
-        Err(error) => refused(FailureKind::InvalidArgument, error.to_string()),
+
+    let decision = v1::Decision::decode(encoded)
+        .map_err(|error| failure(FailureKind::InvalidArgument, error.to_string()))?;
+
+    let endpoints = decision.endpoints.len();
+    if endpoints > limits::DECISION_ENDPOINTS {
+        let text = format!(
+            "a decision has {endpoints} endpoints; at most {} are allowed",
+            limits::DECISION_ENDPOINTS
+        );
+        return Err(failure(FailureKind::TooLarge, text));
     }
+
+    Ok(decision)
 }
 
 #[cfg(test)]

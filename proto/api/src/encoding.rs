@@ -19,8 +19,10 @@ pub fn json_in_utf8(text: Bytes) -> Bytes {
 fn from_utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Bytes {
     let (pairs, _) = text.as_chunks::<2>();
     let units = pairs.iter().map(|pair| unit(*pair));
-    let text = char::decode_utf16(units).map(|read| read.unwrap_or(char::REPLACEMENT_CHARACTER));
-    text.collect::<String>().into()
+    let decoded: String = char::decode_utf16(units)
+        .map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER))
+        .collect();
+    decoded.into()
 }
 
 #[cfg(test)]

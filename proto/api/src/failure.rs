@@ -154,6 +154,7 @@ impl Failure {
             Code::Cancelled => FailureKind::Cancelled,
             _ => FailureKind::Internal,
         };
+
         Self {
             field: field.map(Cow::Owned),
             ..Self::new(kind, message)
@@ -191,10 +192,10 @@ impl From<v1::ScoreError> for Failure {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let mut status = Self::new(failure.kind.code(), failure.message);
+
         // Our own field names are ASCII, so only a name received from a foreign server can fail.
-        if let Some(Ok(field)) = failure
-            .field
-            .map(|field| MetadataValue::try_from(field.as_ref()))
+        if let Some(field) = failure.field
+            && let Ok(field) = MetadataValue::try_from(field.as_ref())
         {
             status.metadata_mut().insert(FIELD_KEY, field);
         }
@@ -202,6 +203,7 @@ impl From<Failure> for Status {
             let after = MetadataValue::from(u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
             status.metadata_mut().insert(RETRY_KEY, after);
         }
+
         status
     }
 }
@@ -210,10 +212,12 @@ impl From<&Status> for Failure {
     fn from(status: &Status) -> Self {
         let get = |key| status.metadata().get(key)?.to_str().ok();
         let retry_after = get(RETRY_KEY).and_then(|after| after.parse().ok());
-        let (message, field) = (status.message().to_owned(), get(FIELD_KEY));
+        let field = get(FIELD_KEY).map(str::to_owned);
+        let message = status.message().to_owned();
+
         Self {
             retry_after: retry_after.map(Duration::from_millis),
-            ..Self::received(status.code(), message, field.map(str::to_owned))
+            ..Self::received(status.code(), message, field)
         }
     }
 }

@@ -30,7 +30,7 @@ names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine 
     Text => "text");
 names!(state, ReplicaState, Unspecified => "unknown", Starting => "starting", Live => "live",
     Stale => "stale");
-// Scorers that are older than the field look prompts up whole.
+// A scorer of release b1fa6af does not send the field, and looks up whole prompts.
 names!(extent, PromptExtent, Unspecified => "whole", Whole => "whole", UntilMedia => "until_media",
     FirstPrompt => "first_prompt");
 
@@ -42,7 +42,7 @@ pub(crate) fn null_if_zero<S: Serializer>(count: &u32, to: S) -> Result<S::Ok, S
     (*count > 0).then_some(count).serialize(to)
 }
 
-/// As text: JSON numbers of many languages end at 2^53.
+/// Writes a hash as text, because many languages read JSON numbers exactly only up to 2^53.
 pub(crate) fn hexadecimal<S: Serializer>(hash: &u64, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(&format_args!("{hash:#018x}"))
 }

@@ -12,7 +12,7 @@ impl v1::KeySample {
         self.encode_to_vec().into()
     }
 
-    /// `None` if the bytes are no sample.
+    /// `None` if the bytes are not a sample.
     #[must_use]
     pub fn decoded(bytes: Bytes) -> Option<Self> {
         Self::decode(bytes).ok()
@@ -20,12 +20,16 @@ impl v1::KeySample {
 
     /// Leaves out the spaces that this version cannot make keys in.
     pub fn key_spaces(&self) -> impl Iterator<Item = KeySpace> {
-        let is_usable = |space: &&v1::Space| {
-            let names = space.lora.iter().chain([&space.model]);
-            (1..=limits::BLOCK_SIZE).contains(&space.block_size)
-                && names.map(String::len).max() <= Some(limits::NAME_BYTES)
-        };
-        let spaces = self.spaces.iter().filter(is_usable);
-        spaces.filter_map(|space| names::space(space.clone()).ok())
+        self.spaces
+            .iter()
+            .filter(|space| is_within_limits(space))
+            .filter_map(|space| names::space(space.clone()).ok())
     }
+}
+
+fn is_within_limits(space: &v1::Space) -> bool {
+    let lora_bytes = space.lora.as_ref().map_or(0, String::len);
+    (1..=limits::BLOCK_SIZE).contains(&space.block_size)
+        && space.model.len() <= limits::NAME_BYTES
+        && lora_bytes <= limits::NAME_BYTES
 }

@@ -1,21 +1,21 @@
-//! The marks of a prompt, packed for [`Decision::marks`](crate::v1::Decision::marks). As messages
-//! they would cost a gateway one percent of its time.
+//! Prompt checkpoints, packed for the field [`Decision::marks`](crate::v1::Decision::marks). As
+//! protobuf messages they would cost a gateway one percent of its time.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-const MARK_BYTES: usize = 20;
+const CHECKPOINT_BYTES: usize = 20;
 
-/// A place in a prompt's JSON, in the order tools, system text, messages. Both hashes differ by
-/// model, adapter and salt.
+/// Hashes at a position in a prompt's JSON, which is read in the order tools, system text,
+/// messages. Both hashes differ by model, adapter and salt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PromptCheckpoint {
-    /// Of all that precedes the mark.
+    /// The hash of everything before the checkpoint.
     pub prefix: u64,
-    /// Of the last bytes before the mark. It differs by tenant too.
+    /// The hash of the last bytes before the checkpoint. It differs by tenant too.
     pub text: u32,
-    /// Bytes before the mark.
+    /// The number of bytes before the checkpoint.
     pub end: u32,
-    /// Of the tool or the message, from 1; otherwise 0.
+    /// The number of the tool or the message, counted from 1. It is 0 in other parts.
     pub number: u16,
     pub part: PromptPart,
     pub ends_part: bool,
@@ -32,21 +32,28 @@ pub enum PromptPart {
 }
 
 impl PromptCheckpoint {
-    pub fn pack(marks: impl ExactSizeIterator<Item = Self>) -> Bytes {
-        let mut packed = Vec::with_capacity(marks.len() * MARK_BYTES);
-        for mark in marks {
-            packed.put_u64_le(mark.prefix);
-            packed.put_u32_le(mark.text);
-            packed.put_u32_le(mark.end);
-            packed.put_u16_le(mark.number);
-            packed.put_slice(&[mark.part as u8, mark.ends_part.into()]);
+    pub fn pack(checkpoints: impl ExactSizeIterator<Item = Self>) -> Bytes {
+        let mut packed = Vec::with_capacity(checkpoints.len() * CHECKPOINT_BYTES);
+        for checkpoint in checkpoints {
+            packed.put_u64_le(checkpoint.prefix);
+            packed.put_u32_le(checkpoint.text);
+            packed.put_u32_le(checkpoint.end);
+            packed.put_u16_le(checkpoint.number);
+            packed.put_slice(&[checkpoint.part as u8, checkpoint.ends_part.into()]);
         }
         packed.into()
     }
 
     #[must_use]
     pub fn unpack(packed: &[u8]) -> Vec<Self> {
-        let mark = |mut bytes: &[u8]| Self {
+        packed
+            .chunks_exact(CHECKPOINT_BYTES)
+            .map(Self::unpack_one)
+            .collect()
+    }
+
+    fn unpack_one(mut bytes: &[u8]) -> Self {
+        Self {
             prefix: bytes.get_u64_le(),
             text: bytes.get_u32_le(),
             end: bytes.get_u32_le(),
@@ -58,7 +65,6 @@ impl PromptCheckpoint {
                 _ => PromptPart::Text,
             },
             ends_part: bytes.get_u8() != 0,
-        };
-        packed.chunks_exact(MARK_BYTES).map(mark).collect()
+        }
     }
 }

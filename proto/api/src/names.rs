@@ -106,7 +106,7 @@ where
     T: Copy,
     W: From<T> + Into<i32>,
 {
-    let has_number = |one: &&T| W::from(**one).into() == value;
+    let has_number = |candidate: &&T| W::from(**candidate).into() == value;
     let found = values.iter().find(has_number).copied();
     found.ok_or(UnknownValue { field, value })
 }
@@ -153,12 +153,14 @@ pub(crate) fn extras(
         UnknownValue { field, value }
     };
     let lookahead = u8::try_from(lookahead).map_err(|_| out_of_range("lookahead", lookahead))?;
+
     let Some(group) = group else {
-        return Ok(match hidden {
-            true => Extras::Hidden,
-            false => Extras::published(lookahead),
-        });
+        if hidden {
+            return Ok(Extras::Hidden);
+        }
+        return Ok(Extras::published(lookahead));
     };
+
     let number = group.number;
     Ok(Extras::Group(CacheGroup {
         number: u16::try_from(number).map_err(|_| out_of_range("group.number", number))?,
@@ -178,6 +180,7 @@ pub(crate) fn space(wire: v1::Space) -> Result<KeySpace, InvalidResponse> {
         block_size: wire.block_size,
         extras: extras(wire.extras_hidden, wire.lookahead, wire.group)?,
     };
+
     let expected = space.scope().0;
     if wire.scope != expected {
         return Err(InvalidResponse::Scope {

@@ -58,8 +58,13 @@ impl v1::AppendResponse {
                 expected: commands,
             });
         }
-        let outcomes = self.outcomes.into_iter().map(TryInto::try_into);
-        Ok((Revision(self.revision), outcomes.collect::<Result<_, _>>()?))
+
+        let outcomes = self
+            .outcomes
+            .into_iter()
+            .map(Outcome::try_from)
+            .collect::<Result<_, _>>()?;
+        Ok((Revision(self.revision), outcomes))
     }
 }
 
@@ -71,14 +76,7 @@ impl TryFrom<v1::Outcome> for Outcome {
             0 => None,
             refused => Some(refusal(refused)?),
         };
-        let cursor = |cursor: v1::Cursor| -> Result<Cursor, InvalidResponse> {
-            Ok(Cursor {
-                incarnation: Incarnation(cursor.incarnation),
-                next: cursor.next,
-                timestamp: Timestamp(cursor.timestamp_us),
-                trust: names::trust(cursor.trust)?,
-            })
-        };
+
         Ok(Self {
             applied: wire.applied,
             duplicates: wire.duplicates,
@@ -92,6 +90,15 @@ impl TryFrom<v1::Outcome> for Outcome {
             cursor: wire.cursor.map(cursor).transpose()?,
         })
     }
+}
+
+fn cursor(wire: v1::Cursor) -> Result<Cursor, InvalidResponse> {
+    Ok(Cursor {
+        incarnation: Incarnation(wire.incarnation),
+        next: wire.next,
+        timestamp: Timestamp(wire.timestamp_us),
+        trust: names::trust(wire.trust)?,
+    })
 }
 
 impl From<Refusal> for v1::Refusal {

@@ -27,7 +27,7 @@ pub struct ScoreQuery {
     pub candidates: Vec<Candidate>,
     /// Above 0: also score this many endpoints that hold the most, and no others.
     pub best_holders: usize,
-    /// Chooses among best holders that hold equally much.
+    /// Breaks ties among the endpoints that `best_holders` adds.
     pub seed: u64,
     /// Weights that differ from the scorer's own.
     pub weights: MediumWeights,

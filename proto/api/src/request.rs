@@ -22,11 +22,18 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             return Err(InvalidQuery::RequestIdTooLong(request.request_id.len()));
         }
         let input = input(request.input)?;
+
         let checked = |wire: Option<_>| wire.map(|wire| estimation(&wire, &input)).transpose();
-        let (estimation, fallback) = (checked(request.estimation)?, checked(request.fallback)?);
-        if estimation.is_some() && request.include_token_ids {
-            return Err(InvalidQuery::TokensWithEstimation);
+        let estimation = checked(request.estimation)?;
+        let mut fallback = checked(request.fallback)?;
+        if estimation.is_some() {
+            if request.include_token_ids {
+                return Err(InvalidQuery::TokensWithEstimation);
+            }
+            // An estimation needs no tokens, so it never falls back.
+            fallback = None;
         }
+
         Ok(Self {
             request_id: request.request_id,
             model: model(request.model, &input)?,
@@ -37,10 +44,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
                 items: items(request.items, &input)?,
             },
             candidates: candidates(&request.candidates)?,
-            best_holders: match request.best_holders as usize {
-                count @ ..=limits::ENDPOINTS => count,
-                count => return Err(InvalidQuery::TooManyHolders(count)),
-            },
+            best_holders: best_holders(request.best_holders)?,
             seed: request.seed,
             weights: weights(request.weights)?,
             limit: limit(request.limit)?,
@@ -48,7 +52,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             include_token_ids: request.include_token_ids,
             include_route_keys: request.include_route_keys,
             estimation,
-            fallback: fallback.filter(|_| estimation.is_none()),
+            fallback,
             held_prefix_only: request.held_prefix_only,
             include_servable: request.include_servable,
             input,
@@ -82,48 +86,62 @@ fn name(field: &'static str, name: String) -> Result<String, InvalidQuery> {
 }
 
 fn input(input: Option<WireInput>) -> Result<Input, InvalidQuery> {
-    let size = |form, size, unit, limit| match size {
-        0 => Err(InvalidQuery::InputEmpty(form)),
-        size if size > limit => Err(InvalidQuery::InputTooLarge {
+    Ok(match input.ok_or(InvalidQuery::InputMissing)? {
+        WireInput::Text(text) if text.is_empty() => return Err(InvalidQuery::InputEmpty("text")),
+        WireInput::Text(text) => Input::Text(text),
+        WireInput::Chat(json) => Input::Chat(body("chat", json)?),
+        WireInput::Completion(json) => Input::Completion(body("completion", json)?),
+        WireInput::Responses(json) => Input::Responses(body("responses", json)?),
+        WireInput::Messages(json) => Input::Messages(body("messages", json)?),
+        WireInput::Tokens(tokens) => {
+            check_size("tokens", tokens.ids.len(), "tokens", limits::TOKENS)?;
+            Input::Tokens(tokens.ids)
+        }
+        WireInput::TokenIdsLe(bytes) => Input::Tokens(little_endian_ids(&bytes)?),
+        WireInput::Keys(keys) => {
+            check_size("keys", keys.values.len(), "keys", limits::KEYS)?;
+            Input::Keys(key_list(keys)?)
+        }
+    })
+}
+
+/// Texts and bodies have no limit here, because a scorer bounds them by its own setting.
+fn body(form: &'static str, json: Bytes) -> Result<Bytes, InvalidQuery> {
+    if json.is_empty() {
+        return Err(InvalidQuery::InputEmpty(form));
+    }
+    Ok(json_in_utf8(json))
+}
+
+fn check_size(
+    form: &'static str,
+    size: usize,
+    unit: &'static str,
+    limit: usize,
+) -> Result<(), InvalidQuery> {
+    if size == 0 {
+        return Err(InvalidQuery::InputEmpty(form));
+    }
+    if size > limit {
+        return Err(InvalidQuery::InputTooLarge {
             form,
             size,
             unit,
             limit,
-        }),
-        _ => Ok(()),
-    };
-    // A scorer bounds texts and bodies by its own setting.
-    let sized = |form, body: Bytes| {
-        size(form, body.len(), "bytes", usize::MAX)?;
-        Ok(json_in_utf8(body))
-    };
-    Ok(match input.ok_or(InvalidQuery::InputMissing)? {
-        WireInput::Text(text) => {
-            size("text", text.len(), "bytes", usize::MAX)?;
-            Input::Text(text)
-        }
-        WireInput::Chat(body) => Input::Chat(sized("chat", body)?),
-        WireInput::Completion(body) => Input::Completion(sized("completion", body)?),
-        WireInput::Responses(body) => Input::Responses(sized("responses", body)?),
-        WireInput::Messages(body) => Input::Messages(sized("messages", body)?),
-        WireInput::Tokens(tokens) => {
-            size("tokens", tokens.ids.len(), "tokens", limits::TOKENS)?;
-            Input::Tokens(tokens.ids)
-        }
-        WireInput::TokenIdsLe(bytes) => {
-            let count = bytes.len().div_ceil(ID_BYTES);
-            size("token_ids_le", count, "tokens", limits::TOKENS)?;
-            let (ids, rest) = bytes.as_chunks::<ID_BYTES>();
-            if !rest.is_empty() {
-                return Err(InvalidQuery::TokenBytes(bytes.len()));
-            }
-            Input::Tokens(ids.iter().map(|id| TokenId::from_le_bytes(*id)).collect())
-        }
-        WireInput::Keys(keys) => {
-            size("keys", keys.values.len(), "keys", limits::KEYS)?;
-            Input::Keys(key_list(keys)?)
-        }
-    })
+        });
+    }
+    Ok(())
+}
+
+fn little_endian_ids(bytes: &[u8]) -> Result<Vec<TokenId>, InvalidQuery> {
+    let count = bytes.len().div_ceil(ID_BYTES);
+    check_size("token_ids_le", count, "tokens", limits::TOKENS)?;
+
+    let (ids, rest) = bytes.as_chunks::<ID_BYTES>();
+    if !rest.is_empty() {
+        return Err(InvalidQuery::TokenBytes(bytes.len()));
+    }
+    Ok(ids.iter().map(|id| TokenId::from_le_bytes(*id)).collect())
 }
 
 fn key_list(keys: v1::BlockKeys) -> Result<KeyList, InvalidQuery> {
@@ -133,20 +151,23 @@ fn key_list(keys: v1::BlockKeys) -> Result<KeyList, InvalidQuery> {
         Form::Local => KeyForm::Local,
         Form::Unspecified => return Err(InvalidQuery::KeyForm(keys.form)),
     };
+
     if keys.block_size == 0 && form == KeyForm::Key {
         return Err(InvalidQuery::BlockSizeMissing);
     }
     if keys.block_size > limits::BLOCK_SIZE {
         return Err(InvalidQuery::BlockSizeTooLarge(keys.block_size));
     }
-    let blocks = keys.values.len() as u64 * u64::from(keys.block_size);
-    if keys.prompt_tokens != 0 && u64::from(keys.prompt_tokens) < blocks {
+
+    let tokens_in_blocks = keys.values.len() as u64 * u64::from(keys.block_size);
+    if keys.prompt_tokens != 0 && u64::from(keys.prompt_tokens) < tokens_in_blocks {
         return Err(InvalidQuery::PromptTooShort {
             prompt_tokens: keys.prompt_tokens,
             blocks: keys.values.len(),
             block_size: keys.block_size,
         });
     }
+
     Ok(KeyList {
         values: keys.values,
         form,
@@ -167,8 +188,11 @@ fn salt(salt: Option<String>, input: &Input) -> Result<Option<CacheSalt>, Invali
 }
 
 fn items(items: Vec<v1::MediaItem>, input: &Input) -> Result<Vec<MediaItem>, InvalidQuery> {
+    if items.is_empty() {
+        return Ok(Vec::new());
+    }
+
     match input {
-        _ if items.is_empty() => return Ok(Vec::new()),
         Input::Tokens(_) => {}
         Input::Keys(_) => return Err(InvalidQuery::NotWithKeys("items")),
         other => return Err(InvalidQuery::ItemsNotWith(other.kind())),
@@ -176,6 +200,7 @@ fn items(items: Vec<v1::MediaItem>, input: &Input) -> Result<Vec<MediaItem>, Inv
     if items.len() > limits::ITEMS {
         return Err(InvalidQuery::TooManyItems(items.len()));
     }
+
     let mut items = items
         .into_iter()
         .enumerate()
@@ -194,6 +219,7 @@ fn item(index: usize, item: v1::MediaItem) -> Result<MediaItem, InvalidQuery> {
             expected,
         })
     };
+
     let bytes = item.identifier.len();
     if bytes == 0 || bytes > limits::IDENTIFIER_BYTES {
         return wrong("identifier", bytes as u64, "1 to 512 bytes");
@@ -208,6 +234,7 @@ fn item(index: usize, item: v1::MediaItem) -> Result<MediaItem, InvalidQuery> {
             "an item that ends before 2^32 tokens",
         );
     }
+
     Ok(MediaItem {
         identifier: item.identifier,
         offset: item.offset,
@@ -219,11 +246,20 @@ fn candidates(names: &[String]) -> Result<Vec<Candidate>, InvalidQuery> {
     if names.len() > limits::CANDIDATES {
         return Err(InvalidQuery::TooManyCandidates(names.len()));
     }
+
     let parse = |(index, name): (usize, &String)| {
         name.parse()
             .map_err(|error| InvalidQuery::Candidate { index, error })
     };
     names.iter().enumerate().map(parse).collect()
+}
+
+fn best_holders(count: u32) -> Result<usize, InvalidQuery> {
+    let count = count as usize;
+    if count > limits::ENDPOINTS {
+        return Err(InvalidQuery::TooManyHolders(count));
+    }
+    Ok(count)
 }
 
 fn weights(weights: Option<MediumWeights>) -> Result<MediumWeights, InvalidQuery> {
@@ -253,16 +289,27 @@ fn estimation(wire: &v1::Estimation, input: &Input) -> Result<Estimation, Invali
     if !input.is_body() && !matches!(input, Input::Text(_)) {
         return Err(InvalidQuery::EstimationNotWith(input.kind()));
     }
+
     let or_default = |part, given: u32, default, limit: u32| match given {
         0 => Ok(default),
         seen if seen > limit => Err(InvalidQuery::Estimation { part, seen, limit }),
         seen => Ok(seen),
     };
     let default = Estimation::default();
-    let (bytes, blocks) = (limits::BLOCK_SIZE, limits::TEXT_BLOCKS);
+
     Ok(Estimation {
-        block_bytes: or_default("block_bytes", wire.block_bytes, default.block_bytes, bytes)?,
-        max_blocks: or_default("max_blocks", wire.max_blocks, default.max_blocks, blocks)?,
+        block_bytes: or_default(
+            "block_bytes",
+            wire.block_bytes,
+            default.block_bytes,
+            limits::BLOCK_SIZE,
+        )?,
+        max_blocks: or_default(
+            "max_blocks",
+            wire.max_blocks,
+            default.max_blocks,
+            limits::TEXT_BLOCKS,
+        )?,
     })
 }
 

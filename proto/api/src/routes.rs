@@ -54,6 +54,7 @@ pub struct RemoveEndpoint {
 impl RouteEndpoint {
     /// Validates both parts as for an [`Endpoint`]. An empty cluster becomes `None`.
     pub fn new(cluster: &str, address: &str) -> Result<Self, EndpointError> {
+        // An `Endpoint` needs a cluster. Any valid name serves to check the address.
         let stand_in = if cluster.is_empty() { "own" } else { cluster };
         let endpoint = Endpoint::new(stand_in, address)?.canonical();
         Ok(Self {
@@ -91,11 +92,13 @@ impl TryFrom<v1::RecordRouteRequest> for RecordRoute {
 
     fn try_from(request: v1::RecordRouteRequest) -> Result<Self, Self::Error> {
         let endpoint = RouteEndpoint::new(&request.cluster, &request.address)?;
-        match request.keys.len() {
-            0 => return Err(InvalidRoute::KeysEmpty),
-            count if count > limits::ROUTE_KEYS => return Err(InvalidRoute::TooManyKeys(count)),
-            _ => {}
+        if request.keys.is_empty() {
+            return Err(InvalidRoute::KeysEmpty);
         }
+        if request.keys.len() > limits::ROUTE_KEYS {
+            return Err(InvalidRoute::TooManyKeys(request.keys.len()));
+        }
+
         Ok(Self {
             endpoint,
             rank: Rank(request.rank),
@@ -107,8 +110,10 @@ impl TryFrom<v1::RecordRouteRequest> for RecordRoute {
 }
 
 fn claim(request: &v1::RecordRouteRequest) -> Result<RouteClaim, InvalidRoute> {
-    let (lifetime_ms, capacity) = (request.lifetime_ms, request.capacity);
+    let lifetime_ms = request.lifetime_ms;
+    let capacity = request.capacity;
     let kind = names::route_kind(request.kind).map_err(|kind| InvalidRoute::Kind(kind.value))?;
+
     match kind {
         RouteKind::Speculative => match lifetime_ms {
             1..=limits::ROUTE_LIFETIME_MS => Ok(RouteClaim::Speculative {

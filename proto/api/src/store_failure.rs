@@ -104,6 +104,7 @@ impl From<InvalidBatch> for StoreFailure {
 impl From<StoreFailure> for Status {
     fn from(failure: StoreFailure) -> Self {
         let mut status = Self::new(failure.code(), failure.to_string());
+
         let metadata = status.metadata_mut();
         match failure {
             StoreFailure::Invalid { field, .. } => {
@@ -133,6 +134,7 @@ impl From<StoreFailure> for Status {
             StoreFailure::Closed { .. } => put(metadata, REASON, "closed"),
             StoreFailure::Busy { .. } | StoreFailure::Unavailable { .. } => {}
         }
+
         status
     }
 }
@@ -149,6 +151,7 @@ impl From<&Status> for StoreFailure {
         let get = |key| status.metadata().get(key)?.to_str().ok();
         let number = |key| get(key).and_then(|text| text.parse::<u64>().ok());
         let message = || status.message().to_owned();
+
         match (status.code(), get(REASON)) {
             (Code::FailedPrecondition, Some("not-leader")) => Self::NotLeader {
                 leader: get(LEADER)
@@ -186,10 +189,12 @@ fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
-    let plain = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || ".-_:[]".contains(character);
     !host.is_empty()
         && host.len() <= limits::HOST_BYTES
-        && host.chars().all(plain)
+        && host.chars().all(is_allowed)
         && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 

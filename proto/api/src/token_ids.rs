@@ -34,12 +34,14 @@ impl prost::Message for TokenIds {
         if tag != IDS {
             return encoding::skip_field(wire_type, tag, buf, ctx);
         }
+
         if wire_type == WireType::LengthDelimited
             && let Some(consumed) = packed_run(buf.chunk(), &mut self.ids)
         {
             buf.advance(consumed);
             return Ok(());
         }
+
         // The run is split across chunks, unpacked or malformed. Nothing was consumed yet.
         uint32::merge_repeated(wire_type, &mut self.ids, buf, ctx)
     }
@@ -59,6 +61,7 @@ fn packed_run(bytes: &[u8], ids: &mut Vec<u32>) -> Option<usize> {
     let mut rest = bytes;
     let length = usize::try_from(encoding::decode_varint(&mut rest).ok()?).ok()?;
     let run = rest.get(..length)?;
+
     let before = ids.len();
     if varints::append(run, ids).is_none() {
         ids.truncate(before);

@@ -19,25 +19,27 @@ const NUMBER_BYTES: [u32; 8] = [0, 0xff, 0xffff, 0xff_ffff, u32::MAX, 0, 0, 0];
 /// some. A number beyond 32 bits is truncated, as protobuf specifies.
 pub(crate) fn append(run: &[u8], ids: &mut Vec<u32>) -> Option<()> {
     ids.reserve(count(run));
-    let mut at = 0;
+    let mut offset = 0;
     let mut numbers = [0; BLOCK];
+
     // The chunk is longer than a block, so that a whole word can be read at every number.
-    while let Some(bytes) = run.get(at..).and_then(|rest| rest.first_chunk()) {
+    while let Some(bytes) = run.get(offset..).and_then(|rest| rest.first_chunk()) {
         match decode_block(bytes, &mut numbers) {
             Some((found, length)) => {
                 ids.extend_from_slice(found);
-                at += length;
+                offset += length;
             }
             None => {
-                let end = at + BLOCK;
-                while at < end {
-                    at += append_one(&run[at..], ids)?;
+                let end = offset + BLOCK;
+                while offset < end {
+                    offset += append_one(&run[offset..], ids)?;
                 }
             }
         }
     }
-    while at < run.len() {
-        at += append_one(&run[at..], ids)?;
+
+    while offset < run.len() {
+        offset += append_one(&run[offset..], ids)?;
     }
     Some(())
 }
@@ -46,8 +48,9 @@ pub(crate) fn append(run: &[u8], ids: &mut Vec<u32>) -> Option<()> {
 fn count(run: &[u8]) -> usize {
     // A part's sum fits into a byte, so one instruction can count many bytes.
     let parts = run.chunks(255);
-    let others = |part: &[u8]| part.iter().map(|byte| byte >> 7).sum::<u8>();
-    run.len() - parts.map(|part| usize::from(others(part))).sum::<usize>()
+    let high_bits = |part: &[u8]| part.iter().map(|byte| byte >> 7).sum::<u8>();
+    let continuation_bytes: usize = parts.map(|part| usize::from(high_bits(part))).sum();
+    run.len() - continuation_bytes
 }
 
 /// Appends the first number, of any length, and returns its length in bytes.
@@ -65,19 +68,28 @@ fn decode_block<'n>(
     numbers: &'n mut [u32; BLOCK],
 ) -> Option<(&'n [u32], usize)> {
     let mut ends = last_bytes(block);
-    let (mut start, mut count, mut excess) = (0, 0, 0);
+    let mut start = 0;
+    let mut count = 0;
+    // This value reaches `SHORT` if any number is too long, which spares a branch for each number.
+    let mut excess = 0;
+
     while ends != 0 {
         let end = ends.trailing_zeros() as usize + 1;
         ends &= ends - 1;
         let length = end - start;
         excess |= length - 1;
+
+        // The remainders change no index of a valid block. They spare the bounds checks.
         let bytes = block[start % BLOCK..].first_chunk()?;
         let number = u32::from_le_bytes(*bytes) & NUMBER_BYTES[length % 8];
         // Pack the seven payload bits of each byte, first in pairs, then all four.
         let twos = number & 0x007f_007f | (number & 0x7f00_7f00) >> 1;
         numbers[count % BLOCK] = twos & 0x3fff | twos >> 16 << 14;
-        (start, count) = (end, count + 1);
+
+        start = end;
+        count += 1;
     }
+
     let found = numbers.get(..count)?;
     (count > 0 && excess < SHORT).then_some((found, start))
 }

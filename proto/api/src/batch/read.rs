@@ -52,24 +52,29 @@ pub(super) fn list<W, T>(
 }
 
 pub(super) fn command(wire: v1::Command) -> Result<Command, InvalidBatch> {
-    let command = wire.command;
-    let (field, read) = match command.ok_or_else(|| InvalidBatch::of("command", MISSING))? {
-        WireCommand::Events(wire) => ("events", events(wire)),
-        WireCommand::Gap(wire) => ("gap", gap(wire)),
-        WireCommand::Reset(wire) => ("reset", reset(wire)),
-        WireCommand::EndpointRemoved(wire) => {
-            let endpoint = Endpoint::new(&wire.cluster, &wire.address);
-            let endpoint = endpoint.map_err(|error| InvalidBatch::of("endpoint_removed", error))?;
-            let rank = wire.rank.map(Rank);
-            return Ok(Command::EndpointRemoved { endpoint, rank });
-        }
-        WireCommand::RouteRecorded(wire) => ("route_recorded", route_recorded(wire)),
-        WireCommand::Expire(wire) => {
-            let until = Timestamp(wire.until_us);
-            return Ok(Command::Expire { until });
-        }
+    let Some(command) = wire.command else {
+        return Err(InvalidBatch::of("command", MISSING));
     };
-    read.map_err(|error| error.within(field))
+
+    match command {
+        WireCommand::Events(wire) => within("events", events(wire)),
+        WireCommand::Gap(wire) => within("gap", gap(wire)),
+        WireCommand::Reset(wire) => within("reset", reset(wire)),
+        WireCommand::EndpointRemoved(wire) => Ok(Command::EndpointRemoved {
+            endpoint: Endpoint::new(&wire.cluster, &wire.address)
+                .map_err(|error| InvalidBatch::of("endpoint_removed", error))?,
+            rank: wire.rank.map(Rank),
+        }),
+        WireCommand::RouteRecorded(wire) => within("route_recorded", route_recorded(wire)),
+        WireCommand::Expire(wire) => Ok(Command::Expire {
+            until: Timestamp(wire.until_us),
+        }),
+    }
+}
+
+/// Prefixes the path in an error with `field`.
+fn within<T>(field: &str, result: Result<T, InvalidBatch>) -> Result<T, InvalidBatch> {
+    result.map_err(|error| error.within(field))
 }
 
 fn events(wire: v1::Events) -> Result<Command, InvalidBatch> {
@@ -97,11 +102,13 @@ fn reset(wire: v1::Reset) -> Result<Command, InvalidBatch> {
 }
 
 fn route_recorded(wire: v1::RouteRecorded) -> Result<Command, InvalidBatch> {
-    let (found, max) = (wire.keys.len(), limits::ROUTE_KEYS);
+    let found = wire.keys.len();
+    let max = limits::ROUTE_KEYS;
     if found > max {
         let problem = format!("{found} elements; at most {max} are allowed");
         return Err(InvalidBatch::of("keys", problem));
     }
+
     Ok(Command::RouteRecorded(RouteRecorded {
         publisher: publisher(wire.publisher)?,
         kind: names::route_kind(wire.kind)?,
@@ -114,12 +121,13 @@ fn route_recorded(wire: v1::RouteRecorded) -> Result<Command, InvalidBatch> {
 
 fn publisher(name: Option<v1::PublisherName>) -> Result<Publisher, InvalidBatch> {
     let name = name.ok_or_else(|| InvalidBatch::of("publisher", MISSING))?;
-    let publisher = names::publisher(&name.cluster, &name.address, name.rank);
-    publisher.map_err(|error| InvalidBatch::of("publisher", error))
+    names::publisher(&name.cluster, &name.address, name.rank)
+        .map_err(|error| InvalidBatch::of("publisher", error))
 }
 
 fn name(field: &str, name: String) -> Result<String, InvalidBatch> {
-    let (bytes, max) = (name.len(), limits::STORED_NAME_BYTES);
+    let bytes = name.len();
+    let max = limits::STORED_NAME_BYTES;
     if bytes > max {
         let problem = format!("{bytes} bytes; at most {max} are allowed");
         return Err(InvalidBatch::of(field, problem));
@@ -138,46 +146,52 @@ fn space(wire: v1::Space) -> Result<KeySpace, InvalidBatch> {
 }
 
 fn message(wire: v1::EngineMessage) -> Result<Message, InvalidBatch> {
-    let stream = match wire.stream.len() {
-        0 => None,
-        length => Some(wire.stream.try_into().map(StreamId).map_err(|_| {
-            let problem = format!("{length} bytes; 16, or none, are expected");
-            InvalidBatch::of("stream", problem)
-        })?),
-    };
     Ok(Message {
         sequence: wire.sequence,
         timestamp: Timestamp(wire.timestamp_us),
-        stream,
+        stream: stream_id(&wire.stream)?,
         changes: list("changes", wire.changes, change)?,
     })
 }
 
-fn change(wire: v1::Change) -> Result<Change, InvalidBatch> {
-    let change = wire.change;
-    let (field, read) = match change.ok_or_else(|| InvalidBatch::of("change", MISSING))? {
-        WireChange::Stored(wire) => ("stored", stored(wire)),
-        WireChange::StoredByHash(wire) => ("stored_by_hash", stored_by_hash(wire)),
-        WireChange::Removed(wire) => ("removed", removed(wire)),
-        WireChange::Cleared(wire) => ("cleared", cleared(wire)),
-        WireChange::GroupExcluded(wire) => {
-            let group = number16("group", wire.group);
-            let change = group.map(|group| Change::GroupExcluded { group });
-            ("group_excluded", change)
-        }
-        WireChange::Unreadable(_) => return Ok(Change::Unreadable),
+fn stream_id(bytes: &[u8]) -> Result<Option<StreamId>, InvalidBatch> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+
+    let Ok(id) = bytes.try_into() else {
+        let problem = format!("{} bytes; 16, or none, are expected", bytes.len());
+        return Err(InvalidBatch::of("stream", problem));
     };
-    read.map_err(|error| error.within(field))
+    Ok(Some(StreamId(id)))
+}
+
+fn change(wire: v1::Change) -> Result<Change, InvalidBatch> {
+    let Some(change) = wire.change else {
+        return Err(InvalidBatch::of("change", MISSING));
+    };
+
+    match change {
+        WireChange::Stored(wire) => within("stored", stored(wire)),
+        WireChange::StoredByHash(wire) => within("stored_by_hash", stored_by_hash(wire)),
+        WireChange::Removed(wire) => within("removed", removed(wire)),
+        WireChange::Cleared(wire) => within("cleared", cleared(wire)),
+        WireChange::GroupExcluded(wire) => Ok(Change::GroupExcluded {
+            group: within("group_excluded", number16("group", wire.group))?,
+        }),
+        WireChange::Unreadable(_) => Ok(Change::Unreadable),
+    }
 }
 
 fn stored(wire: v1::Stored) -> Result<Change, InvalidBatch> {
-    let (found, expected) = (wire.locals.len(), wire.hashes.len());
+    let found = wire.locals.len();
+    let expected = wire.hashes.len();
     if found != expected {
         let problem = format!("{found} elements; as many as hashes are expected, {expected}");
         return Err(InvalidBatch::of("locals", problem));
     }
-    let blocks = wire.hashes.into_iter().zip(wire.locals);
-    let blocks = blocks.map(|(hash, local)| StoredBlock {
+
+    let blocks = std::iter::zip(wire.hashes, wire.locals).map(|(hash, local)| StoredBlock {
         hash: EngineHash(hash),
         local: LocalHash(local),
     });
@@ -210,7 +224,7 @@ fn removed(wire: v1::Removed) -> Result<Change, InvalidBatch> {
 fn cleared(wire: v1::Cleared) -> Result<Change, InvalidBatch> {
     let medium = match wire.medium {
         0 => None,
-        some => Some(names::medium(some)?),
+        number => Some(names::medium(number)?),
     };
     Ok(Change::Cleared { medium })
 }

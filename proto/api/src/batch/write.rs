@@ -1,6 +1,6 @@
 //! Commands as protobuf messages.
 
-use proto_model::{Change, Command, EngineHash, Medium, Message};
+use proto_model::{Change, Command, EngineHash, EventsCommand, Medium, Message, RouteRecorded};
 
 use crate::v1;
 use crate::v1::change::Change as WireChange;
@@ -9,12 +9,7 @@ use crate::v1::command::Command as WireCommand;
 impl From<&Command> for v1::Command {
     fn from(command: &Command) -> Self {
         let command = match command {
-            Command::Events(events) => WireCommand::Events(v1::Events {
-                publisher: Some((&events.publisher).into()),
-                model: events.model.clone(),
-                spaces: events.spaces.iter().map(Into::into).collect(),
-                messages: events.messages.iter().map(Into::into).collect(),
-            }),
+            Command::Events(command) => WireCommand::Events(events(command)),
             Command::Gap {
                 publisher,
                 incarnation,
@@ -38,22 +33,36 @@ impl From<&Command> for v1::Command {
                     rank: rank.map(|rank| rank.0),
                 })
             }
-            Command::RouteRecorded(route) => WireCommand::RouteRecorded(v1::RouteRecorded {
-                publisher: Some((&route.publisher).into()),
-                kind: v1::RouteKind::from(route.kind).into(),
-                recorded_at_us: route.recorded_at.0,
-                // 0 would mean that the route never expires.
-                expires_at_us: route.expires_at.map_or(0, |at| at.0.max(1)),
-                capacity: route.capacity,
-                keys: route.keys.iter().map(|key| key.0).collect(),
-            }),
+            Command::RouteRecorded(route) => WireCommand::RouteRecorded(route_recorded(route)),
             Command::Expire { until } => WireCommand::Expire(v1::Expire { until_us: until.0 }),
             // Only a store itself appends it. A node refuses the empty command.
             Command::Configure { .. } => return Self::default(),
         };
+
         Self {
             command: Some(command),
         }
+    }
+}
+
+fn events(events: &EventsCommand) -> v1::Events {
+    v1::Events {
+        publisher: Some((&events.publisher).into()),
+        model: events.model.clone(),
+        spaces: events.spaces.iter().map(Into::into).collect(),
+        messages: events.messages.iter().map(Into::into).collect(),
+    }
+}
+
+fn route_recorded(route: &RouteRecorded) -> v1::RouteRecorded {
+    v1::RouteRecorded {
+        publisher: Some((&route.publisher).into()),
+        kind: v1::RouteKind::from(route.kind).into(),
+        recorded_at_us: route.recorded_at.0,
+        // 0 would mean that the route never expires.
+        expires_at_us: route.expires_at.map_or(0, |expiry| expiry.0.max(1)),
+        capacity: route.capacity,
+        keys: route.keys.iter().map(|key| key.0).collect(),
     }
 }
 
@@ -114,6 +123,7 @@ impl From<&Change> for v1::Change {
             }),
             Change::Unreadable => WireChange::Unreadable(v1::Unreadable {}),
         };
+
         Self {
             change: Some(change),
         }
