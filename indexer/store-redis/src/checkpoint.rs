@@ -1,7 +1,7 @@
 //! Writes checkpoints: the whole state in pieces, then one script activates it.
 //!
-//! Only the holder of the lease writes. The script fails if the lease was lost or the server
-//! is another one. Pieces of a failed checkpoint expire.
+//! Only the process with the lease writes. The script fails if the lease was lost or the server
+//! has changed. Pieces of a failed checkpoint expire.
 //!
 //! The activating script persists the pieces, trims the stream and removes the previous checkpoint.
 //! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::error::LinkError;
-use crate::link::{Link, ScriptReply};
+use crate::link::{Link, ScriptReply, millis};
 use crate::master::Master;
 use crate::metrics::{RedisMetrics, set};
 use crate::settings::{CheckpointSettings, RedisSettings};
@@ -41,9 +41,10 @@ pub(crate) fn is_overdue(
 ) -> bool {
     let grown = total.saturating_sub(last_total);
     let due = settings.stream_bytes_min.max(last_bytes);
-    let most = settings.stream_bytes_max.max(last_bytes.saturating_mul(2));
-    // Halfway between due and the limit at which appends are refused.
-    grown > due + most.saturating_sub(due) / 2
+    let limit = settings.stream_bytes_max.max(last_bytes.saturating_mul(2));
+
+    // The threshold is halfway between `due` and the limit at which appends are refused.
+    grown > due + limit.saturating_sub(due) / 2
 }
 
 /// Starts checkpoints when they are due, one at a time.
@@ -52,7 +53,7 @@ pub(crate) struct Checkpointer {
     metrics: RedisMetrics,
     keys: Keys,
     link: Link,
-    /// Identifies this process as the lease's holder.
+    /// Identifies this process in the lease.
     token: String,
     running: Option<JoinHandle<()>>,
     /// The earliest next attempt, after a failure or while another process has the lease.
@@ -84,19 +85,20 @@ impl Checkpointer {
         last_bytes: u64,
         needs_reference: bool,
     ) {
-        let busy = self
+        let is_running = self
             .running
             .as_ref()
             .is_some_and(|task| !task.is_finished());
-        let early = self
+        let is_too_early = self
             .not_before
             .lock()
             .is_some_and(|not_before| Instant::now() < not_before);
         let is_due = is_due(&self.settings.checkpoint, total, last_total, last_bytes)
-            || needs_reference && history.configuration().is_some();
-        if busy || early || !is_due {
+            || (needs_reference && history.configuration().is_some());
+        if is_running || is_too_early || !is_due {
             return;
         }
+
         let (revision, state) = history.state();
         let writer = CheckpointWriter {
             keys: self.keys.clone(),
@@ -105,30 +107,19 @@ impl Checkpointer {
             token: self.token.clone(),
             epoch: epoch.to_owned(),
             revision,
-            hash: state.fingerprint().map(|it| it.hash),
+            hash: state.fingerprint().map(|fingerprint| fingerprint.hash),
             total,
         };
-        let (metrics, not_before) = (self.metrics.clone(), Arc::clone(&self.not_before));
+
+        let metrics = self.metrics.clone();
+        let not_before = Arc::clone(&self.not_before);
         let pause = self.settings.checkpoint.lease / 2;
         self.running = Some(tokio::spawn(async move {
-            match writer.write(state).await {
-                Ok(CheckpointOutcome::Activated { bytes }) => {
-                    metrics.checkpoints.inc();
-                    set(&metrics.checkpoint_bytes, bytes);
-                    tracing::info!(revision = revision.0, bytes, "checkpoint written");
-                    return;
-                }
-                Ok(CheckpointOutcome::AnotherHasLease) => {}
-                Ok(CheckpointOutcome::Abandoned { why }) => {
-                    metrics.checkpoint_errors.inc();
-                    tracing::info!(why, "a checkpoint was given up");
-                }
-                Err(error) => {
-                    metrics.checkpoint_errors.inc();
-                    tracing::warn!(%error, "a checkpoint could not be written");
-                }
+            let outcome = writer.write(state).await;
+            report(&outcome, revision, &metrics);
+            if !matches!(outcome, Ok(CheckpointOutcome::Activated { .. })) {
+                *not_before.lock() = Some(Instant::now() + pause);
             }
-            *not_before.lock() = Some(Instant::now() + pause);
         }));
     }
 }
@@ -137,6 +128,30 @@ impl Drop for Checkpointer {
     fn drop(&mut self) {
         if let Some(task) = &self.running {
             task.abort();
+        }
+    }
+}
+
+/// Counts and logs the end of an attempt.
+fn report(
+    outcome: &Result<CheckpointOutcome, LinkError>,
+    revision: Revision,
+    metrics: &RedisMetrics,
+) {
+    match outcome {
+        Ok(CheckpointOutcome::Activated { bytes }) => {
+            metrics.checkpoints.inc();
+            set(&metrics.checkpoint_bytes, *bytes);
+            tracing::info!(revision = revision.0, bytes, "checkpoint written");
+        }
+        Ok(CheckpointOutcome::AnotherHasLease) => {}
+        Ok(CheckpointOutcome::Abandoned { why }) => {
+            metrics.checkpoint_errors.inc();
+            tracing::info!(why, "a checkpoint was given up");
+        }
+        Err(error) => {
+            metrics.checkpoint_errors.inc();
+            tracing::warn!(%error, "a checkpoint could not be written");
         }
     }
 }
@@ -173,21 +188,29 @@ const LEASE_LOST: CheckpointOutcome = CheckpointOutcome::Abandoned {
     why: "the lease was lost",
 };
 
+/// The keys of one checkpoint.
+#[derive(Clone, Copy)]
+struct Pieces {
+    /// The checkpoint's number.
+    number: u64,
+    count: u64,
+}
+
 impl CheckpointWriter {
     async fn write(&self, state: State) -> Result<CheckpointOutcome, LinkError> {
-        let mut lease = self.lease(true).await?;
-        let number = lease.number()?;
-        if number == 0 {
+        let Some((number, previous)) = self.acquire_lease().await? else {
             return Ok(CheckpointOutcome::AnotherHasLease);
-        }
-        let before = (lease.number()?, lease.number()?);
-        let (made, mut pieces) = mpsc::channel(PIECES_AHEAD);
+        };
+
+        let (sender, mut pieces) = mpsc::channel(PIECES_AHEAD);
         let size = self.settings.checkpoint.piece_bytes;
         let encoding =
-            tokio::task::spawn_blocking(move || encode_pieces(&state, number, size, &made));
-        let (mut count, mut bytes) = (0, 0);
-        let renew = self.settings.checkpoint.lease / 3;
-        let mut renewed = Instant::now();
+            tokio::task::spawn_blocking(move || encode_pieces(&state, number, size, &sender));
+
+        let mut count = 0;
+        let mut bytes = 0;
+        let renewal_interval = self.settings.checkpoint.lease / 3;
+        let mut renewed_at = Instant::now();
         while let Some(piece) = pieces.recv().await {
             bytes += piece.len() as u64;
             let mut set = redis::cmd("SET");
@@ -195,53 +218,78 @@ impl CheckpointWriter {
             set.arg("EX").arg(PIECE_SECONDS);
             self.link.command::<()>(&set).await?;
             count += 1;
-            if renewed.elapsed() > renew {
-                if self.lease(false).await?.number()? == 0 {
+
+            if renewed_at.elapsed() > renewal_interval {
+                if !self.renew_lease().await? {
                     return Ok(LEASE_LOST);
                 }
-                renewed = Instant::now();
+                renewed_at = Instant::now();
             }
         }
-        let made = encoding.await;
-        made.map_err(|error| LinkError::Redis(error.to_string()))??;
-        if self.lease(false).await?.number()? == 0 {
+        encoding
+            .await
+            .map_err(|error| LinkError::Redis(error.to_string()))??;
+
+        if !self.renew_lease().await? {
             return Ok(LEASE_LOST);
         }
-        self.activate(number, count, bytes, before).await
+        self.activate(Pieces { number, count }, bytes, previous)
+            .await
     }
 
-    /// Takes or renews the lease; the reply begins with 0 if another process holds it. With
-    /// `numbered`, the reply is a new checkpoint number, then the active checkpoint's number and
-    /// piece count.
-    async fn lease(&self, numbered: bool) -> Result<ScriptReply, LinkError> {
+    /// Returns a number for the new checkpoint, and the pieces of the active one. `None` if another
+    /// process has the lease.
+    async fn acquire_lease(&self) -> Result<Option<(u64, Pieces)>, LinkError> {
+        let mut reply = self.run_lease_script(true).await?;
+        let number = reply.number()?;
+        if number == 0 {
+            return Ok(None);
+        }
+
+        let active = Pieces {
+            number: reply.number()?,
+            count: reply.number()?,
+        };
+        Ok(Some((number, active)))
+    }
+
+    /// Returns `false` if another process has the lease.
+    async fn renew_lease(&self) -> Result<bool, LinkError> {
+        let mut reply = self.run_lease_script(false).await?;
+        Ok(reply.number()? != 0)
+    }
+
+    async fn run_lease_script(&self, wants_number: bool) -> Result<ScriptReply, LinkError> {
         let mut invocation = LEASE.prepare_invoke();
         invocation.key(self.keys.lease()).key(self.keys.meta());
-        let lasts = u64::try_from(self.settings.checkpoint.lease.as_millis());
-        invocation.arg(&self.token).arg(lasts.unwrap_or(u64::MAX));
-        invocation.arg(u8::from(numbered));
+        invocation
+            .arg(&self.token)
+            .arg(millis(self.settings.checkpoint.lease));
+        invocation.arg(u8::from(wants_number));
         self.link.script(&mut invocation).await
     }
 
     async fn activate(
         &self,
-        number: u64,
-        count: u64,
+        new: Pieces,
         bytes: u64,
-        (before, pieces_before): (u64, u64),
+        previous: Pieces,
     ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
         invocation.key(self.keys.lease()).key(self.keys.loading());
-        for index in 0..count {
-            invocation.key(self.keys.piece(number, index));
+        for index in 0..new.count {
+            invocation.key(self.keys.piece(new.number, index));
         }
-        for index in 0..pieces_before {
-            invocation.key(self.keys.piece(before, index));
+        for index in 0..previous.count {
+            invocation.key(self.keys.piece(previous.number, index));
         }
-        invocation.arg(&self.token).arg(&self.epoch).arg(number);
+
+        invocation.arg(&self.token).arg(&self.epoch).arg(new.number);
         invocation.arg(self.revision.0).arg(bytes).arg(self.total);
-        invocation.arg(count).arg(before);
+        invocation.arg(new.count).arg(previous.number);
         invocation.arg(self.hash.map(|hash| hash.to_string()).unwrap_or_default());
+
         let answer = self.link.script(&mut invocation).await?.text()?;
         let why = match answer.as_str() {
             "done" => return Ok(CheckpointOutcome::Activated { bytes }),
@@ -264,11 +312,13 @@ fn encode_pieces(
     let mut index = 0;
     let begin = |index| PieceWriter::new(number, index, state.configuration().is_some());
     let mut writer = begin(index)?;
+
     for piece in state.image() {
         let bytes = writer.push(&piece)?;
         if bytes < size && piece != ImagePiece::End {
             continue;
         }
+
         index += 1;
         let full = std::mem::replace(&mut writer, begin(index)?);
         if out.blocking_send(full.finish()).is_err() {

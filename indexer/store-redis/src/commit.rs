@@ -24,12 +24,10 @@ use tokio_util::sync::CancellationToken;
 use crate::epoch::Opened;
 use crate::follow::StreamFollower;
 use crate::group_commit::GroupCommitter;
-use crate::headers::HeaderCache;
 use crate::link::Link;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
-use crate::stored::{Keys, encode_batch};
-use crate::tail::Tail;
+use crate::stored::encode_batch;
 
 /// Most batches committed together.
 pub(crate) const GROUP_BATCHES: usize = 64;
@@ -74,24 +72,11 @@ impl Committer {
     ) -> Self {
         let (queue, batches) = mpsc::channel(settings.queue);
         let timeout = settings.append_timeout;
-        let losses = Arc::default();
-        let committer = GroupCommitter {
-            losses: Arc::clone(&losses),
-            origin: opened.origin,
-            revision: opened.revision,
-            keys: Keys::new(&settings.prefix),
-            settings,
-            link,
-            follower,
-            metrics,
-            headers: HeaderCache::default(),
-            tail: Tail::default(),
-            must_reopen: false,
-            server: opened.server,
-            epoch: opened.epoch,
-            publishers: opened.publishers,
-        };
+
+        let committer = GroupCommitter::new(settings, opened, link, follower, metrics);
+        let losses = Arc::clone(&committer.losses);
         tokio::spawn(run(committer, batches, closed.clone()));
+
         Self {
             queue,
             timeout,
@@ -113,6 +98,7 @@ impl Committer {
             deadline,
             reply,
         };
+
         let answered = async {
             self.queue.send(waiting).await.map_err(|_| closed())?;
             answer.await.map_err(|_| closed())?
@@ -120,6 +106,7 @@ impl Committer {
         let late = || AppendError::Unavailable {
             reason: format!("no commit within {:?}", self.timeout),
         };
+
         tokio::select! {
             answered = tokio::time::timeout_at(deadline, answered) => {
                 answered.map_err(|_| late())?
@@ -145,15 +132,18 @@ async fn run(
         let group = match next {
             Ok(Some(group)) => group,
             Ok(None) => return,
-            Err(_) if committer.tail.is_empty() => continue,
-            Err(_) => Vec::new(),
+            // An empty group only checks whether Redis has lost earlier batches.
+            Err(_) if committer.has_batches_to_guard() => Vec::new(),
+            Err(_) => continue,
         };
-        committer.headers.clear_if_oversized();
-        let deadline = group.iter().map(|waiting| waiting.deadline).max();
-        let deadline =
-            deadline.unwrap_or_else(|| Instant::now() + committer.settings.append_timeout);
+
+        let deadline = match group.iter().map(|waiting| waiting.deadline).max() {
+            Some(deadline) => deadline,
+            None => Instant::now() + committer.settings.append_timeout,
+        };
         let encoded: Vec<_> = group.iter().map(|waiting| &waiting.encoded).collect();
-        // Boxed: the future holds a whole group.
+
+        // The future is boxed because it holds a whole group.
         let committed = Box::pin(committer.commit_before(deadline, &encoded)).await;
         answer_all(group, committed, &committer.metrics);
     }
@@ -168,6 +158,7 @@ async fn next_group(
         first = batches.recv() => first?,
         () = closed.cancelled() => return None,
     };
+
     let mut bytes = first.encoded.payload.len();
     let mut group = vec![first];
     while group.len() < GROUP_BATCHES && bytes < GROUP_BYTES {
@@ -175,6 +166,7 @@ async fn next_group(
         bytes += next.encoded.payload.len();
         group.push(next);
     }
+
     // Skip batches whose callers gave up; they may append them again.
     group.retain(|waiting| !waiting.reply.is_closed());
     Some(group)

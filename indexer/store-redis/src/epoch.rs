@@ -18,7 +18,7 @@ use redis::Script;
 
 use crate::error::LinkError;
 use crate::follow::{EntryPayload, entries};
-use crate::link::Link;
+use crate::link::{Link, ScriptReply};
 use crate::stored::Keys;
 
 static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/open.lua")));
@@ -68,10 +68,28 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
     // Reconnect, because the master may have changed.
     link.disconnect();
     let server = link.server().await?.identity.clone();
+
     let mut invocation = OPEN.prepare_invoke();
     invocation.key(keys.meta()).key(keys.stream());
     invocation.arg(History::fresh_revision().0).arg(seen.0);
-    let mut answer = link.script(&mut invocation).await?;
+    let opened = read_opened(link.script(&mut invocation).await?, server)?;
+
+    match opened.began {
+        EpochStart::Nothing => {}
+        EpochStart::History => tracing::warn!(
+            revision = opened.revision.0,
+            "Redis held no index; a new history begins, and engines fill it anew"
+        ),
+        EpochStart::Epoch => tracing::warn!(
+            revision = opened.revision.0,
+            "Redis restarted, failed over or lost its latest data; a new epoch begins, readers load again"
+        ),
+    }
+    Ok(opened)
+}
+
+/// Reads the reply of `open.lua`. The fields are written in the order of the reply's items.
+fn read_opened(mut answer: ScriptReply, server: String) -> Result<Opened, LinkError> {
     let began = match answer.text()?.as_str() {
         "same" => EpochStart::Nothing,
         "fresh" => EpochStart::History,
@@ -81,7 +99,8 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
             return Err(LinkError::Damaged(what));
         }
     };
-    let opened = Opened {
+
+    Ok(Opened {
         began,
         epoch: answer.text()?,
         server,
@@ -96,19 +115,7 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
             bytes: answer.number()?,
             total: answer.number()?,
         },
-    };
-    match began {
-        EpochStart::Nothing => {}
-        EpochStart::History => tracing::warn!(
-            revision = opened.revision.0,
-            "Redis held no index; a new history begins, and engines fill it anew"
-        ),
-        EpochStart::Epoch => tracing::warn!(
-            revision = opened.revision.0,
-            "Redis restarted, failed over or lost its latest data; a new epoch begins, readers load again"
-        ),
-    }
-    Ok(opened)
+    })
 }
 
 /// Where the epoch before `epoch` ended. `None` for a new history, and after a checkpoint has
@@ -121,16 +128,15 @@ pub(crate) async fn previous_end(
     let start: u64 = epoch
         .parse()
         .map_err(|_| LinkError::Malformed { what: "the epoch" })?;
+
     let mut command = redis::cmd("XREAD");
-    command
-        .arg("COUNT")
-        .arg(1)
-        .arg("STREAMS")
-        .arg(keys.stream());
+    command.arg("COUNT").arg(1);
+    command.arg("STREAMS").arg(keys.stream());
     command.arg(format!("{}-0", start.saturating_sub(1)));
     let first = entries(link.command(&command).await?)?.pop();
-    Ok(first.and_then(|entry| match entry.what {
-        EntryPayload::Epoch { after } => Some(after),
-        EntryPayload::Batch { .. } => None,
-    }))
+
+    match first.map(|entry| entry.payload) {
+        Some(EntryPayload::Epoch { after }) => Ok(Some(after)),
+        Some(EntryPayload::Batch { .. }) | None => Ok(None),
+    }
 }

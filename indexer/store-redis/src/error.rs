@@ -46,9 +46,11 @@ impl From<redis::RedisError> for LinkError {
         let text = error.to_string();
         let line = text.lines().next().unwrap_or_default();
         let line = line.chars().take(300).collect();
-        match error.code() == Some("NOPERM") || text.contains("unknown command") {
-            true => Self::Unfit(line),
-            false => Self::Redis(line),
+
+        if error.code() == Some("NOPERM") || text.contains("unknown command") {
+            Self::Unfit(line)
+        } else {
+            Self::Redis(line)
         }
     }
 }

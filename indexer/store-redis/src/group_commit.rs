@@ -11,12 +11,12 @@ use redis::{Script, Value};
 use tokio::time::Instant;
 
 use crate::commit::EncodedBatch;
-use crate::epoch::{open, previous_end};
+use crate::epoch::{Opened, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
 use crate::judge::{Judge, endpoints};
-use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs};
+use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs, millis};
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
@@ -28,6 +28,9 @@ const CONFLICT: Backoff = Backoff {
     max: Duration::from_millis(16),
 };
 
+/// Conflicts after which the next attempt follows at once.
+const CONFLICTS_WITHOUT_DELAY: u32 = 3;
+
 /// Most attempts per group. Every conflict means that another writer made progress, so this limit
 /// is rarely approached.
 const TRIES_MAX: u32 = 64;
@@ -35,21 +38,21 @@ const TRIES_MAX: u32 = 64;
 /// Commits groups, one at a time.
 pub(crate) struct GroupCommitter {
     pub(crate) settings: Arc<RedisSettings>,
-    pub(crate) keys: Keys,
-    pub(crate) link: Link,
-    pub(crate) follower: StreamFollower,
+    keys: Keys,
+    link: Link,
+    follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
-    pub(crate) headers: HeaderCache,
-    pub(crate) tail: Tail,
+    headers: HeaderCache,
+    tail: Tail,
     /// Set from the sign of another epoch until it is opened, which may take more than one append.
-    pub(crate) must_reopen: bool,
+    must_reopen: bool,
     /// The identity of the epoch's server.
-    pub(crate) server: String,
-    pub(crate) epoch: String,
-    pub(crate) publishers: u64,
-    pub(crate) origin: Revision,
+    server: String,
+    epoch: String,
+    publishers: u64,
+    origin: Revision,
     /// The newest revision that this writer has seen.
-    pub(crate) revision: Revision,
+    revision: Revision,
     /// See [`indexer_store::IndexWriter::losses`].
     pub(crate) losses: Arc<AtomicU64>,
 }
@@ -65,12 +68,44 @@ struct Plan {
 }
 
 impl GroupCommitter {
+    pub(crate) fn new(
+        settings: Arc<RedisSettings>,
+        opened: Opened,
+        link: Link,
+        follower: StreamFollower,
+        metrics: RedisMetrics,
+    ) -> Self {
+        Self {
+            keys: Keys::new(&settings.prefix),
+            settings,
+            link,
+            follower,
+            metrics,
+            headers: HeaderCache::default(),
+            tail: Tail::default(),
+            must_reopen: false,
+            server: opened.server,
+            epoch: opened.epoch,
+            publishers: opened.publishers,
+            origin: opened.origin,
+            revision: opened.revision,
+            losses: Arc::default(),
+        }
+    }
+
+    /// Whether this writer keeps batches that it would append again if Redis lost them.
+    pub(crate) fn has_batches_to_guard(&self) -> bool {
+        !self.tail.is_empty()
+    }
+
     /// Commits the batches that Redis has lost, and then `group`, which may be empty.
     pub(crate) async fn commit_before(
         &mut self,
         deadline: Instant,
         group: &[&EncodedBatch],
     ) -> Result<Vec<Appended>, AppendError> {
+        self.headers.clear_if_oversized();
+
         let committed = tokio::time::timeout_at(deadline, self.commit(group)).await;
         committed.unwrap_or_else(|_| {
             self.link.disconnect();
@@ -80,14 +115,17 @@ impl GroupCommitter {
     }
 
     async fn commit(&mut self, group: &[&EncodedBatch]) -> Result<Vec<Appended>, AppendError> {
-        if group.is_empty() {
-            self.must_reopen |= self.link.server().await?.identity != self.server;
+        // An empty group runs no script that would notice another server.
+        if group.is_empty() && self.link.server().await?.identity != self.server {
+            self.must_reopen = true;
         }
+
         let mut conflicts = 0;
         while conflicts < TRIES_MAX {
             if self.must_reopen {
                 self.reopen().await?;
             }
+
             if self.tail.has_lost() {
                 let lost = self.tail.next_lost()?;
                 let lost: Vec<_> = lost.iter().collect();
@@ -100,12 +138,14 @@ impl GroupCommitter {
             } else if let Some(appended) = self.try_commit(group).await? {
                 return Ok(appended);
             }
+
             conflicts += 1;
             self.metrics.conflicts.inc();
-            if conflicts > 3 {
-                tokio::time::sleep(CONFLICT.delay(conflicts - 3)).await;
+            if conflicts > CONFLICTS_WITHOUT_DELAY {
+                tokio::time::sleep(CONFLICT.delay(conflicts - CONFLICTS_WITHOUT_DELAY)).await;
             }
         }
+
         Err(AppendError::Unavailable {
             reason: format!("other writers were faster {TRIES_MAX} times"),
         })
@@ -116,24 +156,34 @@ impl GroupCommitter {
         self.headers.clear();
         let opened = open(&self.link, &self.keys, Revision(0)).await?;
         self.metrics.opened(&opened);
+
         if opened.epoch != self.epoch {
             self.losses.fetch_add(1, Ordering::Relaxed);
-            match previous_end(&self.link, &self.keys, &opened.epoch).await? {
-                Some(end) => {
-                    let batches = self.tail.lose_after(end);
-                    if batches > 0 {
-                        tracing::warn!(
-                            batches,
-                            "Redis lost acknowledged batches; appending them again"
-                        );
-                    }
-                }
-                None => self.tail = Tail::default(),
-            }
+            self.find_lost_batches(&opened.epoch).await?;
         }
-        (self.epoch, self.server) = (opened.epoch, opened.server);
-        (self.publishers, self.origin) = (opened.publishers, opened.origin);
+
+        self.epoch = opened.epoch;
+        self.server = opened.server;
+        self.publishers = opened.publishers;
+        self.origin = opened.origin;
         self.must_reopen = false;
+        Ok(())
+    }
+
+    /// Queues the batches that were acknowledged after the end of the epoch before `new_epoch`.
+    async fn find_lost_batches(&mut self, new_epoch: &str) -> Result<(), LinkError> {
+        let Some(end) = previous_end(&self.link, &self.keys, new_epoch).await? else {
+            self.tail = Tail::default();
+            return Ok(());
+        };
+
+        let batches = self.tail.lose_after(end);
+        if batches > 0 {
+            tracing::warn!(
+                batches,
+                "Redis lost acknowledged batches; appending them again"
+            );
+        }
         Ok(())
     }
 
@@ -144,24 +194,14 @@ impl GroupCommitter {
     ) -> Result<Option<Vec<Appended>>, AppendError> {
         self.read_headers(group).await?;
         let plan = self.judge(group)?;
+
         match append(self, &plan, group).await? {
             AppendReply::Done(done) => {
                 self.acknowledge_by_replicas().await?;
-                self.publishers = done.publishers;
-                self.metrics.stream(done.total, done.checkpoint_total);
-                self.follower.start_if_overdue(
-                    done.total,
-                    done.checkpoint_total,
-                    done.checkpoint_bytes,
-                );
-                let appended = self.done(plan, done.revision);
-                for (appended, encoded) in appended.iter().zip(group) {
-                    self.tail.keep(appended.revision, encoded);
-                }
-                return Ok(Some(appended));
+                return Ok(Some(self.record_commit(plan, group, &done)));
             }
             AppendReply::AnotherEpoch => self.must_reopen = true,
-            AppendReply::Stale(stale) => self.take_stale(plan, stale)?,
+            AppendReply::Stale(stale) => self.refresh_headers(plan, stale)?,
             AppendReply::Full { publishers } => self.publishers = publishers,
             AppendReply::Capped { bytes, most } => return Err(capped(bytes, most)),
         }
@@ -169,18 +209,21 @@ impl GroupCommitter {
     }
 
     async fn read_headers(&mut self, group: &[&EncodedBatch]) -> Result<(), LinkError> {
-        let named = group.iter().flat_map(|encoded| endpoints(&encoded.batch));
-        let missing: BTreeSet<&Endpoint> = named
+        let missing: BTreeSet<&Endpoint> = group
+            .iter()
+            .flat_map(|encoded| endpoints(&encoded.batch))
             .filter(|endpoint| !self.headers.knows(endpoint))
             .collect();
         if missing.is_empty() {
             return Ok(());
         }
+
         let mut commands = redis::pipe();
         for endpoint in &missing {
             commands.hgetall(self.keys.headers(endpoint));
         }
         let found: Vec<HashFields> = self.link.commands(&commands).await?;
+
         for (endpoint, fields) in missing.into_iter().zip(found) {
             let headers = EndpointHeaders::read(fields)?;
             self.headers.put(endpoint.clone(), headers);
@@ -191,28 +234,35 @@ impl GroupCommitter {
     fn judge(&self, group: &[&EncodedBatch]) -> Result<Plan, LinkError> {
         let limits = &self.settings.history.limits;
         let mut judge = Judge::new(&self.headers, limits, self.publishers);
-        let (mut payloads, mut outcomes) = (Vec::new(), Vec::new());
+
+        let mut payloads = Vec::new();
+        let mut outcomes = Vec::new();
         for encoded in group {
             let judged = judge.batch(&encoded.batch)?;
             outcomes.push(judged.outcomes);
             payloads.push(judged.to_store.as_ref().map(encode_batch).transpose()?);
         }
+
         let writes = judge.writes()?;
-        let added = writes.iter().map(|write| {
-            let before = self.headers.get(&write.endpoint);
-            before.map_or(0, |before| write.added(before))
-        });
+        let mut added = 0;
+        for write in &writes {
+            if let Some(before) = self.headers.get(&write.endpoint) {
+                added += write.added(before);
+            }
+        }
+
         Ok(Plan {
-            added: added.sum(),
+            added,
             writes,
             payloads,
             outcomes,
         })
     }
 
-    fn take_stale(&mut self, plan: Plan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
-        for (at, fields) in stale {
-            let write = plan.writes.get(at).ok_or(LinkError::Malformed {
+    /// Replaces outdated headers in the cache by those that the script returned.
+    fn refresh_headers(&mut self, plan: Plan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
+        for (index, fields) in stale {
+            let write = plan.writes.get(index).ok_or(LinkError::Malformed {
                 what: "the number of an endpoint",
             })?;
             let headers = EndpointHeaders::read(flat_pairs(fields)?)?;
@@ -227,12 +277,12 @@ impl GroupCommitter {
         if wanted == 0 {
             return Ok(());
         }
-        let mut wait = redis::cmd("WAIT");
+
         // The answer must arrive within the command's own timeout.
-        let limit = COMMAND_TIMEOUT.as_millis() / 2;
-        wait.arg(wanted)
-            .arg(u64::try_from(limit).unwrap_or(u64::MAX));
+        let mut wait = redis::cmd("WAIT");
+        wait.arg(wanted).arg(millis(COMMAND_TIMEOUT / 2));
         let have: u32 = self.link.command(&wait).await?;
+
         if have >= wanted {
             return Ok(());
         }
@@ -240,22 +290,37 @@ impl GroupCommitter {
         Err(AppendError::Unavailable { reason })
     }
 
-    fn done(&mut self, plan: Plan, last: u64) -> Vec<Appended> {
-        let version = last.to_string();
+    /// Updates this writer's view of Redis after a commit, and returns each batch's result.
+    fn record_commit(&mut self, plan: Plan, group: &[&EncodedBatch], done: &Done) -> Vec<Appended> {
+        self.publishers = done.publishers;
+        self.metrics.stream(done.total, done.checkpoint_total);
+        self.follower
+            .start_if_overdue(done.total, done.checkpoint_total, done.checkpoint_bytes);
+
+        let version = done.revision.to_string();
         for write in plan.writes {
             let (endpoint, headers) = write.committed(&version);
             self.headers.put(endpoint, headers);
         }
-        let first = last + 1 - plan.outcomes.len() as u64;
-        // Data was put back into the running server.
-        let went_back = std::mem::replace(&mut self.revision, Revision(last)).0 >= first;
-        self.losses.fetch_add(went_back.into(), Ordering::Relaxed);
-        let appended = |(revision, outcomes)| Appended {
-            history: Some(HistoryId(self.origin.0)),
-            revision: Revision(revision),
-            outcomes,
-        };
-        (first..).zip(plan.outcomes).map(appended).collect()
+
+        // Revisions go back if older data was restored into the running server.
+        let first_revision = done.revision + 1 - plan.outcomes.len() as u64;
+        if first_revision <= self.revision.0 {
+            self.losses.fetch_add(1, Ordering::Relaxed);
+        }
+        self.revision = Revision(done.revision);
+
+        let mut appended = Vec::with_capacity(group.len());
+        for (index, outcomes) in plan.outcomes.into_iter().enumerate() {
+            let revision = Revision(first_revision + index as u64);
+            self.tail.keep(revision, group[index]);
+            appended.push(Appended {
+                history: Some(HistoryId(self.origin.0)),
+                revision,
+                outcomes,
+            });
+        }
+        appended
     }
 }
 
@@ -310,6 +375,7 @@ async fn append(
     invocation.arg(committer.settings.history.limits.publishers as u64);
     invocation.arg(committer.settings.checkpoint.stream_bytes_max);
     invocation.arg(plan.added);
+
     for write in &plan.writes {
         invocation.key(committer.keys.headers(&write.endpoint));
         invocation.arg(write.version.as_str());
@@ -320,13 +386,15 @@ async fn append(
             invocation.arg(header.as_deref().unwrap_or_default());
         }
     }
+
     for (encoded, to_store) in group.iter().zip(&plan.payloads) {
         invocation.arg(to_store.as_deref().unwrap_or(&encoded.payload));
     }
-    read(committer.link.script(&mut invocation).await?)
+
+    read_reply(committer.link.script(&mut invocation).await?)
 }
 
-fn read(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
+fn read_reply(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
     match answer.text()?.as_str() {
         "done" => Ok(AppendReply::Done(Done {
             revision: answer.number()?,
@@ -343,18 +411,21 @@ fn read(mut answer: ScriptReply) -> Result<AppendReply, LinkError> {
             bytes: answer.number()?,
             most: answer.number()?,
         }),
-        "stale" => {
-            let mut stale = Vec::new();
-            while let Some(Value::Int(number)) = answer.value() {
-                let at = usize::try_from(number - 1).map_err(|_| LinkError::Malformed {
-                    what: "the number of an endpoint",
-                })?;
-                stale.push((at, answer.value().unwrap_or_default()));
-            }
-            Ok(AppendReply::Stale(stale))
-        }
+        "stale" => read_stale(answer).map(AppendReply::Stale),
         _ => Err(LinkError::Malformed {
             what: "the answer to an append",
         }),
     }
+}
+
+fn read_stale(mut answer: ScriptReply) -> Result<Vec<(usize, Value)>, LinkError> {
+    let mut stale = Vec::new();
+    while let Some(Value::Int(number)) = answer.value() {
+        // Lua counts from 1.
+        let index = usize::try_from(number - 1).map_err(|_| LinkError::Malformed {
+            what: "the number of an endpoint",
+        })?;
+        stale.push((index, answer.value().unwrap_or_default()));
+    }
+    Ok(stale)
 }

@@ -41,14 +41,16 @@ impl EndpointHeaders {
         let malformed = LinkError::Malformed {
             what: "a field of an endpoint's headers",
         };
+
         let mut headers = Self::default();
         for (field, value) in fields {
             if field == VERSION {
                 headers.version = String::from_utf8(value).map_err(|_| malformed.clone())?;
             } else {
-                let rank = std::str::from_utf8(&field).ok();
-                let rank = rank.and_then(|rank| rank.parse().ok());
-                let rank = rank.ok_or_else(|| malformed.clone())?;
+                let rank = std::str::from_utf8(&field)
+                    .ok()
+                    .and_then(|text| text.parse().ok())
+                    .ok_or_else(|| malformed.clone())?;
                 headers.ranks.insert(rank, decode_header(&value)?);
             }
         }
@@ -113,14 +115,12 @@ impl EndpointWrite {
                 fields.push((*rank, Some(encode_header(image)?)));
             }
         }
-        let removed = |rank: &&u32| !after.contains_key(rank);
-        fields.extend(
-            before
-                .ranks
-                .keys()
-                .filter(removed)
-                .map(|rank| (*rank, None)),
-        );
+        for rank in before.ranks.keys() {
+            if !after.contains_key(rank) {
+                fields.push((*rank, None));
+            }
+        }
+
         Ok(Self {
             endpoint,
             version: before.version.clone(),
@@ -160,6 +160,7 @@ pub(crate) fn state_of(header: &PublisherImage, limits: StateLimits) -> Result<S
         publishers: 1,
     };
     let publisher = ImagePiece::Publisher(Box::new(image));
+
     let mut restorer = Restorer::new(limits);
     let restored = [begin, publisher, ImagePiece::End]
         .into_iter()
@@ -173,11 +174,12 @@ pub(crate) fn state_of(header: &PublisherImage, limits: StateLimits) -> Result<S
 /// The header in a single-publisher state; `None` if the state lacks the publisher.
 pub(crate) fn header_of(state: &State, publisher: &Publisher) -> Option<PublisherImage> {
     state.cursor(publisher)?;
-    let mut pieces = state.image();
-    let image = pieces.find_map(|piece| match piece {
+
+    let image = state.image().find_map(|piece| match piece {
         ImagePiece::Publisher(image) => Some(*image),
         _ => None,
     })?;
+
     Some(PublisherImage {
         holder: Holder(0),
         groups: Vec::new(),

@@ -22,7 +22,7 @@ pub(crate) struct Judge<'a> {
     headers: &'a HeaderCache,
     limits: &'a StateLimits,
     /// Publishers that may still be added.
-    room: i64,
+    free_capacity: i64,
     /// A separate state for each publisher named so far.
     states: BTreeMap<Publisher, State>,
 }
@@ -51,11 +51,12 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
 impl<'a> Judge<'a> {
     /// `headers` must have the endpoints of all batches. `publishers` is the store's current count.
     pub(crate) fn new(headers: &'a HeaderCache, limits: &'a StateLimits, publishers: u64) -> Self {
-        let most = i64::try_from(limits.publishers).unwrap_or(i64::MAX);
+        let capacity = i64::try_from(limits.publishers).unwrap_or(i64::MAX);
+        let used = i64::try_from(publishers).unwrap_or(i64::MAX);
         Self {
             headers,
             limits,
-            room: most.saturating_sub(i64::try_from(publishers).unwrap_or(i64::MAX)),
+            free_capacity: capacity.saturating_sub(used),
             states: BTreeMap::new(),
         }
     }
@@ -63,17 +64,20 @@ impl<'a> Judge<'a> {
     pub(crate) fn batch(&mut self, batch: &Batch) -> Result<Judged, LinkError> {
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         let mut to_store: Option<Vec<Command>> = None;
-        for (at, command) in batch.commands.iter().enumerate() {
+
+        for (index, command) in batch.commands.iter().enumerate() {
             let (outcome, replacement) = self.command(command)?;
             outcomes.push(outcome);
-            match (&mut to_store, replacement) {
-                (None, None) => {}
-                (Some(commands), None) => commands.push(command.clone()),
-                (to_store, Some(replacement)) => to_store
-                    .get_or_insert_with(|| batch.commands[..at].to_vec())
-                    .extend(replacement),
+
+            // The commands are copied only once the first of them is replaced.
+            if let Some(replacement) = replacement {
+                let commands = to_store.get_or_insert_with(|| batch.commands[..index].to_vec());
+                commands.extend(replacement);
+            } else if let Some(commands) = &mut to_store {
+                commands.push(command.clone());
             }
         }
+
         let to_store = to_store.map(|commands| Batch { commands });
         Ok(Judged { outcomes, to_store })
     }
@@ -89,6 +93,7 @@ impl<'a> Judge<'a> {
                 None => after.remove(&publisher.rank.0),
             };
         }
+
         let write = |(endpoint, after): (&Endpoint, _)| {
             EndpointWrite::new(endpoint.clone(), &self.before(endpoint), after)
         };
@@ -129,24 +134,26 @@ impl<'a> Judge<'a> {
         &mut self,
         events: &EventsCommand,
     ) -> Result<(Outcome, Option<Vec<Command>>), LinkError> {
-        // Messages are examined one by one only if some are out of order.
-        let next = self.state(&events.publisher)?.cursor(&events.publisher);
-        let next = next.map_or(0, |cursor| cursor.next);
-        let expected = (next..).zip(&events.messages);
-        let in_order = expected
-            .clone()
-            .all(|(next, message)| message.sequence == next);
-        let before = if in_order {
+        // Messages are examined one by one only if some are out of order. That needs the state
+        // from before the command.
+        let cursor = self.state(&events.publisher)?.cursor(&events.publisher);
+        let next = cursor.map_or(0, |cursor| cursor.next);
+        let is_in_order = (next..)
+            .zip(&events.messages)
+            .all(|(expected, message)| message.sequence == expected);
+        let before = if is_in_order {
             None
         } else {
             self.states.get(&events.publisher).cloned()
         };
+
         let light = without_blocks(events);
         let outcome = self.apply(&events.publisher, &Command::Events(light.clone()))?;
-        let all = usize::try_from(outcome.applied) == Ok(events.messages.len());
+
+        let all_applied = usize::try_from(outcome.applied) == Ok(events.messages.len());
         let replacement = if outcome.refused.is_some() {
             Some(Vec::new())
-        } else if all {
+        } else if all_applied {
             None
         } else {
             before.map(|state| vec![Command::Events(reduced(events, &light, state))])
@@ -157,37 +164,42 @@ impl<'a> Judge<'a> {
     /// Applies a command to the state of one publisher.
     fn apply(&mut self, publisher: &Publisher, command: &Command) -> Result<Outcome, LinkError> {
         let state = self.state(publisher)?;
-        let known = state.cursor(publisher).is_some();
+        let was_known = state.cursor(publisher).is_some();
         let outcome = state.apply(command, &mut Vec::new());
-        match (known, state.cursor(publisher).is_some()) {
-            (false, true) => self.room -= 1,
-            (true, false) => self.room += 1,
-            _ => {}
+        let is_known = state.cursor(publisher).is_some();
+
+        if is_known && !was_known {
+            self.free_capacity -= 1;
+        } else if was_known && !is_known {
+            self.free_capacity += 1;
         }
         Ok(outcome)
     }
 
-    /// One publisher's state. It accepts a new publisher only if the store has room for one.
+    /// One publisher's state. It accepts a new publisher only if the store has capacity for one.
     fn state(&mut self, publisher: &Publisher) -> Result<&mut State, LinkError> {
-        let room = usize::from(self.room > 0);
+        let new_publishers_max = if self.free_capacity > 0 { 1 } else { 0 };
         let limits = |publishers| StateLimits {
             publishers,
             ..self.limits.clone()
         };
+
         if !self.states.contains_key(publisher) {
             let headers = self.headers.get(&publisher.endpoint);
             let header = headers.and_then(|headers| headers.ranks.get(&publisher.rank.0));
             let state = match header {
                 Some(header) => state_of(header, limits(1))?,
-                None => State::new(limits(room)),
+                None => State::new(limits(new_publishers_max)),
             };
             self.states.insert(publisher.clone(), state);
         }
+
         let state = self.states.get_mut(publisher).ok_or(LinkError::Malformed {
             what: "a publisher that was just inserted",
         })?;
+        // The free capacity may have changed since an empty state was made.
         if state.cursor(publisher).is_none() {
-            *state = State::new(limits(room));
+            *state = State::new(limits(new_publishers_max));
         }
         Ok(state)
     }
@@ -197,13 +209,17 @@ impl<'a> Judge<'a> {
         if let Some(rank) = rank {
             return vec![rank];
         }
-        let stored = self.headers.get(endpoint);
-        let stored = stored.into_iter().flat_map(|headers| headers.ranks.keys());
-        let named = self.states.keys().filter(|key| key.endpoint == *endpoint);
-        let mut ranks: Vec<Rank> = stored
-            .map(|rank| Rank(*rank))
-            .chain(named.map(|publisher| publisher.rank))
-            .collect();
+
+        let mut ranks = Vec::new();
+        if let Some(stored) = self.headers.get(endpoint) {
+            ranks.extend(stored.ranks.keys().copied().map(Rank));
+        }
+        for publisher in self.states.keys() {
+            if publisher.endpoint == *endpoint {
+                ranks.push(publisher.rank);
+            }
+        }
+
         ranks.sort_unstable();
         ranks.dedup();
         ranks
@@ -237,6 +253,7 @@ fn reduced(events: &EventsCommand, light: &EventsCommand, mut before: State) -> 
             ..without_messages(light)
         };
         let outcome = before.apply(&Command::Events(single), &mut Vec::new());
+
         if outcome.applied > 0 {
             messages.push(message.clone());
         } else {
@@ -246,6 +263,7 @@ fn reduced(events: &EventsCommand, light: &EventsCommand, mut before: State) -> 
             break;
         }
     }
+
     EventsCommand {
         messages,
         ..without_messages(events)
@@ -270,15 +288,16 @@ fn without_changes(message: &Message) -> Message {
     }
 }
 
+/// The changes that matter to the order rules. `hash` counts the dummy blocks of the command.
 fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
     let mut light: Vec<Change> = Vec::new();
     for change in changes {
         match change {
             Change::Stored { space, blocks, .. } if !blocks.is_empty() => {
-                store(&mut light, *space, hash);
+                push_dummy_block(&mut light, *space, hash);
             }
             Change::StoredByHash { space, hashes, .. } if !hashes.is_empty() => {
-                store(&mut light, *space, hash);
+                push_dummy_block(&mut light, *space, hash);
             }
             // An index beyond the command's spaces is refused even if no block
             // has it.
@@ -294,18 +313,25 @@ fn light_changes(changes: &[Change], hash: &mut u64) -> Vec<Change> {
 }
 
 /// Adds a `Stored` change with one dummy block, unless the last change is one in the same space.
-fn store(light: &mut Vec<Change>, at: u16, hash: &mut u64) {
-    let same = |change: &Change| matches!(change, Change::Stored { space, blocks, .. } if *space == at && !blocks.is_empty());
-    if light.last().is_some_and(same) {
+fn push_dummy_block(light: &mut Vec<Change>, space: u16, hash: &mut u64) {
+    if let Some(Change::Stored {
+        space: last_space,
+        blocks,
+        ..
+    }) = light.last()
+        && *last_space == space
+        && !blocks.is_empty()
+    {
         return;
     }
-    // Distinct hashes, so that no dummy block is a copy of another or conflicts with it.
+
+    // The hashes are distinct, so that no dummy block is a copy of another or conflicts with it.
     *hash += 1;
     let block = StoredBlock {
         hash: EngineHash(*hash),
         local: LocalHash(*hash),
     };
-    light.push(stored(at, vec![block]));
+    light.push(stored(space, vec![block]));
 }
 
 fn stored(space: u16, blocks: Vec<StoredBlock>) -> Change {

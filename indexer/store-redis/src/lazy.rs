@@ -34,6 +34,7 @@ impl LazyRedis {
             store: OnceLock::new(),
             last_error: Mutex::default(),
         });
+
         match RedisStore::connect(options.clone()).await {
             Ok(store) => lazy.connected(store, on_connect),
             Err(error) if error.retryable() => {

@@ -14,6 +14,7 @@
 
 mod checkpoint;
 mod commit;
+mod compat;
 mod epoch;
 mod error;
 mod follow;

@@ -93,7 +93,7 @@ impl Link {
             .await
     }
 
-    /// Runs a command that may as well be refused.
+    /// Runs a command whose refusal by the server is not an error.
     pub(crate) async fn command_or_refusal(&self, command: &Cmd) -> Result<(), LinkError> {
         let connected = self.connected().await?;
         let mut connection = connected.connection.clone();
@@ -127,43 +127,59 @@ impl Link {
     }
 
     async fn connected(&self) -> Result<Connected, LinkError> {
-        let recent = |connected: &Connected| connected.server.is_recent();
-        if let Some(connected) = self.current().filter(recent) {
+        if let Some(connected) = self.current()
+            && connected.server.is_recent()
+        {
             return Ok(connected);
         }
+
         let _connecting = self.shared.connecting.lock().await;
         let connected = match self.current() {
-            Some(connected) if recent(&connected) => return Ok(connected),
-            Some(mut connected) => {
-                let asked = ServerInfo::read(&mut connected.connection);
-                let asked = self.while_master(&connected.address, asked).await;
-                let server = asked.flatten().inspect_err(|_| self.disconnect())?;
-                Connected {
-                    server: Arc::new(server),
-                    ..connected
-                }
-            }
+            // Another task has done the work during the wait for the lock.
+            Some(connected) if connected.server.is_recent() => return Ok(connected),
+            Some(connected) => self.with_fresh_info(connected).await?,
             None => Box::pin(self.connect()).await?,
         };
+
         *self.shared.current.lock() = Some(connected.clone());
+        Ok(connected)
+    }
+
+    /// Reads the server's `INFO` again, and drops the connection if that fails.
+    async fn with_fresh_info(&self, mut connected: Connected) -> Result<Connected, LinkError> {
+        let reading = ServerInfo::read(&mut connected.connection);
+        let server = self
+            .while_master(&connected.address, reading)
+            .await
+            .flatten()
+            .inspect_err(|_| self.disconnect())?;
+
+        connected.server = Arc::new(server);
         Ok(connected)
     }
 
     async fn connect(&self) -> Result<Connected, LinkError> {
         let address = self.shared.master.address().await?;
-        let (settings, blocking) = (&self.shared.settings, self.shared.blocking);
+        let settings = &self.shared.settings;
+        let blocking = self.shared.blocking;
+
         let opening = async {
-            let (login, database) = (&settings.login, settings.database);
-            let opened = open_connection(settings, &address, login, database, blocking).await;
-            let mut connection =
-                opened.map_err(|error| LinkError::Redis(format!("{address}: {error}")))?;
+            let mut connection = open_connection(
+                settings,
+                &address,
+                &settings.login,
+                settings.database,
+                blocking,
+            )
+            .await
+            .map_err(|error| LinkError::Redis(format!("{address}: {error}")))?;
             let server = ServerInfo::read(&mut connection).await?;
             Ok((connection, server))
         };
         let (connection, server) = self.while_master(&address, opening).await.flatten()?;
-        let number = self.shared.connects.fetch_add(1, Ordering::Relaxed) + 1;
+
         Ok(Connected {
-            number,
+            number: self.shared.connects.fetch_add(1, Ordering::Relaxed) + 1,
             address: address.into(),
             connection,
             server: Arc::new(server),
@@ -199,10 +215,17 @@ impl Link {
             Ok(Err(error)) => error.into(),
             Err(moved) => moved,
         };
+
+        // Another task may have opened a newer connection, which stays.
         let mut current = self.shared.current.lock();
         current.take_if(|current| current.number == used.number);
         Err(error)
     }
+}
+
+/// A duration in whole milliseconds, as commands and scripts take it.
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether the right server refused only this command, so that the connection stays usable.

@@ -26,7 +26,7 @@ use crate::error::LinkError;
 use crate::link::COMMAND_TIMEOUT;
 use crate::settings::{RedisSettings, Topology};
 
-/// The pause between two questions to one witness.
+/// The pause between two queries to one witness.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Follows the master. Clones share one task, which ends with the last of them.
@@ -105,38 +105,52 @@ async fn keep_asking(
     mut witnesses: Witnesses,
     view: watch::Sender<MasterView>,
 ) {
-    // An isolated master of a cluster stops serving by itself. One under Sentinel does not.
-    let needs_majority = matches!(settings.topology, Topology::Sentinel { .. });
     let ask = async |mut witness: Witness, pause| {
         sleep(pause).await;
         let report = witness.ask(&settings).await;
         (witness, report)
     };
-    let (mut questions, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut queries = FuturesUnordered::new();
+    let mut asked = BTreeSet::new();
+
     while !view.is_closed() {
         for address in witnesses.addresses() {
             if asked.insert(address.clone()) {
-                questions.push(ask(Witness::at(address), Duration::ZERO));
+                queries.push(ask(Witness::at(address), Duration::ZERO));
             }
         }
-        // Reports also grow old while all witnesses are silent.
-        if let Ok(Some((witness, report))) = timeout(ASK_EVERY, questions.next()).await {
+
+        // The wait has a timeout, because reports also grow old while all witnesses are silent.
+        if let Ok(Some((witness, report))) = timeout(ASK_EVERY, queries.next()).await {
             if witnesses.record(&witness.address, report, Instant::now()) {
-                questions.push(ask(witness, ASK_EVERY));
+                queries.push(ask(witness, ASK_EVERY));
             } else {
                 asked.remove(&witness.address);
             }
         }
-        let now = Instant::now();
-        let next = match witnesses.choose(now) {
-            Some(address) => MasterView::Found {
-                address,
-                unconfirmed: needs_majority && !witnesses.majority_agrees(now),
-            },
-            None => witnesses
-                .failures(now, COMMAND_TIMEOUT)
-                .map_or(MasterView::Searching, MasterView::NotFound),
+
+        let next = current_view(&mut witnesses, &settings.topology);
+        view.send_if_modified(|view| {
+            let has_changed = *view != next;
+            *view = next;
+            has_changed
+        });
+    }
+}
+
+fn current_view(witnesses: &mut Witnesses, topology: &Topology) -> MasterView {
+    let now = Instant::now();
+    let Some(address) = witnesses.choose(now) else {
+        return match witnesses.failures(now, COMMAND_TIMEOUT) {
+            Some(reasons) => MasterView::NotFound(reasons),
+            None => MasterView::Searching,
         };
-        view.send_if_modified(|view| std::mem::replace(view, next.clone()) != next);
+    };
+
+    // An isolated master of a cluster stops serving by itself. One under Sentinel does not.
+    let needs_majority = matches!(topology, Topology::Sentinel { .. });
+    MasterView::Found {
+        address,
+        unconfirmed: needs_majority && !witnesses.majority_agrees(now),
     }
 }

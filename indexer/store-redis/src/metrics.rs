@@ -68,76 +68,87 @@ impl RedisMetrics {
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let r = registry.sub_registry_with_prefix("kvatlas_store_redis");
-        let seconds = || Unit::Seconds;
-        r.register_with_unit(
+        let registry = registry.sub_registry_with_prefix("kvatlas_store_redis");
+        self.register_appends(registry);
+        self.register_follower(registry);
+        self.register_checkpoints(registry);
+    }
+
+    fn register_appends(&self, registry: &mut Registry) {
+        registry.register_with_unit(
             "append",
             "Time of an append, retries included",
-            seconds(),
+            Unit::Seconds,
             self.append_seconds.clone(),
         );
-        r.register(
+        registry.register(
             "append_errors",
             "Appends that were refused or not known to be committed",
             self.append_errors.clone(),
         );
-        r.register(
+        registry.register(
             "append_conflicts",
             "Groups judged again because another writer was faster",
             self.conflicts.clone(),
         );
-        r.register(
+        registry.register(
             "group_batches",
             "Batches committed together",
             self.group_batches.clone(),
         );
-        r.register(
+        registry.register(
             "stream_bytes",
             "Bytes of batches beyond the last checkpoint",
             self.stream_bytes.clone(),
         );
-        r.register(
+        registry.register(
             "epochs",
             "Times that Redis was found empty, or other than it had been",
             self.epochs.clone(),
         );
-        r.register(
+    }
+
+    fn register_follower(&self, registry: &mut Registry) {
+        registry.register(
             "loads",
             "Times that the follower loaded the whole index",
             self.loads.clone(),
         );
-        r.register(
+        registry.register(
             "follow_errors",
             "Times that the follower lost Redis or its position",
             self.follow_errors.clone(),
         );
-        r.register(
+        registry.register(
             "followed_batches",
             "Batches that the follower applied",
             self.followed_batches.clone(),
         );
-        r.register(
+        registry.register(
             "revision",
             "Where the follower stands",
             self.revision.clone(),
         );
-        r.register_with_unit(
+        registry.register_with_unit(
             "confirmed",
             "Unix time at which the follower last knew that it has everything",
-            seconds(),
+            Unit::Seconds,
             self.confirmed_seconds.clone(),
         );
-        r.register(
+    }
+
+    fn register_checkpoints(&self, registry: &mut Registry) {
+        registry.register(
             "checkpoints",
             "Checkpoints written by this process",
             self.checkpoints.clone(),
         );
-        r.register(
+        registry.register(
             "checkpoint_errors",
             "Checkpoints begun and given up by this process",
             self.checkpoint_errors.clone(),
         );
-        r.register(
+        registry.register(
             "checkpoint_bytes",
             "Size of the last checkpoint written by this process",
             self.checkpoint_bytes.clone(),

@@ -1,16 +1,10 @@
 //! Agrees on the rules and the limit with the other processes of the prefix.
 //!
-//! Every process registers its offer in `{prefix}:readers`. Whoever finds that the offers call for
-//! another configuration appends it to the stream.
-//!
-//! Older releases register nothing and cannot read a configuration, so the first one waits for a
-//! *challenge*. A mark is put after the server's identity in `meta`. This release ignores the mark.
-//! An older process takes it for a failover and begins an epoch, which removes it. A mark that stays
-//! shows that no older process runs. An epoch makes scorers load again, so challenges begin only
-//! when no process has started for a while, and get rarer.
+//! Every process registers its offer in `{prefix}:readers`. A process that finds that the offers
+//! call for another configuration appends it to the stream. The first configuration waits for a
+//! [`Challenge`] to older releases.
 
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use common_server::diagnosis::Diagnoses;
 use indexer_store::{Offer, configuring, negotiate};
@@ -19,8 +13,9 @@ use redis::Script;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::compat::Challenge;
 use crate::error::LinkError;
-use crate::link::Link;
+use crate::link::{Link, millis};
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
 
@@ -37,8 +32,9 @@ pub(crate) struct Negotiator {
     /// This process's field in `readers`.
     token: String,
     started: Instant,
-    /// The epoch, and when this process first saw it.
-    epoch: (String, Instant),
+    epoch: String,
+    /// When this process first saw `epoch`.
+    epoch_seen_at: Instant,
     /// Whether no older process can be reading: this one began the history, or has seen a
     /// configuration that Redis may have lost since.
     needs_no_challenge: bool,
@@ -59,7 +55,8 @@ impl Negotiator {
             link,
             token: format!("{:032x}", rand::random::<u128>()),
             started: Instant::now(),
-            epoch: (String::new(), Instant::now()),
+            epoch: String::new(),
+            epoch_seen_at: Instant::now(),
             needs_no_challenge: began_history && !settings.history.keep_format,
             diagnoses: Diagnoses::default(),
             settings,
@@ -77,7 +74,7 @@ impl Negotiator {
         let _: Option<()> = closed.run_until_cancelled(Box::pin(rounds)).await;
     }
 
-    /// One round. Appends and watches report a Redis that fails.
+    /// Runs one round. An error is not returned, because appends and watches report a failing Redis.
     pub(crate) async fn negotiate(&mut self) {
         if let Err(error) = Box::pin(self.round()).await {
             tracing::debug!(%error, "this process could not register in Redis");
@@ -87,74 +84,101 @@ impl Negotiator {
     async fn round(&mut self) -> Result<(), LinkError> {
         let now_ms = self.link.server().await?.now().0 / 1000;
         let registered = self.register(now_ms).await?;
+
         let mut read = redis::cmd("HMGET");
         read.arg(self.keys.meta())
             .arg(&["origin", "epoch", "configuration"]);
         let meta: (Option<u64>, Option<String>, Option<String>) = self.link.command(&read).await?;
-        let (Some(origin), Some(epoch), text) = meta else {
+        let (Some(origin), Some(epoch), current_text) = meta else {
             return Ok(());
         };
-        let (history, text) = (HistoryId(origin), text.unwrap_or_default());
-        let current = offer(&text).map(|Offer { rules, blocks }| Configuration {
+
+        let history = HistoryId(origin);
+        let current_text = current_text.unwrap_or_default();
+        let current = offer(&current_text).map(|Offer { rules, blocks }| Configuration {
             history,
             rules,
             blocks,
         });
-        self.needs_no_challenge |= current.is_some();
-        let own = self.settings.history.offer();
-        let finding = own.finding(current.map(|it| it.blocks));
-        self.diagnoses.set(finding.into_iter().collect());
-        if epoch != self.epoch.0 {
-            self.epoch = (epoch, Instant::now());
-        }
-        let mut offers: Vec<_> = registered.iter().map(|it| Some(it.offer)).collect();
-        if current.is_some() && self.epoch.1.elapsed() < self.settings.registration {
+        self.observe(epoch, current);
+
+        let mut offers: Vec<_> = registered
+            .iter()
+            .map(|process| Some(process.offer))
+            .collect();
+        if current.is_some() && self.epoch_seen_at.elapsed() < self.settings.registration {
             // After an outage the other processes need a moment to register again.
             offers.push(None);
         }
         let Some(agreed) = negotiate(history, current, &offers) else {
             return Ok(());
         };
-        let youngest_ms = registered.iter().map(|it| it.uptime_ms).min().unwrap_or(0);
-        let challenge_ms = millis(self.settings.registration / 3);
-        let pause_ms = match youngest_ms < challenge_ms {
-            true => u64::MAX,
-            false => challenge_ms + youngest_ms / 2,
-        };
+
+        let youngest_ms = registered.iter().map(|process| process.uptime_ms).min();
+        let challenge = Challenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
+
         let mut invocation = CONFIGURE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
-        invocation.arg(origin).arg(text);
+        invocation.arg(origin).arg(current_text);
         invocation.arg(format!("{} {}", agreed.rules.0, agreed.blocks));
         invocation.arg(encode_batch(&configuring(agreed, false))?);
-        invocation.arg(u8::from(self.needs_no_challenge));
-        invocation.arg(now_ms).arg(challenge_ms).arg(pause_ms);
+        invocation
+            .arg(u8::from(self.needs_no_challenge))
+            .arg(now_ms);
+        invocation
+            .arg(challenge.duration_ms)
+            .arg(challenge.pause_ms);
+
         if self.link.script(&mut invocation).await?.text()? == "done" {
-            let (rules, blocks) = (agreed.rules.0, agreed.blocks);
-            tracing::info!(rules, blocks, "the store has a new configuration");
+            tracing::info!(
+                rules = agreed.rules.0,
+                blocks = agreed.blocks,
+                "the store has a new configuration"
+            );
             self.needs_no_challenge = true;
         }
         Ok(())
     }
 
+    /// Records the epoch and the configuration that Redis has, and reports a limit that differs
+    /// from this process's own.
+    fn observe(&mut self, epoch: String, current: Option<Configuration>) {
+        if current.is_some() {
+            self.needs_no_challenge = true;
+        }
+
+        let own = self.settings.history.offer();
+        let finding = own.finding(current.map(|configuration| configuration.blocks));
+        self.diagnoses.set(finding.into_iter().collect());
+
+        if epoch != self.epoch {
+            self.epoch = epoch;
+            self.epoch_seen_at = Instant::now();
+        }
+    }
+
     /// Renews this process's registration, and removes expired ones. Returns the others and its own.
     async fn register(&self, now_ms: u64) -> Result<Vec<Registration>, LinkError> {
-        let (key, own) = (self.keys.readers(), self.settings.history.offer());
+        let key = self.keys.readers();
+        let own = self.settings.history.offer();
         let uptime_ms = millis(self.started.elapsed());
         let value = format!("{} {} {now_ms} {uptime_ms}", own.rules.0, own.blocks);
+
         let mut commands = redis::pipe();
-        commands
-            .hset(&key, &self.token, value)
-            .ignore()
-            .hgetall(&key);
+        commands.hset(&key, &self.token, value).ignore();
+        commands.hgetall(&key);
         let (fields,): (Vec<(String, String)>,) = self.link.commands(&commands).await?;
-        let (mut live, mut expired) = (Vec::new(), Vec::new());
-        let lasts_ms = millis(self.settings.registration);
+
+        let ttl_ms = millis(self.settings.registration);
+        let mut live = Vec::new();
+        let mut expired = Vec::new();
         for (token, value) in fields {
-            match registration(&value).filter(|it| it.renewed_ms.abs_diff(now_ms) < lasts_ms) {
-                Some(registration) => live.push(registration),
-                None => expired.push(token),
+            match registration(&value) {
+                Some(process) if process.renewed_ms.abs_diff(now_ms) < ttl_ms => live.push(process),
+                _ => expired.push(token),
             }
         }
+
         if !expired.is_empty() {
             let remove = redis::Cmd::hdel(&key, expired);
             self.link.command::<()>(&remove).await?;
@@ -180,8 +204,4 @@ fn registration(text: &str) -> Option<Registration> {
         renewed_ms: times.next()?.parse().ok()?,
         uptime_ms: times.next()?.parse().ok()?,
     })
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -39,29 +39,15 @@ impl ServerInfo {
         let info: String = redis::cmd("INFO").query_async(connection).await?;
         let asked_at = Instant::now();
         let field = |name| info_field(&info, name);
-        if let Some("slave" | "replica") = field("role") {
-            return Err(LinkError::Redis("the server is not a master".to_owned()));
-        }
-        // Valkey and Dragonfly report the Redis version that they are compatible with.
-        let version = field("redis_version").unwrap_or_default();
-        let major = version.split('.').next().and_then(|it| it.parse().ok());
-        if major.is_none_or(|major: u64| major < VERSION_MIN) {
-            return Err(LinkError::Unfit(format!(
-                "Redis {version:?} is too old; version 7 or newer (or Valkey) is needed"
-            )));
-        }
-        let policy = field("maxmemory_policy").unwrap_or_default();
-        if policy.starts_with("allkeys-") && field("maxmemory").is_some_and(|most| most != "0") {
-            return Err(LinkError::Unfit(format!(
-                "Redis may evict keys (maxmemory-policy {policy}); set maxmemory-policy noeviction on the server"
-            )));
-        }
+        check_usable(&info)?;
+
         let clock = match field("server_time_usec").and_then(|time| time.parse().ok()) {
             Some(micros) => Timestamp(micros),
             None => time(connection).await?,
         };
         // Dragonfly has no run_id, but a new replication id after each start and failover.
         let identity = field("run_id").or_else(|| field("master_replid"));
+
         Ok(Self {
             identity: identity.unwrap_or("unnamed").to_owned(),
             append_only_file: field("aof_enabled") != Some("0"),
@@ -82,19 +68,53 @@ impl ServerInfo {
     }
 }
 
+fn check_usable(info: &str) -> Result<(), LinkError> {
+    let field = |name| info_field(info, name);
+
+    if let Some("slave" | "replica") = field("role") {
+        return Err(LinkError::Redis("the server is not a master".to_owned()));
+    }
+
+    // Valkey and Dragonfly report the Redis version that they are compatible with.
+    let version = field("redis_version").unwrap_or_default();
+    let major = version.split('.').next().and_then(|text| text.parse().ok());
+    if major.is_none_or(|major: u64| major < VERSION_MIN) {
+        return Err(LinkError::Unfit(format!(
+            "Redis {version:?} is too old; version 7 or newer (or Valkey) is needed"
+        )));
+    }
+
+    let policy = field("maxmemory_policy").unwrap_or_default();
+    if policy.starts_with("allkeys-") && field("maxmemory").is_some_and(|limit| limit != "0") {
+        return Err(LinkError::Unfit(format!(
+            "Redis may evict keys (maxmemory-policy {policy}); set maxmemory-policy noeviction on the server"
+        )));
+    }
+
+    Ok(())
+}
+
 /// The value of a line `name:value`.
 pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    let mut lines = info.lines();
-    lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    info.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// A silent replica stays connected for a minute, but its `lag` grows.
 fn replicas_in_sync(info: &str) -> Option<u32> {
     let connected: u32 = info_field(info, "connected_slaves")?.parse().ok()?;
-    let lags = info.lines().filter(|line| line.starts_with("slave"));
-    let lags = lags.filter_map(|line| line.split_once(",lag=")?.1.split(',').next()?.parse().ok());
-    let silent = lags.filter(|lag: &u64| *lag > REPLICA_LAG_MAX).count();
+    let silent = info
+        .lines()
+        .filter_map(replica_lag)
+        .filter(|lag| *lag > REPLICA_LAG_MAX)
+        .count();
     Some(connected.saturating_sub(u32::try_from(silent).ok()?))
+}
+
+/// The seconds in a line such as `slave0:ip=10.0.0.1,port=6379,state=online,offset=14,lag=1`.
+fn replica_lag(line: &str) -> Option<u64> {
+    let (_, rest) = line.strip_prefix("slave")?.split_once(",lag=")?;
+    rest.split(',').next()?.parse().ok()
 }
 
 async fn time(connection: &mut MultiplexedConnection) -> Result<Timestamp, LinkError> {

@@ -33,7 +33,8 @@ use crate::watch::watch;
 #[derive(Debug)]
 pub struct RedisStore {
     committer: Committer,
-    /// For the server's clock and the negotiation. The committer's `WAIT` needs a link that nobody reconnects.
+    /// The link for the server's clock and the negotiation. It is separate from the committer's,
+    /// because `WAIT` needs a link that no other task reconnects.
     clock: Link,
     follower: StreamFollower,
     metrics: RedisMetrics,
@@ -53,9 +54,12 @@ impl RedisStore {
         check_tls(&settings).await?;
         let settings = Arc::new(settings);
         let keys = Keys::new(&settings.prefix);
+
         let master = Master::follow(&settings);
         let new_link = || Link::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
-        let (link, clock) = (new_link(), new_link());
+        let link = new_link();
+        let clock = new_link();
+
         check_commands(&link, &keys).await?;
         let opened = open(&link, &keys, Revision(0)).await?;
         if !link.server().await?.append_only_file {
@@ -63,14 +67,17 @@ impl RedisStore {
                 "Redis has no append-only file: after a restart it is as old as its last snapshot, and the engines' latest events are asked for again or said to be lost; set appendonly yes"
             );
         }
+
         let closed = CancellationToken::new();
         let began_history = opened.began == EpochStart::History;
         let mut negotiator = Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
         negotiator.negotiate().await;
         tokio::spawn(negotiator.run(closed.clone()));
+
         let metrics = RedisMetrics::default();
         metrics.opened(&opened);
         metrics.stream(opened.total, opened.checkpoint.total);
+
         let follower = StreamFollower::new(
             Arc::clone(&settings),
             master,
@@ -85,6 +92,7 @@ impl RedisStore {
             metrics.clone(),
             closed.clone(),
         );
+
         Ok(Arc::new(Self {
             committer,
             clock,
@@ -111,20 +119,22 @@ impl RedisStore {
 #[async_trait]
 impl IndexWriter for RedisStore {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let (bytes, limit) = (batch_weight(batch), self.batch_bytes_max);
+        let bytes = batch_weight(batch);
+        let limit = self.batch_bytes_max;
         if bytes > limit {
             return Err(AppendError::TooLarge { bytes, limit });
         }
-        let begun = tokio::time::Instant::now();
-        let appended = match needs_store_time(batch) {
-            true => {
-                // Use the server's clock, because the writers' clocks differ.
-                let now = self.clock.server().await?.now();
-                self.committer.append(&stamped(batch, || now)).await
-            }
-            false => self.committer.append(batch).await,
+
+        let started_at = tokio::time::Instant::now();
+        let appended = if needs_store_time(batch) {
+            // Use the server's clock, because the writers' clocks differ.
+            let now = self.clock.server().await?.now();
+            self.committer.append(&stamped(batch, || now)).await
+        } else {
+            self.committer.append(batch).await
         };
-        let seconds = begun.elapsed().as_secs_f64();
+
+        let seconds = started_at.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
         appended
     }

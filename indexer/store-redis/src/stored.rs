@@ -17,6 +17,7 @@ use proto_model::{Batch, Command, Endpoint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::compat::oldest_format;
 use crate::error::LinkError;
 
 /// Names keys under one prefix.
@@ -75,18 +76,12 @@ impl Keys {
 /// The newest format. Format 2 is the same without a configuration, and format 1 also lacks routes.
 pub const FORMAT: u8 = 3;
 
-/// Older releases read every value that neither is nor has a configuration.
-fn format(has_configuration: bool) -> u8 {
-    if has_configuration { FORMAT } else { 2 }
-}
-
 pub(crate) fn encode_batch(batch: &Batch) -> Result<Vec<u8>, LinkError> {
-    let configures = |it: &Command| matches!(it, Command::Configure { .. });
-    encode(
-        format(batch.commands.iter().any(configures)),
-        batch,
-        "a batch",
-    )
+    let has_configuration = batch
+        .commands
+        .iter()
+        .any(|command| matches!(command, Command::Configure { .. }));
+    encode(oldest_format(has_configuration), batch, "a batch")
 }
 
 pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
@@ -94,7 +89,7 @@ pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Batch, LinkError> {
 }
 
 pub(crate) fn encode_header(image: &PublisherImage) -> Result<Vec<u8>, LinkError> {
-    encode(format(false), image, "a header")
+    encode(oldest_format(false), image, "a header")
 }
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<PublisherImage, LinkError> {
@@ -111,7 +106,7 @@ impl PieceWriter {
     /// Begins the value `index` of checkpoint `number`.
     pub(crate) fn new(number: u64, index: u64, is_configured: bool) -> Result<Self, LinkError> {
         let bytes = encode(
-            format(is_configured),
+            oldest_format(is_configured),
             &(number, index),
             "a checkpoint's piece",
         )?;
@@ -141,12 +136,14 @@ pub(crate) fn decode_piece(
     let malformed = || LinkError::Malformed {
         what: "a checkpoint's piece",
     };
-    let rest = formatted(bytes, "a checkpoint's piece")?;
+
+    let rest = after_format_byte(bytes, "a checkpoint's piece")?;
     let (head, mut rest): ((u64, u64), _) =
         postcard::take_from_bytes(rest).map_err(|_| malformed())?;
     if head != (number, index) {
         return Err(malformed());
     }
+
     let mut pieces = Vec::new();
     while !rest.is_empty() {
         let (piece, after) = postcard::take_from_bytes(rest).map_err(|_| malformed())?;
@@ -161,13 +158,13 @@ fn encode(format: u8, value: &impl Serialize, what: &'static str) -> Result<Vec<
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> Result<T, LinkError> {
-    match postcard::take_from_bytes(formatted(bytes, what)?) {
+    match postcard::take_from_bytes(after_format_byte(bytes, what)?) {
         Ok((value, [])) => Ok(value),
         _ => Err(LinkError::Malformed { what }),
     }
 }
 
-fn formatted<'a>(bytes: &'a [u8], what: &'static str) -> Result<&'a [u8], LinkError> {
+fn after_format_byte<'a>(bytes: &'a [u8], what: &'static str) -> Result<&'a [u8], LinkError> {
     match bytes {
         [1..=FORMAT, rest @ ..] => Ok(rest),
         _ => Err(LinkError::Malformed { what }),

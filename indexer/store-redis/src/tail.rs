@@ -38,8 +38,10 @@ impl Tail {
         if has_only_routes(&encoded.batch) {
             return;
         }
+
         self.kept_bytes += weight(&encoded.payload);
         self.kept.push_back((revision, encoded.payload.clone()));
+
         while self.kept_bytes > BYTES_MAX
             && let Some((_, oldest)) = self.kept.pop_front()
         {
@@ -52,7 +54,8 @@ impl Tail {
         let survivors = self.kept.partition_point(|(revision, _)| *revision <= end);
         let lost = self.kept.split_off(survivors);
         let count = lost.len();
-        // They are older than any that an earlier failover left waiting.
+
+        // These batches are older than any that an earlier failover left waiting.
         for (_, payload) in lost.into_iter().rev() {
             self.kept_bytes -= weight(&payload);
             self.lost.push_front(payload);
@@ -62,11 +65,15 @@ impl Tail {
 
     /// The oldest lost batches, as one group. They stay lost until [`Self::restored`].
     pub(crate) fn next_lost(&self) -> Result<Vec<EncodedBatch>, LinkError> {
-        let (mut group, mut bytes) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut bytes = 0;
         for payload in self.lost.iter().take(GROUP_BATCHES) {
-            let (batch, payload) = (decode_batch(payload)?, payload.clone());
+            group.push(EncodedBatch {
+                batch: decode_batch(payload)?,
+                payload: payload.clone(),
+            });
+
             bytes += payload.len();
-            group.push(EncodedBatch { batch, payload });
             if bytes >= GROUP_BYTES {
                 break;
             }
@@ -85,6 +92,8 @@ fn weight(payload: &[u8]) -> usize {
 
 /// Routes are hints, and one that is recorded again later would count as a new use.
 fn has_only_routes(batch: &Batch) -> bool {
-    let mut commands = batch.commands.iter();
-    commands.all(|it| matches!(it, Command::RouteRecorded(_) | Command::Expire { .. }))
+    batch
+        .commands
+        .iter()
+        .all(|command| matches!(command, Command::RouteRecorded(_) | Command::Expire { .. }))
 }

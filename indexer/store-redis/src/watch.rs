@@ -41,7 +41,9 @@ impl RedisWatcher {
             match &mut self.phase {
                 RedisWatchPhase::Start(after) => {
                     let after = *after;
-                    let history = self.history(after.map(|at| at.revision)).await?;
+                    let history = self
+                        .history(after.map(|position| position.revision))
+                        .await?;
                     self.phase = RedisWatchPhase::Live(history.watch_from(after));
                 }
                 RedisWatchPhase::Live(items) => {
@@ -57,16 +59,20 @@ impl RedisWatcher {
     /// The history, once it has everything that Redis has and has reached `after`.
     async fn history(&mut self, after: Option<Revision>) -> Result<History, WatchError> {
         self.follower.start();
-        let (begun, settings) = (Instant::now(), self.follower.settings());
-        let (limit, silence) = (settings.load_timeout, settings.silence_max);
+        let started_at = Instant::now();
+        let limit = self.follower.settings().load_timeout;
+        let silence_max = self.follower.settings().silence_max;
+
         let is_ready = |status: &FollowerStatus| {
             let (Some(history), Some(confirmed)) = (&status.history, status.confirmed) else {
                 return false;
             };
-            // A revision that Redis does not have is from another history.
-            let reached = after.is_none_or(|after| history.revision() >= after);
-            confirmed.at.elapsed() < silence && (reached || confirmed.at > begun)
+            // If Redis confirms a history without `after` during this wait, then `after` is from
+            // another history, and waiting longer would not help.
+            let has_reached = after.is_none_or(|after| history.revision() >= after);
+            confirmed.at.elapsed() < silence_max && (has_reached || confirmed.at > started_at)
         };
+
         let follower = self.follower.clone();
         let found = tokio::select! {
             waited = tokio::time::timeout(limit, self.status.wait_for(is_ready)) => match waited {
@@ -76,6 +82,7 @@ impl RedisWatcher {
             },
             () = follower.closed().cancelled() => return Err(closed()),
         };
+
         found.ok_or_else(|| {
             let why = error_suffix(&self.status.borrow());
             WatchError::Unavailable {
@@ -90,6 +97,7 @@ impl RedisWatcher {
         let WatchItem::Heartbeat { at_ms, .. } = &mut item else {
             return Ok(Some(self.backdate_deltas(item)));
         };
+
         let status = self.status.borrow();
         let silent = status
             .replied_at
@@ -104,13 +112,15 @@ impl RedisWatcher {
             let reason = unwritable.reason.clone();
             return Err(WatchError::Unavailable { reason });
         }
-        let confirmed = status
-            .confirmed
-            .filter(|_| status.confirmed != self.last_confirmed);
-        drop(status);
-        let Some(confirmed) = confirmed else {
+
+        let Some(confirmed) = status.confirmed else {
             return Ok(None);
         };
+        drop(status);
+        if self.last_confirmed == Some(confirmed) {
+            return Ok(None);
+        }
+
         self.last_confirmed = Some(confirmed);
         *at_ms = confirmed.at_ms.min(*at_ms);
         Ok(Some(item))
@@ -121,10 +131,12 @@ impl RedisWatcher {
     fn backdate_deltas(&self, mut item: WatchItem) -> WatchItem {
         if let WatchItem::Deltas { applied_at_ms, .. } = &mut item {
             let status = self.status.borrow();
-            let confirmed = status.confirmed.map(|confirmed| confirmed.at_ms);
-            let unwritable = status.unwritable.as_ref().map(|it| it.since_ms);
-            let limits = confirmed.into_iter().chain(unwritable);
-            *applied_at_ms = limits.fold(*applied_at_ms, u64::min);
+            if let Some(confirmed) = status.confirmed {
+                *applied_at_ms = confirmed.at_ms.min(*applied_at_ms);
+            }
+            if let Some(unwritable) = &status.unwritable {
+                *applied_at_ms = unwritable.since_ms.min(*applied_at_ms);
+            }
         }
         item
     }

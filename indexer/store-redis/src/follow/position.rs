@@ -61,7 +61,7 @@ impl StreamPosition {
 
     /// Applies the entry if it is the next one.
     pub(super) fn take(&mut self, entry: &StreamEntry) -> Result<EntryOutcome, AppendError> {
-        match &entry.what {
+        match &entry.payload {
             EntryPayload::Batch {
                 batch,
                 total,
@@ -82,6 +82,7 @@ impl StreamPosition {
                 return Ok(EntryOutcome::Gap);
             }
         }
+
         self.revision = entry.revision;
         Ok(EntryOutcome::Taken)
     }
@@ -106,6 +107,7 @@ impl StreamPosition {
         if self.revision < *until {
             return None;
         }
+
         let empty = State::new(settings.limits.clone());
         let state = std::mem::replace(&mut **state, empty);
         let history = match history {
@@ -115,6 +117,7 @@ impl StreamPosition {
             }
             None => History::new(state, self.revision, settings.clone()),
         };
+
         self.epoch = Some(epoch.to_owned());
         self.replica = Replica::Served(history.clone());
         Some(history)
@@ -140,7 +143,7 @@ mod tests {
     fn batch(revision: u64) -> StreamEntry {
         StreamEntry {
             revision: Revision(revision),
-            what: EntryPayload::Batch {
+            payload: EntryPayload::Batch {
                 batch: Batch::default(),
                 total: revision * 10,
                 bytes: 10,
@@ -151,7 +154,7 @@ mod tests {
     fn epoch(revision: u64, after: u64) -> StreamEntry {
         StreamEntry {
             revision: Revision(revision),
-            what: EntryPayload::Epoch {
+            payload: EntryPayload::Epoch {
                 after: Revision(after),
             },
         }
@@ -207,7 +210,7 @@ mod tests {
             EntryOutcome::Gap,
             "another sum"
         );
-        if let EntryPayload::Batch { total, .. } = &mut next.what {
+        if let EntryPayload::Batch { total, .. } = &mut next.payload {
             *total = 110;
         }
         assert_eq!(position.take(&next).expect("open"), EntryOutcome::Taken);
@@ -226,7 +229,7 @@ mod tests {
             .expect("is shown");
         // Revision 11 had ten bytes here. The total of 12 reveals a stream where it had twelve.
         let mut other = batch(12);
-        if let EntryPayload::Batch { total, .. } = &mut other.what {
+        if let EntryPayload::Batch { total, .. } = &mut other.payload {
             *total += 2;
         }
         assert_eq!(position.take(&other).expect("open"), EntryOutcome::Gap);

@@ -1,5 +1,6 @@
 //! Reads the stream and the active checkpoint.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use indexer_state::{Restorer, State};
@@ -16,7 +17,7 @@ use crate::stored::{Keys, decode_batch, decode_piece};
 #[derive(Debug)]
 pub(crate) struct StreamEntry {
     pub(super) revision: Revision,
-    pub(crate) what: EntryPayload,
+    pub(crate) payload: EntryPayload,
 }
 
 #[derive(Debug)]
@@ -36,60 +37,81 @@ pub(crate) fn entries(answer: Value) -> Result<Vec<StreamEntry>, LinkError> {
     let malformed = || LinkError::Malformed {
         what: "the answer to XREAD",
     };
+
     let streams = match answer {
         Value::Nil => return Ok(Vec::new()),
         Value::Array(streams) => streams,
         _ => return Err(malformed()),
     };
-    let first = streams.into_iter().next().ok_or_else(malformed)?;
-    let Value::Array(named) = first else {
+
+    // A stream in the answer is its name, and then its entries.
+    let Some(Value::Array(stream)) = streams.into_iter().next() else {
         return Err(malformed());
     };
-    match named.into_iter().nth(1) {
+    match stream.into_iter().nth(1) {
         Some(Value::Array(entries)) => entries.into_iter().map(entry).collect(),
         _ => Err(malformed()),
     }
 }
 
+const MALFORMED_ENTRY: LinkError = LinkError::Malformed {
+    what: "an entry of the stream",
+};
+
+/// An entry is its id, and then a list of fields and their values.
 fn entry(value: Value) -> Result<StreamEntry, LinkError> {
-    let malformed = || LinkError::Malformed {
-        what: "an entry of the stream",
-    };
     let Value::Array(parts) = value else {
-        return Err(malformed());
+        return Err(MALFORMED_ENTRY);
     };
+
     let mut parts = parts.into_iter();
-    let (Some(Value::BulkString(id)), Some(Value::Array(fields))) = (parts.next(), parts.next())
-    else {
-        return Err(malformed());
+    let Some(Value::BulkString(id)) = parts.next() else {
+        return Err(MALFORMED_ENTRY);
     };
-    let id = std::str::from_utf8(&id).ok();
-    let revision = id.and_then(|id| id.split_once('-')?.0.parse().ok());
-    let revision = Revision(revision.ok_or_else(malformed)?);
-    let (mut batch, mut total, mut after) = (None, None, None);
+    let Some(Value::Array(fields)) = parts.next() else {
+        return Err(MALFORMED_ENTRY);
+    };
+
+    Ok(StreamEntry {
+        revision: revision_of(&id).ok_or(MALFORMED_ENTRY)?,
+        payload: payload(fields)?,
+    })
+}
+
+/// Reads an entry's id, `<revision>-0`.
+fn revision_of(id: &[u8]) -> Option<Revision> {
+    let (revision, _) = std::str::from_utf8(id).ok()?.split_once('-')?;
+    revision.parse().ok().map(Revision)
+}
+
+fn payload(fields: Vec<Value>) -> Result<EntryPayload, LinkError> {
+    let mut batch = None;
+    let mut total = None;
+    let mut after = None;
+
     let mut fields = fields.into_iter();
-    while let (Some(Value::BulkString(name)), Some(Value::BulkString(value))) =
-        (fields.next(), fields.next())
+    while let Some(Value::BulkString(name)) = fields.next()
+        && let Some(Value::BulkString(value)) = fields.next()
     {
         match &name[..] {
             b"b" => batch = Some((decode_batch(&value)?, value.len())),
             b"t" => total = number(&value),
             b"a" => after = number(&value),
-            _ => return Err(malformed()),
+            _ => return Err(MALFORMED_ENTRY),
         }
     }
-    let what = match (batch, total, after) {
-        (Some((batch, bytes)), Some(total), None) => EntryPayload::Batch {
+
+    match (batch, total, after) {
+        (Some((batch, bytes)), Some(total), None) => Ok(EntryPayload::Batch {
             batch,
             total,
             bytes,
-        },
-        (None, None, Some(after)) => EntryPayload::Epoch {
+        }),
+        (None, None, Some(after)) => Ok(EntryPayload::Epoch {
             after: Revision(after),
-        },
-        _ => return Err(malformed()),
-    };
-    Ok(StreamEntry { revision, what })
+        }),
+        _ => Err(MALFORMED_ENTRY),
+    }
 }
 
 fn number(text: &[u8]) -> Option<u64> {
@@ -102,25 +124,28 @@ const PIECES_AT_ONCE: u64 = 16;
 /// The TTL of the key that says that a process is catching up, in seconds.
 const LOADING_SECONDS: u64 = 30;
 
-/// Makes checkpoints spare the stream after the previous checkpoint while this process catches up.
-/// Otherwise it would have to be twice as fast as the changes, or start again for ever.
+/// While this process catches up, a key tells the writers of checkpoints not to trim the entries
+/// after the previous checkpoint. Otherwise this process would have to be twice as fast as the
+/// changes, or it would start again for ever.
 #[derive(Default)]
 pub(super) struct CatchingUp {
-    renewed: Option<Instant>,
+    renewed_at: Option<Instant>,
 }
 
 impl CatchingUp {
     pub(super) async fn renew(&mut self, link: &Link, keys: &Keys) -> Result<(), LinkError> {
-        let every = Duration::from_secs(LOADING_SECONDS / 6);
-        if self.renewed.is_some_and(|at| at.elapsed() < every) {
+        let interval = Duration::from_secs(LOADING_SECONDS / 6);
+        if self
+            .renewed_at
+            .is_some_and(|renewed_at| renewed_at.elapsed() < interval)
+        {
             return Ok(());
         }
-        self.renewed = Some(Instant::now());
+        self.renewed_at = Some(Instant::now());
+
         let mut set = redis::cmd("SET");
-        set.arg(keys.loading())
-            .arg(1)
-            .arg("EX")
-            .arg(LOADING_SECONDS);
+        set.arg(keys.loading()).arg(1);
+        set.arg("EX").arg(LOADING_SECONDS);
         // A server that refuses writes takes no checkpoint either.
         link.command_or_refusal(&set).await
     }
@@ -151,37 +176,40 @@ pub(super) async fn load(
             total: 0,
         });
     }
+
+    let damaged = |error: &dyn Display| LinkError::Damaged(error.to_string());
     let mut restorer = Restorer::new(limits);
     let catching_up = catching_up.get_or_insert_default();
     let mut next = 0;
     while next < checkpoint.pieces {
         catching_up.renew(link, keys).await?;
+
         let end = checkpoint.pieces.min(next + PIECES_AT_ONCE);
         let mut command = redis::cmd("MGET");
         for index in next..end {
             command.arg(keys.piece(checkpoint.number, index));
         }
         let values: Vec<Option<Vec<u8>>> = link.command(&command).await?;
+
         for (index, value) in (next..end).zip(values) {
-            let value = value.ok_or_else(|| {
-                let number = checkpoint.number;
-                LinkError::Redis(format!(
-                    "piece {index} of checkpoint {number} is gone; if it is not replaced by another, it was deleted"
-                ))
-            })?;
+            let value = value.ok_or_else(|| missing_piece(checkpoint.number, index))?;
             for piece in decode_piece(&value, checkpoint.number, index)? {
-                let pushed = restorer.push(piece);
-                pushed.map_err(|error| LinkError::Damaged(error.to_string()))?;
+                restorer.push(piece).map_err(|error| damaged(&error))?;
             }
             tokio::task::yield_now().await;
         }
         next = end;
     }
-    let state = restorer.finish();
-    let state = state.map_err(|error| LinkError::Damaged(error.to_string()))?;
+
     Ok(LoadedState {
-        state,
+        state: restorer.finish().map_err(|error| damaged(&error))?,
         revision: checkpoint.revision,
         total: checkpoint.total,
     })
+}
+
+fn missing_piece(number: u64, index: u64) -> LinkError {
+    LinkError::Redis(format!(
+        "piece {index} of checkpoint {number} is gone; if it is not replaced by another, it was deleted"
+    ))
 }

@@ -14,7 +14,7 @@ use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
-use crate::link::Link;
+use crate::link::{Link, ScriptReply, millis};
 use crate::metrics::set;
 use crate::server::ServerInfo;
 use crate::stored::Keys;
@@ -48,12 +48,51 @@ pub(super) struct FollowerTask {
     /// Set from loading a checkpoint until a read reaches the end of the stream.
     catching_up: Option<CatchingUp>,
     /// Entries that the next read asks for.
-    count: usize,
+    entries_per_read: usize,
     polled_at: Instant,
-    /// Redis's revision at that time.
+    /// Redis's revision at `polled_at`.
     polled_revision: Revision,
-    /// The most replicas that the server has had at a time, and its identity.
-    replicas_max: (u32, String),
+    /// The most replicas that the server has had at a time.
+    replicas_max: u32,
+    /// The identity of the server that `replicas_max` is about.
+    replicas_max_server: String,
+}
+
+/// The reply of `poll.lua`.
+struct PollReply {
+    revision: Revision,
+    /// Bytes of all batches so far.
+    total: u64,
+    checkpoint_total: u64,
+    checkpoint_bytes: u64,
+    /// The server's answer to a write; empty if it accepts writes.
+    refusal: String,
+    /// Whether a checkpoint is due whatever the sizes, because none has a hash yet.
+    needs_reference: bool,
+    /// The revision and the hash of a checkpoint, which every copy of the state must agree with.
+    reference_revision: Revision,
+    reference_hash: u64,
+}
+
+impl PollReply {
+    /// `None` if the server is not the one that the epoch began on.
+    fn read(mut answer: ScriptReply) -> Result<Option<Self>, LinkError> {
+        if answer.text()? != "same" {
+            return Ok(None);
+        }
+
+        let _epoch = answer.text()?;
+        Ok(Some(Self {
+            revision: Revision(answer.number()?),
+            total: answer.number()?,
+            checkpoint_total: answer.number()?,
+            checkpoint_bytes: answer.number()?,
+            refusal: answer.text()?,
+            needs_reference: answer.number()? == 1,
+            reference_revision: Revision(answer.number()?),
+            reference_hash: answer.number()?,
+        }))
+    }
 }
 
 /// Why reading the stream ended.
@@ -78,10 +117,11 @@ impl FollowerTask {
             ),
             position: None,
             catching_up: None,
-            count: 1,
+            entries_per_read: 1,
             polled_at: Instant::now(),
             polled_revision: Revision(0),
-            replicas_max: Default::default(),
+            replicas_max: 0,
+            replicas_max_server: String::new(),
             shared,
         }
     }
@@ -92,6 +132,7 @@ impl FollowerTask {
             () = Box::pin(self.follow_forever()) => {}
             () = closed.cancelled() => {}
         }
+
         if let Some(history) = self.shared.status.borrow().history.clone() {
             history.close("the store was shut down");
         }
@@ -115,6 +156,7 @@ impl FollowerTask {
                         .send_modify(|status| status.last_error = last_error);
                 }
             }
+
             let progressed = self.shared.status.borrow().confirmed != before;
             failures = if progressed {
                 1
@@ -132,26 +174,12 @@ impl FollowerTask {
         let served = history.map_or(Revision(0), |history| history.revision());
         let opened = open(&self.link, &self.keys, served).await?;
         self.shared.metrics.opened(&opened);
+
         if self.position.is_none() {
-            let settings = &self.shared.settings;
-            let loading = load(
-                &self.link,
-                &self.keys,
-                &opened,
-                settings,
-                &mut self.catching_up,
-            );
-            let loaded = Box::pin(loading).await?;
-            self.shared.metrics.loads.inc();
-            let (state, at) = (loaded.state, loaded.revision);
-            self.position = Some(StreamPosition::loaded(
-                state,
-                at,
-                loaded.total,
-                opened.revision,
-            ));
+            self.position = Some(self.load_checkpoint(&opened).await?);
         }
         self.serve_if_ready(&opened);
+
         if let Some(ended) = self.poll_revision().await? {
             return Ok(ended);
         }
@@ -162,6 +190,26 @@ impl FollowerTask {
         }
     }
 
+    async fn load_checkpoint(&mut self, opened: &Opened) -> Result<StreamPosition, LinkError> {
+        let settings = &self.shared.settings;
+        let loading = load(
+            &self.link,
+            &self.keys,
+            opened,
+            settings,
+            &mut self.catching_up,
+        );
+        let loaded = Box::pin(loading).await?;
+        self.shared.metrics.loads.inc();
+
+        Ok(StreamPosition::loaded(
+            loaded.state,
+            loaded.revision,
+            loaded.total,
+            opened.revision,
+        ))
+    }
+
     /// Reads once, and asks Redis for its revision if there was nothing.
     async fn read(&mut self, opened: &Opened) -> Result<Option<ReadEnd>, LinkError> {
         let Some(position) = &self.position else {
@@ -170,27 +218,34 @@ impl FollowerTask {
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.renew(&self.link, &self.keys).await?;
         }
+
         let mut command = redis::cmd("XREAD");
-        let block = u64::try_from(self.shared.settings.poll.as_millis()).unwrap_or(u64::MAX);
-        command.arg("COUNT").arg(self.count).arg("BLOCK").arg(block);
+        command.arg("COUNT").arg(self.entries_per_read);
+        command.arg("BLOCK").arg(millis(self.shared.settings.poll));
         command.arg("STREAMS").arg(self.keys.stream());
         command.arg(format!("{}-0", position.revision.0));
         let sent = Confirmed::now();
         let entries = read::entries(self.link.command(&command).await?)?;
-        let (found, asked_for) = (entries.len(), self.count);
-        // A checkpoint has trimmed what was missing, and no later entry shows the gap.
-        if found == 0 && position.revision < self.polled_revision {
+
+        let found_nothing = entries.is_empty();
+        if found_nothing && position.revision < self.polled_revision {
+            // A checkpoint has trimmed the missing entries, and no later entry shows the gap.
             return Ok(Some(ReadEnd::Gap));
         }
-        self.catching_up.take_if(|_| found < asked_for);
-        if let Some(ended) = self.take(entries).await {
+        let reached_end = entries.len() < self.entries_per_read;
+        if reached_end {
+            self.catching_up = None;
+        }
+
+        if let Some(ended) = self.apply(entries).await {
             return Ok(Some(ended));
         }
         self.serve_if_ready(opened);
-        if found == 0 || self.polled_at.elapsed() > POLL_EVERY {
+
+        if found_nothing || self.polled_at.elapsed() > POLL_EVERY {
             return self.poll_revision().await;
         }
-        self.record_reply(sent, found < asked_for);
+        self.record_reply(sent, reached_end);
         Ok(None)
     }
 
@@ -200,7 +255,9 @@ impl FollowerTask {
             return;
         };
         position.must_reach(opened.revision);
-        let (status, settings) = (&self.shared.status, &self.shared.settings.history);
+
+        let status = &self.shared.status;
+        let settings = &self.shared.settings.history;
         let known = status.borrow().history.clone();
         if let Some(history) = position.serve_if_ready(known, &opened.epoch, settings) {
             status.send_modify(|status| status.history = Some(history));
@@ -208,19 +265,21 @@ impl FollowerTask {
     }
 
     /// Applies the entries of one read.
-    async fn take(&mut self, entries: Vec<StreamEntry>) -> Option<ReadEnd> {
+    async fn apply(&mut self, entries: Vec<StreamEntry>) -> Option<ReadEnd> {
         let Some(mut position) = self.position.take() else {
             return Some(ReadEnd::Gap);
         };
-        let size = |entry: &StreamEntry| match entry.what {
-            EntryPayload::Batch { bytes, .. } => bytes,
-            EntryPayload::Epoch { .. } => 0,
+        let bytes: usize = entries.iter().map(batch_bytes).sum();
+        let count = entries.len();
+
+        let apply = move || {
+            let ended = apply_entries(&mut position, &entries);
+            (ended, position)
         };
-        let (bytes, count) = (entries.iter().map(size).sum::<usize>(), entries.len());
-        let apply = move || (apply_entries(&mut position, &entries), position);
-        let applied = match bytes <= INLINE_BYTES_MAX {
-            true => Ok(apply()),
-            false => tokio::task::spawn_blocking(apply).await,
+        let applied = if bytes <= INLINE_BYTES_MAX {
+            Ok(apply())
+        } else {
+            tokio::task::spawn_blocking(apply).await
         };
         let Ok((ended, position)) = applied else {
             return Some(ReadEnd::Gap);
@@ -229,8 +288,9 @@ impl FollowerTask {
         if ended.is_some() {
             return ended;
         }
-        if let Some(size) = bytes.checked_div(count) {
-            self.count = (READ_BYTES / size.max(1)).clamp(1, READ_ENTRIES_MAX);
+
+        if let Some(mean_bytes) = bytes.checked_div(count) {
+            self.entries_per_read = (READ_BYTES / mean_bytes.max(1)).clamp(1, READ_ENTRIES_MAX);
             self.shared.metrics.followed_batches.inc_by(count as u64);
             set(&self.shared.metrics.revision, position.revision.0);
         }
@@ -243,50 +303,57 @@ impl FollowerTask {
         let mut invocation = POLL.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.probe());
         let sent = Confirmed::now();
-        let mut answer = self.link.script(&mut invocation).await?;
-        if answer.text()? != "same" {
+        let Some(reply) = PollReply::read(self.link.script(&mut invocation).await?)? else {
             return Ok(Some(ReadEnd::OpenAgain));
-        }
-        let _epoch = answer.text()?;
-        let revision = Revision(answer.number()?);
-        self.polled_revision = revision;
-        let total = answer.number()?;
-        let (checkpoint_total, checkpoint_bytes) = (answer.number()?, answer.number()?);
-        self.shared.metrics.stream(total, checkpoint_total);
-        let (refusal, server) = (answer.text()?, self.link.server().await?);
-        let needs_reference = answer.number()? == 1;
-        let reference = (Revision(answer.number()?), answer.number()?);
-        let reason = self.why_unwritable(&refusal, &server);
-        self.shared.status.send_modify(|status| {
-            let since_ms = status
-                .unwritable
-                .as_ref()
-                .map_or(sent.at_ms, |it| it.since_ms);
-            status.unwritable = reason.map(|reason| Unwritable { reason, since_ms });
-        });
+        };
+
+        self.polled_revision = reply.revision;
+        self.shared
+            .metrics
+            .stream(reply.total, reply.checkpoint_total);
+        let server = self.link.server().await?;
+        let reason = self.why_unwritable(&reply.refusal, &server);
+        self.set_unwritable(reason, sent);
+
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
-        if revision < position.revision {
+        if reply.revision < position.revision {
             return Ok(Some(ReadEnd::OpenAgain));
         }
-        let up_to_date = revision == position.revision && position.served().is_some();
-        if let (Some(history), Some(epoch)) = (position.served(), &position.epoch) {
-            if differs(history, reference) {
-                report_divergence("the store on Redis", reference.0);
+
+        if let Some(history) = position.served()
+            && let Some(epoch) = &position.epoch
+        {
+            if differs(history, reply.reference_revision, reply.reference_hash) {
+                report_divergence("the store on Redis", reply.reference_revision);
                 return Ok(Some(ReadEnd::Gap));
             }
             self.checkpointer.start_if_due(
                 history,
                 epoch,
                 position.total,
-                checkpoint_total,
-                checkpoint_bytes,
-                needs_reference,
+                reply.checkpoint_total,
+                reply.checkpoint_bytes,
+                reply.needs_reference,
             );
         }
+
+        let up_to_date = reply.revision == position.revision && position.served().is_some();
         self.record_reply(sent, up_to_date);
         Ok(None)
+    }
+
+    /// Publishes why the server takes no events. A lasting problem keeps the time at which it was
+    /// first seen.
+    fn set_unwritable(&self, reason: Option<String>, sent: Confirmed) {
+        self.shared.status.send_modify(|status| {
+            let since_ms = match &status.unwritable {
+                Some(earlier) => earlier.since_ms,
+                None => sent.at_ms,
+            };
+            status.unwritable = reason.map(|reason| Unwritable { reason, since_ms });
+        });
     }
 
     /// Why events do not reach this server, or may go to another. `refusal` is its answer to a write.
@@ -294,20 +361,28 @@ impl FollowerTask {
         if !refusal.is_empty() {
             return Some(format!("Redis refuses writes: {refusal}"));
         }
-        let (replicas, wanted) = (server.replicas?, self.shared.settings.replicas_min);
-        if server.identity != self.replicas_max.1 {
-            self.replicas_max = (0, server.identity.clone());
+
+        let replicas = server.replicas?;
+        if server.identity != self.replicas_max_server {
+            self.replicas_max = 0;
+            self.replicas_max_server.clone_from(&server.identity);
         }
-        self.replicas_max.0 = self.replicas_max.0.max(replicas);
+        self.replicas_max = self.replicas_max.max(replicas);
+
+        let wanted = self.shared.settings.replicas_min;
         if replicas < wanted {
             return Some(format!(
                 "Redis has {replicas} of the {wanted} replicas that appends wait for (replicas_min)"
             ));
         }
+
         // A failover takes a replica away. Without that, silent Sentinels do no harm.
-        (replicas < self.replicas_max.0 && self.shared.master.is_unconfirmed()).then(|| {
-            "Redis's master has lost a replica, and no majority of the Sentinels confirms that it is still the master".to_owned()
-        })
+        if replicas < self.replicas_max && self.shared.master.is_unconfirmed() {
+            let reason = "Redis's master has lost a replica, and no majority of the Sentinels \
+                          confirms that it is still the master";
+            return Some(reason.to_owned());
+        }
+        None
     }
 
     /// Records a reply to a request made at `sent`. `up_to_date` says that the reply showed nothing
@@ -317,6 +392,7 @@ impl FollowerTask {
             .position
             .as_ref()
             .is_some_and(|position| position.served().is_some());
+
         self.shared.status.send_modify(|status| {
             status.replied_at = Some(Instant::now());
             status.last_error = None;
@@ -333,24 +409,37 @@ impl FollowerTask {
 
 /// Whether the history had another hash at the checkpoint's revision. The checkpoint is the
 /// reference, because every process that starts loads it.
-fn differs(history: &History, (revision, hash): (Revision, u64)) -> bool {
+fn differs(history: &History, revision: Revision, hash: u64) -> bool {
     let own = history.position().fingerprint;
-    let fingerprint = own.map(|own| Fingerprint { hash, ..own });
-    history.agrees_with(Position {
+    let reference = Position {
         revision,
-        fingerprint,
-    }) == Some(false)
+        fingerprint: own.map(|own| Fingerprint { hash, ..own }),
+    };
+    history.agrees_with(reference) == Some(false)
+}
+
+fn batch_bytes(entry: &StreamEntry) -> usize {
+    match entry.payload {
+        EntryPayload::Batch { bytes, .. } => bytes,
+        EntryPayload::Epoch { .. } => 0,
+    }
 }
 
 fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadEnd> {
-    entries.iter().find_map(|entry| match position.take(entry) {
-        Ok(EntryOutcome::Taken) => None,
-        Ok(EntryOutcome::Gap) => {
-            let (at, found) = (position.revision.0, entry.revision.0);
-            tracing::info!(at, found, "the stream does not go on from here; loading");
-            Some(ReadEnd::Gap)
+    for entry in entries {
+        match position.take(entry) {
+            Ok(EntryOutcome::Taken) => {}
+            Ok(EntryOutcome::Gap) => {
+                tracing::info!(
+                    at = position.revision.0,
+                    found = entry.revision.0,
+                    "the stream does not go on from here; loading"
+                );
+                return Some(ReadEnd::Gap);
+            }
+            // The history is closed only when the store is.
+            Err(_) => return Some(ReadEnd::OpenAgain),
         }
-        // The history is closed only when the store is.
-        Err(_) => Some(ReadEnd::OpenAgain),
-    })
+    }
+    None
 }

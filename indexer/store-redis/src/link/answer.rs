@@ -74,14 +74,14 @@ pub(crate) fn flat_pairs(value: Value) -> Result<HashFields, LinkError> {
     let Value::Array(items) = value else {
         return Err(malformed);
     };
-    let mut bytes = items.into_iter().map(|item| match item {
-        Value::BulkString(bytes) => Some(bytes),
-        _ => None,
-    });
-    let mut pairs = Vec::with_capacity(bytes.len() / 2);
-    while let Some(field) = bytes.next() {
-        match (field, bytes.next().flatten()) {
-            (Some(field), Some(value)) => pairs.push((field, value)),
+
+    let mut pairs = Vec::with_capacity(items.len() / 2);
+    let mut items = items.into_iter();
+    while let Some(field) = items.next() {
+        match (field, items.next()) {
+            (Value::BulkString(field), Some(Value::BulkString(value))) => {
+                pairs.push((field, value))
+            }
             _ => return Err(malformed),
         }
     }

@@ -34,6 +34,7 @@ pub(crate) async fn open_connection(
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(COMMAND_TIMEOUT))
         .set_response_timeout(Some(COMMAND_TIMEOUT + blocking));
+
     let mut info = RedisConnectionInfo::default().set_db(i64::from(database));
     if let Some(username) = &login.username {
         info = info.set_username(username);
@@ -41,11 +42,14 @@ pub(crate) async fn open_connection(
     if let Some(file) = &login.password_file {
         info = info.set_password(read_file(file).await?.trim());
     }
+
+    // No error here is `Unfit`. The caller retries whatever the cause, because a password or a
+    // right may be about to change.
     let client = client(settings, address, info).await?;
-    let opened = client.get_multiplexed_async_connection_with_config(&config);
-    // The caller retries whatever the cause: a password or a right may be about to change.
-    let failed = |error| LinkError::Redis(LinkError::from(error).to_string());
-    opened.await.map_err(failed)
+    client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+        .map_err(|error| LinkError::Redis(LinkError::from(error).to_string()))
 }
 
 /// Checks at start-up that certificates and keys are usable.
@@ -53,8 +57,11 @@ pub(crate) async fn check_tls(settings: &RedisSettings) -> Result<(), ConnectErr
     if settings.tls.is_none() {
         return Ok(());
     }
-    // Fails only if the process already has a provider, which is fine.
+
+    // This fails only if the process already has a provider, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
+
+    // Building a client reads the files. Nothing connects to the address.
     let built = client(settings, "localhost:1", RedisConnectionInfo::default()).await;
     built.map(drop).map_err(|error| ConnectError::Tls {
         reason: error.to_string(),
@@ -70,6 +77,7 @@ async fn client(
     let (host, port) = host_and_port(address)
         .ok_or_else(|| LinkError::Redis(format!("{address:?} is not host:port")))?;
     let host = unbracketed(host).to_owned();
+
     match &settings.tls {
         None => {
             let info = ConnectionAddr::Tcp(host, port).into_connection_info()?;
@@ -116,6 +124,6 @@ async fn read_file(path: &Path) -> Result<String, LinkError> {
         file.take(FILE_MAX).read_to_string(&mut text).await?;
         std::io::Result::Ok(text.trim_start_matches('\u{feff}').to_owned())
     };
-    let read = read.await;
-    read.map_err(|error| LinkError::Redis(format!("{}: {error}", path.display())))
+    read.await
+        .map_err(|error| LinkError::Redis(format!("{}: {error}", path.display())))
 }

@@ -20,7 +20,7 @@ pub(super) struct Report {
     /// Rises with every failover; 0 if this user may not ask for it.
     pub(super) epoch: u64,
     /// Other witnesses, the most useful first.
-    pub(super) peers: Vec<String>,
+    pub(super) other_witnesses: Vec<String>,
 }
 
 pub(super) struct Witness {
@@ -46,9 +46,9 @@ impl Witness {
 
     /// Keeps the connection unless there is an error.
     pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<Report, LinkError> {
-        let (login, name) = match &settings.topology {
-            Topology::Sentinel { master, .. } => (&settings.sentinel_login, Some(master)),
-            _ => (&settings.login, None),
+        let login = match &settings.topology {
+            Topology::Sentinel { .. } => &settings.sentinel_login,
+            _ => &settings.login,
         };
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -60,10 +60,12 @@ impl Witness {
                 }
             }
         };
-        let report = match name {
-            Some(name) => session.ask_sentinel(name).await?,
-            None => session.ask_node(&settings.prefix, &self.address).await?,
+
+        let report = match &settings.topology {
+            Topology::Sentinel { master, .. } => session.ask_sentinel(master).await?,
+            _ => session.ask_node(&settings.prefix, &self.address).await?,
         };
+
         self.session = Some(session);
         Ok(report)
     }
@@ -74,46 +76,62 @@ impl Session {
         // The epoch comes first, so that the address is at least as new. The address in this
         // answer is not used: it stays the old one until all replicas are reconfigured.
         let known: Fields = self.optional("SENTINEL", "MASTER", Some(name)).await?;
-        let epoch = known.get("config-epoch").and_then(|it| it.parse().ok());
-        let named = command("SENTINEL", "get-master-addr-by-name", Some(name));
-        let named: Option<(String, u16)> = named.query_async(&mut self.connection).await?;
+        let epoch = known.get("config-epoch").and_then(|text| text.parse().ok());
+
+        let query = command("SENTINEL", "get-master-addr-by-name", Some(name));
+        let master: Option<(String, u16)> = query.query_async(&mut self.connection).await?;
         let (host, port) =
-            named.ok_or_else(|| LinkError::Redis(format!("knows no master named {name:?}")))?;
-        let mut peers: Vec<Fields> = self.optional("SENTINEL", "SENTINELS", Some(name)).await?;
-        peers.sort_by_key(|peer| peer.get("flags").is_some_and(|it| it.contains("down")));
-        let address =
-            |peer: &Fields| Some(joined(peer.get("ip")?, peer.get("port")?.parse().ok()?));
+            master.ok_or_else(|| LinkError::Redis(format!("knows no master named {name:?}")))?;
+
+        let mut sentinels: Vec<Fields> = self.optional("SENTINEL", "SENTINELS", Some(name)).await?;
+        let is_down = |sentinel: &Fields| {
+            sentinel
+                .get("flags")
+                .is_some_and(|flags| flags.contains("down"))
+        };
+        sentinels.sort_by_key(is_down);
+
         Ok(Report {
             master: joined(&host, port),
             epoch: epoch.unwrap_or(0),
-            peers: peers.iter().filter_map(address).collect(),
+            other_witnesses: sentinels.iter().filter_map(sentinel_address).collect(),
         })
     }
 
     async fn ask_node(&mut self, prefix: &str, own_address: &str) -> Result<Report, LinkError> {
         let info: String = self.optional("CLUSTER", "INFO", None).await?;
-        let epoch = info_field(&info, "cluster_current_epoch").and_then(|it| it.parse().ok());
-        let slot = command("CLUSTER", "KEYSLOT", Some(&Keys::new(prefix).meta()));
-        let slot: i64 = slot.query_async(&mut self.connection).await?;
-        let ranges = command("CLUSTER", "SLOTS", None);
-        let mut ranges: Vec<Vec<Value>> = ranges.query_async(&mut self.connection).await?;
+        let epoch = info_field(&info, "cluster_current_epoch").and_then(|text| text.parse().ok());
+
+        let slot: i64 = command("CLUSTER", "KEYSLOT", Some(&Keys::new(prefix).meta()))
+            .query_async(&mut self.connection)
+            .await?;
+        let mut ranges: Vec<Vec<Value>> = command("CLUSTER", "SLOTS", None)
+            .query_async(&mut self.connection)
+            .await?;
+
         // A range is its first slot, its last slot, its master, and then its replicas.
         let has_slot = |range: &Vec<Value>| match range[..] {
             [Value::Int(first), Value::Int(last), ..] => (first..=last).contains(&slot),
             _ => false,
         };
         ranges.sort_by_key(|range| !has_slot(range));
-        let own = ranges.first().filter(|range| has_slot(range));
-        let own = own.ok_or_else(|| LinkError::Redis(format!("no node serves slot {slot}")))?;
+        let Some(own_range) = ranges.first().filter(|range| has_slot(range)) else {
+            return Err(LinkError::Redis(format!("no node serves slot {slot}")));
+        };
+
         let address = |node| node_address(node, own_address);
-        let master = own.get(2).and_then(address).ok_or(LinkError::Malformed {
-            what: "the answer to CLUSTER SLOTS",
-        })?;
+        let master = own_range
+            .get(2)
+            .and_then(address)
+            .ok_or(LinkError::Malformed {
+                what: "the answer to CLUSTER SLOTS",
+            })?;
         let nodes = ranges.iter().flat_map(|range| range.iter().skip(2));
+
         Ok(Report {
             master,
             epoch: epoch.unwrap_or(0),
-            peers: nodes.filter_map(address).collect(),
+            other_witnesses: nodes.filter_map(address).collect(),
         })
     }
 
@@ -127,6 +145,7 @@ impl Session {
         if self.refused.contains(&second) {
             return Ok(T::default());
         }
+
         let command = command(first, second, argument);
         match command.query_async::<Value>(&mut self.connection).await {
             Ok(answer) => Ok(T::from_redis_value(answer).unwrap_or_default()),
@@ -143,6 +162,11 @@ fn command(first: &str, second: &str, argument: Option<&str>) -> Cmd {
     let mut command = redis::cmd(first);
     command.arg(second).arg(argument);
     command
+}
+
+fn sentinel_address(sentinel: &Fields) -> Option<String> {
+    let port = sentinel.get("port")?.parse().ok()?;
+    Some(joined(sentinel.get("ip")?, port))
 }
 
 /// `host:port` of a node; an empty host means the host of the node that was asked.

@@ -22,12 +22,23 @@ pub(super) struct Witnesses {
     /// Addresses that other witnesses have named.
     learnt: BTreeSet<String>,
     /// The last report of each witness that has ever answered.
-    reports: BTreeMap<String, (Report, Instant)>,
-    /// The witnesses whose last question failed.
+    reports: BTreeMap<String, ReceivedReport>,
+    /// The witnesses whose last query failed.
     errors: BTreeMap<String, String>,
     /// The master, and the epoch in which it was last named.
     chosen: Option<(String, u64)>,
     started: Instant,
+}
+
+struct ReceivedReport {
+    report: Report,
+    received_at: Instant,
+}
+
+impl ReceivedReport {
+    fn is_recent(&self, now: Instant) -> bool {
+        now < self.received_at + REPORT_TTL
+    }
 }
 
 impl Witnesses {
@@ -56,7 +67,11 @@ impl Witnesses {
         match report {
             Ok(report) => {
                 self.errors.remove(address);
-                self.reports.insert(address.to_owned(), (report, now));
+                let received = ReceivedReport {
+                    report,
+                    received_at: now,
+                };
+                self.reports.insert(address.to_owned(), received);
                 self.learn(now);
             }
             Err(error) => {
@@ -66,24 +81,27 @@ impl Witnesses {
                 }
             }
         }
-        let wanted = |it: &str| self.configured.contains(it) || self.learnt.contains(it);
-        self.reports.retain(|address, _| wanted(address));
-        self.errors.retain(|address, _| wanted(address));
-        wanted(address)
+
+        let is_wanted =
+            |witness: &str| self.configured.contains(witness) || self.learnt.contains(witness);
+        self.reports.retain(|witness, _| is_wanted(witness));
+        self.errors.retain(|witness, _| is_wanted(witness));
+        is_wanted(address)
     }
 
     fn learn(&mut self, now: Instant) {
+        let named = self.recent(now).flat_map(|report| &report.other_witnesses);
         // A Sentinel does not name itself, and those that named it may have gone silent.
         let answering = self
             .reports
             .iter()
-            .filter(|(_, (_, at))| now < *at + REPORT_TTL);
-        let peers = self.recent(now).flat_map(|report| &report.peers);
-        let peers = peers.chain(answering.map(|(address, _)| address));
+            .filter(|(_, received)| received.is_recent(now))
+            .map(|(address, _)| address);
+
         let mut learnt = BTreeSet::new();
-        for peer in peers.filter(|peer| !self.configured.contains(*peer)) {
-            if learnt.len() < LEARNT_MAX {
-                learnt.insert(peer.clone());
+        for address in named.chain(answering) {
+            if learnt.len() < LEARNT_MAX && !self.configured.contains(address) {
+                learnt.insert(address.clone());
             }
         }
         self.learnt = learnt;
@@ -93,11 +111,15 @@ impl Witnesses {
     /// epoch than the chosen one needs a majority: Sentinels that are set up anew count from 0.
     pub(super) fn choose(&mut self, now: Instant) -> Option<String> {
         let current = self.chosen.as_ref().map(|(address, _)| address);
-        let heard = |it: &String| self.reports.contains_key(it) || self.errors.contains_key(it);
-        let early = now < self.started + FIRST_WAIT && !self.configured.iter().all(heard);
-        if current.is_none() && early {
+        let has_responded = |witness: &String| {
+            self.reports.contains_key(witness) || self.errors.contains_key(witness)
+        };
+        let is_too_early =
+            now < self.started + FIRST_WAIT && !self.configured.iter().all(has_responded);
+        if current.is_none() && is_too_early {
             return None;
         }
+
         let best = self.recent(now).max_by_key(|report| {
             let votes = self.votes(&report.master, now);
             (report.epoch, votes, Some(&report.master) == current)
@@ -111,6 +133,7 @@ impl Witnesses {
             }
             self.chosen = Some((best.master.clone(), best.epoch));
         }
+
         self.chosen.as_ref().map(|(address, _)| address.clone())
     }
 
@@ -121,12 +144,17 @@ impl Witnesses {
 
     /// Why no master is known, once every configured witness has failed or been silent for `limit`.
     pub(super) fn failures(&self, now: Instant, limit: Duration) -> Option<String> {
-        let reason = |address: &String| match self.errors.get(address) {
-            Some(error) => Some(format!("{address}: {error}")),
-            None => (now >= self.started + limit).then(|| format!("{address}: no answer")),
-        };
-        let reasons: Option<Vec<_>> = self.configured.iter().map(reason).collect();
-        reasons.map(|reasons| reasons.join("; "))
+        let mut reasons = Vec::new();
+        for address in &self.configured {
+            match self.errors.get(address) {
+                Some(error) => reasons.push(format!("{address}: {error}")),
+                None if now >= self.started + limit => {
+                    reasons.push(format!("{address}: no answer"))
+                }
+                None => return None,
+            }
+        }
+        Some(reasons.join("; "))
     }
 
     /// A learnt address that has never answered does not count: it may be behind a NAT.
@@ -137,13 +165,16 @@ impl Witnesses {
     }
 
     fn votes(&self, master: &str, now: Instant) -> usize {
-        let names_it = |report: &&Report| report.master == master;
-        self.recent(now).filter(names_it).count()
+        self.recent(now)
+            .filter(|report| report.master == master)
+            .count()
     }
 
     fn recent(&self, now: Instant) -> impl Iterator<Item = &Report> {
-        let reports = self.reports.values();
-        reports.filter_map(move |(report, at)| (now < *at + REPORT_TTL).then_some(report))
+        self.reports
+            .values()
+            .filter(move |received| received.is_recent(now))
+            .map(|received| &received.report)
     }
 }
 
@@ -166,11 +197,13 @@ mod tests {
 
         /// Each of `a`, `b` and `c` names the other two. Returns the choice.
         fn says(&mut self, witness: &str, master: &str, epoch: u64) -> String {
-            let peers = ["a", "b", "c"].into_iter().filter(|it| *it != witness);
+            let others = ["a", "b", "c"]
+                .into_iter()
+                .filter(|other| *other != witness);
             let report = Report {
                 master: master.to_owned(),
                 epoch,
-                peers: peers.map(str::to_owned).collect(),
+                other_witnesses: others.map(str::to_owned).collect(),
             };
             self.witnesses.record(witness, Ok(report), self.now);
             self.witnesses.choose(self.now).unwrap_or_default()
