@@ -5,11 +5,7 @@
 //! the vocabulary of `proto-model`) only through a validating `TryFrom`. Answers have one form: the
 //! generated messages, which also write the JSON.
 
-mod batch;
-mod candidate;
-mod change;
 mod decision;
-mod encoding;
 mod failure;
 mod invalid;
 mod json;
@@ -17,27 +13,22 @@ mod key_sample;
 pub mod limits;
 mod marks;
 mod names;
-mod outcome;
-mod query;
-mod request;
 mod routes;
-mod secret;
-mod store_failure;
-mod token_ids;
-mod varints;
+mod score;
+mod store;
 
-pub use batch::{AppendRequest, InvalidBatch};
-pub use candidate::{Candidate, CandidateError, host_and_port};
 pub use decision::DecisionCounter;
-pub use encoding::json_in_utf8;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
 pub use marks::{PromptCheckpoint, PromptPart};
-pub use query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
 };
-pub use store_failure::StoreFailure;
+pub use score::candidate::{Candidate, CandidateError, host_and_port};
+pub use score::encoding::json_in_utf8;
+pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
+pub use store::batch::{AppendRequest, InvalidBatch};
+pub use store::failure::StoreFailure;
 pub use v1::{MediumWeights, PromptExtent, ReplicaState};
 
 /// `kvatlas.v1`, as generated.
@@ -48,7 +39,7 @@ pub use v1::{MediumWeights, PromptExtent, ReplicaState};
     reason = "generated"
 )]
 pub mod v1 {
-    pub use crate::token_ids::TokenIds;
+    pub use crate::score::token_ids::TokenIds;
 
     tonic::include_proto!("kvatlas.v1");
 }

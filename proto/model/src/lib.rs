@@ -5,39 +5,31 @@
 //! *incarnation* one lifetime of that stream. A *membership* is one block that one publisher holds
 //! on one medium.
 
-mod change;
 mod compat;
-mod configuration;
-mod content;
-mod delta;
 mod endpoint;
 pub mod engine;
-mod extras;
-mod group;
 mod ids;
 mod keys;
 mod medium;
 pub mod processor;
-mod route;
-mod space;
-mod text;
+mod state;
 
-pub use change::{
-    Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
-    StoredBlock,
-};
-pub use configuration::{Configuration, Fingerprint, HistoryId, Rules};
-pub use content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
-pub use delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use endpoint::{Endpoint, EndpointError, Publisher, Rank, Trust};
-pub use extras::{
+pub use ids::{BlockKey, EngineHash, Holder, Incarnation, Revision, StreamId, Timestamp, TokenId};
+pub use keys::content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
+pub use keys::extras::{
     CacheSalt, ExtraKey, ExtraRef, ItemForm, Lora, MediaItem, PromptContext, PromptExtras,
     block_extras, event_extras,
 };
-pub use group::{CacheGroup, GroupNeeds, marker_hash};
-pub use ids::{BlockKey, EngineHash, Holder, Incarnation, Revision, StreamId, Timestamp, TokenId};
-pub use keys::{Coverage, UnknowableReason, content_keys, engine_keys};
+pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
+pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys};
+pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
+pub use keys::text::TextSpace;
 pub use medium::{Medium, MediumSet, UnknownMedium};
-pub use route::{RouteKind, RouteRecorded, Source};
-pub use space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
-pub use text::TextSpace;
+pub use state::change::{
+    Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
+    StoredBlock,
+};
+pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
+pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
+pub use state::route::{RouteKind, RouteRecorded, Source};

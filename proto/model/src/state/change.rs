@@ -93,7 +93,7 @@ pub struct Message {
 /// | step | files |
 /// |---|---|
 /// | made | `indexer/ingest/src/translate.rs`, and `translate/hashed.rs`, which joins equal stores |
-/// | sent | `store.proto`, `proto/api/src/batch/read.rs` and `write.rs` |
+/// | sent | `store.proto`, `proto/api/src/store/batch/read.rs` and `write.rs` |
 /// | weighed | `indexer/ingest/src/pending.rs`, `indexer/store/src/batch.rs` |
 /// | applied | `indexer/state/src/changes.rs` and `stored.rs` |
 /// | kept | there `table.rs` and `parked.rs` by block, `publisher.rs` by stream, `groups.rs` by group |

@@ -6,7 +6,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::space::push_text;
+use super::space::push_text;
 use crate::{BlockKey, CONTENT_SEED, CacheSalt, ContentChain, KEY_VERSION, LocalHash, Scope};
 
 /// The scope's first byte. Scopes of tokens have their profile there (0 or 1).

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut};
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType, uint32};
 
-use crate::varints;
+use super::varints;
 
 /// The number of the message's only field.
 const IDS: u32 = 1;

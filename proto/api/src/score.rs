@@ -1,0 +1,9 @@
+//! A score request, from the bytes on the wire to a checked query.
+
+pub(crate) mod candidate;
+pub(crate) mod encoding;
+pub(crate) mod query;
+mod request;
+mod secret;
+pub(crate) mod token_ids;
+mod varints;

@@ -1,0 +1,7 @@
+//! The messages of the store's two calls: batches and their outcomes for an append, deltas for a
+//! watch, and the failures of both.
+
+pub(crate) mod batch;
+mod delta;
+pub(crate) mod failure;
+mod outcome;
