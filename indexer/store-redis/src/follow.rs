@@ -20,6 +20,7 @@
 mod position;
 mod read;
 mod task;
+mod watcher;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::read::{EntryPayload, entries};
+pub(crate) use self::watcher::start_watch;
 use crate::checkpoint::is_overdue;
 use crate::master::Master;
 use crate::metrics::RedisMetrics;

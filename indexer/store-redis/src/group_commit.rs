@@ -1,5 +1,9 @@
 //! Commits one group optimistically: read headers, judge, commit, and retry on a conflict.
 
+mod headers;
+mod judge;
+mod tail;
+
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -10,17 +14,17 @@ use proto_model::{Endpoint, HistoryId, Outcome, Revision};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
+use self::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
+use self::judge::{Judge, endpoints};
+use self::tail::Tail;
 use crate::commit::EncodedBatch;
 use crate::epoch::{Opened, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
-use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
-use crate::judge::{Judge, endpoints};
 use crate::link::{COMMAND_TIMEOUT, HashFields, Link, ScriptReply, flat_pairs, millis};
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
-use crate::tail::Tail;
 
 /// Delays between attempts. The jitter keeps two writers from colliding in lockstep.
 const CONFLICT: Backoff = Backoff {

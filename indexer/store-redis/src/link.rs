@@ -6,6 +6,7 @@
 
 mod answer;
 mod connect;
+mod server;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,10 +18,10 @@ use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
 pub(crate) use answer::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use connect::{check_tls, open_connection, unbracketed};
+pub(crate) use server::{ServerInfo, check_commands, info_field};
 
 use crate::error::LinkError;
 use crate::master::Master;
-use crate::server::ServerInfo;
 use crate::settings::RedisSettings;
 
 /// The time limit of one command, and of connecting.

@@ -16,15 +16,13 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::commit::Committer;
 use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
-use crate::follow::StreamFollower;
-use crate::link::{Link, check_tls};
+use crate::follow::{StreamFollower, start_watch};
+use crate::link::{Link, check_commands, check_tls};
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
 use crate::negotiation::Negotiator;
-use crate::server::check_commands;
 use crate::settings::RedisSettings;
 use crate::stored::Keys;
-use crate::watch::watch;
 
 /// An index store on Redis or Valkey.
 ///
@@ -146,6 +144,6 @@ impl IndexWriter for RedisStore {
 
 impl IndexWatch for RedisStore {
     fn watch_from(&self, after: Option<Position>) -> WatchStream {
-        watch(self.follower.clone(), after)
+        start_watch(self.follower.clone(), after)
     }
 }

@@ -14,9 +14,8 @@ use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
-use crate::link::{Link, ScriptReply, millis};
+use crate::link::{Link, ScriptReply, ServerInfo, millis};
 use crate::metrics::set;
-use crate::server::ServerInfo;
 use crate::stored::Keys;
 
 static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/poll.lua")));

@@ -8,8 +8,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Value};
 
 use crate::error::LinkError;
-use crate::link::{open_connection, unbracketed};
-use crate::server::info_field;
+use crate::link::{info_field, open_connection, unbracketed};
 use crate::settings::{RedisSettings, Topology};
 use crate::stored::Keys;
 

@@ -6,9 +6,9 @@ use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::follow::{Confirmed, FollowerStatus, StreamFollower};
+use super::{Confirmed, FollowerStatus, StreamFollower};
 
-pub(crate) fn watch(follower: StreamFollower, after: Option<Position>) -> WatchStream {
+pub(crate) fn start_watch(follower: StreamFollower, after: Option<Position>) -> WatchStream {
     let watcher = RedisWatcher {
         status: follower.status(),
         follower,

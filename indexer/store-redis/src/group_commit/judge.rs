@@ -14,8 +14,8 @@ use proto_model::{
     Outcome, Publisher, Rank, StoredBlock,
 };
 
+use super::headers::{EndpointHeaders, EndpointWrite, HeaderCache, header_of, state_of};
 use crate::error::LinkError;
-use crate::headers::{EndpointHeaders, EndpointWrite, HeaderCache, header_of, state_of};
 
 /// Judges the batches of one group, in order.
 pub(crate) struct Judge<'a> {

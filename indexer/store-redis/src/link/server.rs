@@ -125,7 +125,8 @@ async fn time(connection: &mut MultiplexedConnection) -> Result<Timestamp, LinkE
     ))
 }
 
-static PROBE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/probe.lua")));
+static PROBE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../scripts/probe.lua")));
 
 /// Tries the commands that appends, watches and checkpoints need later.
 pub(crate) async fn check_commands(link: &Link, keys: &Keys) -> Result<(), LinkError> {
