@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use router_openai::{RefusedKind, Usage, truncated};
 use tracing::Span;
 
-use crate::api_keys::KeyOwner;
+use crate::admit::api_keys::KeyOwner;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 

@@ -22,19 +22,19 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
-use crate::administration::ENGINES_HEADER;
-use crate::answer::{self, PassingBody, ResponseBody};
-use crate::api_keys::Keys;
-use crate::body::BodyMemory;
-use crate::browsers::{Origins, relocate};
-use crate::dispatch::{self, Route};
-use crate::key_line::{AllowedModels, Owner};
-use crate::peers::{CLUSTER_HEADER, SamplePermits, passed_models, reach_of};
-use crate::request::EngineRequest;
+use crate::admit::api_keys::Keys;
+use crate::admit::body::BodyMemory;
+use crate::admit::key_line::{AllowedModels, Owner};
+use crate::admit::path::{self as dispatch, Route};
+use crate::own_answers::administration::ENGINES_HEADER;
+use crate::respond::body::{self as answer, PassingBody, ResponseBody};
+use crate::respond::browsers::{Origins, relocate};
+use crate::respond::upgrade::{Upgrade, set_upgrade_headers};
+use crate::send::peers::{CLUSTER_HEADER, SamplePermits, passed_models, reach_of};
+use crate::send::request::EngineRequest;
+use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
-use crate::stored::StoredObjects;
-use crate::upgrade::{Upgrade, set_upgrade_headers};
-use crate::upstream::{EngineAnswer, Upstreams};
+use crate::subset::stored::StoredObjects;
 
 /// Answers clients of the engines of one pool.
 pub struct Gateway {

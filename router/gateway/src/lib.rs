@@ -1,37 +1,26 @@
 //! The HTTP proxy in front of engines.
 //!
 //! ```text
-//!  client ─▶ server ─▶ dispatch ─▶ body ─▶ Decide ─▶ attempts ─▶ upstream
-//!  client ◀───────────────────── answer ◀──────────────────────── upstream
+//!  client ─▶ server ─▶ admit ─▶ subset ─▶ Decide ─▶ send ─▶ engine
+//!                        └─▶ own_answers                      │
+//!  client ◀──────────────────────┴─────── respond ◀───────────┘
 //! ```
-//! One task handles a request from its first byte to its last, and also drives the engine's
-//! connection. When either side closes, the other is closed at once, and no chunk moves between
-//! threads.
+//! `gateway` runs these steps. One task handles a request from its first byte to its last, and also
+//! drives the engine's connection. When either side closes, the other is closed at once, and no chunk
+//! moves between threads.
 
 mod access_log;
-mod administration;
-mod answer;
-mod api_keys;
-mod attempts;
-mod body;
-mod browsers;
-mod connection;
-mod dispatch;
+mod admit;
 mod gateway;
-mod key_line;
-mod peers;
-mod request;
-mod self_wakes;
+mod own_answers;
+mod respond;
+mod send;
 mod server;
 mod settings;
-mod stored;
 mod subset;
-mod transfers;
-mod upgrade;
-mod upstream;
 
 pub use access_log::{GatewayStats, KeyStats};
-pub use api_keys::{Keys, KeysError};
+pub use admit::api_keys::{Keys, KeysError};
 pub use gateway::Gateway;
 pub use server::{PROTOCOLS, serve};
 pub use settings::GatewaySettings;

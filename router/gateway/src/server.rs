@@ -1,5 +1,7 @@
 //! Speaks HTTP/1.1 and HTTP/2 with clients, and stops without cutting an answer.
 
+mod self_wakes;
+
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::ready;
@@ -17,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::gateway::Gateway;
-use crate::self_wakes::without_self_wakes;
-use crate::upstream::IDLE_TIMEOUT;
+use crate::send::upstream::IDLE_TIMEOUT;
+use self_wakes::without_self_wakes;
 
 /// How long a connection may be unused, and the head of a request may take. Longer than
 /// clients keep connections, so that none is closed while a request is on its way.

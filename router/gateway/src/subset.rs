@@ -1,6 +1,8 @@
 //! Limits a request's engines by what the decision does not read: the stored object that it names,
 //! the models that its key allows, or a model named in a form, a query or an unread body.
 
+pub(crate) mod stored;
+
 use std::time::Instant;
 
 use http::HeaderValue;
@@ -11,9 +13,9 @@ use router_monitor::{Engine, EngineId};
 use router_openai::{Refused, RefusedKind, Steering, names_model, parse_body, truncated};
 use serde::Deserialize;
 
+use crate::admit::key_line::AllowedModels;
 use crate::gateway::{Gateway, deciding_headers};
-use crate::key_line::AllowedModels;
-use crate::request::EngineRequest;
+use crate::send::request::EngineRequest;
 
 /// How much of a form's field `model` is read, with its headers.
 const FIELD_BYTES_MAX: usize = 2048;

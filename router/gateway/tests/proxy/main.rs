@@ -1,7 +1,7 @@
 //! The proxy between a client and small engines, over sockets.
 
 mod administration;
-mod apart;
+mod disaggregated;
 mod engine_faults;
 mod guard;
 mod peer_limits;

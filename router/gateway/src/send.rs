@@ -15,6 +15,12 @@
 //! Each engine is tried once, and [`REACHED_MAX`] in all. Prefill engines that fail count too. A
 //! request with a client's own hand-over is sent only once.
 
+pub(crate) mod connection;
+pub(crate) mod peers;
+pub(crate) mod request;
+mod transfers;
+pub(crate) mod upstream;
+
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::mem::take;
@@ -27,12 +33,12 @@ use router_monitor::{Attempt, Engine, EngineId, HealthTier, Outcome};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::{sleep, timeout};
 
-use crate::connection::EngineError;
 use crate::gateway::Gateway;
-use crate::peers::{CLUSTER_HEADER, MODELS_HEADER};
-use crate::request::{Changes, EngineRequest};
+use crate::send::connection::EngineError;
+use crate::send::peers::{CLUSTER_HEADER, MODELS_HEADER};
+use crate::send::request::{Changes, EngineRequest};
+use crate::send::upstream::EngineAnswer;
 use crate::subset::allows;
-use crate::upstream::EngineAnswer;
 
 /// The most engines that one request reaches. A request that crashes engines must not reach all of
 /// them.

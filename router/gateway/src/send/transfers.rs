@@ -27,10 +27,10 @@ use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::{TransferBodies, UsageTap};
 use tokio::time::timeout;
 
-use crate::attempts::{Answered, REACHED_MAX, Tries};
-use crate::connection::EngineError;
+use crate::send::connection::EngineError;
+use crate::send::upstream::EngineAnswer;
+use crate::send::{Answered, REACHED_MAX, Tries};
 use crate::settings::GatewaySettings;
-use crate::upstream::EngineAnswer;
 
 /// How often a waiting request looks at the states of its engines.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);

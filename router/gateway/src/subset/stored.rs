@@ -16,7 +16,7 @@ use router_openai::{names_model, parse_body};
 use serde::Deserialize;
 
 use crate::gateway::Gateway;
-use crate::request::EngineRequest;
+use crate::send::request::EngineRequest;
 
 /// The cache's capacity. For an id that is not cached, all engines are asked.
 const OBJECTS_MAX: usize = 100_000;

@@ -17,7 +17,7 @@ use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
 use crate::access_log::KeyStats;
-use crate::key_line::{self, Owner};
+use crate::admit::key_line::{self, Owner};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -16,11 +16,11 @@ use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
-use crate::connection::{EngineConnection, EngineError};
-use crate::request::remove_hop_by_hop_headers;
+use crate::send::connection::{EngineConnection, EngineError};
+use crate::send::request::remove_hop_by_hop_headers;
+use crate::send::upstream::{EngineAnswer, Upstream};
 use crate::settings::GatewaySettings;
-use crate::stored::IdTap;
-use crate::upstream::{EngineAnswer, Upstream};
+use crate::subset::stored::IdTap;
 
 /// Ignored by every reader of event streams.
 const COMMENT: Bytes = Bytes::from_static(b": still there\n\n");

@@ -8,10 +8,10 @@ use http::{HeaderName, Method, Request, Response, StatusCode};
 use router_monitor::Engine;
 use router_openai::{Refused, RefusedKind};
 
-use crate::answer;
-use crate::dispatch::Route;
+use crate::admit::key_line::AllowedModels;
+use crate::admit::path::Route;
 use crate::gateway::Gateway;
-use crate::key_line::AllowedModels;
+use crate::respond::body as answer;
 
 pub(crate) const ENGINES_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-engines");
 

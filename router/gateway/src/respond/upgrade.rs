@@ -11,10 +11,10 @@ use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::{AccessLine, Ending};
-use crate::answer::ResponseBody;
 use crate::gateway::Gateway;
-use crate::request::remove_hop_by_hop_headers;
-use crate::upstream::EngineAnswer;
+use crate::respond::body::ResponseBody;
+use crate::send::request::remove_hop_by_hop_headers;
+use crate::send::upstream::EngineAnswer;
 
 /// A client that wants to speak another protocol.
 pub(crate) struct Upgrade {

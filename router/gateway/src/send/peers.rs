@@ -12,11 +12,11 @@ use router_monitor::{AllowedClusters, Peer};
 use router_openai::{CLIENT_HEADER, Refused, RefusedKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::api_keys::API_KEY;
-use crate::dispatch::Route;
+use crate::admit::api_keys::API_KEY;
+use crate::admit::key_line::{AllowedModels, Owner};
+use crate::admit::path::Route;
 use crate::gateway::Gateway;
-use crate::key_line::{AllowedModels, Owner};
-use crate::request::EngineRequest;
+use crate::send::request::EngineRequest;
 
 /// Names the cluster in its answers to a peer. An error without it is a proxy's on the way.
 pub(crate) const CLUSTER_HEADER: &str = "x-kvatlas-cluster";

@@ -15,9 +15,9 @@ use router_monitor::{Engine, EngineId};
 use router_openai::Progress;
 use tokio::time::{Instant, timeout};
 
-use crate::connection::{EngineConnection, EngineError};
+use crate::send::connection::{EngineConnection, EngineError};
+use crate::send::transfers::STEP_MAX;
 use crate::settings::GatewaySettings;
-use crate::transfers::STEP_MAX;
 
 /// Engines close unused connections after 5 s.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);

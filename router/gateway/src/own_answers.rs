@@ -1,0 +1,3 @@
+//! The responses that the gateway writes itself.
+
+pub(crate) mod administration;

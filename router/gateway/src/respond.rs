@@ -1,0 +1,5 @@
+//! Passes an engine's answer on to the client.
+
+pub(crate) mod body;
+pub(crate) mod browsers;
+pub(crate) mod upgrade;
