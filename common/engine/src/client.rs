@@ -1,20 +1,20 @@
-//! The HTTP client for our own questions to an engine. Clients' requests do not pass here.
+//! The HTTP client for our own requests to an engine. Clients' requests do not pass here.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use common_server::access::TokenFile;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
+use tokio::time::timeout;
 
-use crate::EngineLocation;
-use common_server::access::TokenFile;
+use crate::{EngineLocation, IdleConnections, send_or_reconnect};
 
 /// The read buffer. It bounds the response head and each chunk of the body.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -42,8 +42,10 @@ impl EngineKey {
     /// `setting` names the file in findings.
     #[must_use]
     pub fn from_file(setting: &'static str, path: Option<PathBuf>) -> Self {
-        let file = |path| Self::File(Arc::new(TokenFile::new(setting, path)));
-        path.map_or(Self::None, file)
+        match path {
+            Some(path) => Self::File(Arc::new(TokenFile::new(setting, path))),
+            None => Self::None,
+        }
     }
 
     /// The value of `Authorization`.
@@ -84,7 +86,7 @@ pub enum CallError {
 
 type Connection = SendRequest<Full<Bytes>>;
 
-/// Asks one engine, over connections that it keeps. A question may be sent twice, so it must change
+/// Asks one engine, over connections that it keeps. A request may be sent twice, so it must change
 /// nothing. Clones share the connections.
 #[derive(Debug, Clone)]
 pub struct EngineClient {
@@ -92,8 +94,7 @@ pub struct EngineClient {
     key: EngineKey,
     header: Option<Arc<(HeaderName, HeaderValue)>>,
     get_bytes_max: usize,
-    /// Newest last.
-    idle: Arc<Mutex<Vec<(Instant, Connection)>>>,
+    idle: Arc<IdleConnections<Connection>>,
 }
 
 impl EngineClient {
@@ -104,7 +105,7 @@ impl EngineClient {
             key,
             header: None,
             get_bytes_max: GET_BYTES_MAX,
-            idle: Arc::default(),
+            idle: Arc::new(IdleConnections::new(IDLE_TIMEOUT, IDLE_CONNECTIONS_MAX)),
         }
     }
 
@@ -117,7 +118,7 @@ impl EngineClient {
         }
     }
 
-    /// Sends this header with every question.
+    /// Sends this header with every request.
     #[must_use]
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.header = Some(Arc::new((name, value)));
@@ -139,7 +140,7 @@ impl EngineClient {
     /// Whether a connection is kept that the engine has not closed.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.idle.lock().iter().any(|(_, kept)| !kept.is_closed())
+        self.idle.any(|connection| !connection.is_closed())
     }
 
     /// `timeout` includes connecting.
@@ -167,19 +168,22 @@ impl EngineClient {
         let url = &self.location.url;
         let path = format!("{}{}", url.path_prefix, head.uri);
         head.uri = path.parse().map_err(|_| CallError::Address)?;
-        let host = HeaderValue::from_str(url.authority.as_str());
-        head.headers
-            .insert(HOST, host.map_err(|_| CallError::Address)?);
+
+        let host = HeaderValue::from_str(url.authority.as_str()).map_err(|_| CallError::Address)?;
+        head.headers.insert(HOST, host);
         if let Some(key) = self.key.header() {
             head.headers.entry(AUTHORIZATION).or_insert(key);
         }
+
         let call = async {
-            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
-            let mut connection = connecting.map_err(|late| CallError::Connect(late.into()))??;
+            let mut connection = match timeout(CONNECT_TIMEOUT, self.connect()).await {
+                Ok(connected) => connected?,
+                Err(elapsed) => return Err(CallError::Connect(elapsed.into())),
+            };
             let request = Request::from_parts(head, Full::new(body));
             answer_to(request, &mut connection, GET_BYTES_MAX).await
         };
-        let answered = tokio::time::timeout(after, call).await;
+        let answered = timeout(after, call).await;
         answered.unwrap_or(Err(CallError::TimedOut { after }))
     }
 
@@ -189,21 +193,19 @@ impl EngineClient {
         json: Option<Bytes>,
         after: Duration,
     ) -> Result<Answer, CallError> {
-        let call = async {
-            if let Some(kept) = self.idle_connection() {
-                match self.exchange(kept, path, json.as_ref()).await {
-                    // The engine was closing the connection.
-                    Err(CallError::Head(_)) => {}
-                    answered => return answered,
-                }
-            }
-            let connection = self.connect().await?;
-            self.exchange(connection, path, json.as_ref()).await
-        };
-        let answered = tokio::time::timeout(after, call).await;
+        self.idle.close_expired();
+        let call = send_or_reconnect(
+            self.idle.take(|connection| !connection.is_closed()),
+            |connection| self.exchange(connection, path, json.as_ref()),
+            |error| matches!(error, CallError::Head(_)),
+            |_| self.connect(),
+        );
+
+        let answered = timeout(after, call).await;
         answered.unwrap_or(Err(CallError::TimedOut { after }))
     }
 
+    /// Sends a `GET`, or with `json` a `POST`, and keeps the connection after a whole answer.
     async fn exchange(
         &self,
         mut connection: Connection,
@@ -211,34 +213,29 @@ impl EngineClient {
         json: Option<&Bytes>,
     ) -> Result<Answer, CallError> {
         let url = &self.location.url;
-        let mut request = Request::get(format!("{}{path}", url.path_prefix));
-        request = request.header(HOST, url.authority.as_str());
+        let mut request =
+            Request::get(format!("{}{path}", url.path_prefix)).header(HOST, url.authority.as_str());
         let mut limit_bytes = self.get_bytes_max;
         if json.is_some() {
-            request = request.method(Method::POST);
-            request = request.header(CONTENT_TYPE, "application/json");
+            request = request
+                .method(Method::POST)
+                .header(CONTENT_TYPE, "application/json");
             limit_bytes = POST_BYTES_MAX;
         }
+
         if let Some(key) = self.key.header() {
             request = request.header(AUTHORIZATION, key);
         }
         if let Some((name, value)) = self.header.as_deref() {
             request = request.header(name, value);
         }
-        let request = request.body(Full::new(json.cloned().unwrap_or_default()));
-        let request = request.map_err(|_| CallError::Address)?;
-        let answer = answer_to(request, &mut connection, limit_bytes).await?;
-        let mut idle = self.idle.lock();
-        if idle.len() < IDLE_CONNECTIONS_MAX {
-            idle.push((Instant::now(), connection));
-        }
-        Ok(answer)
-    }
 
-    fn idle_connection(&self) -> Option<Connection> {
-        let mut idle = self.idle.lock();
-        idle.retain(|(since, kept)| since.elapsed() < IDLE_TIMEOUT && !kept.is_closed());
-        idle.pop().map(|(_, kept)| kept)
+        let body = Full::new(json.cloned().unwrap_or_default());
+        let request = request.body(body).map_err(|_| CallError::Address)?;
+        let answer = answer_to(request, &mut connection, limit_bytes).await?;
+
+        self.idle.keep(connection);
+        Ok(answer)
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
@@ -248,6 +245,7 @@ impl EngineClient {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(CallError::Head)?;
+
         // The task ends when `requests` is dropped.
         tokio::spawn(connection);
         Ok(requests)
@@ -262,6 +260,7 @@ async fn answer_to(
     connection.ready().await.map_err(CallError::Head)?;
     let response = connection.send_request(request).await;
     let (head, body) = response.map_err(CallError::Head)?.into_parts();
+
     let body = Limited::new(body, limit_bytes).collect().await;
     let body = body.map_err(|error| match error.downcast::<LengthLimitError>() {
         Ok(_) => CallError::TooLong { limit_bytes },

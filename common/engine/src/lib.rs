@@ -5,6 +5,7 @@ mod action;
 mod client;
 mod description;
 mod identity;
+mod idle;
 mod kind;
 mod location;
 
@@ -13,5 +14,6 @@ pub use client::{Answer, CallError, EngineClient, EngineKey};
 pub use description::{Descriptions, EngineDescription, ModelList, ServedModel};
 pub use hyper::body::Bytes;
 pub use identity::{EventSource, Identity};
+pub use idle::{IdleConnections, send_or_reconnect};
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
 pub use location::{BaseUrl, EngineLocation, EngineStream};

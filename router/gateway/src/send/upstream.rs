@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use common_engine::{IdleConnections, send_or_reconnect};
 use hashbrown::HashMap;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderValue, Request, Response};
@@ -15,8 +16,8 @@ use router_monitor::{Engine, EngineId};
 use router_openai::Progress;
 use tokio::time::{Instant, timeout};
 
-use crate::send::connection::{EngineConnection, EngineError};
-use crate::send::transfers::STEP_MAX;
+use super::connection::{EngineConnection, EngineError};
+use super::transfers::STEP_MAX;
 use crate::settings::GatewaySettings;
 
 /// Engines close unused connections after 5 s.
@@ -34,8 +35,7 @@ pub(crate) struct Upstreams(Mutex<HashMap<EngineId, Arc<Upstream>>>);
 pub(crate) struct Upstream {
     pub(crate) engine: Arc<Engine>,
     host: HeaderValue,
-    /// Idle connections and since when they are idle, newest last.
-    idle: Mutex<Vec<(Instant, Box<EngineConnection>)>>,
+    idle: IdleConnections<Box<EngineConnection>>,
 }
 
 /// The head of an engine's answer, and the connection that the rest comes on.
@@ -50,16 +50,21 @@ pub(crate) struct EngineAnswer {
 impl EngineAnswer {
     /// Reads an event stream up to its first token. Returns the status of an error that comes instead.
     pub(crate) async fn read_opening(&mut self) -> Result<Option<u16>, EngineError> {
-        let kind = self.response.headers().get(CONTENT_TYPE);
-        let is_events = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
-        while is_events && self.opening.len() < OPENING_BYTES_MAX {
-            let (connection, body) = (&mut self.connection, self.response.body_mut());
-            let Some(frame) = poll_fn(|cx| connection.poll_frame(body, cx)).await else {
+        let content_type = self.response.headers().get(CONTENT_TYPE);
+        if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream")) {
+            return Ok(None);
+        }
+
+        while self.opening.len() < OPENING_BYTES_MAX {
+            let body = self.response.body_mut();
+            let Some(frame) = poll_fn(|cx| self.connection.poll_frame(body, cx)).await else {
                 break;
             };
+
             let mut opening = BytesMut::from(std::mem::take(&mut self.opening));
             opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
             self.opening = opening.freeze();
+
             match Progress::of_opening(&self.opening) {
                 Progress::None => {}
                 Progress::Token => break,
@@ -73,19 +78,22 @@ impl EngineAnswer {
 impl Upstreams {
     pub(crate) fn of(&self, engine: &Arc<Engine>) -> Arc<Upstream> {
         let mut all = self.0.lock();
-        let known = all.get(&engine.id);
-        if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.engine, engine)) {
+        // An engine that has left the pool and come back has the same id, but gets new connections.
+        if let Some(known) = all.get(&engine.id)
+            && Arc::ptr_eq(&known.engine, engine)
+        {
             return Arc::clone(known);
         }
+
         let host = HeaderValue::try_from(engine.endpoint.url.authority.as_str());
-        let new = Arc::new(Upstream {
+        let upstream = Arc::new(Upstream {
             engine: Arc::clone(engine),
             // An authority has no character that a header may not have.
             host: host.unwrap_or(HeaderValue::from_static("engine")),
-            idle: Mutex::default(),
+            idle: IdleConnections::new(IDLE_TIMEOUT, IDLE_CONNECTIONS_MAX),
         });
-        all.insert(engine.id, Arc::clone(&new));
-        new
+        all.insert(engine.id, Arc::clone(&upstream));
+        upstream
     }
 
     /// Closes connections that were not used for some time, and those to engines that have left.
@@ -94,39 +102,34 @@ impl Upstreams {
         all.retain(|_, upstream| upstream.engine.takes_requests());
         let upstreams: Vec<_> = all.values().map(Arc::clone).collect();
         drop(all);
+
         for upstream in upstreams {
-            let mut idle = upstream.idle.lock();
-            let old = idle.partition_point(|(since, _)| since.elapsed() >= IDLE_TIMEOUT);
-            let closed: Vec<_> = idle.drain(..old).collect();
-            drop(idle);
-            drop(closed);
+            upstream.idle.close_expired();
         }
     }
 }
 
 impl Upstream {
-    /// Sends a request on an idle connection, or on a new one. The engine may be closing the idle
-    /// connection at that moment, so the request is retried once. There is no retry if the
-    /// connection ends later than the connect timeout, because the request was then delivered.
+    /// Sends a request, and repeats it once if the engine was closing the idle connection.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
-        let mut ended = None;
-        if let Some(connection) = self.idle_connection() {
-            let sent = Instant::now();
-            match self.send_on(connection, request(), settings).await {
-                Err(error @ EngineError::Ended(_)) if sent.elapsed() < settings.connect_timeout => {
-                    ended = Some(error);
-                }
-                other => return other,
-            }
-        }
-        // The request may be what has ended the engine's process.
-        let connection = self.connect(settings.connect_timeout).await;
-        let connection = connection.map_err(|refused| ended.unwrap_or(refused))?;
-        self.send_on(connection, request(), settings).await
+        // A connection that ends later than the connect timeout has delivered the request.
+        let sent_at = Instant::now();
+        let was_closing = |error: &EngineError| {
+            matches!(error, EngineError::Ended(_)) && sent_at.elapsed() < settings.connect_timeout
+        };
+
+        // The request may be what has ended the engine's process, so its first error counts.
+        let connect = |first_error: Option<EngineError>| async move {
+            let connected = self.connect(settings.connect_timeout).await;
+            connected.map_err(|error| first_error.unwrap_or(error))
+        };
+
+        let send = |connection| self.send_on(connection, request(), settings);
+        send_or_reconnect(self.idle_connection(), send, was_closing, connect).await
     }
 
     /// For a request that must be sent neither twice nor late.
@@ -153,9 +156,10 @@ impl Upstream {
         let prefix = &self.engine.endpoint.url.path_prefix;
         if !prefix.is_empty() {
             let path = format!("{prefix}{}", request.uri());
-            // Cannot fail: a prefix and a path form a valid path.
+            // This cannot fail, because a prefix and a path form a valid path.
             *request.uri_mut() = path.parse().unwrap_or_default();
         }
+
         Ok(EngineAnswer {
             response: connection.send(request, settings.silence_timeout).await?,
             opening: Bytes::new(),
@@ -165,29 +169,23 @@ impl Upstream {
     }
 
     async fn connect(&self, within: Duration) -> Result<Box<EngineConnection>, EngineError> {
-        let stream = timeout(within, self.engine.client().location().connect()).await;
-        let stream = stream.unwrap_or_else(|late| Err(late.into()));
-        let connection = EngineConnection::over(stream.map_err(EngineError::Connect)?).await;
+        let stream = match timeout(within, self.engine.client().location().connect()).await {
+            Ok(connected) => connected.map_err(EngineError::Connect)?,
+            Err(elapsed) => return Err(EngineError::Connect(elapsed.into())),
+        };
+
+        let connection = EngineConnection::over(stream).await;
         connection.map(Box::new).map_err(EngineError::Ended)
     }
 
     fn idle_connection(&self) -> Option<Box<EngineConnection>> {
-        let now = Instant::now();
-        loop {
-            let (since, mut connection) = self.idle.lock().pop()?;
-            if now - since < IDLE_TIMEOUT && connection.is_reusable() {
-                return Some(connection);
-            }
-        }
+        self.idle.take(|connection| connection.is_reusable())
     }
 
-    /// Returns a connection to the pool if it is reusable.
+    /// Keeps a connection for another request, if it is reusable.
     pub(crate) fn keep(&self, mut connection: Box<EngineConnection>) {
         if connection.is_reusable() {
-            let mut idle = self.idle.lock();
-            if idle.len() < IDLE_CONNECTIONS_MAX {
-                idle.push((Instant::now(), connection));
-            }
+            self.idle.keep(connection);
         }
     }
 }
