@@ -46,21 +46,35 @@ pub struct GatewayStats {
 }
 
 impl Default for GatewayStats {
-    #[rustfmt::skip]
     fn default() -> Self {
         let mut all = Registry::default();
         Self {
-            open: all.declare("kvatlas_gateway_requests_open", "Requests that are not over"),
-            answers: all.declare_each("kvatlas_gateway_answers",
-                "Answers, by status", ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"])),
-            clients_left: all.declare("kvatlas_gateway_clients_left",
-                "Requests whose client left before the end"),
-            broken_off: all.declare("kvatlas_gateway_broken_off",
-                "Answers that an engine broke off, or ended with silence"),
-            sent_elsewhere: all.declare("kvatlas_gateway_sent_elsewhere",
-                "Attempts at another engine because one refused, failed or was busy"),
-            not_transferred: all.declare("kvatlas_gateway_not_transferred",
-                "Requests that went without the prefill engine or the source that was picked for them"),
+            open: all.declare(
+                "kvatlas_gateway_requests_open",
+                "Requests that are not over",
+            ),
+            answers: all.declare_each(
+                "kvatlas_gateway_answers",
+                "Answers, by status",
+                ("status", ["1xx", "2xx", "3xx", "4xx", "5xx"]),
+            ),
+            clients_left: all.declare(
+                "kvatlas_gateway_clients_left",
+                "Requests whose client left before the end",
+            ),
+            broken_off: all.declare(
+                "kvatlas_gateway_broken_off",
+                "Answers that an engine broke off, or ended with silence",
+            ),
+            sent_elsewhere: all.declare(
+                "kvatlas_gateway_sent_elsewhere",
+                "Attempts at another engine because one refused, failed or was busy",
+            ),
+            not_transferred: all.declare(
+                "kvatlas_gateway_not_transferred",
+                "Requests that went without the prefill engine or the source that was picked for \
+                 them",
+            ),
             registry: all.into(),
         }
     }
@@ -89,10 +103,10 @@ pub(crate) struct AccessLine {
     pub(crate) engine: Option<SocketAddr>,
     /// `None` if the client left before the response.
     status: Option<StatusCode>,
-    head: Option<Duration>,
+    time_to_head: Option<Duration>,
     pub(crate) bytes: u64,
     pub(crate) end: Ending,
-    /// Another router's question about this cluster. It is logged and counted only if it fails.
+    /// Another router's query about this cluster. It is logged and counted only if it fails.
     pub(crate) is_poll: bool,
     /// Lasts until the end of the response.
     pub(crate) span: Span,
@@ -120,7 +134,7 @@ impl AccessLine {
             began: Instant::now(),
             engine: None,
             status: None,
-            head: None,
+            time_to_head: None,
             bytes: 0,
             end: Ending::ClientLeft,
             is_poll: false,
@@ -134,7 +148,7 @@ impl AccessLine {
         let id = headers.entry(REQUEST_ID);
         id.or_insert_with(|| self.request_id.clone());
         self.status = Some(status);
-        self.head = Some(self.began.elapsed());
+        self.time_to_head = Some(self.began.elapsed());
     }
 
     pub(crate) fn request_id(&self) -> &str {
@@ -152,37 +166,49 @@ impl AccessLine {
     fn key_stats(&self) -> Option<&KeyStats> {
         self.owner.as_ref()?.stats.as_deref()
     }
+
+    fn count(&self) {
+        let status = self.status.map(|status| status.as_u16());
+
+        // A status has three digits, and the first counter is for 1xx.
+        if let Some(status) = status
+            && let Some(answers) = self.stats.answers.get(usize::from(status / 100) - 1)
+        {
+            answers.inc();
+        }
+
+        if let Some(of_key) = self.key_stats() {
+            of_key.requests.inc();
+            if status.is_some_and(|status| status >= 400) {
+                of_key.errors.inc();
+            }
+        }
+
+        if self.end == Ending::ClientLeft {
+            self.stats.clients_left.inc();
+        } else if self.end == Ending::BrokenOff {
+            self.stats.broken_off.inc();
+        }
+    }
 }
 
 impl Drop for AccessLine {
     fn drop(&mut self) {
-        let stats = &self.stats;
-        stats.open.dec();
+        self.stats.open.dec();
         if self.is_poll && self.status == Some(StatusCode::OK) {
             return;
         }
-        let class = self.status.map(|status| usize::from(status.as_u16() / 100));
-        if let Some(answers) = class.and_then(|class| stats.answers.get(class.checked_sub(1)?)) {
-            answers.inc();
-        }
-        if let Some(stats) = self.key_stats() {
-            stats.requests.inc();
-            stats.errors.inc_by(u64::from(class >= Some(4)));
-        }
-        match self.end {
-            Ending::ClientLeft => _ = stats.clients_left.inc(),
-            Ending::BrokenOff => _ = stats.broken_off.inc(),
-            Ending::Complete | Ending::Refused(_) => {}
-        }
+
+        self.count();
         tracing::info!(
             "x-request-id" = self.request_id.to_str().ok().map(truncated),
             client = %self.client,
-            key = self.owner.as_ref().and_then(|owner| owner.said.name.as_deref()),
+            key = self.owner.as_ref().and_then(|owner| owner.attributes.name.as_deref()),
             method = self.method.as_str(),
             path = self.path,
             status = self.status.map(|status| status.as_u16()),
             engine = self.engine.map(tracing::field::display),
-            head_ms = self.head.map(millis),
+            head_ms = self.time_to_head.map(millis),
             total_ms = millis(self.began.elapsed()),
             bytes = self.bytes,
             end = self.end.as_str(),
@@ -191,6 +217,7 @@ impl Drop for AccessLine {
     }
 }
 
+/// Milliseconds with two decimals.
 fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e5).round() / 1e2
 }

@@ -2,21 +2,19 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use common_server::access::is_from_other_site;
 use common_server::telemetry::{inject_current, request_span};
-use hashbrown::HashSet;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
-use router_decision::{Decide, RouteRequest, Routed, Subset, names_conversation, unknown_model};
+use router_decision::{Decide, Routed};
 use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, Cause, Engine, Engines};
-use router_openai::{BodyDecoder, Headers, Refused, RefusedKind, is_steering};
+use router_monitor::Engines;
+use router_openai::{BodyDecoder, Refused, RefusedKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
@@ -24,16 +22,19 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, Ending, GatewayStats, REQUEST_ID};
 use crate::admit::api_keys::Keys;
 use crate::admit::body::BodyMemory;
-use crate::admit::key_line::{AllowedModels, Owner};
-use crate::admit::path::{self as dispatch, Route};
+use crate::admit::key_line::AllowedModels;
+use crate::admit::path::{Route, path_for_engine};
 use crate::own_answers::administration::ENGINES_HEADER;
-use crate::respond::body::{self as answer, PassingBody, ResponseBody};
+use crate::own_answers::cluster::SamplePermits;
+use crate::own_answers::{self, refusal};
+use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers};
-use crate::send::peers::{CLUSTER_HEADER, SamplePermits, passed_models, reach_of};
+use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
 use crate::send::request::EngineRequest;
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
+use crate::subset::search::{Location, SearchQueue};
 use crate::subset::stored::StoredObjects;
 
 /// Answers clients of the engines of one pool.
@@ -51,6 +52,7 @@ pub struct Gateway {
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) stats: Arc<GatewayStats>,
     pub(crate) stored: Arc<StoredObjects>,
+    pub(crate) searches: SearchQueue,
     /// Connections that no longer speak HTTP.
     pub(crate) upgraded: TaskTracker,
     pub(crate) settings: GatewaySettings,
@@ -59,6 +61,16 @@ pub struct Gateway {
 enum Responder {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
+}
+
+/// A client's request whose path has been checked.
+struct ClientRequest<'a> {
+    head: Parts,
+    body: Incoming,
+    path: &'a PathAndQuery,
+    route: &'a Route,
+    /// The protocol to which the client wants to switch.
+    upgrade_to: Option<HeaderValue>,
 }
 
 impl Gateway {
@@ -82,6 +94,7 @@ impl Gateway {
             ready: Box::new(ready),
             stats: Arc::default(),
             stored: Arc::default(),
+            searches: SearchQueue::default(),
             decoder: BodyDecoder::default(),
             origins: Origins::default(),
             upgraded: TaskTracker::new(),
@@ -100,9 +113,10 @@ impl Gateway {
         client: SocketAddr,
         request: Request<Incoming>,
     ) -> Response<ResponseBody> {
-        let has_crossed = request.headers().contains_key(HOP_HEADER);
+        let is_from_peer = request.headers().contains_key(HOP_HEADER);
         let mut response = self.answer_anyone(client, request).await;
-        if has_crossed && let Ok(name) = HeaderValue::from_str(&self.settings.cluster) {
+
+        if is_from_peer && let Ok(name) = HeaderValue::from_str(&self.settings.cluster) {
             response.headers_mut().insert(CLUSTER_HEADER, name);
         }
         response
@@ -115,252 +129,210 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
-        let requested = head.uri.path_and_query().cloned();
-        let requested = requested.unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let checked = dispatch::for_engine(&requested, &self.settings.path_prefix);
-        let path = checked.as_ref().unwrap_or(&requested);
-        let route = checked
-            .as_ref()
-            .map(|it| Route::of(&head.method, it.path()));
-        let id = request_id(&mut head.headers);
-        let mut line = AccessLine::new(client, &head.method, path.path(), id, &self.stats);
-        line.is_poll = route.as_ref().is_ok_and(Route::describes_cluster);
-        if route != Ok(Route::Health) && !line.is_poll {
-            line.span = request_span(path.path(), &head.headers);
-            // For the decision and for the engine.
-            line.span.in_scope(|| inject_current(&mut head.headers));
-        }
+
+        // A path that is refused is logged as the client sent it.
+        let mut path = requested_path(&head);
+        let route = path_for_engine(&path, &self.settings.path_prefix).map(|checked| {
+            path = checked;
+            Route::of(&head.method, path.path())
+        });
+
+        let mut line = self.begin_line(client, &mut head, path.path(), route.as_ref().ok());
         let origin = Origins::of(&head.headers);
-        let tap = self.stored.tap(&head.method, path.path());
-        let protocol = upgrade.as_ref().map(|upgrade| upgrade.protocol.clone());
-        let span = line.span.clone();
-        let answer = async {
-            let route = route.map_err(Refused::clone)?;
-            if route == Route::Health {
-                return Ok(Responder::Own(answer::health(self.unready_reason())));
+        let id_tap = self.stored.tap(&head.method, path.path(), &head.headers);
+
+        let responder = match route {
+            Ok(route) => {
+                let request = ClientRequest {
+                    head,
+                    body,
+                    path: &path,
+                    route: &route,
+                    upgrade_to: upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
+                };
+                let span = line.span.clone();
+                self.serve(request, client, &mut line)
+                    .instrument(span)
+                    .await
             }
-            // Browsers send CORS preflight requests without a key.
-            if head.method != Method::OPTIONS || !body.is_end_stream() {
-                line.owner = self.keys.check(&mut head.headers)?;
-            }
-            self.check_open(&route, path.path(), &head, client)?;
-            let owner = line.owner.as_ref().map(|owner| &owner.said);
-            self.respond(head, body, path, &route, owner, protocol)
-                .await
+            Err(refused) => Err(refused),
         };
-        let (mut response, end) = match answer.instrument(span).await {
+
+        let (mut response, ending) = match responder {
             Ok(Responder::Engine(mut answer, routed, permit)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
                     return self.tunnel(upgrade, answer, routed.observer, line, permit);
                 }
-                let (headers, engine) = (answer.response.headers_mut(), &answer.upstream.engine);
-                relocate(headers, &engine.endpoint.url, &self.settings.path_prefix);
+
+                let headers = answer.response.headers_mut();
+                let engine_url = &answer.upstream.engine.endpoint.url;
+                relocate(headers, engine_url, &self.settings.path_prefix);
                 if let Some(origin) = &origin {
-                    self.origins.passed(origin, headers);
+                    self.origins.learn_from(origin, headers);
                 }
-                return PassingBody::response(answer, *routed, tap, line, permit, &self.settings);
+
+                let settings = &self.settings;
+                return PassingBody::response(answer, *routed, id_tap, line, permit, settings);
             }
             Ok(Responder::Own(response)) => (response, Ending::Complete),
             Err(refused) => (
-                answer::refusal(&refused, path.path()),
+                refusal(&refused, path.path()),
                 Ending::Refused(refused.kind),
             ),
         };
+
         if let Some(origin) = &origin {
             Box::pin(self.allow_origin(origin, response.headers_mut())).await;
         }
-        if end == Ending::Refused(RefusedKind::Crowded) {
+        if ending == Ending::Refused(RefusedKind::Crowded) {
             self.decide.refused(line.request_id(), RefusedKind::Crowded);
         }
-        line.end = end;
-        answer::own(response, line)
+
+        line.end = ending;
+        own_answers::finish(response, line)
     }
 
-    fn check_open(
+    /// Begins the request's log line and its span, and adds its id and trace context to its headers.
+    fn begin_line(
         &self,
-        route: &Route,
-        path: &str,
-        head: &Parts,
         client: SocketAddr,
-    ) -> Result<(), Refused> {
-        let is_administration = *route == Route::Administration;
-        // An engine must not become a tunnel to other hosts.
-        if (is_administration && !self.settings.administration) || head.method == Method::CONNECT {
-            return Err(not_open(path));
+        head: &mut Parts,
+        path: &str,
+        route: Option<&Route>,
+    ) -> AccessLine {
+        let id = request_id(&mut head.headers);
+        let mut line = AccessLine::new(client, &head.method, path, id, &self.stats);
+        line.is_poll = route.is_some_and(Route::describes_cluster);
+
+        if route != Some(&Route::Health) && !line.is_poll {
+            line.span = request_span(path, &head.headers);
+            // The decision and the engine continue the trace.
+            line.span.in_scope(|| inject_current(&mut head.headers));
         }
-        if is_administration && is_from_other_site(Some(client), &head.headers) {
+        line
+    }
+
+    /// The steps of a request: admit it, and answer it here or send it to an engine.
+    async fn serve(
+        &self,
+        mut request: ClientRequest<'_>,
+        client: SocketAddr,
+        line: &mut AccessLine,
+    ) -> Result<Responder, Refused> {
+        let route = request.route;
+        if *route == Route::Health {
+            return Ok(Responder::Own(self.health()));
+        }
+
+        // Browsers send CORS preflight requests without a key.
+        let is_preflight = request.head.method == Method::OPTIONS && request.body.is_end_stream();
+        if !is_preflight {
+            line.owner = self.keys.check(&mut request.head.headers)?;
+        }
+        self.check_open(&request, client)?;
+
+        let ClientRequest {
+            mut head,
+            body,
+            path,
+            upgrade_to,
+            ..
+        } = request;
+        let key = line.owner.as_ref().map(|owner| &owner.attributes);
+        let passed_models = take_passed_models(&mut head.headers);
+        let key_models = key.and_then(|key| key.models.as_ref());
+        let allowed = key_models.or(passed_models.as_ref());
+
+        if head.headers.contains_key(ENGINES_HEADER) {
+            let _permit = self.request_permit()?;
+            let body = self.bodies.read(body).await?;
+            let answer = self.administer(&head, path, route, &body.bytes, allowed);
+            return Box::pin(answer).await.map(Responder::Own);
+        }
+
+        let mut clusters = allowed_clusters(&head.headers, key);
+        // Other clusters have their own operators.
+        clusters.has_crossed |= *route == Route::Administration;
+
+        if matches!(route, Route::Models | Route::Model(_)) {
+            let answer = self.models(route, &head.headers, allowed, &clusters);
+            return answer.await.map(Responder::Own);
+        }
+        if route.describes_cluster() {
+            let answer = self.describe_cluster(route, path.query().unwrap_or_default(), key);
+            return Box::pin(answer).await.map(Responder::Own);
+        }
+
+        let permit = self.request_permit()?;
+        let has_listed = self.list_models_with_clients_key(&head.headers).await;
+        let body = self.bodies.read(body).await?;
+
+        let mut request = EngineRequest::new(head, path, body.bytes.clone());
+        request.apply_key(key, clusters);
+        request.models = allowed.map(AllowedModels::list);
+        if let Some(protocol) = upgrade_to {
+            set_upgrade_headers(&mut request.headers, protocol);
+        }
+
+        // The 404 for an object that no engine has says nothing about their models.
+        let location = self.locate_object(&request).await?;
+        request.may_list_models = !has_listed && location != Location::Nowhere;
+
+        let subset = self.subset(&request, allowed, location.engine()).await?;
+        let (answer, routed) = self.send(&request, &subset).await?;
+        Ok(Responder::Engine(answer, Box::new(routed), permit))
+    }
+
+    fn check_open(&self, request: &ClientRequest<'_>, client: SocketAddr) -> Result<(), Refused> {
+        let is_administration = *request.route == Route::Administration;
+
+        // An engine must not become a tunnel to other hosts.
+        let is_tunnel = request.head.method == Method::CONNECT;
+        if is_tunnel || (is_administration && !self.settings.administration) {
+            return Err(not_open(request.path.path()));
+        }
+
+        if is_administration && is_from_other_site(Some(client), &request.head.headers) {
             let message = "a web page of another site may not administer engines";
             return Err(Refused::new(RefusedKind::Forbidden, message));
         }
         Ok(())
     }
 
-    async fn respond(
-        &self,
-        mut head: Parts,
-        body: Incoming,
-        path: &PathAndQuery,
-        route: &Route,
-        owner: Option<&Owner>,
-        upgrade_to: Option<HeaderValue>,
-    ) -> Result<Responder, Refused> {
-        let passed = passed_models(&mut head.headers);
-        let allowed = owner.and_then(|owner| owner.models.as_ref());
-        let allowed = allowed.or(passed.as_ref());
-        if head.headers.contains_key(ENGINES_HEADER) {
-            let (_permit, body) = (self.admit()?, self.bodies.read(body).await?);
-            let answer = self.administer(&head, path, route, &body.bytes, allowed);
-            return Box::pin(answer).await.map(Responder::Own);
-        }
-        let mut reach = reach_of(&head.headers, owner);
-        // Other clusters have their own operators.
-        reach.has_crossed |= *route == Route::Administration;
-        if let Some(answer) = self.models(route, &head.headers, allowed, &reach).await? {
-            return Ok(Responder::Own(answer));
-        }
-        if route.describes_cluster() {
-            let described = self.describe_cluster(route, path.query().unwrap_or_default(), owner);
-            return Box::pin(described).await.map(Responder::Own);
-        }
-        let permit = self.admit()?;
-        if let Some(key) = head.headers.get(AUTHORIZATION)
-            && self.engines.lacks_key(true)
-        {
-            self.engines.relist(Some(key)).await;
-        }
-        let body = self.bodies.read(body).await?;
-        let mut request = EngineRequest::new(head, path, body.bytes.clone());
-        request.belongs_to(owner, reach);
-        request.models = allowed.map(AllowedModels::list);
-        if let Some(protocol) = upgrade_to {
-            set_upgrade_headers(&mut request.headers, protocol);
-        }
-        let subset = self.subset(&request, allowed).await?;
-        let (answer, routed) = self.send(&request, &subset).await?;
-        Ok(Responder::Engine(answer, Box::new(routed), permit))
-    }
-
-    fn unready_reason(&self) -> Option<&'static str> {
-        if !(self.ready)() {
-            return Some(
-                "starting or stopping: /readyz on the port for operators says what is awaited\n",
-            );
-        }
-        let roster = self.engines.current();
-        let has_engines = |peer: &&Arc<Engine>| peer.mean_load("").is_some_and(|it| it.ranks > 0);
-        let mut engines = roster
-            .engines
-            .iter()
-            .chain(roster.peers.iter().filter(has_engines));
-        // Requests alone must not take the gateway out of its load balancer.
-        let works = engines.any(|it| it.answers() && it.cause() != Some(Cause::Unhealthy));
-        (!works).then_some("no engine answers\n")
-    }
-
     /// A permit for one of the concurrent requests.
-    fn admit(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        let permit = Arc::clone(&self.requests).try_acquire_owned();
-        permit.map_err(|_| {
+    fn request_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
+        Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
             let message = "too many requests are open (`gateway.requests`): try again";
             Refused::new(RefusedKind::Crowded, message)
         })
     }
 
-    /// The union of what engines list, or one model of it; `None` for other routes.
-    async fn models(
-        &self,
-        route: &Route,
-        headers: &HeaderMap,
-        allowed: Option<&AllowedModels>,
-        reach: &AllowedClusters,
-    ) -> Result<Option<Response<Bytes>>, Refused> {
-        if !matches!(route, Route::Models | Route::Model(_)) {
-            return Ok(None);
-        }
-        let roster = self.engines.current();
+    /// Engines that want a key, where none is configured, list their models only for a client's key.
+    /// Returns whether they were asked.
+    async fn list_models_with_clients_key(&self, headers: &HeaderMap) -> bool {
         let key = headers.get(AUTHORIZATION);
-        let is_new = roster
-            .engines
-            .iter()
-            .any(|it| it.cause() == Some(Cause::NotAsked));
-        if is_new || (key.is_some() && self.engines.lacks_key(false)) {
+        let is_needed = key.is_some() && self.engines.lacks_key(true);
+        if is_needed {
             self.engines.relist(key).await;
         }
-        let answering = roster
-            .destinations()
-            .filter(|it| it.answers() && reach.allows(it));
-        let lists: Vec<_> = answering.filter_map(|engine| engine.models()).collect();
-        let mut names = HashSet::new();
-        let models = lists.iter().flat_map(|list| list.iter());
-        let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));
-        let mut models = models.filter(|it| is_allowed(&it.id) && names.insert(it.id.as_str()));
-        let Route::Model(name) = route else {
-            let models: Vec<_> = models.map(|model| model.listed.clone()).collect();
-            return Ok(Some(answer::model_list(&models)));
-        };
-        let model = models.find(|model| model.id == *name);
-        let model = model.or_else(|| lists.iter().find_map(|list| list.find(name)));
-        let model = model.filter(|_| is_allowed(name));
-        Ok(Some(answer::json(
-            &model.ok_or_else(|| unknown_model(name))?.listed,
-        )))
-    }
-
-    pub(crate) async fn decide(
-        &self,
-        request: &EngineRequest,
-        subset: Subset,
-    ) -> Result<Routed, Refused> {
-        self.decide
-            .decide(route_request(
-                request,
-                subset,
-                self.settings.decision_timeout,
-            ))
-            .await
+        is_needed
     }
 }
 
-fn route_request(request: &EngineRequest, subset: Subset, timeout: Duration) -> RouteRequest {
-    let arrived = Instant::now();
-    let id = request.headers.get(REQUEST_ID);
-    RouteRequest {
-        request_id: id
-            .and_then(|id| id.to_str().ok())
-            .unwrap_or_default()
-            .to_owned(),
-        path: request.path.path().to_owned(),
-        headers: deciding_headers(&request.headers),
-        body: (!request.body.is_empty()).then(|| request.body.clone()),
-        tokens: None,
-        subset,
-        client: request.client,
-        arrived,
-        deadline: arrived + timeout,
+fn requested_path(head: &Parts) -> PathAndQuery {
+    match head.uri.path_and_query() {
+        Some(path) => path.clone(),
+        None => PathAndQuery::from_static("/"),
     }
-}
-
-/// The headers that decisions depend on, and the client's trace context.
-pub(crate) fn deciding_headers(headers: &HeaderMap) -> Headers {
-    let decides = |name: &str| {
-        name.starts_with("x-llm-d-")
-            || name.starts_with("x-gateway-")
-            || is_steering(name)
-            || names_conversation(name)
-            || matches!(name, HOP_HEADER | router_decision::REGIONS_HEADER)
-            || matches!(name, "content-encoding" | "traceparent" | "tracestate")
-    };
-    let read = headers.iter().filter(|(name, _)| decides(name.as_str()));
-    Headers::new(read.map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec())))
 }
 
 /// The client's request id, or a new one.
 fn request_id(headers: &mut HeaderMap) -> &HeaderValue {
     headers.entry(REQUEST_ID).or_insert_with(|| {
         let id = HeaderValue::try_from(format!("{:032x}", rand::random::<u128>()));
-        // Cannot fail: hexadecimal digits are valid in a header.
+        // This cannot fail, because hexadecimal digits are valid in a header.
         id.unwrap_or(HeaderValue::from_static("-"))
     })
 }

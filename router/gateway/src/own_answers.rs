@@ -1,3 +1,131 @@
-//! The responses that the gateway writes itself.
+//! The responses that the gateway writes itself: health, models, its cluster's load, the results of
+//! administration, and refusals.
 
 pub(crate) mod administration;
+pub(crate) mod cluster;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashSet;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http_body_util::Full;
+use router_decision::unknown_model;
+use router_monitor::{AllowedClusters, Cause, Engine};
+use router_openai::{Immediate, Refused};
+use serde_json::Value;
+
+use crate::access_log::AccessLine;
+use crate::admit::key_line::AllowedModels;
+use crate::admit::path::Route;
+use crate::gateway::Gateway;
+use crate::respond::body::ResponseBody;
+
+impl Gateway {
+    pub(crate) fn health(&self) -> Response<Bytes> {
+        let reason = self.unready_reason();
+
+        let mut response = typed(reason.unwrap_or("ok\n").into(), "text/plain");
+        if reason.is_some() {
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+        response
+    }
+
+    fn unready_reason(&self) -> Option<&'static str> {
+        if !(self.ready)() {
+            return Some(
+                "starting or stopping: /readyz on the port for operators says what is awaited\n",
+            );
+        }
+
+        // Failed requests alone must not take the gateway out of its load balancer.
+        let works =
+            |engine: &Arc<Engine>| engine.answers() && engine.cause() != Some(Cause::Unhealthy);
+        let has_engines = |peer: &Engine| peer.mean_load("").is_some_and(|load| load.ranks > 0);
+
+        let roster = self.engines.current();
+        let can_serve = roster.engines.iter().any(works)
+            || roster
+                .peers
+                .iter()
+                .any(|peer| has_engines(peer) && works(peer));
+        (!can_serve).then_some("no engine answers\n")
+    }
+
+    /// The union of what engines list, or for [`Route::Model`] one model of it.
+    pub(crate) async fn models(
+        &self,
+        route: &Route,
+        headers: &HeaderMap,
+        allowed: Option<&AllowedModels>,
+        clusters: &AllowedClusters,
+    ) -> Result<Response<Bytes>, Refused> {
+        let roster = self.engines.current();
+        let key = headers.get(AUTHORIZATION);
+        let is_new = |engine: &Arc<Engine>| engine.cause() == Some(Cause::NotAsked);
+        if roster.engines.iter().any(is_new) || (key.is_some() && self.engines.lacks_key(false)) {
+            self.engines.relist(key).await;
+        }
+
+        let lists: Vec<_> = roster
+            .destinations()
+            .filter(|engine| engine.answers() && clusters.allows(engine))
+            .filter_map(|engine| engine.models())
+            .collect();
+        let mut models = lists.iter().flat_map(|list| list.iter());
+        let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));
+
+        if let Route::Model(name) = route {
+            // An exact name comes before one that an engine only accepts.
+            let exact = models.find(|model| model.id == *name);
+            return match exact.or_else(|| lists.iter().find_map(|list| list.find(name))) {
+                Some(model) if is_allowed(name) => Ok(json(&model.listed)),
+                _ => Err(unknown_model(name)),
+            };
+        }
+
+        let mut names = HashSet::new();
+        let listed: Vec<_> = models
+            .filter(|model| is_allowed(&model.id) && names.insert(model.id.as_str()))
+            .map(|model| &model.listed)
+            .collect();
+        Ok(json(&serde_json::json!({"object": "list", "data": listed})))
+    }
+}
+
+pub(crate) fn refusal(refused: &Refused, path: &str) -> Response<Bytes> {
+    let immediate = Immediate::new(refused, path);
+
+    let mut response = Response::new(immediate.body.into());
+    *response.status_mut() =
+        StatusCode::from_u16(immediate.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    for (name, value) in immediate.headers {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    response
+}
+
+/// Completes one of the gateway's own responses, and its access log line.
+pub(crate) fn finish(
+    mut response: Response<Bytes>,
+    mut line: AccessLine,
+) -> Response<ResponseBody> {
+    line.answered(response.status(), response.headers_mut());
+    line.bytes = response.body().len() as u64;
+    response.map(|body| ResponseBody::Own(Full::new(body)))
+}
+
+fn json(value: &Value) -> Response<Bytes> {
+    typed(value.to_string().into(), "application/json")
+}
+
+fn typed(body: Bytes, content_type: &'static str) -> Response<Bytes> {
+    let mut response = Response::new(body);
+    let content_type = HeaderValue::from_static(content_type);
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}

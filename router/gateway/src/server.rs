@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::gateway::Gateway;
 use crate::send::upstream::IDLE_TIMEOUT;
@@ -45,6 +45,9 @@ pub async fn serve(
     gateway: Arc<Gateway>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Infallible> {
+    // Requests that are still open during the drain need their searches too.
+    let _searches = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&gateway).run_searches()));
+
     let server = Arc::new(Server {
         http: http_builder(gateway.settings.requests_max),
         gateway,
@@ -60,19 +63,23 @@ pub async fn serve(
         }
         ready(())
     });
-    let close_idle = async {
+
+    let close_idle = server.stop.run_until_cancelled(async {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             server.gateway.upstreams.close_idle();
         }
-    };
-    tokio::join!(accept, server.stop.run_until_cancelled(close_idle), async {
+    });
+    let stop_at_shutdown = async {
         shutdown.await;
         server.stop.cancel();
-    });
+    };
+    tokio::join!(accept, close_idle, stop_at_shutdown);
+
     connections.close();
     let upgraded = &server.gateway.upgraded;
     upgraded.close();
+
     let finished = async { tokio::join!(connections.wait(), upgraded.wait()) };
     let drain_timeout = server.gateway.settings.drain_timeout;
     if timeout(drain_timeout, finished).await.is_err() {
@@ -108,17 +115,19 @@ impl Server {
             // The connection is already closed.
             return;
         };
+
         let service = service_fn(|request| {
             let gateway = Arc::clone(&self.gateway);
-            // hyper keeps room for a future as long as the connection lasts. Boxed, its
-            // memory is free while the answer streams.
+            // hyper reserves a future's size for as long as the connection lasts. The memory of a
+            // boxed future is free while the answer streams.
             Box::pin(async move { Ok::<_, Infallible>(gateway.answer(client, request).await) })
         });
         let stream = TokioIo::new(connection);
         let connection = self.http.serve_connection_with_upgrades(stream, service);
         let mut connection = pin!(connection);
-        // A child token: with a shared one, every chunk of a response would take a lock that all
-        // connections share.
+
+        // Without a child token, every chunk of a response would take a lock that all connections
+        // share.
         let stop = self.stop.child_token();
         let ended: Result<(), Box<dyn Error + Send + Sync>> = tokio::select! {
             ended = without_self_wakes(connection.as_mut()) => ended,
@@ -127,6 +136,7 @@ impl Server {
                 connection.await
             }
         };
+
         if let Err(error) = ended {
             tracing::debug!(%client, error, "connection ended");
         }

@@ -91,6 +91,7 @@ impl GatewaySettings {
             let want = "a path such as /llm, without a slash at its end";
             mistakes.push("path_prefix", format!("{prefix:?}"), want);
         }
+
         if self.body_bytes_max == 0 {
             mistakes.push("body_bytes", ByteSize(0), "more than 0");
         }
@@ -99,6 +100,7 @@ impl GatewaySettings {
             let want = "at least gateway.body_bytes";
             mistakes.push("buffered_bytes", all, want);
         }
+
         mistakes.at_least_one(&[("requests", self.requests_max)]);
         mistakes.some_time(&[
             ("connect_timeout", self.connect_timeout),

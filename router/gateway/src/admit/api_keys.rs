@@ -17,7 +17,7 @@ use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
 use crate::access_log::KeyStats;
-use crate::admit::key_line::{self, Owner};
+use crate::admit::key_line::{self, KeyAttributes};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -60,7 +60,7 @@ struct KeyTable {
 
 #[derive(Debug)]
 pub(crate) struct KeyOwner {
-    pub(crate) said: Owner,
+    pub(crate) attributes: KeyAttributes,
     /// Shared by the keys of one name. `None` without a name.
     pub(crate) stats: Option<Arc<KeyStats>>,
 }
@@ -70,44 +70,58 @@ impl KeyTable {
     fn of(lines: &[(usize, String)], before: &Self) -> Self {
         let mut table = Self::default();
         for (number, line) in lines {
-            let added = key_line::parse(line).and_then(|(key, owner)| {
-                if key.contains([' ', ',', '"', '\'']) {
-                    let doubt = || format!("line {number}: the key has spaces, commas or quotes");
-                    table.doubtful.get_or_insert_with(doubt);
-                }
-                table.add(key, owner, before)
-            });
-            if let Err(why) = added {
-                table
-                    .wrong
-                    .get_or_insert_with(|| format!("line {number}: {why}"));
+            if let Err(why) = table.add_line(*number, line, before)
+                && table.wrong.is_none()
+            {
+                table.wrong = Some(format!("line {number}: {why}"));
             }
         }
+
         for key in &table.contradicted {
             table.owners.remove(key);
         }
         table
     }
 
-    fn add(&mut self, key: &str, said: Option<Owner>, before: &Self) -> Result<(), String> {
+    fn add_line(&mut self, number: usize, line: &str, before: &Self) -> Result<(), String> {
+        let (key, attributes) = key_line::parse(line)?;
+        if key.contains([' ', ',', '"', '\'']) && self.doubtful.is_none() {
+            self.doubtful = Some(format!(
+                "line {number}: the key has spaces, commas or quotes"
+            ));
+        }
+
         let key = digest(key.as_bytes());
-        let known = self
-            .owners
-            .get(&key)
-            .map(|it| it.as_ref().map(|it| &it.said));
-        if known.is_some_and(|known| known != said.as_ref()) {
+        if let Some(known) = self.owners.get(&key)
+            && known.as_ref().map(|owner| &owner.attributes) != attributes.as_ref()
+        {
             self.contradicted.push(key);
             return Err("it stands twice, with different attributes".to_owned());
         }
-        let owner = said.map(|said| {
-            let stats = said.name.clone().map(|name| {
+
+        let owner = attributes.map(|attributes| {
+            let stats = attributes.name.clone().map(|name| {
                 let kept = before.by_name.get(&name).cloned().unwrap_or_default();
                 Arc::clone(self.by_name.entry(name).or_insert(kept))
             });
-            Arc::new(KeyOwner { said, stats })
+            Arc::new(KeyOwner { attributes, stats })
         });
         self.owners.insert(key, owner);
         Ok(())
+    }
+
+    fn finding(&self, path: &Path) -> Option<Diagnosis> {
+        if let Some(wrong) = self.wrong.clone() {
+            return Some(finding(path, Level::Error, wrong, "that key is not valid"));
+        }
+
+        let doubtful = self.doubtful.clone()?;
+        Some(finding(
+            path,
+            Level::Warning,
+            doubtful,
+            "the whole line is the key",
+        ))
     }
 }
 
@@ -122,6 +136,7 @@ impl Keys {
             engines: EngineKey::from_file("gateway.engine_key", engines.clone()),
             ..Self::default()
         };
+
         if let Some(path) = &keys.clients_file {
             let table = keys.load(path).map_err(|source| unusable(path, source))?;
             keys.refresh(path, Ok(table));
@@ -142,9 +157,12 @@ impl Keys {
     ) -> Result<Option<String>, KeysError> {
         let keys = Self::read(None, engines)?;
         let Some(path) = clients else { return Ok(None) };
+
         let table = keys.load(&path).map_err(|source| unusable(&path, source))?;
-        let wrong = table.wrong.map(io::Error::other);
-        wrong.map_or(Ok(table.doubtful), |wrong| Err(unusable(&path, wrong)))
+        match table.wrong {
+            Some(wrong) => Err(unusable(&path, io::Error::other(wrong))),
+            None => Ok(table.doubtful),
+        }
     }
 
     /// Reloads the files until `stop`. The last keys of an unreadable file stay in use.
@@ -164,33 +182,31 @@ impl Keys {
 
     /// A wrong line costs only its own key, so that it cannot keep a revoked key valid.
     fn refresh(&self, path: &Path, loaded: io::Result<KeyTable>) {
-        let found = match loaded {
-            Err(error) => Some((Level::Error, error.to_string(), "its last keys stay valid")),
-            Ok(mut table) => {
-                let (wrong, doubtful) = (table.wrong.take(), table.doubtful.take());
+        let finding = match loaded {
+            Err(error) => Some(finding(
+                path,
+                Level::Error,
+                error.to_string(),
+                "its last keys stay valid",
+            )),
+            Ok(table) => {
+                let finding = table.finding(path);
                 self.clients.store(Some(Arc::new(table)));
-                let wrong = wrong.map(|seen| (Level::Error, seen, "that key is not valid"));
-                wrong.or_else(|| Some((Level::Warning, doubtful?, "the whole line is the key")))
+                finding
             }
         };
-        let found = found.map(|(level, seen, meanwhile)| Diagnosis {
-            level,
-            subject: format!("gateway.keys {}", path.display()),
-            seen,
-            expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
-                       [regions=A,B] [peer=NAME]"
-                .to_owned(),
-            advice: format!("repair the file; it is read again by itself. Until then {meanwhile}"),
-        });
-        self.findings.set(Vec::from_iter(found));
+        self.findings.set(Vec::from_iter(finding));
     }
 
     /// The counts of the names that have had a request, in the order of the names.
     #[must_use]
     pub fn stats(&self) -> Vec<(String, Arc<KeyStats>)> {
         let table = self.clients.load_full().unwrap_or_default();
-        let used = table.by_name.iter().filter(|(_, it)| it.requests.get() > 0);
-        used.map(|(name, stats)| (name.clone(), Arc::clone(stats)))
+        table
+            .by_name
+            .iter()
+            .filter(|(_, stats)| stats.requests.get() > 0)
+            .map(|(name, stats)| (name.clone(), Arc::clone(stats)))
             .collect()
     }
 
@@ -212,16 +228,22 @@ impl Keys {
             };
             owner.clone_from(known);
         }
-        let claims = CLAIM_HEADERS.into_iter().chain(ENGINE_CLAIMS);
-        for name in claims.filter(|_| owner.is_some()) {
-            headers.remove(name);
+
+        // A key with attributes sets the tenant and the priority, so its client may not.
+        if owner.is_some() {
+            for name in CLAIM_HEADERS.into_iter().chain(ENGINE_CLAIMS) {
+                headers.remove(name);
+            }
         }
+
         let for_engines = self.engines.header();
         if clients.is_some() || for_engines.is_some() {
             headers.remove(AUTHORIZATION);
             headers.remove(API_KEY);
         }
-        headers.extend(for_engines.map(|key| (AUTHORIZATION, key)));
+        if let Some(key) = for_engines {
+            headers.insert(AUTHORIZATION, key);
+        }
         Ok(owner)
     }
 }
@@ -229,6 +251,19 @@ impl Keys {
 fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let plain = headers.get(API_KEY).map(HeaderValue::as_bytes);
     bearer_token(headers).into_iter().chain(plain)
+}
+
+/// `meanwhile` says what holds until the file is repaired.
+fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosis {
+    Diagnosis {
+        level,
+        subject: format!("gateway.keys {}", path.display()),
+        seen,
+        expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
+                   [regions=A,B] [peer=NAME]"
+            .to_owned(),
+        advice: format!("repair the file; it is read again by itself. Until then {meanwhile}"),
+    }
 }
 
 fn unusable(path: &Path, source: io::Error) -> KeysError {
@@ -255,7 +290,10 @@ mod tests {
         for line in ["a model=q", "a,name=ann", "\"a\"", "- a", "a ann"] {
             std::fs::write(&path, line).unwrap();
             let note = Keys::check_files(Some(path.clone()), None).unwrap();
-            assert!(note.is_some_and(|it| it.starts_with("line 1")), "{line}");
+            assert!(
+                note.is_some_and(|note| note.starts_with("line 1")),
+                "{line}"
+            );
         }
         std::fs::write(&path, "a name=ann\nb\n").unwrap();
         let keys = Keys::read(Some(path.clone()), None).unwrap();
@@ -300,8 +338,8 @@ mod tests {
                 "{text}"
             );
             let mut found = common_server::diagnosis::current().into_iter();
-            let found = found.find(|it| it.subject.ends_with(path.to_str().unwrap()));
-            assert_eq!(found.map(|it| it.level), level, "{text}");
+            let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
+            assert_eq!(found.map(|found| found.level), level, "{text}");
             assert_eq!(keys.stats()[0].1.requests.get(), 1);
         }
     }

@@ -41,9 +41,12 @@ impl BodyMemory {
     }
 
     pub(crate) async fn read(&self, mut body: Incoming) -> Result<BufferedBody, Refused> {
-        let announced = body.size_hint().exact();
-        let announced = announced.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        let announced = body
+            .size_hint()
+            .exact()
+            .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         self.check_length(announced.unwrap_or(0))?;
+
         let Some(first) = next_piece(&mut body).await? else {
             return Ok(BufferedBody {
                 bytes: Bytes::new(),
@@ -51,6 +54,7 @@ impl BodyMemory {
             });
         };
         self.check_length(first.len())?;
+
         // Only received bytes count. Otherwise a few stalled uploads would block all clients.
         let mut memory = self.take(first.len())?;
         if body.is_end_stream() {
@@ -59,27 +63,35 @@ impl BodyMemory {
                 _memory: memory,
             });
         }
+
         let expected = announced.unwrap_or(2 * first.len());
         let mut bytes = BytesMut::with_capacity(expected.min(RESERVED_BYTES_MAX));
         bytes.extend_from_slice(&first);
         while let Some(piece) = next_piece(&mut body).await? {
             let length = bytes.len() + piece.len();
             self.check_length(length)?;
-            let held = memory
-                .as_ref()
-                .map_or(0, |held| held.num_permits() * UNIT_BYTES);
-            if let Some(more) = self.take(length.saturating_sub(held))? {
-                match &mut memory {
-                    Some(held) => held.merge(more),
-                    None => memory = Some(more),
-                }
-            }
+            self.grow(&mut memory, length)?;
             bytes.extend_from_slice(&piece);
         }
+
         Ok(BufferedBody {
             bytes: bytes.freeze(),
             _memory: memory,
         })
+    }
+
+    /// Makes `memory` cover `bytes` in all.
+    fn grow(&self, memory: &mut Option<OwnedSemaphorePermit>, bytes: usize) -> Result<(), Refused> {
+        let Some(held) = memory else {
+            *memory = self.take(bytes)?;
+            return Ok(());
+        };
+
+        let missing_bytes = bytes.saturating_sub(held.num_permits() * UNIT_BYTES);
+        if let Some(more) = self.take(missing_bytes)? {
+            held.merge(more);
+        }
+        Ok(())
     }
 
     fn check_length(&self, bytes: usize) -> Result<(), Refused> {
@@ -91,10 +103,12 @@ impl BodyMemory {
         Err(Refused::new(RefusedKind::TooLarge, message))
     }
 
+    /// A share of the memory, which is given back on drop. `None` for no bytes.
     pub(crate) fn take(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Refused> {
         if bytes == 0 {
             return Ok(None);
         }
+
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
         let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
         taken.map(Some).map_err(|_| {

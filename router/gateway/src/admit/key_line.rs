@@ -15,7 +15,7 @@ const ATTRIBUTES: [&str; 6] = ["name", "tenant", "priority", "models", "regions"
 const NAME_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct KeyAttributes {
     /// For logs and metrics.
     pub(crate) name: Option<String>,
     pub(crate) client: KnownClient,
@@ -54,41 +54,24 @@ impl AllowedModels {
 }
 
 /// A line without any attribute is all key, also with spaces in it. Errors never quote the line.
-pub(crate) fn parse(line: &str) -> Result<(&str, Option<Owner>), String> {
-    let is_attribute = |word: &str| {
-        let name = word.split_once('=').map(|(name, _)| name);
-        name.is_some_and(|name| ATTRIBUTES.contains(&name))
-    };
+pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String> {
     if !line.split_whitespace().any(is_attribute) {
         return Ok((line, None));
     }
-    let split = line.split_once(char::is_whitespace);
-    let (key, rest) = split
-        .filter(|(key, _)| !is_attribute(key))
-        .ok_or("it does not begin with a key")?;
-    let mut values = [None; ATTRIBUTES.len()];
+    let (key, rest) = match line.split_once(char::is_whitespace) {
+        Some((key, rest)) if !is_attribute(key) => (key, rest),
+        _ => return Err("it does not begin with a key".to_owned()),
+    };
+
+    // A list may have spaces after its commas.
     let rest = rest.replace(", ", ",");
-    for (number, word) in (2..).zip(rest.split_whitespace()) {
-        let (name, value) = word.split_once('=').unwrap_or_default();
-        let at = ATTRIBUTES.iter().position(|known| *known == name);
-        let at =
-            at.ok_or_else(|| format!("word {number} is none of {}=", ATTRIBUTES.join("=, ")))?;
-        let value = value.trim_matches(['"', '\'', ',']);
-        if value.is_empty() || values[at].replace(value).is_some() {
-            return Err(format!("`{name}` is empty or stands twice"));
-        }
-    }
-    let [name, tenant, priority, models, regions, peer] = values;
+    let [name, tenant, priority, models, regions, peer] = attribute_values(&rest)?;
     let name = name.or(peer);
+
     if regions.is_some_and(|list| !list.split(',').all(is_region)) {
         return Err("`regions` is not a list of names such as eu,us-east".to_owned());
     }
-    let is_plain = |char: char| char.is_alphanumeric() || "._-@:/+".contains(char);
-    if [name, tenant]
-        .iter()
-        .flatten()
-        .any(|it| it.len() > NAME_BYTES_MAX || !it.chars().all(is_plain))
-    {
+    if !name.is_none_or(is_plain_name) || !tenant.is_none_or(is_plain_name) {
         return Err(format!(
             "a name or tenant has at most {NAME_BYTES_MAX} bytes, of letters, digits and ._-@:/+"
         ));
@@ -96,29 +79,67 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<Owner>), String> {
     if models.is_some_and(|list| list.contains('=')) {
         return Err("`models` has an `=`; attributes are separated by spaces".to_owned());
     }
-    let priority = priority.map(str::parse).transpose();
-    let priority = priority.map_err(|_| "`priority` is not a whole number")?;
-    // Hashed otherwise than a header's tenant, so that no header can name a key's.
-    let mut hasher = DefaultHasher::new();
-    tenant.or(name).ok_or(key).hash(&mut hasher);
-    let owner = Owner {
+    let Ok(priority) = priority.map(str::parse).transpose() else {
+        return Err("`priority` is not a whole number".to_owned());
+    };
+
+    let attributes = KeyAttributes {
         name: name.or(tenant).map(str::to_owned),
         client: KnownClient {
-            tenant: hasher.finish(),
+            tenant: tenant_hash(tenant.or(name), key),
             priority,
         },
         models: models.map(AllowedModels::of),
         regions: regions.map(str::to_owned),
         is_peer: peer.is_some(),
     };
-    Ok((key, Some(owner)))
+    Ok((key, Some(attributes)))
+}
+
+fn is_attribute(word: &str) -> bool {
+    word.split_once('=')
+        .is_some_and(|(name, _)| ATTRIBUTES.contains(&name))
+}
+
+/// The value of each of [`ATTRIBUTES`], from the words after the key.
+fn attribute_values(words: &str) -> Result<[Option<&str>; ATTRIBUTES.len()], String> {
+    let mut values = [None; ATTRIBUTES.len()];
+
+    // The key is word 1.
+    for (number, word) in (2..).zip(words.split_whitespace()) {
+        let (name, value) = word.split_once('=').unwrap_or_default();
+        let Some(index) = ATTRIBUTES.iter().position(|known| *known == name) else {
+            let known = ATTRIBUTES.join("=, ");
+            return Err(format!("word {number} is none of {known}="));
+        };
+
+        let value = value.trim_matches(['"', '\'', ',']);
+        if value.is_empty() || values[index].is_some() {
+            return Err(format!("`{name}` is empty or stands twice"));
+        }
+        values[index] = Some(value);
+    }
+    Ok(values)
+}
+
+fn is_plain_name(name: &str) -> bool {
+    let is_plain = |char: char| char.is_alphanumeric() || "._-@:/+".contains(char);
+    name.len() <= NAME_BYTES_MAX && name.chars().all(is_plain)
+}
+
+/// A key without a tenant is its own tenant. The hash differs from that of a header's tenant, so that
+/// no header can name a key's tenant.
+fn tenant_hash(tenant: Option<&str>, key: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    tenant.ok_or(key).hash(&mut hasher);
+    hasher.finish()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn owner(line: &str) -> Owner {
+    fn owner(line: &str) -> KeyAttributes {
         parse(line).unwrap().1.unwrap()
     }
 
@@ -139,7 +160,7 @@ mod tests {
         let models = ann.models.unwrap();
         let asked = ["q", "q:latest", "Qwen/3", "smol", "q:sql", "Q", "Qwen"];
         assert_eq!(
-            asked.map(|it| models.has(it)),
+            asked.map(|model| models.has(model)),
             [true, true, true, true, false, false, false]
         );
         let tenant = |line| owner(line).client.tenant;

@@ -14,10 +14,11 @@ const PATH_BYTES_MAX: usize = 2048;
 const UNESCAPED: &[u8] = b"/-._~!$&'()*+,;=:@";
 
 const ESCAPED: AsciiSet = {
-    let (mut set, mut at) = (NON_ALPHANUMERIC.union(AsciiSet::EMPTY), 0);
-    while at < UNESCAPED.len() {
-        set = set.remove(UNESCAPED[at]);
-        at += 1;
+    let mut set = NON_ALPHANUMERIC.union(AsciiSet::EMPTY);
+    let mut index = 0;
+    while index < UNESCAPED.len() {
+        set = set.remove(UNESCAPED[index]);
+        index += 1;
     }
     set
 };
@@ -86,39 +87,44 @@ const BELOW_API: [&str; 7] = [
 ];
 
 impl Route {
-    /// Whether routers ask for it all the time.
+    /// Whether other routers poll this route to learn about the cluster.
     pub(crate) fn describes_cluster(&self) -> bool {
         matches!(self, Self::Metrics | Self::Load | Self::Keys)
     }
 
-    /// `path` is from [`for_engine`].
+    /// `path` is from [`path_for_engine`].
     pub(crate) fn of(method: &Method, path: &str) -> Self {
         let trimmed = path.trim_matches('/');
         let (first, rest) = trimmed.split_once('/').unwrap_or((trimmed, ""));
         let is_get = method == Method::GET;
-        let is_open = match (first, rest) {
-            ("health" | "healthz" | "readyz" | "ready" | "health_generate", "") => {
-                return Self::Health;
-            }
-            ("metrics", "") if is_get => return Self::Metrics,
-            _ if is_get && path == LOAD_PATH => return Self::Load,
-            _ if is_get && path == KEYS_PATH => return Self::Keys,
-            ("v1", "models") if is_get => return Self::Models,
+
+        match (first, rest) {
+            ("health" | "healthz" | "readyz" | "ready" | "health_generate", "") => Self::Health,
+            ("metrics", "") if is_get => Self::Metrics,
+            _ if is_get && path == LOAD_PATH => Self::Load,
+            _ if is_get && path == KEYS_PATH => Self::Keys,
+            ("v1", "models") if is_get => Self::Models,
             ("v1", _) if is_get && rest.starts_with("models/") => {
-                return Self::Model(plain_path(path)["/v1/models/".len()..].to_owned());
+                Self::Model(plain_path(path)["/v1/models/".len()..].to_owned())
             }
-            ("v1", _) if method == Method::DELETE && rest.starts_with("models") => false,
-            ("models" | "props", "") => is_get || method == Method::OPTIONS,
-            ("chat", "completions") | ("version", "") => true,
-            ("api", _) if is_openai_below_api(rest, is_get) => true,
-            ("api", _) => method != Method::DELETE && is_inference_below_api(rest),
-            (_, "") => PLAIN_API.contains(&first),
-            _ => API.contains(&first) && !rest.split('/').any(is_administration),
-        };
-        match is_open {
-            true => Self::Engine,
-            false => Self::Administration,
+            _ if is_inference(method, first, rest) => Self::Engine,
+            _ => Self::Administration,
         }
+    }
+}
+
+/// Whether every client may send this to an engine. The path is `/first/rest`.
+fn is_inference(method: &Method, first: &str, rest: &str) -> bool {
+    let is_get = method == Method::GET;
+
+    match (first, rest) {
+        ("v1", _) if method == Method::DELETE && rest.starts_with("models") => false,
+        ("models" | "props", "") => is_get || method == Method::OPTIONS,
+        ("chat", "completions") | ("version", "") => true,
+        ("api", _) if is_openai_below_api(rest, is_get) => true,
+        ("api", _) => method != Method::DELETE && is_inference_below_api(rest),
+        (_, "") => PLAIN_API.contains(&first),
+        _ => API.contains(&first) && !rest.split('/').any(is_administration),
     }
 }
 
@@ -127,6 +133,7 @@ fn is_administration(segment: &str) -> bool {
     // Some servers ignore case, or what follows a `;`, a `.` or a space.
     let is_end = |char: char| !char.is_ascii_alphanumeric() && char != '_';
     let name = segment.split(is_end).next().unwrap_or_default();
+
     let mut listed = EngineKind::KNOWN
         .iter()
         .flat_map(|kind| kind.traits().administration);
@@ -136,53 +143,65 @@ fn is_administration(segment: &str) -> bool {
 /// LM Studio and Lemonade serve OpenAI's routes below `/api/v0` and `/api/v1`.
 fn is_openai_below_api(rest: &str, is_get: bool) -> bool {
     let mut segments = rest.split('/');
-    let is_known = matches!(segments.next(), Some("v0" | "v1"))
-        && match segments.next() {
-            Some("audio" | "images" | "reranking" | "responses") => true,
-            Some("models") => is_get,
-            _ => false,
-        };
+    if !matches!(segments.next(), Some("v0" | "v1")) {
+        return false;
+    }
+
+    let is_known = match segments.next() {
+        Some("audio" | "images" | "reranking" | "responses") => true,
+        Some("models") => is_get,
+        _ => false,
+    };
     is_known && !segments.any(is_administration)
 }
 
 fn is_inference_below_api(rest: &str) -> bool {
-    let versioned = rest
+    let route = rest
         .strip_prefix("v1/")
-        .or_else(|| rest.strip_prefix("v0/"));
+        .or_else(|| rest.strip_prefix("v0/"))
+        .unwrap_or(rest);
+
     let listed = EngineKind::KNOWN
         .iter()
         .flat_map(|kind| kind.traits().below_api);
-    let route = versioned.unwrap_or(rest);
     listed.chain(&BELOW_API).any(|listed| *listed == route)
 }
 
 /// The path for an engine: without the gateway's prefix, dots and double slashes, and with only the
 /// escapes that it needs. No server or proxy can then read another path into it.
-pub(crate) fn for_engine(requested: &PathAndQuery, prefix: &str) -> Result<PathAndQuery, Refused> {
+pub(crate) fn path_for_engine(
+    requested: &PathAndQuery,
+    prefix: &str,
+) -> Result<PathAndQuery, Refused> {
     let refused = |why: &str| Refused::new(RefusedKind::BadRequest, format!("the path {why}"));
     let whole = requested.path();
     if whole.len() > PATH_BYTES_MAX {
         return Err(refused(&format!("is longer than {PATH_BYTES_MAX} bytes")));
     }
-    let rest = whole.strip_prefix(prefix);
-    let path = rest.filter(|rest| rest.starts_with('/')).unwrap_or(whole);
+
+    let path = match whole.strip_prefix(prefix) {
+        Some(rest) if rest.starts_with('/') => rest,
+        _ => whole,
+    };
     let plain = plain_path(path);
     let is_unescaped = |byte: u8| byte.is_ascii_alphanumeric() || UNESCAPED.contains(&byte);
     if plain == whole && whole.bytes().all(is_unescaped) {
         return Ok(requested.clone());
     }
+
     let is_unsafe = |char: char| char.is_control() || matches!(char, '\\' | '\u{fffd}');
     if plain.contains(is_unsafe) {
         return Err(refused(
             "has a control character, a backslash or bytes that are not UTF-8",
         ));
     }
-    let is_escape = |it: &[u8]| it[0] == b'%' && it[1..].iter().all(u8::is_ascii_hexdigit);
+    let is_escape = |bytes: &[u8]| bytes[0] == b'%' && bytes[1..].iter().all(u8::is_ascii_hexdigit);
     if plain.as_bytes().windows(3).any(is_escape) {
         return Err(refused("is escaped twice"));
     }
+
     let mut sent = utf8_percent_encode(&plain, &ESCAPED).to_string();
-    // Without it, an engine that wants the slash would redirect for ever.
+    // An engine that wants the trailing slash would otherwise redirect for ever.
     if path.ends_with('/') && plain != "/" {
         sent.push('/');
     }
@@ -198,7 +217,7 @@ mod tests {
     use super::*;
 
     fn sent(path: &str, prefix: &str) -> Option<String> {
-        let sent = for_engine(&path.parse().unwrap(), prefix);
+        let sent = path_for_engine(&path.parse().unwrap(), prefix);
         sent.ok().map(|sent| sent.to_string())
     }
 

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderName, Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use router_monitor::Engine;
 use router_openai::{Refused, RefusedKind};
 
+use super::json;
 use crate::admit::key_line::AllowedModels;
 use crate::admit::path::Route;
 use crate::gateway::Gateway;
-use crate::respond::body as answer;
 
 pub(crate) const ENGINES_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-engines");
 
@@ -38,37 +38,44 @@ impl Gateway {
             let message = format!("{ENGINES_HEADER} needs `gateway.administration`");
             return Err(Refused::new(RefusedKind::Forbidden, message));
         }
-        let is_question = head.method == Method::GET && body.is_empty();
-        if *route != Route::Administration && !is_question {
+        let only_reads = head.method == Method::GET && body.is_empty();
+        if *route != Route::Administration && !only_reads {
             let message = format!("{ENGINES_HEADER} is for administration and for GET: remove it");
             return Err(Refused::new(RefusedKind::BadRequest, message));
         }
+
         let may_use = |engine: &Engine| {
             allowed.is_none_or(|allowed| {
                 let models = engine.models();
                 models.is_some_and(|models| models.iter().all(|model| allowed.has(&model.id)))
             })
         };
-        let wanted = head.headers.get(ENGINES_HEADER).map(|it| it.as_bytes());
-        let wanted = String::from_utf8_lossy(wanted.unwrap_or_default());
-        let selection = self.engines.select(&wanted, may_use);
-        let selection =
-            selection.map_err(|error| Refused::new(RefusedKind::BadRequest, error.to_string()))?;
+        let selector = head.headers.get(ENGINES_HEADER).map(HeaderValue::as_bytes);
+        let selector = String::from_utf8_lossy(selector.unwrap_or_default());
+        let selection = self
+            .engines
+            .select(&selector, may_use)
+            .map_err(|error| Refused::new(RefusedKind::BadRequest, error.to_string()))?;
+
         let request = |_: &Engine| {
             let mut request = Request::new(body.clone());
             *request.method_mut() = head.method.clone();
             *request.uri_mut() = path.clone().into();
-            let passed = PASSED.map(|name| Some((name.clone(), head.headers.get(name)?.clone())));
-            request.headers_mut().extend(passed.into_iter().flatten());
+            for name in PASSED {
+                if let Some(value) = head.headers.get(&name) {
+                    request.headers_mut().insert(name, value.clone());
+                }
+            }
             Ok(request)
         };
         let timeout = self.settings.silence_timeout;
         let outcomes = self.engines.administer(selection, request, timeout).await;
-        let mut response = answer::json(&serde_json::json!(outcomes));
+
+        let mut response = json(&serde_json::json!(outcomes));
         if !outcomes.is_ok() {
             *response.status_mut() = StatusCode::BAD_GATEWAY;
             // OpenAI's and Anthropic's clients would repeat the request at every engine.
-            let no = http::HeaderValue::from_static("false");
+            let no = HeaderValue::from_static("false");
             response.headers_mut().insert("x-should-retry", no);
         }
         Ok(response)

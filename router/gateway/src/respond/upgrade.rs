@@ -25,12 +25,19 @@ pub(crate) struct Upgrade {
 impl Upgrade {
     pub(crate) fn asked_for(request: &mut Request<Incoming>) -> Option<Self> {
         let protocol = request.headers().get(UPGRADE)?.clone();
+
         // Some clients offer HTTP/2 this way, and send an ordinary request. A tunnel that speaks
         // HTTP would lead past every check of paths.
         let offered = protocol.as_bytes().to_ascii_lowercase();
-        let mut offered = offered.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-        let is_http = offered.any(|it| it.starts_with(b"h2") || it.starts_with(b"http"));
-        (request.method() == Method::GET && !is_http).then(|| Self {
+        let offers_http = offered
+            .split(|byte| *byte == b',')
+            .map(<[u8]>::trim_ascii)
+            .any(|name| name.starts_with(b"h2") || name.starts_with(b"http"));
+        if offers_http || request.method() != Method::GET {
+            return None;
+        }
+
+        Some(Self {
             protocol,
             client: hyper::upgrade::on(request),
         })
@@ -56,10 +63,13 @@ impl Gateway {
         let (mut head, _) = answer.response.into_parts();
         remove_hop_by_hop_headers(&mut head.headers);
         set_upgrade_headers(&mut head.headers, protocol);
+
         line.answered(head.status, &mut head.headers);
         line.engine = Some(answer.upstream.engine.id.address);
         observer.on(RequestEvent::AnsweredBy(&answer.upstream.engine));
         observer.on(RequestEvent::Responded(head.status.as_u16()));
+
+        // The engine may have sent bytes of the new protocol together with its head.
         let (mut engine, early) = answer.connection.into_stream();
         let joined = async move {
             let mut client = TokioIo::new(client.await.ok()?);
@@ -68,6 +78,7 @@ impl Gateway {
             let (_, bytes) = copy_bidirectional(&mut client, &mut engine).await.ok()?;
             Some(early.len() as u64 + bytes)
         };
+
         self.upgraded.spawn(async move {
             let mut end = End::Cancelled;
             if let Some(bytes) = joined.await {
@@ -75,6 +86,7 @@ impl Gateway {
                 line.end = Ending::Complete;
                 line.bytes = bytes;
             }
+
             observer.finished(end, None);
             drop(line);
             drop(permit);

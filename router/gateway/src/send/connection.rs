@@ -10,14 +10,13 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_engine::EngineStream;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, Sleep, sleep_until};
-
-use common_engine::EngineStream;
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +32,7 @@ pub(crate) enum EngineError {
     #[error("nothing came for {0:?}")]
     Silent(Duration),
     #[error("the engine is stalled or silent")]
-    GivenUp,
+    TimedOut,
     #[error("no prefill engine works")]
     NoPrefill,
 }
@@ -65,16 +64,15 @@ impl EngineConnection {
     ) -> Result<Response<Incoming>, EngineError> {
         self.silence.restart();
         let mut answer = pin!(self.sender.send_request(request));
-        let (dispatcher, ended, timer) = (&mut self.dispatcher, &mut self.ended, &mut self.silence);
+
         let answered = std::future::poll_fn(|cx| {
-            if !*ended {
-                *ended = Pin::new(&mut *dispatcher).poll(cx).is_ready();
-            }
+            self.dispatch(cx);
             match answer.as_mut().poll(cx) {
                 Poll::Ready(answered) => Poll::Ready(Ok(answered)),
-                Poll::Pending => timer.poll(silence, cx).map(Err),
+                Poll::Pending => self.silence.poll(silence, cx).map(Err),
             }
         });
+
         match answered.await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) if error.is_parse() => Err(EngineError::Malformed(error)),
@@ -93,14 +91,15 @@ impl EngineConnection {
         let mut no_waker = Context::from_waker(Waker::noop());
         let mut frame = Pin::new(&mut *body).poll_frame(&mut no_waker);
         if frame.is_pending() && !self.ended {
-            self.ended = Pin::new(&mut self.dispatcher).poll(cx).is_ready();
+            self.dispatch(cx);
             frame = Pin::new(body).poll_frame(&mut no_waker);
         }
-        if let Some(frame) = ready!(frame) {
-            self.silence.restart();
-            return Poll::Ready(Some(frame.map_err(EngineError::BrokenOff)));
-        }
-        Poll::Ready(None)
+
+        let Some(frame) = ready!(frame) else {
+            return Poll::Ready(None);
+        };
+        self.silence.restart();
+        Poll::Ready(Some(frame.map_err(EngineError::BrokenOff)))
     }
 
     /// Ready when the engine has sent nothing for `limit`.
@@ -117,13 +116,15 @@ impl EngineConnection {
     /// Whether another request can be sent: both sides have finished the last one,
     /// and the engine has not closed the connection.
     pub(crate) fn is_reusable(&mut self) -> bool {
-        let mut no_waker = Context::from_waker(Waker::noop());
-        if !self.ended {
-            self.ended = Pin::new(&mut self.dispatcher)
-                .poll(&mut no_waker)
-                .is_ready();
-        }
+        self.dispatch(&mut Context::from_waker(Waker::noop()));
         !self.ended && self.sender.is_ready()
+    }
+
+    /// Lets hyper read and write what it can.
+    fn dispatch(&mut self, cx: &mut Context<'_>) {
+        if !self.ended {
+            self.ended = Pin::new(&mut self.dispatcher).poll(cx).is_ready();
+        }
     }
 }
 
@@ -158,6 +159,7 @@ impl Silence {
                 self.timer.as_mut().reset(end);
             }
             ready!(self.timer.as_mut().poll(cx));
+
             let now = Instant::now();
             if now >= end {
                 return Poll::Ready(());

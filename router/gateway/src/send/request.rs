@@ -1,5 +1,7 @@
 //! A client's request, as engines get it.
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use http::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
@@ -9,8 +11,18 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
-use router_decision::{KnownClient, PREFILL_HEADER, RANK_HEADERS, SOURCE_HEADER};
+use router_decision::{
+    KnownClient, PREFILL_HEADER, RANK_HEADERS, REGIONS_HEADER, RouteRequest, SOURCE_HEADER, Subset,
+    names_conversation,
+};
+use router_discovery::HOP_HEADER;
 use router_monitor::AllowedClusters;
+use router_openai::{Headers, is_steering};
+
+use crate::access_log::REQUEST_ID;
+
+/// These headers name the engines that help with the prompt.
+const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, SOURCE_HEADER];
 
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,
@@ -18,16 +30,31 @@ pub(crate) struct EngineRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) client: Option<KnownClient>,
-    pub(crate) reach: AllowedClusters,
+    pub(crate) clusters: AllowedClusters,
     /// The models that its key allows, as peers are told. `None`: all.
     pub(crate) models: Option<String>,
+    /// A refusal of this request may have all engines list their models.
+    pub(crate) may_list_models: bool,
 }
 
 /// What a decision changes in a request.
-pub(crate) struct Changes {
-    pub(crate) body: Option<Bytes>,
-    pub(crate) set_headers: Vec<(&'static str, String)>,
-    pub(crate) remove_headers: Vec<&'static str>,
+pub(super) struct Changes {
+    pub(super) body: Option<Bytes>,
+    pub(super) set_headers: Vec<(&'static str, String)>,
+    pub(super) remove_headers: Vec<&'static str>,
+}
+
+impl Changes {
+    pub(super) fn header(&self, wanted: &str) -> Option<&str> {
+        let (_, value) = self.set_headers.iter().find(|(name, _)| *name == wanted)?;
+        Some(value)
+    }
+
+    /// The request stops naming a prefill engine or a P2P source in its headers.
+    pub(super) fn remove_helpers(&mut self) {
+        self.set_headers
+            .retain(|(name, _)| !HELPER_HEADERS.contains(name));
+    }
 }
 
 impl EngineRequest {
@@ -40,35 +67,72 @@ impl EngineRequest {
             headers,
             body,
             client: None,
-            reach: AllowedClusters::default(),
+            clusters: AllowedClusters::default(),
             models: None,
+            may_list_models: true,
         }
     }
 
+    pub(super) fn for_decision(&self, subset: Subset, timeout: Duration) -> RouteRequest {
+        let arrived = Instant::now();
+        let id = self.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
+
+        RouteRequest {
+            request_id: id.unwrap_or_default().to_owned(),
+            path: self.path.path().to_owned(),
+            headers: self.deciding_headers(),
+            body: (!self.body.is_empty()).then(|| self.body.clone()),
+            tokens: None,
+            subset,
+            client: self.client,
+            arrived,
+            deadline: arrived + timeout,
+        }
+    }
+
+    /// The headers that decisions depend on, and the client's trace context.
+    pub(crate) fn deciding_headers(&self) -> Headers {
+        let decides = |name: &str| {
+            name.starts_with("x-llm-d-")
+                || name.starts_with("x-gateway-")
+                || is_steering(name)
+                || names_conversation(name)
+                || matches!(name, HOP_HEADER | REGIONS_HEADER)
+                || matches!(name, "content-encoding" | "traceparent" | "tracestate")
+        };
+
+        Headers::new(
+            self.headers
+                .iter()
+                .filter(|(name, _)| decides(name.as_str()))
+                .map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec())),
+        )
+    }
+
     /// The request with the decision's changes applied.
-    pub(crate) fn build(
+    pub(super) fn build(
         &self,
-        routed: &Changes,
+        changes: &Changes,
         names_helpers: bool,
         names_rank: bool,
     ) -> Request<Full<Bytes>> {
-        let body = routed.body.as_ref().unwrap_or(&self.body);
+        let body = changes.body.as_ref().unwrap_or(&self.body);
         let mut request = Request::new(Full::new(body.clone()));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = Uri::from(self.path.clone());
+
         let headers = request.headers_mut();
         headers.clone_from(&self.headers);
-        for name in &routed.remove_headers {
+        for name in &changes.remove_headers {
             headers.remove(*name);
         }
-        let set = routed
-            .set_headers
-            .iter()
-            .filter(|(name, _)| match RANK_HEADERS.contains(name) {
-                true => names_rank,
-                false => names_helpers || ![PREFILL_HEADER, SOURCE_HEADER].contains(name),
-            });
-        for (name, value) in set {
+
+        for (name, value) in &changes.set_headers {
+            let is_left_out = (!names_rank && RANK_HEADERS.contains(name))
+                || (!names_helpers && HELPER_HEADERS.contains(name));
+            if is_left_out {
+                continue;
+            }
             if let Ok(value) = HeaderValue::from_str(value) {
                 headers.insert(HeaderName::from_static(name), value);
             }
@@ -101,6 +165,7 @@ pub(crate) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
             headers.remove(name.trim());
         }
     }
+
     headers.remove(CONNECTION);
     for name in &HOP_BY_HOP {
         headers.remove(name);
@@ -131,10 +196,8 @@ mod tests {
             set_headers: names.map(|name| (name, "1".to_owned())).into(),
             remove_headers: Vec::new(),
         };
-        let (head, path) = (
-            Request::new(()).into_parts().0,
-            PathAndQuery::from_static("/"),
-        );
+        let (head, ()) = Request::new(()).into_parts();
+        let path = PathAndQuery::from_static("/");
         let request = EngineRequest::new(head, &path, Bytes::new());
         for (is_first, names_rank, from) in [(true, true, 0), (true, false, 2), (false, false, 3)] {
             let built = request.build(&changes, is_first, names_rank);

@@ -1,18 +1,17 @@
 //! Sends a request whose KV cache comes from another engine.
 //!
 //! ```text
-//!  vLLM     prefill ──▶ hand-over ──▶ decode      on any failure: the plain body
-//!  SGLang   prefill and decode at once            if one fails, the other is ended
-//!  fetch    one request that names its source     on any failure: the plain body
+//!  vLLM       prefill ──▶ KV transfer ──▶ decode     on any failure: the plain body
+//!  SGLang     prefill and decode at once             if one fails, the other is ended
+//!  P2P fetch  one request that names its P2P source  on any failure: the plain body
 //! ```
-//! vLLM 0.32 reads the blocks of a hand-over without checking that they are still the prompt's. So a
-//! hand-over is sent once, and is withdrawn unless the decode engine keeps working, which renews its
+//! vLLM 0.32 reads the blocks of a KV transfer without checking that they are still the prompt's. So
+//! a transfer is sent once. It is withdrawn unless the decode engine keeps working, which renews its
 //! lease of 30 s. Only a stream's head shows that a busy engine has taken the request in.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -20,23 +19,27 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{
-    P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, SOURCE_HEADER,
-    Transfers, needs_prefill,
+    P2pSource, PREFILL_HEADER, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, Transfers,
+    needs_prefill,
 };
 use router_monitor::{Attempt, Engine, PromptSize};
 use router_openai::{TransferBodies, UsageTap};
 use tokio::time::timeout;
 
-use crate::send::connection::EngineError;
-use crate::send::upstream::EngineAnswer;
-use crate::send::{Answered, REACHED_MAX, Tries};
+use super::connection::EngineError;
+use super::tries::{AfterPrefill, AfterTransfer, Try, Verdict};
+use super::upstream::EngineAnswer;
+use super::{Answer, Answered, Sender, log_no_answer};
 use crate::settings::GatewaySettings;
+
+/// Operators filter log lines by this name.
+const LOG_TARGET: &str = "router_gateway::transfers";
 
 /// How often a waiting request looks at the states of its engines.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest that one step may keep a hand-over waiting. Three of them fit into its lease.
-pub(crate) const STEP_MAX: Duration = Duration::from_secs(8);
+/// The longest that one step may keep a KV transfer waiting. Three steps fit into its lease.
+pub(super) const STEP_MAX: Duration = Duration::from_secs(8);
 
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
 /// until then, and has taken it in after this time.
@@ -56,234 +59,273 @@ impl From<EngineError> for PrefillFailure {
     }
 }
 
-/// What follows a failure of a prefill engine.
-enum Next {
-    Again,
+/// Why no prefill engine is tried any more.
+enum NoPrefill {
     /// The request is at fault.
-    Refusal(Box<EngineAnswer>),
+    Refused(Box<Answer>),
     NoEngine,
 }
 
-impl Tries<'_> {
-    /// `None`: `engine` is to get the plain body.
-    pub(crate) async fn ask_with_transfers(
+impl Sender<'_> {
+    /// `None`: the engine is to get the plain body.
+    pub(super) async fn send_with_transfers(
         &mut self,
-        engine: &Arc<Engine>,
-        is_first: bool,
-        names_rank: bool,
+        current: &Try<Arc<Engine>>,
     ) -> Option<Answered> {
         let mut transfers = self.routed.transfers.take()?;
         if transfers.prefill.is_some() {
-            self.forget_helpers();
+            self.changes.remove_helpers();
         }
-        let (bodies, size) = (transfers.bodies().await, transferred(transfers.is_streamed));
-        let answered = match (bodies, &mut transfers.prefill) {
-            (Some(bodies), Some(prefill)) if needs_prefill(engine) => {
-                let answered = self.at_once(engine, names_rank, prefill, &bodies, size);
-                let answered = answered.await;
+
+        let is_streamed = transfers.is_streamed;
+        let answered = match (transfers.bodies().await, &mut transfers.prefill) {
+            (Some(bodies), Some(prefill)) if needs_prefill(&current.engine) => {
+                let answered = self
+                    .send_to_sglang(current, prefill, &bodies, is_streamed)
+                    .await;
                 // A retry needs a prefill engine too.
                 self.routed.transfers = Some(transfers);
                 return Some(answered);
             }
-            (Some(bodies), _) if is_first && bodies.suit_vllm() => {
-                let answered = self.in_turn(engine, names_rank, &mut transfers, &bodies);
-                answered.await
+            (Some(bodies), _) if current.is_first_choice && bodies.suit_vllm() => {
+                self.send_to_vllm(current, &mut transfers, &bodies).await
             }
             _ => None,
         };
-        if !matches!(answered, Some(Ok((_, ..300)))) {
-            self.forget_helpers();
+
+        let is_served = matches!(answered, Some(Ok((_, ..300))));
+        if !is_served {
+            self.changes.remove_helpers();
             self.routed.observer.on(RequestEvent::TransferDropped);
             self.gateway.stats.not_transferred.inc();
         }
         if answered.is_none() {
-            drop(self.take_attempt());
+            drop(self.routed.observer.take_attempt());
         }
         answered
     }
 
-    fn forget_helpers(&mut self) {
-        let headers = &mut self.changes.set_headers;
-        headers.retain(|(name, _)| ![PREFILL_HEADER, SOURCE_HEADER].contains(name));
-    }
-
-    /// vLLM's form.
-    async fn in_turn(
+    /// `None`: the engine is to get the plain body.
+    async fn send_to_vllm(
         &mut self,
-        engine: &Arc<Engine>,
-        names_rank: bool,
+        current: &Try<Arc<Engine>>,
         transfers: &mut Transfers,
         bodies: &TransferBodies,
     ) -> Option<Answered> {
-        let (gateway, is_streamed) = (self.gateway, transfers.is_streamed);
-        self.routed
-            .observer
-            .on(RequestEvent::Sending { engine, names_rank });
-        let (source, is_fetch) = (transfers.source.as_ref(), transfers.prefill.is_none());
-        let (body, helper) = match &mut transfers.prefill {
+        let engine = &current.engine;
+        self.report_sending(current);
+
+        let source = transfers.source.as_ref();
+        let body = match &mut transfers.prefill {
             Some(prefill) => {
                 // The decode engine is not judged by the time that the prefill engine takes.
-                drop(self.take_attempt());
-                let body = self.hand_over(prefill, source, bodies).await?;
-                self.begin_attempt(Some(transferred(is_streamed)));
-                (body, &prefill.engine)
+                drop(self.routed.observer.take_attempt());
+                let body = self.prefill_at_vllm(prefill, source, bodies).await?;
+                self.begin_decode_attempt(transfers.is_streamed);
+                body
             }
-            None => (bodies.fetching(source?.params()), &source?.engine),
+            None => bodies.fetching(source?.params()),
         };
         if engine.is_down() {
             return None;
         }
-        let (settings, upstream) = (&gateway.settings, gateway.upstreams.of(engine));
-        let (request, sent_at) = (self.request_with(body, names_rank), Instant::now());
-        // A sidecar keeps the request from its engine for as long as the prefill takes.
-        let mut headers = self.changes.set_headers.iter();
-        let has_sidecar = headers.any(|(name, _)| *name == PREFILL_HEADER);
-        let patience = if has_sidecar { Duration::MAX } else { STEP_MAX };
-        let answered = async {
-            let head = upstream.send_once(request, settings);
-            let head = timeout(if is_streamed { patience } else { Duration::MAX }, head).await;
-            opened(head.unwrap_or(Err(EngineError::GivenUp))?, settings).await
+
+        let helper = match &transfers.prefill {
+            Some(prefill) => &prefill.engine,
+            None => &source?.engine,
         };
-        let (taken_at, has_begun) = (sent_at + INTAKE_TIME, AtomicBool::new(false));
-        let is_lost = || {
-            let sample = engine.load().filter(|it| it.sampled_at >= taken_at);
-            has_begun.fetch_or(sample.is_some_and(|it| it.load.waiting == 0), Relaxed);
-            let may_transfer = is_streamed || !has_begun.load(Relaxed);
-            // A prefill engine that leaves the pool still serves its hand-overs, or refuses at once.
-            (may_transfer && (helper.is_down() || (is_fetch && self.is_gone(helper))))
-                || engine.is_down()
-                || engine.time_without_work() >= patience
+        let answered = self.send_transfer(current, body, helper, transfers).await;
+        if self.tries.on_transfer(self.result_of(engine, &answered)) == AfterTransfer::Keep {
+            return Some(answered);
+        }
+
+        let cause = match answered {
+            Ok((_, status)) => format!("status {status}"),
+            Err(EngineError::TimedOut) => "one of the two is down, or shows no work".to_owned(),
+            Err(error) => error.to_string(),
         };
-        let cause = match watched(answered, is_lost).await {
-            Ok((_, status @ (400 | 422 | 500))) => format!("status {status}"),
-            answered @ (Ok(_) | Err(EngineError::Silent(_))) => return Some(answered),
-            Err(EngineError::GivenUp) => "one of the two is down, or shows no work".to_owned(),
-            Err(error) => {
-                // The request may be what has ended the engine's process.
-                let is_cut = matches!(error, EngineError::Ended(_) | EngineError::BrokenOff(_));
-                self.reached += usize::from(is_cut);
-                error.to_string()
-            }
-        };
-        tracing::warn!(%engine, from = %helper, cause, "no transfer: the plain body is sent");
+        tracing::warn!(
+            target: LOG_TARGET,
+            %engine,
+            from = %helper,
+            cause,
+            "no transfer: the plain body is sent"
+        );
         None
     }
 
+    /// Sends vLLM a body that names `helper`, and waits for as long as the transfer can succeed.
+    async fn send_transfer(
+        &self,
+        current: &Try<Arc<Engine>>,
+        body: Bytes,
+        helper: &Engine,
+        transfers: &Transfers,
+    ) -> Answered {
+        let engine = &current.engine;
+        let settings = &self.gateway.settings;
+        let is_streamed = transfers.is_streamed;
+        let is_fetch = transfers.prefill.is_none();
+
+        // A sidecar keeps the request from its engine for as long as the prefill takes.
+        let has_sidecar = self.changes.header(PREFILL_HEADER).is_some();
+        let patience = if has_sidecar { Duration::MAX } else { STEP_MAX };
+        let head_timeout = if is_streamed { patience } else { Duration::MAX };
+
+        let upstream = self.gateway.upstreams.of(engine);
+        let request = self.request_with(body, current.names_rank);
+        let answered = async {
+            let head = timeout(head_timeout, upstream.send_once(request, settings)).await;
+            let answer = head.unwrap_or(Err(EngineError::TimedOut))?;
+            until_first_token(answer, settings).await
+        };
+
+        let taken_in_at = Instant::now() + INTAKE_TIME;
+        let mut has_begun = false;
+        let is_lost = || {
+            has_begun |= engine
+                .load()
+                .is_some_and(|sample| sample.sampled_at >= taken_in_at && sample.load.waiting == 0);
+            let may_be_transferring = is_streamed || !has_begun;
+
+            // A prefill engine that leaves the pool still serves its transfers, or refuses at once.
+            let is_helper_lost = || helper.is_down() || (is_fetch && self.is_gone(helper));
+            (may_be_transferring && is_helper_lost())
+                || engine.is_down()
+                || engine.time_without_work() >= patience
+        };
+
+        watched(answered, is_lost).await
+    }
+
     /// Has the prompt computed, and returns the decode engine's body.
-    async fn hand_over(
+    async fn prefill_at_vllm(
         &mut self,
         prefill: &mut Prefill,
         mut source: Option<&P2pSource>,
         bodies: &TransferBodies,
     ) -> Option<Bytes> {
-        loop {
+        let answer = loop {
             let mut attempt = prefill.attempt();
-            let answer = self.ask_prefill(prefill, bodies.prefill(source.map(P2pSource::params)));
-            let is_source_lost = || source.is_some_and(|it| self.is_gone(&it.engine));
+            let body = bodies.prefill(source.map(P2pSource::params));
+            let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
             let is_lost = || prefill.engine.is_down() || attempt.is_hopeless() || is_source_lost();
-            match watched(answer, is_lost).await {
+
+            match watched(self.send_prefill(prefill, body), is_lost).await {
                 Ok(answer) => {
                     attempt.progressed();
-                    let mut usage = UsageTap::for_response(|name| {
-                        (name == "content-type").then_some("application/json")
-                    });
-                    usage.feed(&answer);
-                    let cached = usage.finish().and_then(|it| it.cached_tokens);
-                    let predicted = prefill.computed(true);
-                    self.routed
-                        .observer
-                        .on(RequestEvent::Prefilled { predicted, cached });
-                    return bodies.decode(&answer).or_else(|| {
-                        let (engine, advice) = (&prefill.engine, "start it with NixlConnector");
-                        tracing::warn!(%engine, advice, "the prefill engine hands nothing over");
-                        None
-                    });
+                    break answer;
                 }
                 Err(_) if is_source_lost() => return None,
-                Err(failure) => match self.prefill_failed(prefill, attempt, failure) {
-                    Next::Again => source = None,
-                    Next::Refusal(_) | Next::NoEngine => return None,
-                },
+                Err(failure) => {
+                    self.prefill_failed(prefill, attempt, failure).ok()?;
+                    source = None;
+                }
             }
+        };
+
+        self.routed.observer.on(RequestEvent::Prefilled {
+            predicted: prefill.computed(true),
+            cached: cached_tokens_in(&answer),
+        });
+
+        let body = bodies.decode(&answer);
+        if body.is_none() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                engine = %prefill.engine,
+                advice = "start it with NixlConnector",
+                "the prefill engine hands nothing over"
+            );
         }
+        body
     }
 
-    /// SGLang's form. Each engine waits for the other, so neither is judged by the time until then.
-    async fn at_once(
+    /// Each of the two engines waits for the other, so neither is judged by the time until the prompt
+    /// is computed.
+    async fn send_to_sglang(
         &mut self,
-        engine: &Arc<Engine>,
-        names_rank: bool,
+        current: &Try<Arc<Engine>>,
         prefill: &mut Prefill,
         bodies: &TransferBodies,
-        size: PromptSize,
+        is_streamed: bool,
     ) -> Answered {
-        let (settings, upstream) = (&self.gateway.settings, self.gateway.upstreams.of(engine));
-        let mut headers = self.changes.set_headers.iter();
-        let rank = headers.find(|(name, _)| names_rank && *name == RANK_HEADER);
-        let rank = rank.and_then(|(_, rank)| rank.parse().ok());
-        self.routed
-            .observer
-            .on(RequestEvent::Sending { engine, names_rank });
-        self.begin_attempt(None);
+        let engine = &current.engine;
+        let settings = &self.gateway.settings;
+        let upstream = self.gateway.upstreams.of(engine);
+        let rank = match self.changes.header(RANK_HEADER) {
+            Some(rank) if current.names_rank => rank.parse().ok(),
+            _ => None,
+        };
+
+        self.report_sending(current);
+        self.routed.observer.on(RequestEvent::NewAttempt(None));
         drop(prefill.attempt());
+
         loop {
-            let [first, second] = bodies.in_room(prefill.bootstrap(), rank);
+            let [prefill_body, decode_body] = bodies.in_room(prefill.bootstrap(), rank);
             let mut attempt = prefill.engine.attempt(None);
-            let mut prefilled = Box::pin(self.ask_prefill(prefill, first));
-            let request = self.request_with(second, names_rank);
+            let mut prefilled = Box::pin(self.send_prefill(prefill, prefill_body));
+            let request = self.request_with(decode_body, current.names_rank);
             let mut decoded = pin!(async {
-                opened(upstream.send(|| request.clone(), settings).await?, settings).await
+                let answer = upstream.send(|| request.clone(), settings).await?;
+                until_first_token(answer, settings).await
             });
-            let either = async {
+
+            // Yields the decode engine's answer if that comes before the prefill engine's.
+            let first = async {
                 tokio::select! {
                     biased;
                     prefilled = &mut prefilled => prefilled.map(|_| None),
                     decoded = &mut decoded => Ok(Some(decoded)),
                 }
             };
-            let early =
-                match watched(either, || prefill.engine.is_down() || !engine.answers()).await {
-                    Ok(early @ (None | Some(Ok((_, ..300))))) => early,
-                    Ok(Some(failed)) => return failed,
-                    Err(_) if !engine.answers() => return Err(EngineError::GivenUp),
-                    Err(failure) => match self.prefill_failed(prefill, attempt, failure) {
-                        Next::Again => continue,
-                        Next::Refusal(answer) => {
-                            let status = answer.response.status().as_u16();
-                            return Ok((*answer, status));
-                        }
-                        Next::NoEngine => return Err(EngineError::NoPrefill),
-                    },
-                };
+            let is_lost = || prefill.engine.is_down() || !engine.answers();
+            let early_answer = match watched(first, is_lost).await {
+                Ok(None) => None,
+                Ok(Some(Ok(answer @ (_, ..300)))) => Some(answer),
+                Ok(Some(failed)) => return failed,
+                Err(_) if !engine.answers() => return Err(EngineError::TimedOut),
+                Err(failure) => match self.prefill_failed(prefill, attempt, failure) {
+                    Ok(()) => continue,
+                    Err(NoPrefill::Refused(answer)) => return Ok(*answer),
+                    Err(NoPrefill::NoEngine) => return Err(EngineError::NoPrefill),
+                },
+            };
+
             attempt.progressed();
             self.routed.observer.on(RequestEvent::Prefilled {
                 predicted: prefill.computed(true),
                 cached: None,
             });
-            if let Some(answered) = early {
+
+            if let Some(answer) = early_answer {
                 // The prefill engine's answer is about to end. To close it would abort its request.
                 tokio::spawn(timeout(STEP_MAX, prefilled));
-                return answered;
+                return Ok(answer);
             }
-            self.begin_attempt(Some(size));
+
+            self.begin_decode_attempt(is_streamed);
             return watched(decoded, || self.routed.observer.has_timed_out()).await;
         }
     }
 
-    /// The body of the prefill engine's answer.
-    fn ask_prefill(
+    /// Yields the body of the prefill engine's answer.
+    fn send_prefill(
         &self,
         prefill: &Prefill,
         body: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, PrefillFailure>> + use<> {
         let mut request = self.request_with(body, false);
         let headers = request.headers_mut();
-        for name in [ACCEPT_ENCODING.as_str(), RANK_HEADERS[0], RANK_HEADERS[1]] {
+        headers.remove(ACCEPT_ENCODING);
+        for name in RANK_HEADERS {
             headers.remove(name);
         }
         if let Some(rank) = prefill.rank {
             headers.insert(RANK_HEADER, HeaderValue::from(rank));
         }
+
         let upstream = self.gateway.upstreams.of(&prefill.engine);
         let settings = self.gateway.settings.clone();
         async move {
@@ -291,41 +333,63 @@ impl Tries<'_> {
             if answer.response.status() != 200 {
                 return Err(PrefillFailure::Status(Box::new(answer)));
             }
-            let (mut text, body) = (Vec::new(), answer.response.body_mut());
+
+            let mut text = Vec::new();
+            let body = answer.response.body_mut();
             while let Some(frame) = poll_fn(|cx| answer.connection.poll_frame(body, cx)).await {
                 let data = frame?.into_data().unwrap_or_default();
-                text.extend_from_slice(&data[..data.len().min(PREFILL_BYTES_MAX - text.len())]);
+                let kept_bytes = data.len().min(PREFILL_BYTES_MAX - text.len());
+                text.extend_from_slice(&data[..kept_bytes]);
             }
+
             upstream.keep(answer.connection);
             Ok(text)
         }
     }
 
+    /// On success, `prefill` names the engine and the rank to try next.
     fn prefill_failed(
         &mut self,
         prefill: &mut Prefill,
         attempt: Attempt,
         failure: PrefillFailure,
-    ) -> Next {
-        let engine = Arc::clone(&prefill.engine);
-        match failure {
-            PrefillFailure::Error(error) => drop(self.note(&engine, &error, Some(attempt))),
-            PrefillFailure::Status(answer) => match answer.response.status().as_u16() {
-                400 | 422 if prefill.omit_rank() => return Next::Again,
-                429 => self.reached += 1,
-                status @ (401 | 500..) if status != 401 || self.is_engines_fault(&engine, 401) => {
-                    tracing::warn!(%engine, status, "the prefill engine has failed");
-                    engine.check_soon();
-                    self.failed.push(attempt);
-                    self.reached += 1;
-                }
-                _ => return Next::Refusal(answer),
-            },
+    ) -> Result<(), NoPrefill> {
+        let engine = &prefill.engine;
+        let answered = match failure {
+            PrefillFailure::Error(error) => Err(error),
+            PrefillFailure::Status(answer) => {
+                let status = answer.response.status().as_u16();
+                Ok((*answer, status))
+            }
+        };
+
+        let result = self.result_of(engine, &answered);
+        let named_rank = prefill.rank.is_some();
+        let (verdict, after) = self.tries.on_prefill_failure(result, named_rank);
+        match &answered {
+            Err(error) => log_no_answer(engine, error),
+            Ok((_, status)) if verdict == Verdict::Suspect => {
+                tracing::warn!(target: LOG_TARGET, %engine, status, "the prefill engine has failed");
+            }
+            Ok(_) => {}
         }
-        // The last engine that a request may reach is its decode engine.
-        match prefill.move_on() && self.reached + 1 < REACHED_MAX {
-            true => Next::Again,
-            false => Next::NoEngine,
+        self.apply(verdict, engine, Some(attempt));
+
+        match (after, answered) {
+            (AfterPrefill::RepeatWithoutRank, _) => {
+                prefill.omit_rank();
+                Ok(())
+            }
+            (AfterPrefill::PassRefusal, Ok(answer)) => Err(NoPrefill::Refused(Box::new(answer))),
+            _ => {
+                // Moving on also notes that this engine does not hold the prompt.
+                let has_other_engine = prefill.move_on();
+                if has_other_engine && after == AfterPrefill::NextEngine {
+                    Ok(())
+                } else {
+                    Err(NoPrefill::NoEngine)
+                }
+            }
         }
     }
 
@@ -335,7 +399,12 @@ impl Tries<'_> {
         request.map(|_| Full::new(body))
     }
 
-    fn begin_attempt(&mut self, prompt: Option<PromptSize>) {
+    /// Begins to time a decode engine, which computes none of the prompt.
+    fn begin_decode_attempt(&mut self, is_streamed: bool) {
+        let prompt = Some(PromptSize {
+            tokens: 0,
+            is_streamed,
+        });
         self.routed.observer.on(RequestEvent::NewAttempt(prompt));
     }
 
@@ -345,39 +414,45 @@ impl Tries<'_> {
     }
 }
 
-/// The prompt of a decode engine, which computes none of it.
-fn transferred(is_streamed: bool) -> PromptSize {
-    PromptSize {
-        tokens: 0,
-        is_streamed,
-    }
+fn cached_tokens_in(json: &[u8]) -> Option<u64> {
+    let header = |name: &str| (name == "content-type").then_some("application/json");
+    let mut usage = UsageTap::for_response(header);
+    usage.feed(json);
+    usage.finish()?.cached_tokens
 }
 
 /// Waits for a stream's first token, before which the request can be sent again.
-async fn opened(mut answer: EngineAnswer, settings: &GatewaySettings) -> Answered {
-    let (status, limit) = (answer.response.status().as_u16(), settings.silence_timeout);
+async fn until_first_token(mut answer: EngineAnswer, settings: &GatewaySettings) -> Answered {
+    let status = answer.response.status().as_u16();
     if status != 200 {
         return Ok((answer, status));
     }
-    let first = timeout(limit, answer.read_opening()).await;
-    let error = first.unwrap_or(Err(EngineError::Silent(limit)))?;
-    Ok((answer, error.unwrap_or(status)))
+
+    let limit = settings.silence_timeout;
+    let opening = timeout(limit, answer.read_opening()).await;
+    let error_status = opening.unwrap_or(Err(EngineError::Silent(limit)))?;
+    Ok((answer, error_status.unwrap_or(status)))
 }
 
 /// Gives `work` up when `is_lost` says so, or when this process has stood still and cannot tell how
 /// old the result is.
 async fn watched<T, E: From<EngineError>>(
     work: impl Future<Output = Result<T, E>>,
-    is_lost: impl Fn() -> bool,
+    mut is_lost: impl FnMut() -> bool,
 ) -> Result<T, E> {
     let mut work = pin!(work);
     loop {
         let began = Instant::now();
-        match timeout(WATCH_INTERVAL, &mut work).await {
-            _ if began.elapsed() >= STEP_MAX => return Err(EngineError::GivenUp.into()),
-            Ok(done) => return done,
-            Err(_) if is_lost() => return Err(EngineError::GivenUp.into()),
-            Err(_) => {}
+        let polled = timeout(WATCH_INTERVAL, &mut work).await;
+
+        if began.elapsed() >= STEP_MAX {
+            return Err(EngineError::TimedOut.into());
+        }
+        if let Ok(result) = polled {
+            return result;
+        }
+        if is_lost() {
+            return Err(EngineError::TimedOut.into());
         }
     }
 }

@@ -14,6 +14,7 @@ use futures::task::AtomicWaker;
 /// After this many polls in a row, other tasks get their turn.
 const POLLS_MAX: usize = 4;
 
+/// The bits of [`Wakes::state`].
 const POLLING: u8 = 1;
 const WOKEN: u8 = 2;
 
@@ -25,6 +26,7 @@ struct Wakes {
 
 impl Wake for Wakes {
     fn wake(self: Arc<Self>) {
+        // A wake during a poll is left to the loop that polls.
         if self.state.fetch_or(WOKEN, SeqCst) & POLLING == 0 {
             self.task.wake();
         }
@@ -34,15 +36,19 @@ impl Wake for Wakes {
 pub(crate) async fn without_self_wakes<F: Future>(mut future: Pin<&mut F>) -> F::Output {
     let wakes = Arc::<Wakes>::default();
     let waker = Waker::from(Arc::clone(&wakes));
+
     poll_fn(|task| {
         wakes.task.register(task.waker());
+
         for _ in 0..POLLS_MAX {
             wakes.state.swap(POLLING, SeqCst);
             let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
-            if wakes.state.swap(0, SeqCst) & WOKEN == 0 || polled.is_ready() {
+            let was_woken = wakes.state.swap(0, SeqCst) & WOKEN != 0;
+            if polled.is_ready() || !was_woken {
                 return polled;
             }
         }
+
         task.waker().wake_by_ref();
         Poll::Pending
     })
@@ -58,7 +64,9 @@ mod tests {
     #[test]
     fn only_later_wakes_and_endless_ones_reach_the_task() {
         for (own_wakes, polls_seen, is_queued) in [(2, 3, false), (99, POLLS_MAX, true)] {
-            let (task, mut polls, mut kept) = (Arc::<Wakes>::default(), 0, None);
+            let task = Arc::<Wakes>::default();
+            let mut polls = 0;
+            let mut kept = None;
             let is_woken = || task.state.load(SeqCst) == WOKEN;
             {
                 let inner = pin!(poll_fn(|cx| {

@@ -1,163 +1,278 @@
 //! Which engine keeps which object: a response, a video, a file, a batch. Only that engine can
 //! continue, return or cancel it.
+//!
+//! The gateway knows the ids that have passed through it. An object that was made before this process,
+//! or through another gateway, is looked for at its conversation's engines, and then by a
+//! [search](super::search) of the fleet.
 
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use common_engine::EngineKey;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use http::header::AUTHORIZATION;
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method};
 use memchr::memmem::{find, find_iter};
 use quick_cache::sync::Cache;
-use router_monitor::{Engine, EngineId};
-use router_openai::{names_model, parse_body};
+use router_decision::names_conversation;
+use router_monitor::{Engine, EngineId, Roster};
+use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
 
+use super::search::{Location, Query};
 use crate::gateway::Gateway;
 use crate::send::request::EngineRequest;
 
-/// The cache's capacity. For an id that is not cached, all engines are asked.
+/// The number of objects, and of conversations, whose engines are remembered.
 const OBJECTS_MAX: usize = 100_000;
+
+/// A conversation may have several chains of responses, each at its own engine.
+const CONVERSATION_ENGINES_MAX: usize = 4;
+
+const MISSES_MAX: usize = 10_000;
+
+/// Short, because an engine may store a response only when it has ended.
+const MISS_TTL: Duration = Duration::from_secs(5);
 
 const ID_BYTES_MAX: usize = 256;
 
 /// The id is in the first bytes of an answer.
 const HEAD_BYTES: usize = 4 << 10;
 
-/// How long engines may take to say whether they have an object.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The end of a path, the field by which its body refers to an object, and where engines have that.
-const REFERENCES: [(&str, &str, &str); 2] = [
-    ("/responses", "\"previous_response_id\"", "/v1/responses"),
-    ("/batches", "\"input_file_id\"", "/v1/files"),
-];
-
-#[derive(Deserialize)]
-struct Reference {
-    #[serde(rename = "previous_response_id", alias = "input_file_id")]
-    id: Option<String>,
+/// A route whose body may refer to an object.
+struct ReferringRoute {
+    path_end: &'static str,
+    /// With its quotes.
+    field: &'static str,
+    /// The path below which engines have the object.
+    collection: &'static str,
 }
 
+const REFERRING_ROUTES: [ReferringRoute; 2] = [
+    ReferringRoute {
+        path_end: "/responses",
+        field: "\"previous_response_id\"",
+        collection: "/v1/responses",
+    },
+    ReferringRoute {
+        path_end: "/batches",
+        field: "\"input_file_id\"",
+        collection: "/v1/files",
+    },
+];
+
 pub(crate) struct StoredObjects {
+    /// By the object's id.
     engines: Cache<String, EngineId>,
+    /// The engines of each conversation's latest objects, newest first.
+    conversations: Cache<u64, Vec<EngineId>>,
+    /// When a search found nothing, by the hash of its query.
+    misses: Cache<u64, Instant>,
+    hasher: RandomState,
 }
 
 /// Looks for the id in an answer that passes.
 pub(crate) struct IdTap {
     objects: Arc<StoredObjects>,
+    conversation: Option<u64>,
     head: Vec<u8>,
+}
+
+impl Gateway {
+    /// Where the object is that the request's path or body names.
+    pub(crate) async fn locate_object(&self, request: &EngineRequest) -> Result<Location, Refused> {
+        let Some((id, paths)) = named_object(request).await else {
+            return Ok(Location::Unknown);
+        };
+
+        let roster = self.engines.current();
+        if let Some(engine) = self.stored.known_engine(&id, &roster) {
+            return Ok(Location::At(engine));
+        }
+        if paths.is_empty() {
+            return Ok(Location::Unknown);
+        }
+
+        let query = Query {
+            id,
+            paths,
+            key: request.headers.get(AUTHORIZATION).cloned(),
+            clusters: request.clusters.clone(),
+            is_poll: request.method == Method::GET,
+            generation: self.engines.generation(),
+        };
+        // The future is boxed because it is large, and few requests need it.
+        Box::pin(self.find_object(query, request, &roster)).await
+    }
+
+    async fn find_object(
+        &self,
+        query: Query,
+        request: &EngineRequest,
+        roster: &Roster,
+    ) -> Result<Location, Refused> {
+        let stored = &self.stored;
+        let conversation = stored.conversation_of(&request.headers);
+
+        let likely = stored.likely_engines(conversation, roster);
+        let mut location = self.search_among(&likely, &query).await;
+
+        if let Location::At(_) = location {
+            stored.remember(&query, location);
+        } else if let Some(remembered) = stored.remembered(&query, roster) {
+            location = remembered;
+        } else {
+            let tenant = request.client.map(|client| client.tenant);
+            let client = stored.hasher.hash_one((tenant, &query.key));
+            location = self.searches.search(query, client).await?;
+        }
+
+        if let (Some(conversation), Location::At(engine)) = (conversation, location) {
+            stored.note_conversation(conversation, engine);
+        }
+        Ok(location)
+    }
 }
 
 impl Default for StoredObjects {
     fn default() -> Self {
         Self {
             engines: Cache::new(OBJECTS_MAX),
+            conversations: Cache::new(OBJECTS_MAX),
+            misses: Cache::new(MISSES_MAX),
+            hasher: RandomState::new(),
         }
     }
 }
 
 impl StoredObjects {
     /// `None` unless such a request may create an object.
-    pub(crate) fn tap(self: &Arc<Self>, method: &Method, path: &str) -> Option<IdTap> {
-        let creates = ["/responses", "/generations"]
-            .iter()
-            .any(|end| path.ends_with(end))
+    pub(crate) fn tap(
+        self: &Arc<Self>,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<IdTap> {
+        let may_create = path.ends_with("/responses")
+            || path.ends_with("/generations")
             || (path.starts_with("/v1/") && !names_model(path));
-        (creates && method == Method::POST).then(|| IdTap {
+        if !may_create || method != Method::POST {
+            return None;
+        }
+
+        Some(IdTap {
             objects: Arc::clone(self),
+            conversation: self.conversation_of(headers),
             head: Vec::new(),
         })
+    }
+
+    /// The result of a query, if no engine has to be asked for it.
+    pub(super) fn remembered(&self, query: &Query, roster: &Roster) -> Option<Location> {
+        if let Some(engine) = self.known_engine(&query.id, roster) {
+            return Some(Location::At(engine));
+        }
+
+        let missed_at = self.misses.get(&self.hasher.hash_one(query))?;
+        (missed_at.elapsed() < MISS_TTL).then_some(Location::Nowhere)
+    }
+
+    pub(super) fn remember(&self, query: &Query, location: Location) {
+        match location {
+            Location::At(engine) => self.engines.insert(query.id.clone(), engine),
+            Location::Nowhere => {
+                let query = self.hasher.hash_one(query);
+                self.misses.insert(query, Instant::now());
+            }
+            Location::Unknown => {}
+        }
+    }
+
+    fn known_engine(&self, id: &str, roster: &Roster) -> Option<EngineId> {
+        let engine = roster.get(self.engines.get(id)?)?;
+        // The engine may have left the pool since.
+        engine.takes_requests().then_some(engine.id)
+    }
+
+    /// A hash of the headers that name the request's conversation. It only says where to look first,
+    /// so clients that share a name do no harm.
+    fn conversation_of(&self, headers: &HeaderMap) -> Option<u64> {
+        let mut hasher = None;
+        for (name, value) in headers {
+            if names_conversation(name.as_str()) {
+                value.hash(hasher.get_or_insert_with(|| self.hasher.build_hasher()));
+            }
+        }
+        Some(hasher?.finish())
+    }
+
+    fn likely_engines(&self, conversation: Option<u64>, roster: &Roster) -> Vec<Arc<Engine>> {
+        let ids = conversation.and_then(|conversation| self.conversations.get(&conversation));
+        ids.into_iter()
+            .flatten()
+            .filter_map(|id| roster.get(id))
+            .filter(|engine| engine.takes_requests())
+            .map(Arc::clone)
+            .collect()
+    }
+
+    fn note_conversation(&self, conversation: u64, engine: EngineId) {
+        let mut engines = self.conversations.get(&conversation).unwrap_or_default();
+        engines.retain(|known| *known != engine);
+        engines.insert(0, engine);
+        engines.truncate(CONVERSATION_ENGINES_MAX);
+        self.conversations.insert(conversation, engines);
     }
 }
 
 impl IdTap {
     /// Returns whether the tap needs more data.
     pub(crate) fn feed(&mut self, data: &[u8], engine: EngineId) -> bool {
-        let room = HEAD_BYTES - self.head.len();
-        self.head.extend_from_slice(&data[..data.len().min(room)]);
-        let id = first_id(&self.head);
-        if let Some(id) = id {
-            self.objects.engines.insert(id.to_owned(), engine);
+        let kept_bytes = data.len().min(HEAD_BYTES - self.head.len());
+        self.head.extend_from_slice(&data[..kept_bytes]);
+
+        let Some(id) = first_id(&self.head) else {
+            return self.head.len() < HEAD_BYTES;
+        };
+
+        self.objects.engines.insert(id.to_owned(), engine);
+        if let Some(conversation) = self.conversation {
+            self.objects.note_conversation(conversation, engine);
         }
-        id.is_none() && self.head.len() < HEAD_BYTES
+        false
     }
 }
 
-impl Gateway {
-    /// The engine that has the object which the request's path or body names.
-    pub(crate) async fn holder(&self, request: &EngineRequest) -> Option<EngineId> {
-        let path = request.path.path();
-        if request.method == Method::OPTIONS {
-            // A preflight request needs no key, and must not reach every engine.
-            return None;
-        }
-        if let Some((id, end)) = id_in(path) {
-            // What is posted to may be a route, such as `count_tokens`.
-            let may_be_route =
-                request.method == Method::POST && (end == path.len() || names_model(path));
-            // Of an image, engines serve only `ID/content`.
-            let has_part = request.method == Method::GET && end < path.len();
-            let paths = [(&path[..end], !may_be_route), (path, has_part)];
-            let paths = paths
-                .into_iter()
-                .filter_map(|(path, is_asked)| is_asked.then_some(path));
-            return self.find(id, paths, request).await;
-        }
-        let (_, field, home) = *REFERENCES.iter().find(|(end, ..)| path.ends_with(end))?;
-        let id = parse_body(&request.body, move |body| referred_to(body, field)).await?;
-        self.find(&id, [format!("{home}/{id}").as_str()].into_iter(), request)
-            .await
+/// The id that the request names, and the paths at which engines may be asked for it.
+async fn named_object(request: &EngineRequest) -> Option<(String, Vec<String>)> {
+    // A preflight request needs no key, and must not reach every engine.
+    if request.method == Method::OPTIONS {
+        return None;
     }
 
-    /// Asks the engines for `paths` if the object was made before this process, or through another
-    /// gateway.
-    async fn find(
-        &self,
-        id: &str,
-        paths: impl Iterator<Item = &str>,
-        request: &EngineRequest,
-    ) -> Option<EngineId> {
-        let roster = self.engines.current();
-        let known = self.stored.engines.get(id).and_then(|id| roster.get(id));
-        // The engine may have left the pool since.
-        if let Some(known) = known.filter(|known| known.takes_requests()) {
-            return Some(known.id);
+    let path = request.path.path();
+    if let Some((id, id_end)) = id_in(path) {
+        let is_last_segment = id_end == path.len();
+        let mut paths = Vec::new();
+
+        // What is posted to may be a route, such as `count_tokens`.
+        let may_be_route = request.method == Method::POST && (is_last_segment || names_model(path));
+        if !may_be_route {
+            paths.push(path[..id_end].to_owned());
         }
-        let key = request.headers.get(AUTHORIZATION).cloned();
-        let key = key.map_or(EngineKey::None, EngineKey::Header);
-        let paths: Vec<_> = paths.collect();
-        // Peers are asked only for what no engine here has.
-        for engines in [&roster.engines, &roster.peers] {
-            for path in &paths {
-                let search = |engine: &Arc<Engine>| {
-                    let client = match engine.peer() {
-                        Some(peer) if self.has_other_key(peer) => engine.client().clone(),
-                        _ => engine.client().with_key(key.clone()),
-                    };
-                    let is_asked = request.reach.allows(engine) && !engine.is_lost();
-                    let asked = is_asked.then(|| (engine.id, client.with_long_answers()));
-                    // A peer waits for its own engines.
-                    let within = SEARCH_TIMEOUT * (1 + u32::from(engine.peer().is_some()));
-                    async move {
-                        let (engine, client) = asked?;
-                        let answer = client.get(path, within).await.ok()?;
-                        (answer.status == StatusCode::OK).then_some(engine)
-                    }
-                };
-                let mut searches: FuturesUnordered<_> = engines.iter().map(search).collect();
-                while let Some(found) = searches.next().await {
-                    if let Some(engine) = found {
-                        self.stored.engines.insert(id.to_owned(), engine);
-                        return Some(engine);
-                    }
-                }
-            }
+        // Of an image, engines serve only `ID/content`.
+        if request.method == Method::GET && !is_last_segment {
+            paths.push(path.to_owned());
         }
-        None
+        return Some((id.to_owned(), paths));
     }
+
+    let mut routes = REFERRING_ROUTES.iter();
+    let route = routes.find(|route| path.ends_with(route.path_end))?;
+    let field = route.field;
+    let id = parse_body(&request.body, move |body| referred_to(body, field)).await?;
+
+    let path = format!("{}/{id}", route.collection);
+    Some((id, vec![path]))
 }
 
 /// An id becomes a path and a key of the cache, so it has a form and a length. A word of letters
@@ -171,30 +286,45 @@ fn is_id(text: &str) -> bool {
 /// The first id below `/v1/COLLECTION`, and where it ends in the path.
 fn id_in(path: &str) -> Option<(&str, usize)> {
     let (collection, rest) = path.strip_prefix("/v1/")?.split_once('/')?;
-    let mut end = path.len() - rest.len() - 1;
-    let mut segments = rest.split('/').filter(|_| collection != "models");
-    segments.find_map(|segment| {
-        end += 1 + segment.len();
-        is_id(segment).then_some((segment, end))
-    })
+    if collection == "models" {
+        return None;
+    }
+
+    let mut start = path.len() - rest.len();
+    for segment in rest.split('/') {
+        let end = start + segment.len();
+        if is_id(segment) {
+            return Some((segment, end));
+        }
+        start = end + 1;
+    }
+    None
 }
 
-/// `field` has its quotes.
+/// The id in a body's top-level `field`, which has its quotes.
+///
+/// `BodyFields` is not used here. It refuses bodies that engines take on routes which no decision
+/// reads, and it would parse every body, although most do not have the field.
 fn referred_to(body: &[u8], field: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Reference {
+        #[serde(rename = "previous_response_id", alias = "input_file_id")]
+        id: Option<String>,
+    }
+
     find(body, field.as_bytes())?;
     let reference: Reference = serde_json::from_slice(body).ok()?;
     reference.id.filter(|id| is_id(id))
 }
 
-/// The first complete value of a field `id`.
+/// The first complete value of a field `id`, in the beginning of a JSON text or an event stream.
 fn first_id(json: &[u8]) -> Option<&str> {
     let name = b"\"id\"";
-    find_iter(json, name).find_map(|at| {
-        let value = json[at + name.len()..]
-            .trim_ascii_start()
-            .strip_prefix(b":")?;
-        let id = <&str>::deserialize(&mut serde_json::Deserializer::from_slice(value));
-        id.ok().filter(|id| is_id(id))
+    find_iter(json, name).find_map(|start| {
+        let after_name = json[start + name.len()..].trim_ascii_start();
+        let value = after_name.strip_prefix(b":")?;
+        let id = <&str>::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()?;
+        is_id(id).then_some(id)
     })
 }
 
@@ -209,13 +339,14 @@ mod tests {
 data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"response"}}"#;
         for piece in [1, 7, 1_000] {
             let objects = Arc::new(StoredObjects::default());
-            let mut tap = objects.tap(&Method::POST, "/v1/responses").unwrap();
+            let tap_of = |path| objects.tap(&Method::POST, path, &HeaderMap::new());
+            let mut tap = tap_of("/v1/responses").unwrap();
             let pieces = answer
                 .chunks(piece)
                 .take_while(|piece| tap.feed(piece, engine));
             assert!(pieces.count() < answer.len());
             assert_eq!(objects.engines.get("resp_12ab"), Some(engine));
-            assert!(objects.tap(&Method::POST, "/v1/chat/completions").is_none());
+            assert!(tap_of("/v1/chat/completions").is_none());
         }
     }
 
@@ -238,7 +369,7 @@ data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"
         let of = |id: &str| {
             let body =
                 format!(r#"{{"input":"\"previous_response_id\"","previous_response_id":{id}}}"#);
-            referred_to(body.as_bytes(), REFERENCES[0].1)
+            referred_to(body.as_bytes(), REFERRING_ROUTES[0].field)
         };
         assert_eq!(of(r#""resp_1""#).as_deref(), Some("resp_1"));
         for id in [

@@ -6,6 +6,7 @@ mod engine_faults;
 mod guard;
 mod peer_limits;
 mod peers;
+mod stored;
 mod world;
 
 use std::time::Duration;

@@ -1,0 +1,275 @@
+//! Asks engines whether they have a stored object.
+//!
+//! Any client can name an unknown id, and the search for it is work for every engine. So one
+//! background task starts all searches of the fleet, within a budget, and requests only wait for them.
+//! A search is paid for when it starts, and runs to its end even if its client leaves.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use common_engine::EngineKey;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http::{HeaderValue, StatusCode};
+use router_monitor::{AllowedClusters, Engine, EngineId};
+use router_openai::{Refused, RefusedKind};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::gateway::Gateway;
+
+/// How long an engine may take to say whether it has an object.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A peer waits for its own engines.
+const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The budget of all searches. A lookup is one request to one engine.
+const LOOKUPS_PER_SECOND: u32 = 2_000;
+
+/// A search costs at least this many lookups, so that no engine of a small pool is searched more than
+/// 100 times a second.
+const SEARCH_LOOKUPS_MIN: u32 = 20;
+
+/// The budget of this much time can be spent at once.
+const BURST: Duration = Duration::from_secs(1);
+
+/// Clients are hashed to this many lanes, which take turns. A client with many unknown ids therefore
+/// delays mostly itself.
+const LANES: usize = 64;
+
+/// How long a request waits for its search.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Where a stored object is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Location {
+    At(EngineId),
+    /// Every engine that was asked has said that it lacks the object.
+    Nowhere,
+    /// The request names no object, or an engine has given no clear answer.
+    Unknown,
+}
+
+impl Location {
+    pub(crate) fn engine(self) -> Option<EngineId> {
+        match self {
+            Self::At(engine) => Some(engine),
+            Self::Nowhere | Self::Unknown => None,
+        }
+    }
+}
+
+/// An object, and how one client may look for it.
+#[derive(Hash)]
+pub(super) struct Query {
+    pub(super) id: String,
+    /// An engine that has the object answers a `GET` for one of these.
+    pub(super) paths: Vec<String>,
+    pub(super) key: Option<HeaderValue>,
+    pub(super) clusters: AllowedClusters,
+    /// A client may poll for an object that is still being made. That miss must not count for the
+    /// request that later continues the object.
+    pub(super) is_poll: bool,
+    /// A miss counts only while the engines stay the same.
+    pub(super) generation: u64,
+}
+
+/// The searches that wait for the background task.
+pub(crate) struct SearchQueue {
+    /// Each lane has one permit, which a search holds until it starts.
+    lanes: [Arc<Semaphore>; LANES],
+    sender: mpsc::Sender<Search>,
+    receiver: Mutex<mpsc::Receiver<Search>>,
+}
+
+struct Search {
+    query: Query,
+    result: oneshot::Sender<Location>,
+    lane: OwnedSemaphorePermit,
+}
+
+impl Default for SearchQueue {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(LANES);
+        Self {
+            lanes: std::array::from_fn(|_| Arc::new(Semaphore::new(1))),
+            sender,
+            receiver: Mutex::new(receiver),
+        }
+    }
+}
+
+impl SearchQueue {
+    /// Waits for a search of the whole fleet. `client` is a hash of who asks.
+    pub(super) async fn search(&self, query: Query, client: u64) -> Result<Location, Refused> {
+        let searched = async {
+            let lane = Arc::clone(&self.lanes[client as usize % LANES]);
+            let lane = lane.acquire_owned().await.ok()?;
+
+            let (result, location) = oneshot::channel();
+            let search = Search {
+                query,
+                result,
+                lane,
+            };
+            self.sender.send(search).await.ok()?;
+            location.await.ok()
+        };
+
+        // To send the request to any engine would turn an object that exists into a 404.
+        let Ok(Some(location)) = timeout(WAIT_MAX, searched).await else {
+            let message = "too many stored objects are being searched for: try again";
+            return Err(Refused::new(RefusedKind::Crowded, message));
+        };
+        Ok(location)
+    }
+}
+
+impl Gateway {
+    /// The background task. Dropping it ends all searches.
+    pub(crate) async fn run_searches(self: Arc<Self>) {
+        let mut queue = self.searches.receiver.lock().await;
+        let mut budget = Budget::new(Instant::now());
+        let mut running = JoinSet::new();
+
+        while let Some(search) = queue.recv().await {
+            let delay = budget.delay(Instant::now());
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            drop(search.lane);
+
+            // The client may have left by now, or another search may have had the answer.
+            if search.result.is_closed() {
+                continue;
+            }
+            let roster = self.engines.current();
+            if let Some(location) = self.stored.remembered(&search.query, &roster) {
+                let _ = search.result.send(location);
+                continue;
+            }
+
+            let engines = roster.engines.len() + roster.peers.len();
+            budget.spend(engines * search.query.paths.len(), Instant::now());
+
+            while running.try_join_next().is_some() {}
+            let gateway = Arc::clone(&self);
+            running.spawn(async move {
+                let location = gateway.search_fleet(&search.query).await;
+                gateway.stored.remember(&search.query, location);
+                let _ = search.result.send(location);
+            });
+        }
+    }
+
+    /// Peers are asked only for what no engine here has.
+    async fn search_fleet(&self, query: &Query) -> Location {
+        let roster = self.engines.current();
+
+        let here = self.search_among(&roster.engines, query).await;
+        if let Location::At(_) = here {
+            return here;
+        }
+
+        match self.search_among(&roster.peers, query).await {
+            Location::Nowhere => here,
+            at_peers => at_peers,
+        }
+    }
+
+    /// Asks all of `engines` at once, outside the budget.
+    pub(super) async fn search_among(&self, engines: &[Arc<Engine>], query: &Query) -> Location {
+        let mut location = Location::Nowhere;
+
+        for path in &query.paths {
+            let mut lookups = FuturesUnordered::new();
+            for engine in engines {
+                if query.clusters.allows(engine) && !engine.is_lost() {
+                    lookups.push(self.look_up(engine, path, query));
+                }
+            }
+
+            while let Some(answer) = lookups.next().await {
+                match answer {
+                    Location::At(_) => return answer,
+                    Location::Unknown => location = Location::Unknown,
+                    Location::Nowhere => {}
+                }
+            }
+        }
+        location
+    }
+
+    async fn look_up(&self, engine: &Engine, path: &str, query: &Query) -> Location {
+        let client = match (engine.peer(), &query.key) {
+            (Some(peer), _) if self.has_other_key(peer) => engine.client().clone(),
+            (_, Some(key)) => engine.client().with_key(EngineKey::Header(key.clone())),
+            (_, None) => engine.client().with_key(EngineKey::None),
+        };
+        let limit = match engine.peer() {
+            Some(_) => PEER_LOOKUP_TIMEOUT,
+            None => LOOKUP_TIMEOUT,
+        };
+
+        let answer = client.with_long_answers().get(path, limit).await;
+        match answer.map(|answer| answer.status) {
+            Ok(StatusCode::OK) => Location::At(engine.id),
+            Ok(StatusCode::TOO_MANY_REQUESTS) => Location::Unknown,
+            Ok(status) if status.is_client_error() => Location::Nowhere,
+            _ => Location::Unknown,
+        }
+    }
+}
+
+/// A token bucket that may run into debt, because one search of a large fleet costs more than the
+/// bucket holds.
+struct Budget {
+    /// When the searches so far will have been paid for.
+    paid_at: Instant,
+}
+
+impl Budget {
+    fn new(now: Instant) -> Self {
+        Self { paid_at: now }
+    }
+
+    /// How long the next search has to wait.
+    fn delay(&self, now: Instant) -> Duration {
+        let debt = self.paid_at.saturating_duration_since(now);
+        debt.saturating_sub(BURST)
+    }
+
+    fn spend(&mut self, lookups: usize, now: Instant) {
+        let lookups = u32::try_from(lookups).unwrap_or(u32::MAX);
+        let cost = Duration::from_secs(1) * lookups.max(SEARCH_LOOKUPS_MIN) / LOOKUPS_PER_SECOND;
+        self.paid_at = self.paid_at.max(now) + cost;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_budget_limits_the_lookups_of_a_large_pool_and_the_searches_of_a_small_one() {
+        // Ten seconds and the burst pay for 22,000 lookups, and one more search runs into debt.
+        for (engines, expected) in [(2, 1_101), (40, 551), (10_000, 3)] {
+            let began = Instant::now();
+            let mut budget = Budget::new(began);
+
+            // A long pause saves no more than the burst.
+            let mut now = began + Duration::from_secs(100);
+            let end = now + Duration::from_secs(10);
+            let mut searches = 0;
+            while now <= end {
+                budget.spend(engines, now);
+                searches += 1;
+                now += budget.delay(now);
+            }
+
+            assert_eq!(searches, expected, "{engines} engines");
+        }
+    }
+}
