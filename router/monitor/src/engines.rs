@@ -1,67 +1,62 @@
 //! The engines of one pool.
 
 mod administration;
-mod pools;
+mod roster;
+mod shared;
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use common_engine::{Descriptions, EngineDescription, ModelList, ServedModel};
+use common_engine::{Descriptions, EngineDescription, ModelList};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use router_cost::COMPARED_WHOLE_MAX;
-use tokio::sync::{Notify, watch};
+use router_discovery::PoolView;
+use tokio::sync::watch;
 
 pub use self::administration::{Administered, EngineOutcome, NoSuchEngine, Selection};
-use crate::health::Peers;
-use crate::metrics::KINDS;
+pub use self::roster::Roster;
+pub(crate) use self::shared::Shared;
+use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::poll::RelistQueue;
 use crate::{Engine, EngineId, MonitorSettings, ScrapeMistake};
-use router_discovery::{PoolEndpoint, PoolView};
 
 /// How long a model counts as away after its last engine has left.
 const AWAY_FOR: Duration = Duration::from_secs(10 * 60);
 const AWAY_MODELS_MAX: usize = 10_000;
-/// Models whose engines are kept in a list.
+/// The most models whose engines are cached.
 const LISTINGS_MAX: usize = 256;
-/// How long a request that failed at a working engine excuses other failures.
-const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
 
 /// Readers never wait for an engine. [`run`](Self::run) keeps the records current.
 pub struct Engines {
     pub(crate) pool: watch::Receiver<Arc<PoolView>>,
     pub(crate) shared: Arc<Shared>,
-    roster: ArcSwap<Roster>,
-    /// When each model's engine left, and whether it is a base model. Locked while the roster is
-    /// replaced.
-    away: Mutex<HashMap<String, (Instant, bool)>>,
-    same_models: ArcSwapOption<ModelList>,
-    /// By model, with the generation.
-    listings: Mutex<HashMap<String, (u64, Vec<EngineId>)>>,
-    descriptions: watch::Sender<Arc<[Arc<EngineDescription>]>>,
     pub(crate) relist_queue: RelistQueue,
+    roster: ArcSwap<Roster>,
+    /// By the model's name. The lock is also held while the roster is replaced, so that only one
+    /// caller replaces it.
+    away: Mutex<HashMap<String, AwayModel>>,
+    same_models: ArcSwapOption<ModelList>,
+    /// By the model's name.
+    listings: Cache<String, Listing>,
+    descriptions: watch::Sender<Arc<[Arc<EngineDescription>]>>,
 }
 
-/// A view of the pool, with the record of each endpoint.
-#[derive(Default)]
-pub struct Roster {
-    pub view: Arc<PoolView>,
-    /// Those of `view.endpoints`, in the same order.
-    pub engines: Vec<Arc<Engine>>,
-    /// Those of `view.prefill_endpoints`.
-    pub prefill: Vec<Arc<Engine>>,
-    /// Those of `view.drained`.
-    pub drained: Vec<Arc<Engine>>,
-    /// Those of `view.peers`.
-    pub peers: Vec<Arc<Engine>>,
-    /// Those of `view.pools`.
-    pub pools: Vec<Arc<Roster>>,
-    /// Drained ones too.
-    pub(crate) by_id: HashMap<EngineId, Arc<Engine>>,
+/// A model of an engine that has left the pool or been drained.
+#[derive(Clone, Copy)]
+struct AwayModel {
+    left_at: Instant,
+    is_base: bool,
+}
+
+/// The engines that listed a model in one generation.
+#[derive(Clone)]
+struct Listing {
+    generation: u64,
+    engines: Vec<EngineId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +66,7 @@ pub struct LoadCounters {
     /// Loads that another picker has read, since the start.
     pub shared: u64,
     /// Failed scrapes since the start, by their kind.
-    pub failed: [(&'static str, u64); KINDS.len()],
+    pub failed: [(&'static str, u64); SCRAPE_ERROR_KINDS.len()],
     /// Endpoints of the pool.
     pub endpoints: usize,
     /// Endpoints whose load is known.
@@ -82,100 +77,6 @@ pub struct LoadCounters {
     pub silent: usize,
 }
 
-/// What the records of a pool share.
-#[derive(Default)]
-pub(crate) struct Shared {
-    /// Random, so that a gateway recognises its own load.
-    pub(crate) id: u64,
-    pub(crate) settings: MonitorSettings,
-    pub(crate) scrapes: AtomicU64,
-    pub(crate) scrapes_shared: AtomicU64,
-    pub(crate) scrapes_failed: [AtomicU64; KINDS.len()],
-    /// Some engine has refused to list its models without a key.
-    pub(crate) key_was_wanted: AtomicBool,
-    /// Each request is compared at only some of the engines.
-    pub(crate) is_large: AtomicBool,
-    /// A description may have changed.
-    pub(crate) described: Notify,
-    generation: AtomicU64,
-    served: AtomicU64,
-    rate: AtomicU32,
-    bad_request_at: ArcSwapOption<Instant>,
-}
-
-impl Shared {
-    pub(crate) fn peers(&self) -> Peers {
-        let (rate, bad) = (self.rate.load(Relaxed), self.bad_request_at.load());
-        Peers {
-            served: self.served.load(Relaxed),
-            has_bad_requests: bad
-                .as_ref()
-                .is_some_and(|at| at.elapsed() < BAD_REQUESTS_FOR),
-            rate: (rate > 0).then_some(f64::from(rate)),
-        }
-    }
-
-    pub(crate) fn served(&self, follows_failures: bool) {
-        if follows_failures {
-            self.blame_requests();
-        }
-        self.served.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn blame_requests(&self) {
-        self.bad_request_at.store(Some(Arc::new(Instant::now())));
-    }
-
-    pub(crate) fn measured(&self, rate: f64) {
-        self.rate.store(rate as u32, Relaxed);
-    }
-
-    /// Called after the change.
-    pub(crate) fn next_generation(&self) {
-        self.generation.fetch_add(1, Ordering::Release);
-    }
-
-    pub(crate) fn describe(&self) {
-        self.next_generation();
-        self.described.notify_one();
-    }
-}
-
-impl Roster {
-    /// Every engine once, in no order: of all roles, peers and drained ones too.
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Engine>> {
-        self.by_id.values()
-    }
-
-    /// Where a client's request may be sent: this cluster's engines, then its peers.
-    pub fn destinations(&self) -> impl Iterator<Item = &Arc<Engine>> {
-        self.engines.iter().chain(&self.peers)
-    }
-
-    #[must_use]
-    pub fn get(&self, id: EngineId) -> Option<&Arc<Engine>> {
-        self.by_id.get(&id)
-    }
-
-    #[must_use]
-    pub fn of(&self, endpoint: &PoolEndpoint) -> Option<&Arc<Engine>> {
-        let get = |is_shared| self.get(id_of(endpoint, is_shared));
-        get(false).or_else(|| get(true))
-    }
-}
-
-fn id_of(endpoint: &PoolEndpoint, shares_address: bool) -> EngineId {
-    let hash = || {
-        let mut hasher = DefaultHasher::new();
-        endpoint.url.hash(&mut hasher);
-        hasher.finish() | 1
-    };
-    EngineId {
-        address: endpoint.address,
-        url: if shares_address { hash() } else { 0 },
-    }
-}
-
 impl Engines {
     pub fn new(
         settings: MonitorSettings,
@@ -184,17 +85,13 @@ impl Engines {
         settings.validate()?;
         Ok(Self {
             pool,
-            shared: Arc::new(Shared {
-                id: rand::random(),
-                settings,
-                ..Shared::default()
-            }),
+            shared: Arc::new(Shared::new(settings)),
+            relist_queue: RelistQueue::default(),
             roster: ArcSwap::default(),
             away: Mutex::default(),
             same_models: ArcSwapOption::empty(),
-            listings: Mutex::default(),
+            listings: Cache::new(LISTINGS_MAX),
             descriptions: watch::Sender::default(),
-            relist_queue: RelistQueue::default(),
         })
     }
 
@@ -204,114 +101,93 @@ impl Engines {
         if Arc::ptr_eq(&roster.view, &self.pool.borrow()) {
             return roster;
         }
+        self.follow_view()
+    }
+
+    /// One of [`PoolView::pools`] as it is at this moment, or all engines.
+    pub fn of_pool(&self, pool: Option<usize>) -> Arc<Roster> {
+        let all = self.current();
+        let part = pool.and_then(|index| all.pools.get(index).cloned());
+        part.unwrap_or(all)
+    }
+
+    /// Replaces the roster by one for the newest view.
+    fn follow_view(&self) -> Arc<Roster> {
         let mut away = self.away.lock();
-        let (before, view) = (self.roster.load_full(), Arc::clone(&self.pool.borrow()));
+        let before = self.roster.load_full();
+        let view = Arc::clone(&self.pool.borrow());
         if Arc::ptr_eq(&before.view, &view) {
+            // Another caller has replaced the roster meanwhile.
             return before;
         }
-        let roster = Arc::new(self.roster_of(view, &before).with_pools());
-        away.retain(|_, (at, _)| at.elapsed() < AWAY_FOR);
+
+        let roster = Arc::new(before.next(view, &self.shared));
+        away.retain(|_, model| model.left_at.elapsed() < AWAY_FOR);
         for engine in before.all() {
-            let is_kept = |kept: &Arc<Engine>| Arc::ptr_eq(kept, engine);
-            let is_removed = !roster.get(engine.id).is_some_and(is_kept);
-            engine.is_removed.store(is_removed, Relaxed);
-            let models = engine.models().filter(|_| !engine.takes_requests());
-            for model in models.iter().flat_map(|models| models.iter()) {
-                if away.len() < AWAY_MODELS_MAX {
-                    away.insert(model.id.clone(), (Instant::now(), model.parent.is_none()));
-                }
+            let is_kept = roster
+                .get(engine.id)
+                .is_some_and(|kept| Arc::ptr_eq(kept, engine));
+            engine.is_removed.store(!is_kept, Relaxed);
+            if !engine.takes_requests() {
+                note_models_away(&mut away, engine);
             }
         }
+
         let is_large = roster.engines.len() + roster.prefill.len() > COMPARED_WHOLE_MAX;
         self.shared.is_large.store(is_large, Relaxed);
         self.same_models.store(None);
         self.roster.store(Arc::clone(&roster));
-        self.shared.describe();
+        self.shared.description_changed();
         roster
     }
 
     /// Grows when the engines that a request may go to can have changed: with the pool, and with any
-    /// engine's standing or models.
+    /// engine's health tier or models.
     pub fn generation(&self) -> u64 {
-        self.shared.generation.load(Ordering::Acquire)
-    }
-
-    /// Engines that remain keep their records.
-    fn roster_of(&self, view: Arc<PoolView>, before: &Roster) -> Roster {
-        let mut by_address = HashMap::new();
-        for endpoint in view.all_endpoints().chain(&view.drained).chain(&view.peers) {
-            let (url, is_shared) = by_address
-                .entry(endpoint.address)
-                .or_insert((&endpoint.url, false));
-            *is_shared |= **url != endpoint.url;
-        }
-        let mut by_id = HashMap::new();
-        let mut records = |endpoints: &[Arc<PoolEndpoint>], is_drained| -> Vec<_> {
-            let record = |endpoint: &Arc<PoolEndpoint>| {
-                let id = id_of(endpoint, by_address[&endpoint.address].1);
-                let kept = before.get(id).filter(|kept| {
-                    let old = &kept.endpoint;
-                    (&old.name, &old.url, old.role())
-                        == (&endpoint.name, &endpoint.url, endpoint.role())
-                        && old.bootstrap_port() == endpoint.bootstrap_port()
-                });
-                let new = || Engine::new(id, Arc::clone(endpoint), Arc::clone(&self.shared));
-                let engine = by_id.entry(id);
-                let engine =
-                    engine.or_insert_with(|| kept.map_or_else(|| new().into(), Arc::clone));
-                engine.set_drained(is_drained);
-                Arc::clone(engine)
-            };
-            endpoints.iter().map(record).collect()
-        };
-        let drained = records(&view.drained, true);
-        let engines = records(&view.endpoints, false);
-        let prefill = records(&view.prefill_endpoints, false);
-        let peers = records(&view.peers, false);
-        Roster {
-            view: Arc::clone(&view),
-            engines,
-            prefill,
-            drained,
-            peers,
-            pools: Vec::new(),
-            by_id,
-        }
+        self.shared.generation()
     }
 
     /// If the last engine that listed the model has lately left or been drained: whether it is a base
     /// model.
     pub fn away(&self, model: &str) -> Option<bool> {
-        let (at, is_base) = *self.away.lock().get(model)?;
+        let away = *self.away.lock().get(model)?;
+        if away.left_at.elapsed() >= AWAY_FOR {
+            return None;
+        }
+
         let roster = self.roster.load();
-        let is_here = roster
+        let is_served = roster
             .engines
             .iter()
-            .any(|it| it.lists(model) == Some(true));
-        (at.elapsed() < AWAY_FOR && !is_here).then_some(is_base)
+            .any(|engine| engine.lists(model) == Some(true));
+        (!is_served).then_some(away.is_base)
     }
 
     /// The engines and peers that list a model. They are searched once for each generation.
     pub fn listing(&self, model: &str) -> Vec<EngineId> {
-        // A change of the pool counts only once it has been followed.
+        // A change of the pool moves the generation only once the roster has followed it.
         self.current();
         let generation = self.generation();
-        if let Some((_, engines)) =
-            (self.listings.lock().get(model)).filter(|it| it.0 == generation)
+        if let Some(cached) = self.listings.get(model)
+            && cached.generation == generation
         {
-            return engines.clone();
+            return cached.engines;
         }
-        let roster = self.current();
-        let engines = roster
+
+        let engines: Vec<_> = self
+            .current()
             .destinations()
-            .filter(|it| it.lists(model) == Some(true));
-        let engines = Vec::from_iter(engines.map(|engine| engine.id));
-        let mut listings = self.listings.lock();
-        if listings.len() >= LISTINGS_MAX {
-            listings.clear();
-        }
+            .filter(|engine| engine.lists(model) == Some(true))
+            .map(|engine| engine.id)
+            .collect();
+
+        // Clients can invent any number of names, which must not evict the real ones.
         if !engines.is_empty() {
-            listings.insert(model.to_owned(), (generation, engines.clone()));
+            let listing = Listing {
+                generation,
+                engines: engines.clone(),
+            };
+            self.listings.insert(model.to_owned(), listing);
         }
         engines
     }
@@ -328,58 +204,105 @@ impl Engines {
 
     /// Completes when the pool has been read, and the first check of each of its engines has ended.
     pub async fn asked(&self) {
-        let (mut pool, mut described) = (self.pool.clone(), self.descriptions());
+        let mut pool = self.pool.clone();
+        let mut descriptions = self.descriptions();
         loop {
             let roster = self.current();
-            let own = roster.all().filter(|engine| engine.peer.is_none()).count();
-            if roster.view.synced && described.borrow_and_update().len() >= own {
+            let own_engines = roster.all().filter(|engine| engine.peer.is_none()).count();
+            if roster.view.synced && descriptions.borrow_and_update().len() >= own_engines {
                 return;
             }
+
             tokio::select! {
                 Ok(()) = pool.changed() => {}
                 // The sender lives as long as `self`.
-                _ = described.changed() => {}
+                _ = descriptions.changed() => {}
             }
         }
     }
 
-    /// Brings what follows from all records up to date.
+    /// Brings [`same_models`](Self::same_models) and the descriptions up to date with the records.
     pub fn publish(&self) {
         let roster = self.current();
-        let is_same = |a: &ModelList, b: &ModelList| {
-            let named = |model: &ServedModel| (model.id.clone(), model.context);
-            a.iter().map(named).eq(b.iter().map(named))
-        };
-        let mut lists = roster.engines.iter().map(|engine| engine.models());
-        let first = lists.next().flatten();
-        let same = first.filter(|first| lists.all(|list| list.is_some_and(|l| is_same(first, &l))));
-        self.same_models.store(same);
+        self.same_models.store(common_model_list(&roster.engines));
         self.shared.next_generation();
-        let mut described: Vec<_> = roster.all().filter_map(|one| one.description()).collect();
-        described.sort_by_cached_key(|one| (one.location.address, one.location.url.to_string()));
-        let described = described.into_iter().map(Arc::new).collect();
+
+        let mut descriptions: Vec<_> = roster
+            .all()
+            .filter_map(|engine| engine.description())
+            .collect();
+        descriptions.sort_by_cached_key(|description| {
+            let location = &description.location;
+            (location.address, location.url.to_string())
+        });
+        let descriptions = descriptions.into_iter().map(Arc::new).collect();
         self.descriptions.send_if_modified(|last| {
-            let differs = *last != described;
-            *last = described;
+            let differs = *last != descriptions;
+            *last = descriptions;
             differs
         });
     }
 
     pub fn counters(&self) -> LoadCounters {
-        let roster = self.current();
-        let is_counted = |engine: &&Arc<Engine>| engine.takes_requests() && engine.peer.is_none();
-        let engines = || roster.all().filter(is_counted);
-        let fresh = engines().filter_map(|engine| engine.load()).count();
-        let sampled = engines().filter_map(|engine| engine.last_load()).count();
-        let (endpoints, failed) = (engines().count(), &self.shared.scrapes_failed);
-        LoadCounters {
+        let failed = std::array::from_fn(|index| {
+            let count = self.shared.scrapes_failed[index].load(Relaxed);
+            (SCRAPE_ERROR_KINDS[index], count)
+        });
+        let mut counters = LoadCounters {
             answered: self.shared.scrapes.load(Relaxed),
             shared: self.shared.scrapes_shared.load(Relaxed),
-            failed: std::array::from_fn(|at| (KINDS[at], failed[at].load(Relaxed))),
-            endpoints,
-            fresh,
-            stale: sampled.saturating_sub(fresh),
-            silent: endpoints.saturating_sub(sampled),
+            failed,
+            endpoints: 0,
+            fresh: 0,
+            stale: 0,
+            silent: 0,
+        };
+
+        for engine in self.current().all() {
+            if !engine.takes_requests() || engine.peer.is_some() {
+                continue;
+            }
+            counters.endpoints += 1;
+            if engine.load().is_some() {
+                counters.fresh += 1;
+            } else if engine.last_load().is_some() {
+                counters.stale += 1;
+            } else {
+                counters.silent += 1;
+            }
+        }
+        counters
+    }
+}
+
+fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
+    let Some(models) = engine.models() else {
+        return;
+    };
+    for model in models.iter() {
+        if away.len() < AWAY_MODELS_MAX {
+            let entry = AwayModel {
+                left_at: Instant::now(),
+                is_base: model.parent.is_none(),
+            };
+            away.insert(model.id.clone(), entry);
         }
     }
+}
+
+/// The first engine's list, if all other engines list the same names with the same contexts.
+fn common_model_list(engines: &[Arc<Engine>]) -> Option<Arc<ModelList>> {
+    fn names_and_contexts(list: &ModelList) -> impl Iterator<Item = (&str, Option<u32>)> {
+        list.iter().map(|model| (model.id.as_str(), model.context))
+    }
+
+    let (first, others) = engines.split_first()?;
+    let first_list = first.models()?;
+    for engine in others {
+        let list = engine.models()?;
+        if !names_and_contexts(&list).eq(names_and_contexts(&first_list)) {
+            return None;
+        }
+    }
+    Some(first_list)
 }

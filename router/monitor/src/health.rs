@@ -1,8 +1,8 @@
 //! Whether an engine works: observations in, state out. No I/O and no clock.
 //!
-//! What an engine says about itself decides at once, and the engine also says when it is back. What
-//! requests meet is judged beside the other engines, because the requests may be at fault. Such an
-//! engine is tried with single requests.
+//! What an engine says about itself decides at once, and the engine also says when it is back. The
+//! failures of requests are compared with the other engines, because the requests may be at fault.
+//! An engine that is judged by its requests gets single requests as half-open probes.
 //!
 //! **Failing.** After three 5xx in a row other engines are preferred for a moment, and the engine is
 //! failing once another one serves a request. Where requests have lately failed at engines that work,
@@ -26,7 +26,8 @@ use std::time::{Duration, Instant};
 use common_server::backoff::Backoff;
 
 pub use self::attempt::{Attempt, Outcome, PromptSize};
-pub use self::state::{Cause, EngineState, Explanation, HealthTier};
+pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
+use crate::EngineLoad;
 
 /// An engine that has answered nothing for this long is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
@@ -37,39 +38,45 @@ const SEVERAL: u32 = 3;
 /// Failures in a row of requests that other engines then served.
 const PROVEN_FAILURES: u32 = 2;
 /// Failures in a row, each after another engine's success, that bad requests do not explain.
-const OUTDONE_FAILURES: u32 = 8;
+const OUTLIER_FAILURES: u32 = 8;
 /// How long several failures keep requests away without a verdict.
-const DOUBT: Duration = Duration::from_secs(2);
+const DOUBTED_FOR: Duration = Duration::from_secs(2);
 /// Older failures lead to no verdict: the requests that caused them may have ended.
 const VERDICT_WITHIN: Duration = Duration::from_secs(10);
-/// Time without a sign of work, beyond what the longest waiting prompt may take.
+
+// These times run without a sign of work, beyond what the longest waiting prompt may take.
 const DOUBTED_AFTER: Duration = Duration::from_secs(3);
-const TRIAL_ENDS_AFTER: Duration = Duration::from_secs(5);
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 const STALLED_BY_ONE_AFTER: Duration = Duration::from_secs(60);
+
+/// A request waits at least this much longer than its prompt may take.
+const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 /// A client that leaves sooner says nothing about the engine.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-/// Prompt tokens a second that an engine is granted: before one was measured, and at most.
+
+/// Prompt tokens a second that are expected of an engine: before any was measured, and at most.
 const RATE_UNKNOWN: f64 = 25.0;
 const RATE_MAX: f64 = 1_000.0;
+/// The shortest prompt whose time says how fast an engine computes.
+const MEASURED_TOKENS_MIN: u32 = 256;
 
-const FAILING_TRIALS: Backoff = Backoff {
+const FAILING_PROBES: Backoff = Backoff {
     min: Duration::from_secs(2),
     max: Duration::from_secs(8),
 };
-const STALLED_TRIALS: Backoff = Backoff {
+const STALLED_PROBES: Backoff = Backoff {
     min: Duration::from_secs(8),
     max: Duration::from_secs(30),
 };
 
-/// What requests have met at all engines.
+/// How requests have fared at all engines of the pool together.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Peers {
+pub(crate) struct PoolEvidence {
     /// Requests that were served.
     pub(crate) served: u64,
     /// Requests have lately failed at engines that work.
     pub(crate) has_bad_requests: bool,
-    /// Prompt tokens a second, as last measured.
+    /// Prompt tokens a second, as last measured at any engine.
     pub(crate) rate: Option<f64>,
 }
 
@@ -82,13 +89,23 @@ pub(crate) struct Activity {
     pub(crate) counts_tokens: bool,
 }
 
+impl Activity {
+    pub(crate) fn of(sample: &EngineLoad) -> Self {
+        Self {
+            running: sample.load.running,
+            waiting: sample.load.waiting,
+            counts_tokens: sample.counts_tokens,
+        }
+    }
+}
+
 /// A request without a first token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Waiting {
-    /// Tokens to compute. First, so that the longest prompt sorts last.
-    pub(crate) tokens: u32,
-    pub(crate) since: Instant,
-    pub(crate) is_streamed: bool,
+    /// Tokens to compute. This field is first, so that the longest prompt sorts last.
+    tokens: u32,
+    since: Instant,
+    is_streamed: bool,
     number: u64,
 }
 
@@ -102,69 +119,97 @@ pub(crate) struct Health {
     /// Answers in a row that the engine began and did not finish.
     pub(crate) broken_off: u32,
     pub(crate) activity: Option<Activity>,
-    /// Prompt tokens a second, as measured.
+    /// Prompt tokens a second; see [`Self::measure_rate`].
     pub(crate) rate: Option<f64>,
     has_been_up: bool,
     heard_at: Option<Instant>,
-    /// When the first question was sent that nothing has followed.
+    /// When the first query was sent that no answer has followed.
     unanswered_since: Option<Instant>,
     is_unreachable: bool,
     failures: Failures,
     waiting: BTreeSet<Waiting>,
+    /// Numbers the waiting requests.
     requests: u64,
-    /// Since the last sign of work: the time with waiting requests up to `waited_at`, and the
-    /// number and the longest prompt of those whose clients left.
+    /// The time with waiting requests since the last sign of work, counted up to `waited_at`.
     waited: Duration,
     waited_at: Option<Instant>,
-    abandoned: (u32, u32),
+    abandoned: Abandoned,
     is_stalled: bool,
     /// Samples in a row that show no request and no work, since the last request.
     idle_samples: u32,
-    /// The number of the next trial, and when it is due.
-    trial: Option<(u32, Instant)>,
+    /// Set while the engine is failing or stalled.
+    next_probe: Option<HalfOpenProbe>,
 }
 
 /// Failures since the last success.
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
+    /// Failures of requests that another engine then served.
     proven: u32,
-    outdone: u32,
+    /// Failures before which another engine had served some request.
+    outliers: u32,
     last_at: Option<Instant>,
-    /// [`Peers::served`] at the last one.
+    /// [`PoolEvidence::served`] at the last failure.
     served: u64,
     is_failing: bool,
 }
 
+/// The requests since the last sign of work whose clients left without a token.
+#[derive(Debug, Default)]
+struct Abandoned {
+    count: u32,
+    longest_prompt_tokens: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct HalfOpenProbe {
+    /// Counts from 1.
+    number: u32,
+    due_at: Instant,
+}
+
+/// The requests that should have had a token by now.
+#[derive(Default)]
+struct Overdue {
+    requests: u32,
+    by: Duration,
+}
+
+/// Observations.
 impl Health {
     /// The engine has answered, with whatever status.
     pub(crate) fn heard(&mut self, now: Instant) {
-        (self.heard_at, self.unanswered_since) = (Some(now), None);
+        self.heard_at = Some(now);
+        self.unanswered_since = None;
         self.is_unreachable = false;
     }
 
-    /// Whether the engine has answered the last question.
-    pub(crate) fn is_heard(&self) -> bool {
-        self.heard_at.is_some() && self.unanswered_since.is_none() && !self.is_unreachable
+    /// A query has got no answer. It was put off by `delay`, which counts as silence too.
+    pub(crate) fn unanswered(&mut self, sent_at: Instant, delay: Duration) {
+        if self.heard_at.is_some_and(|heard_at| heard_at > sent_at) {
+            return;
+        }
+
+        let due_at = sent_at.checked_sub(delay);
+        let silent_since = due_at.max(self.heard_at).unwrap_or(sent_at);
+        let earliest = self.unanswered_since.get_or_insert(silent_since);
+        *earliest = silent_since.min(*earliest);
     }
 
-    /// Of the requests without a first token.
-    pub(crate) fn longest_wait(&self, now: Instant) -> Duration {
-        let first = self.waiting.iter().map(|it| it.since).min();
-        first.map_or(Duration::ZERO, |since| now.duration_since(since))
-    }
-
-    pub(crate) fn time_without_work(&mut self, now: Instant) -> Duration {
-        self.advance(now);
-        self.waited
+    pub(crate) fn unreachable(&mut self) {
+        self.is_unreachable = true;
     }
 
     /// `activity` has a new sample. `is_own`: the engine has answered this picker.
     pub(crate) fn sampled(&mut self, has_worked: bool, is_own: bool, now: Instant) {
-        let empty = self
-            .activity
-            .filter(|at| at.running == 0 && at.waiting == 0);
-        self.idle_samples = empty.map_or(0, |_| self.idle_samples.saturating_add(1));
+        let is_empty = |activity: Activity| activity.running == 0 && activity.waiting == 0;
+        self.idle_samples = if self.activity.is_some_and(is_empty) {
+            self.idle_samples.saturating_add(1)
+        } else {
+            0
+        };
+
         if has_worked {
             self.progressed(now);
         }
@@ -173,25 +218,7 @@ impl Health {
         }
     }
 
-    /// Whether the engine is awake and has nothing to do.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.idle_samples >= SEVERAL && self.waiting.is_empty() && self.is_heard() && !self.sleeps
-    }
-
-    /// The question was put off by `delay`, which counts as silence too.
-    pub(crate) fn unanswered(&mut self, asked_at: Instant, delay: Duration) {
-        if self.heard_at.is_none_or(|at| at <= asked_at) {
-            let due = asked_at.checked_sub(delay).max(self.heard_at);
-            let due = due.unwrap_or(asked_at);
-            self.unanswered_since = Some(self.unanswered_since.unwrap_or(due).min(due));
-        }
-    }
-
-    pub(crate) fn unreachable(&mut self) {
-        self.is_unreachable = true;
-    }
-
-    /// A token was made, or a metric shows work.
+    /// The engine has sent this picker a token.
     pub(crate) fn worked(&mut self, now: Instant) {
         self.heard(now);
         self.progressed(now);
@@ -199,27 +226,33 @@ impl Health {
 
     /// The engine works, whether or not this picker reaches it.
     fn progressed(&mut self, now: Instant) {
-        (self.waited, self.waited_at) = (Duration::ZERO, Some(now));
-        (self.abandoned, self.is_stalled, self.idle_samples) = ((0, 0), false, 0);
+        self.waited = Duration::ZERO;
+        self.waited_at = Some(now);
+        self.abandoned = Abandoned::default();
+        self.is_stalled = false;
+        self.idle_samples = 0;
     }
 
-    /// What requests met in the old process does not count against the new one.
+    /// The failures of the old process do not count against the new one.
     pub(crate) fn restarted(&mut self, now: Instant) {
-        (self.failures, self.broken_off) = (Failures::default(), 0);
+        self.failures = Failures::default();
+        self.broken_off = 0;
         self.worked(now);
     }
 
-    /// A request is sent. It is the trial if one is due.
+    /// A request is sent. If the engine is half-open, the request is its probe.
     pub(crate) fn sent(&mut self, now: Instant) {
         self.idle_samples = 0;
-        if let Some((number, _)) = self.trial {
-            let number = number.saturating_add(1);
-            self.trial = Some((number, now + self.trials().longest(number)));
+        if let Some(probe) = self.next_probe {
+            let number = probe.number.saturating_add(1);
+            let due_at = now + self.probe_backoff().longest(number);
+            self.next_probe = Some(HalfOpenProbe { number, due_at });
         }
     }
 
     pub(crate) fn wait(&mut self, tokens: u32, is_streamed: bool, now: Instant) -> Waiting {
         self.advance(now);
+
         self.requests += 1;
         let waiting = Waiting {
             tokens,
@@ -234,14 +267,35 @@ impl Health {
     pub(crate) fn end_wait(&mut self, request: &Waiting, is_abandoned: bool, now: Instant) {
         self.advance(now);
         self.waiting.remove(request);
-        let would_show = request.is_streamed || self.shows_generating();
-        if is_abandoned && would_show && now.duration_since(request.since) >= ABANDONED_AFTER {
-            let (count, tokens) = self.abandoned;
-            self.abandoned = (count.saturating_add(1), tokens.max(request.tokens));
+
+        let has_waited_long = now.duration_since(request.since) >= ABANDONED_AFTER;
+        if is_abandoned && has_waited_long && self.would_show_work_on(request) {
+            let abandoned = &mut self.abandoned;
+            abandoned.count = abandoned.count.saturating_add(1);
+            abandoned.longest_prompt_tokens = abandoned.longest_prompt_tokens.max(request.tokens);
         }
-        if self.waiting.is_empty() && self.abandoned.0 == 0 {
+
+        if self.waiting.is_empty() && self.abandoned.count == 0 {
             self.waited = Duration::ZERO;
         }
+    }
+
+    /// Learns from a request that has got its first token, and returns the new rate.
+    ///
+    /// This is not the cost function's `PrefillSpeed`, a mean of streamed prompts that met no queue.
+    /// A timeout needs a rate from the first answer on, also where clients never stream, and one that
+    /// does not depend on a setting. So this is a slowly falling maximum of all answers.
+    pub(crate) fn measure_rate(&mut self, request: &Waiting, now: Instant) -> Option<f64> {
+        if request.tokens < MEASURED_TOKENS_MIN {
+            return None;
+        }
+        let seconds = now.duration_since(request.since).as_secs_f64().max(1e-3);
+        let measured = f64::from(request.tokens) / seconds;
+
+        // Queueing and an unstreamed reply only make an engine seem slower.
+        let kept_share = if request.is_streamed { 0.9 } else { 1.0 };
+        self.rate = Some(measured.max(self.rate.unwrap_or(0.0) * kept_share));
+        self.rate
     }
 
     /// Returns whether this shows that the failures before were the requests' fault.
@@ -251,150 +305,253 @@ impl Health {
         failures.count > 0 && !failures.is_failing
     }
 
-    pub(crate) fn failed(&mut self, outcome: Outcome, peers: &Peers, now: Instant) {
+    pub(crate) fn failed(&mut self, outcome: Outcome, pool: &PoolEvidence, now: Instant) {
         let failures = &mut self.failures;
-        let is_proven = outcome == Outcome::FailedAlone;
-        let is_outdone = outcome != Outcome::FailedEverywhere
-            && failures.count > 0
-            && failures.served != peers.served;
+        let others_served_meanwhile = failures.count > 0 && failures.served != pool.served;
+        if outcome == Outcome::FailedAlone {
+            failures.proven = failures.proven.saturating_add(1);
+        }
+        if outcome != Outcome::FailedEverywhere && others_served_meanwhile {
+            failures.outliers = failures.outliers.saturating_add(1);
+        }
+
         failures.count = failures.count.saturating_add(1);
-        failures.proven = failures.proven.saturating_add(is_proven.into());
-        failures.outdone = failures.outdone.saturating_add(is_outdone.into());
-        (failures.last_at, failures.served) = (Some(now), peers.served);
+        failures.last_at = Some(now);
+        failures.served = pool.served;
     }
 
-    /// Whether the next request is more likely to fail than at an engine that works.
-    pub(crate) fn has_trouble(&self) -> bool {
-        self.failures.count > 0 || self.trial.is_some()
+    /// Counts the time with waiting requests up to `now`.
+    fn advance(&mut self, now: Instant) {
+        let may_generate_unseen =
+            !self.shows_generating() && self.waiting.iter().any(|request| !request.is_streamed);
+        if let Some(waited_at) = self.waited_at
+            && !self.waiting.is_empty()
+            && !may_generate_unseen
+        {
+            self.waited += now.saturating_duration_since(waited_at);
+        }
+        self.waited_at = Some(now);
     }
+}
 
+/// Verdicts.
+impl Health {
     /// Why the engine is not up, if it is not, and which requests it should get.
-    pub(crate) fn judge(&mut self, peers: &Peers, now: Instant) -> (Option<Cause>, HealthTier) {
+    pub(crate) fn judge(
+        &mut self,
+        pool: &PoolEvidence,
+        now: Instant,
+    ) -> (Option<Cause>, HealthTier) {
         self.advance(now);
-        if let Some(cause) = self.own_word(now) {
+
+        if let Some(cause) = self.cause_from_queries(now) {
             // Requests that wait for a paused engine do not make it stalled.
-            (self.waited, self.abandoned) = (Duration::ZERO, (0, 0));
-            let standing = match cause {
+            self.waited = Duration::ZERO;
+            self.abandoned = Abandoned::default();
+            let tier = match cause {
                 Cause::NotAsked => HealthTier::Open,
                 Cause::Sleeps => HealthTier::Closed,
                 _ => HealthTier::LastResort,
             };
-            return (Some(cause), standing);
+            return (Some(cause), tier);
         }
         self.has_been_up = true;
-        let failures = &mut self.failures;
-        let is_fresh = failures
-            .last_at
-            .is_some_and(|at| now.duration_since(at) < VERDICT_WITHIN);
-        let is_alone = is_fresh && failures.served != peers.served && !peers.has_bad_requests;
-        failures.is_failing |= failures.proven >= PROVEN_FAILURES
-            || failures.outdone >= OUTDONE_FAILURES
-            || (failures.count >= SEVERAL && is_alone);
-        let (unanswered, overdue) = self.overdue(peers);
-        let says_idle = self.activity.is_some_and(|activity| activity.running == 0);
-        self.is_stalled |= unanswered > 0
-            && overdue
-                >= match unanswered >= SEVERAL || says_idle {
-                    true => STALLED_AFTER,
-                    false => STALLED_BY_ONE_AFTER,
-                };
-        let is_failing = self.failures.is_failing || self.broken_off >= SEVERAL;
-        let cause = match (self.is_stalled, is_failing) {
-            (true, _) => Cause::NoProgress,
-            (_, true) => Cause::RequestsFail,
-            _ => {
-                self.trial = None;
-                let is_recent = |at| now.duration_since(at) < DOUBT;
-                let fails = self.failures.count >= SEVERAL;
-                let is_doubted = (fails && self.failures.last_at.is_some_and(is_recent))
-                    || (unanswered >= SEVERAL
-                        && overdue >= DOUBTED_AFTER
-                        && !self.waiting.is_empty());
-                let doubted = is_doubted.then_some(HealthTier::Doubted);
-                return (None, doubted.unwrap_or(HealthTier::Open));
-            }
-        };
-        let first = (1, now + self.trials().min);
-        let (_, due) = *self.trial.get_or_insert(first);
-        // A request that still waits there is a trial already.
-        match now >= due && self.waiting.is_empty() {
-            true => (Some(cause), HealthTier::Open),
-            false => (Some(cause), HealthTier::LastResort),
+
+        // Both verdicts last until the engine shows that it works.
+        let overdue = self.overdue(pool);
+        self.failures.is_failing |= self.failures.are_the_engines_fault(pool, now);
+        self.is_stalled |= self.shows_stall(&overdue);
+
+        if self.is_stalled {
+            return (Some(Cause::NoProgress), self.half_open_tier(now));
+        }
+        if self.failures.is_failing || self.broken_off >= SEVERAL {
+            return (Some(Cause::RequestsFail), self.half_open_tier(now));
+        }
+
+        self.next_probe = None;
+        if self.is_doubted(&overdue, now) {
+            (None, HealthTier::Doubted)
+        } else {
+            (None, HealthTier::Open)
         }
     }
 
     /// Whether a request should stop waiting and go to another engine.
-    pub(crate) fn is_hopeless(&self, request: &Waiting, peers: &Peers, now: Instant) -> bool {
-        let is_lost = |since| now.duration_since(since) >= GIVEN_UP_AFTER;
-        let due = self.time_for(request.tokens, peers) + TRIAL_ENDS_AFTER;
-        let is_overdue = now.duration_since(request.since) >= due;
-        let has_company = self.overdue(peers).0 >= SEVERAL || self.trial.is_some_and(|t| t.0 > 1);
-        let would_show = request.is_streamed || self.shows_generating();
-        is_overdue
-            && (self.unanswered_since.is_some_and(is_lost)
-                || (self.is_stalled && has_company && would_show))
+    pub(crate) fn has_timed_out(
+        &self,
+        request: &Waiting,
+        pool: &PoolEvidence,
+        now: Instant,
+    ) -> bool {
+        let granted = self.time_for(request.tokens, pool) + TIMED_OUT_AFTER;
+        if now.duration_since(request.since) < granted {
+            return false;
+        }
+
+        let is_long_ago = |since| now.duration_since(since) >= GIVEN_UP_AFTER;
+        if self.unanswered_since.is_some_and(is_long_ago) {
+            return true;
+        }
+
+        // One slow request is no proof. Several requests are, and so is a probe after the verdict.
+        let has_been_probed = self.next_probe.is_some_and(|probe| probe.number > 1);
+        let is_confirmed = self.overdue(pool).requests >= SEVERAL || has_been_probed;
+        self.is_stalled && is_confirmed && self.would_show_work_on(request)
     }
 
-    fn own_word(&self, now: Instant) -> Option<Cause> {
+    /// Whether the next request is more likely to fail than at an engine that works.
+    pub(crate) fn has_trouble(&self) -> bool {
+        self.failures.count > 0 || self.next_probe.is_some()
+    }
+
+    /// Whether the engine has answered the last query.
+    pub(crate) fn is_heard(&self) -> bool {
+        self.heard_at.is_some() && self.unanswered_since.is_none() && !self.is_unreachable
+    }
+
+    /// Whether the engine is awake and has nothing to do.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.idle_samples >= SEVERAL && self.waiting.is_empty() && self.is_heard() && !self.sleeps
+    }
+
+    /// How long the oldest request without a first token has waited.
+    pub(crate) fn longest_wait(&self, now: Instant) -> Duration {
+        let oldest = self.waiting.iter().map(|request| request.since).min();
+        oldest.map_or(Duration::ZERO, |since| now.duration_since(since))
+    }
+
+    pub(crate) fn time_without_work(&mut self, now: Instant) -> Duration {
+        self.advance(now);
+        self.waited
+    }
+
+    /// The cause that the engine's answers to the monitor show, or its silence.
+    fn cause_from_queries(&self, now: Instant) -> Option<Cause> {
         let is_silent = |since| now.duration_since(since) >= SILENT_AFTER;
-        Some(match () {
-            () if self.is_unreachable && !self.has_been_up => Cause::NotListening,
-            () if self.is_unreachable => Cause::Unreachable,
-            () if self.unanswered_since.is_some_and(is_silent) => Cause::NoAnswer,
-            () if self.heard_at.is_none() => Cause::NotAsked,
-            () if self.sleeps => Cause::Sleeps,
-            () if self.is_paused => Cause::Paused,
-            () if self.is_unhealthy && !self.has_been_up => Cause::Loading,
-            () if self.is_unhealthy => Cause::Unhealthy,
-            () => return None,
-        })
+        if self.is_unreachable && !self.has_been_up {
+            Some(Cause::NotListening)
+        } else if self.is_unreachable {
+            Some(Cause::Unreachable)
+        } else if self.unanswered_since.is_some_and(is_silent) {
+            Some(Cause::NoAnswer)
+        } else if self.heard_at.is_none() {
+            Some(Cause::NotAsked)
+        } else if self.sleeps {
+            Some(Cause::Sleeps)
+        } else if self.is_paused {
+            Some(Cause::Paused)
+        } else if self.is_unhealthy && !self.has_been_up {
+            Some(Cause::Loading)
+        } else if self.is_unhealthy {
+            Some(Cause::Unhealthy)
+        } else {
+            None
+        }
     }
 
-    /// Whether an unstreamed reply cannot be generated unseen.
+    fn shows_stall(&self, overdue: &Overdue) -> bool {
+        let runs_nothing = self.activity.is_some_and(|activity| activity.running == 0);
+        let stalled_after = if overdue.requests >= SEVERAL || runs_nothing {
+            STALLED_AFTER
+        } else {
+            STALLED_BY_ONE_AFTER
+        };
+        overdue.requests > 0 && overdue.by >= stalled_after
+    }
+
+    fn is_doubted(&self, overdue: &Overdue, now: Instant) -> bool {
+        let fails =
+            self.failures.count >= SEVERAL && self.failures.last_is_within(DOUBTED_FOR, now);
+        let hangs =
+            overdue.requests >= SEVERAL && overdue.by >= DOUBTED_AFTER && !self.waiting.is_empty();
+        fails || hangs
+    }
+
+    /// The tier of a failing or stalled engine, which is open only when a probe is due.
+    fn half_open_tier(&mut self, now: Instant) -> HealthTier {
+        let first_probe = HalfOpenProbe {
+            number: 1,
+            due_at: now + self.probe_backoff().min,
+        };
+        let probe = self.next_probe.get_or_insert(first_probe);
+
+        // A request that still waits at the engine is a probe already.
+        if now >= probe.due_at && self.waiting.is_empty() {
+            HealthTier::Open
+        } else {
+            HealthTier::LastResort
+        }
+    }
+
+    fn probe_backoff(&self) -> Backoff {
+        if self.is_stalled {
+            STALLED_PROBES
+        } else {
+            FAILING_PROBES
+        }
+    }
+
+    fn overdue(&self, pool: &PoolEvidence) -> Overdue {
+        if self.waited < DOUBTED_AFTER {
+            return Overdue::default();
+        }
+
+        // Metrics stand still during a step. But a step that left requests waiting and none
+        // running has ended without beginning another.
+        let may_compute = self
+            .activity
+            .is_none_or(|activity| activity.running > 0 || activity.waiting == 0);
+        let granted = if may_compute {
+            let longest_waiting = self.waiting.last().map_or(0, |request| request.tokens);
+            let tokens = longest_waiting.max(self.abandoned.longest_prompt_tokens);
+            self.time_for(tokens, pool)
+        } else {
+            Duration::ZERO
+        };
+
+        Overdue {
+            requests: self
+                .abandoned
+                .count
+                .saturating_add(self.waiting.len() as u32),
+            by: self.waited.saturating_sub(granted),
+        }
+    }
+
+    /// The longest that a prompt may take. Long prompts are slower for each token than the measured
+    /// ones, so only a quarter of the measured rate is expected.
+    fn time_for(&self, tokens: u32, pool: &PoolEvidence) -> Duration {
+        let measured = self.rate.or(pool.rate);
+        let expected = measured.map_or(RATE_UNKNOWN, |rate| rate / 4.0);
+        Duration::from_secs_f64(f64::from(tokens) / expected.clamp(1.0, RATE_MAX))
+    }
+
+    /// Whether the response or the metrics would show it if the engine worked on the request.
+    fn would_show_work_on(&self, request: &Waiting) -> bool {
+        request.is_streamed || self.shows_generating()
+    }
+
+    /// Whether the metrics would show it if the engine generated an unstreamed reply.
     fn shows_generating(&self) -> bool {
         self.activity
             .is_some_and(|activity| activity.running == 0 || activity.counts_tokens)
     }
+}
 
-    /// The requests that should have had a token, and by how much time.
-    fn overdue(&self, peers: &Peers) -> (u32, Duration) {
-        if self.waited < DOUBTED_AFTER {
-            return (0, Duration::ZERO);
-        }
-        let (abandoned, tokens) = self.abandoned;
-        let tokens = tokens.max(self.waiting.last().map_or(0, |longest| longest.tokens));
-        // Metrics stand still during a step. But a step that left requests waiting and none
-        // running has ended without beginning another.
-        let computes = self
-            .activity
-            .is_none_or(|at| at.running > 0 || at.waiting == 0);
-        let granted = self.time_for(if computes { tokens } else { 0 }, peers);
-        let unanswered = abandoned.saturating_add(self.waiting.len() as u32);
-        (unanswered, self.waited.saturating_sub(granted))
+impl Failures {
+    fn are_the_engines_fault(&self, pool: &PoolEvidence, now: Instant) -> bool {
+        let fails_alone = self.last_is_within(VERDICT_WITHIN, now)
+            && self.served != pool.served
+            && !pool.has_bad_requests;
+
+        self.proven >= PROVEN_FAILURES
+            || self.outliers >= OUTLIER_FAILURES
+            || (self.count >= SEVERAL && fails_alone)
     }
 
-    /// The longest that a prompt may take: long ones are slower for each token than measured ones.
-    fn time_for(&self, tokens: u32, peers: &Peers) -> Duration {
-        let rate = self
-            .rate
-            .or(peers.rate)
-            .map_or(RATE_UNKNOWN, |rate| rate / 4.0);
-        Duration::from_secs_f64(f64::from(tokens) / rate.clamp(1.0, RATE_MAX))
-    }
-
-    fn advance(&mut self, now: Instant) {
-        // The engine may be generating a reply that nothing shows.
-        let is_unseen = !self.shows_generating() && self.waiting.iter().any(|it| !it.is_streamed);
-        if let (Some(at), false) = (self.waited_at, self.waiting.is_empty() || is_unseen) {
-            self.waited += now.saturating_duration_since(at);
-        }
-        self.waited_at = Some(now);
-    }
-
-    fn trials(&self) -> Backoff {
-        match self.is_stalled {
-            true => STALLED_TRIALS,
-            false => FAILING_TRIALS,
-        }
+    fn last_is_within(&self, time: Duration, now: Instant) -> bool {
+        self.last_at
+            .is_some_and(|failed_at| now.duration_since(failed_at) < time)
     }
 }

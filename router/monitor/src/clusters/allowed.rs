@@ -21,14 +21,17 @@ impl AllowedClusters {
     /// Leaves only the regions that are also in `list`, which has commas between its names.
     pub fn confine(&mut self, list: &[u8]) {
         let list = String::from_utf8_lossy(list);
-        let names = list.split(',').map(str::trim);
-        let is_left = |name: &&str| is_region(name) && self.has_region(Some(name));
-        self.regions = Some(names.filter(is_left).map(str::to_owned).collect());
-        if self.malformed.is_none() && self.regions.as_ref().is_some_and(BTreeSet::is_empty) {
-            let mut names = list.split(',').map(str::trim);
-            let malformed = names.find(|name| !name.is_empty() && !is_region(name));
+        let names = || list.split(',').map(str::trim);
+        let left: BTreeSet<_> = names()
+            .filter(|name| is_region(name) && self.has_region(Some(name)))
+            .map(str::to_owned)
+            .collect();
+
+        if left.is_empty() && self.malformed.is_none() {
+            let malformed = names().find(|name| !name.is_empty() && !is_region(name));
             self.malformed = malformed.map(str::to_owned);
         }
+        self.regions = Some(left);
     }
 
     /// The text that is no region's name, if none is left. As a list, it allows no region either.

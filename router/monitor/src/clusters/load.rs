@@ -26,8 +26,11 @@ pub struct ClusterLoad {
     pub models: BTreeMap<String, MeanLoad>,
     /// The values of `models` instead, for a reader that has their names. A quarter of the bytes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    short: Vec<(u32, f32, f32, f32, u32, u32)>,
+    short: Vec<ShortLoad>,
 }
+
+/// The fields of a [`MeanLoad`] in their order, as a JSON array.
+type ShortLoad = (u32, f32, f32, f32, u32, u32);
 
 /// The mean load of the data-parallel ranks that take requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -40,7 +43,7 @@ pub struct MeanLoad {
     pub kv_usage: f32,
     /// 0: unknown.
     pub reply_tokens: u32,
-    /// The room of the largest KV cache; 0: unknown.
+    /// The capacity of the largest KV cache; 0: unknown.
     pub kv_tokens: u32,
     /// Whether any engine has reported its load.
     #[serde(skip)]
@@ -49,33 +52,34 @@ pub struct MeanLoad {
 
 impl MeanLoad {
     fn of<'a>(engines: impl IntoIterator<Item = &'a Arc<Engine>>) -> Self {
-        let (mut ranks, mut sampled, mut sums) = (0, 0_u32, [0.0; 3]);
-        let (mut reply_tokens, mut replying, mut kv_tokens) = (0.0, 0_u32, 0);
+        let mut sum = LoadSum::default();
         for engine in engines {
-            let Some(sample) = engine.load() else {
-                ranks += 1;
-                continue;
-            };
-            let (load, count) = (sample.load, sample.ranks.len().max(1) as u32);
-            (ranks, sampled) = (ranks + count, sampled + count);
-            sums[0] += f64::from(load.waiting);
-            sums[1] += f64::from(load.running);
-            sums[2] += load.kv_usage * f64::from(count);
-            kv_tokens = load.kv_tokens.max(kv_tokens);
-            reply_tokens += load.reply_tokens;
-            replying += u32::from(load.reply_tokens > 0.0);
+            sum.add(engine);
         }
-        // Two decimals keep the answer short. Rounding up keeps a busy pool from looking idle.
-        let mean = |sum: f64| ((100.0 * sum / f64::from(sampled.max(1))).ceil() / 100.0) as f32;
-        let [waiting, running, kv_usage] = sums.map(mean);
+        sum.mean()
+    }
+
+    fn to_short(self) -> ShortLoad {
+        (
+            self.ranks,
+            self.waiting,
+            self.running,
+            self.kv_usage,
+            self.reply_tokens,
+            self.kv_tokens,
+        )
+    }
+
+    fn from_short(short: ShortLoad) -> Self {
+        let (ranks, waiting, running, kv_usage, reply_tokens, kv_tokens) = short;
         Self {
             ranks,
             waiting,
             running,
             kv_usage,
-            reply_tokens: (reply_tokens / f64::from(replying.max(1))) as u32,
+            reply_tokens,
             kv_tokens,
-            is_known: sampled > 0,
+            is_known: false,
         }
     }
 
@@ -97,19 +101,80 @@ impl MeanLoad {
     /// attract requests.
     #[must_use]
     pub fn as_metrics(&self) -> String {
-        let names = EngineKind::Vllm.traits().metrics.as_ref();
-        let Some(names) = names.filter(|_| self.is_known) else {
+        if !self.is_known {
+            return String::new();
+        }
+        let Some(names) = &EngineKind::Vllm.traits().metrics else {
             return String::new();
         };
+
         let load = self.load();
-        let gauge = |(name, value): (&str, f32)| {
+        let [usage, older_usage] = names.usage;
+        let gauges = [
+            (names.waiting, load.waiting as f32),
+            (names.running, load.running as f32),
+            (usage, self.kv_usage),
+            (older_usage, self.kv_usage),
+        ];
+        let text_of = |(name, value): (&str, f32)| {
             let name = format!("{}{name}", names.prefix);
             format!("# TYPE {name} gauge\n{name} {value}\n")
         };
-        let requests = [(names.waiting, load.waiting), (names.running, load.running)];
-        let requests = requests.map(|(name, count)| (name, count as f32));
-        let usage = names.usage.map(|name| (name, self.kv_usage));
-        requests.into_iter().chain(usage).map(gauge).collect()
+        gauges.into_iter().map(text_of).collect()
+    }
+}
+
+/// The sums from which a [`MeanLoad`] is made.
+#[derive(Default)]
+struct LoadSum {
+    ranks: u32,
+    /// The ranks whose load is known, and is in the next three sums.
+    sampled_ranks: u32,
+    waiting: f64,
+    running: f64,
+    kv_usage: f64,
+    /// The engines that know the length of their replies, which is in `reply_tokens`.
+    replying_engines: u32,
+    reply_tokens: f64,
+    largest_kv_tokens: u32,
+}
+
+impl LoadSum {
+    fn add(&mut self, engine: &Engine) {
+        let Some(sample) = engine.load() else {
+            self.ranks += 1;
+            return;
+        };
+        let load = sample.load;
+        let ranks = sample.ranks.len().max(1) as u32;
+
+        self.ranks += ranks;
+        self.sampled_ranks += ranks;
+        self.waiting += f64::from(load.waiting);
+        self.running += f64::from(load.running);
+        self.kv_usage += load.kv_usage * f64::from(ranks);
+        self.largest_kv_tokens = self.largest_kv_tokens.max(load.kv_tokens);
+
+        self.reply_tokens += load.reply_tokens;
+        if load.reply_tokens > 0.0 {
+            self.replying_engines += 1;
+        }
+    }
+
+    fn mean(&self) -> MeanLoad {
+        // Two decimals keep the answer short. Rounding up keeps a busy pool from looking idle.
+        let ranks = f64::from(self.sampled_ranks.max(1));
+        let per_rank = |sum: f64| ((100.0 * sum / ranks).ceil() / 100.0) as f32;
+
+        MeanLoad {
+            ranks: self.ranks,
+            waiting: per_rank(self.waiting),
+            running: per_rank(self.running),
+            kv_usage: per_rank(self.kv_usage),
+            reply_tokens: (self.reply_tokens / f64::from(self.replying_engines.max(1))) as u32,
+            kv_tokens: self.largest_kv_tokens,
+            is_known: self.sampled_ranks > 0,
+        }
     }
 }
 
@@ -118,54 +183,41 @@ impl ClusterLoad {
     #[must_use]
     pub fn names_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.models.keys().for_each(|name| name.hash(&mut hasher));
+        for name in self.models.keys() {
+            name.hash(&mut hasher);
+        }
         hasher.finish()
     }
 
     /// For a reader whose last answer has the same [`names_hash`](Self::names_hash).
     pub fn shorten(&mut self) {
-        let short = |it: MeanLoad| {
-            (
-                it.ranks,
-                it.waiting,
-                it.running,
-                it.kv_usage,
-                it.reply_tokens,
-                it.kv_tokens,
-            )
-        };
         self.gateway = None;
-        self.short = take(&mut self.models).into_values().map(short).collect();
+        self.short = take(&mut self.models)
+            .into_values()
+            .map(MeanLoad::to_short)
+            .collect();
     }
 
     /// Undoes [`shorten`](Self::shorten).
     pub(crate) fn take_names_of(&mut self, last: &Self) {
         self.gateway = self.gateway.or(last.gateway);
         for (name, short) in last.models.keys().zip(take(&mut self.short)) {
-            let mut it = MeanLoad::default();
-            (
-                it.ranks,
-                it.waiting,
-                it.running,
-                it.kv_usage,
-                it.reply_tokens,
-                it.kv_tokens,
-            ) = short;
-            self.models.insert(name.clone(), it);
+            self.models
+                .insert(name.clone(), MeanLoad::from_short(short));
         }
     }
 
     /// The load for a model or an adapter that `engine` lists.
     pub(crate) fn of_model(&self, engine: &Engine, model: &str) -> MeanLoad {
         let models = engine.models();
-        match models.as_ref().and_then(|models| models.find(model)) {
-            None => self.all,
-            Some(listed) => {
-                let mut names = listed.parent.iter().chain([&listed.id]);
-                let load = names.find_map(|name| self.models.get(name));
-                load.copied().unwrap_or_default()
-            }
-        }
+        let Some(listed) = models.as_ref().and_then(|models| models.find(model)) else {
+            return self.all;
+        };
+
+        // An adapter has the load of its base model.
+        let mut names = listed.parent.iter().chain([&listed.id]);
+        let load = names.find_map(|name| self.models.get(name));
+        load.copied().unwrap_or_default()
     }
 }
 
@@ -174,22 +226,30 @@ impl Engines {
     pub fn cluster_load(&self) -> ClusterLoad {
         let roster = self.current();
         let works = |engine: &&Arc<Engine>| engine.health_tier() < HealthTier::LastResort;
-        let answering = roster.engines.iter().filter(|engine| engine.answers());
-        let lists: Vec<_> = answering
-            .filter_map(|it| Some((it, it.models()?)))
+        let lists: Vec<_> = roster
+            .engines
+            .iter()
+            .filter(|engine| engine.answers())
+            .filter_map(|engine| Some((engine, engine.models()?)))
             .collect();
-        let (mut by_model, mut listed) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+
+        // A base model without a working engine stays in the answer, with no ranks.
+        let mut by_model = BTreeMap::<_, Vec<_>>::new();
+        let mut contexts = BTreeMap::new();
         for (engine, list) in &lists {
             for model in list.iter() {
-                listed.entry(&model.id).or_insert(model.context);
+                contexts.entry(&model.id).or_insert(model.context);
                 if model.parent.is_none() {
                     let engines = by_model.entry(&model.id).or_default();
-                    engines.extend(Some(*engine).filter(works));
+                    if works(engine) {
+                        engines.push(*engine);
+                    }
                 }
             }
         }
+
         let mut hasher = DefaultHasher::new();
-        listed.hash(&mut hasher);
+        contexts.hash(&mut hasher);
         let mean = |(model, engines): (&String, Vec<_>)| (model.clone(), MeanLoad::of(engines));
         ClusterLoad {
             region: self.region().map(str::to_owned),
@@ -233,7 +293,7 @@ mod tests {
         let mut short = long.clone();
         short.shorten();
         assert_ne!(short.names_hash(), long.names_hash());
-        let [whole, sent] = [&long, &short].map(|it| serde_json::to_vec(it).unwrap());
+        let [whole, sent] = [&long, &short].map(|load| serde_json::to_vec(load).unwrap());
         assert!(sent.len() * 7 < whole.len() * 2, "{}", sent.len());
         let mut read: ClusterLoad = serde_json::from_slice(&sent).unwrap();
         read.take_names_of(&long);

@@ -11,12 +11,12 @@ use arc_swap::ArcSwapOption;
 use common_engine::{Answer, CallError, EngineKey, ModelList};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use http::{HeaderValue, StatusCode};
+use router_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::sleep;
 
 use crate::{ClusterLoad, Engine, EngineLoad, MeanLoad};
-use router_discovery::{LOAD_PATH, PeerSettings};
 
-/// The pause between two questions. The mean of many engines changes slowly.
+/// The pause between two queries. The mean of many engines changes slowly.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A peer that has not answered for this long is lost.
 const LOST_AFTER: Duration = Duration::from_secs(3);
@@ -25,23 +25,29 @@ const FRESH_FOR: Duration = Duration::from_millis(1500);
 /// The delay is the least of this many, because the others include handshakes and queues.
 const ROUND_TRIPS: usize = 8;
 
-const NOT_SKIPPED: &str =
+const SELF_ADVICE: &str =
     "set `cluster` to exactly this peer's name, so that it is skipped, or correct the peer's URL";
 
 /// What is known about a peer beside its [`Engine`].
 pub struct Peer {
     pub settings: Arc<PeerSettings>,
     pub(crate) key: EngineKey,
-    reading: ArcSwapOption<Reading>,
+    sample: ArcSwapOption<PeerSample>,
     is_lost: AtomicBool,
     pub(crate) requests: AtomicU64,
     findings: Diagnoses,
 }
 
-struct Reading {
+struct PeerSample {
     load: ClusterLoad,
     round_trip: Duration,
-    at: Instant,
+    received_at: Instant,
+}
+
+/// Why a peer's load is unknown or useless.
+struct LoadFailure {
+    seen: String,
+    advice: &'static str,
 }
 
 impl Peer {
@@ -49,7 +55,7 @@ impl Peer {
         Box::new(Self {
             settings: Arc::clone(settings),
             key: settings.key(),
-            reading: ArcSwapOption::empty(),
+            sample: ArcSwapOption::empty(),
             is_lost: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             findings: Diagnoses::default(),
@@ -65,7 +71,7 @@ impl Peer {
     /// The region that its gateway has reported.
     #[must_use]
     pub fn reported_region(&self) -> Option<String> {
-        self.reading.load().as_ref()?.load.region.clone()
+        self.sample.load().as_ref()?.load.region.clone()
     }
 
     /// `None` also if the settings and the peer disagree.
@@ -80,7 +86,7 @@ impl Peer {
     /// `None` before its first answer.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        Some(self.reading.load().as_ref()?.round_trip)
+        Some(self.sample.load().as_ref()?.round_trip)
     }
 
     /// Requests for its models that this process has sent there.
@@ -89,27 +95,34 @@ impl Peer {
         self.requests.load(Relaxed)
     }
 
-    /// `seen` is why the peer's load is unknown, with what to do.
-    fn diagnose(&self, failure: Option<(String, &str)>) {
+    fn diagnose(&self, failure: Option<LoadFailure>) {
         let name = &self.settings.name;
-        let failure = failure.map(|(seen, advice)| Diagnosis {
-            level: Level::Warning,
-            subject: format!("load of peer {name}"),
-            seen,
-            expected: format!("its load at {}{LOAD_PATH}", self.settings.url),
-            advice: advice.to_owned(),
-        });
-        let differs = self.reported_region().filter(|_| self.region().is_none());
-        let differs = differs.map(|reported| Diagnosis {
-            level: Level::Error,
-            subject: format!("region of peer {name}"),
-            seen: format!("it reports {reported:.63}, so it gets no confined requests"),
-            expected: self.settings.region.clone().unwrap_or_default(),
-            advice: "correct its URL or region in epp.peers, or its own epp.region".to_owned(),
-        });
-        match (failure, differs) {
-            (None, None) => self.findings.clear(),
-            (a, b) => self.findings.set(a.into_iter().chain(b).collect()),
+        let mut findings = Vec::new();
+        if let Some(failure) = failure {
+            findings.push(Diagnosis {
+                level: Level::Warning,
+                subject: format!("load of peer {name}"),
+                seen: failure.seen,
+                expected: format!("its load at {}{LOAD_PATH}", self.settings.url),
+                advice: failure.advice.to_owned(),
+            });
+        }
+        if let Some(reported) = self.reported_region()
+            && self.region().is_none()
+        {
+            findings.push(Diagnosis {
+                level: Level::Error,
+                subject: format!("region of peer {name}"),
+                seen: format!("it reports {reported:.63}, so it gets no confined requests"),
+                expected: self.settings.region.clone().unwrap_or_default(),
+                advice: "correct its URL or region in epp.peers, or its own epp.region".to_owned(),
+            });
+        }
+
+        if findings.is_empty() {
+            self.findings.clear();
+        } else {
+            self.findings.set(findings);
         }
     }
 }
@@ -135,85 +148,151 @@ impl Engine {
     /// last answer is too old.
     #[must_use]
     pub fn mean_load(&self, model: &str) -> Option<MeanLoad> {
-        let reading = self.peer()?.reading.load_full()?;
-        let is_fresh = reading.at.elapsed() < FRESH_FOR + reading.round_trip;
-        is_fresh.then(|| reading.load.of_model(self, model))
+        let sample = self.peer()?.sample.load_full()?;
+        let is_fresh = sample.received_at.elapsed() < FRESH_FOR + sample.round_trip;
+        is_fresh.then(|| sample.load.of_model(self, model))
     }
 
     pub(crate) async fn poll_peer(&self, peer: &Peer) {
-        let (mut round_trips, mut listed) = (VecDeque::new(), None);
-        let mut heard_at = Instant::now();
+        let mut poller = PeerPoller {
+            engine: self,
+            peer,
+            round_trips: VecDeque::new(),
+            listed_hash: None,
+            heard_at: Instant::now(),
+        };
         loop {
-            let asked_at = Instant::now();
-            let last = peer.reading.load_full();
-            let last = last.as_ref().map(|reading| &reading.load);
-            let names = last.map(|last| format!("?names={}", last.names_hash()));
-            let path = format!("{LOAD_PATH}{}", names.unwrap_or_default());
-            let answer = self.ask(&self.client, &path, LOST_AFTER).await;
-            let took = asked_at.elapsed();
-            // A gateway that has closed its port may still finish its answers.
-            let is_refused = |error: &CallError| matches!(error, CallError::Connect(it) if it.kind() == ErrorKind::ConnectionRefused);
-            if answer.as_ref().err().is_none_or(is_refused) {
-                heard_at = Instant::now();
-            }
-            let is_lost = heard_at.elapsed() >= LOST_AFTER;
-            peer.is_lost.store(is_lost, Relaxed);
-            let is_answered = answer.is_ok();
-            let load = read(answer);
-            if is_answered {
-                self.observe(|health, now| {
-                    health.is_unhealthy = load.is_err();
-                    health.heard(now);
-                });
-            }
-            let failure = load.map(|mut load| {
-                if let Some(last) = last {
-                    load.take_names_of(last);
-                }
-                round_trips.truncate(ROUND_TRIPS - 1);
-                round_trips.push_front(took);
-                let hash = load.models_hash;
-                let mut sample = EngineLoad::of(load.all.load());
-                sample.sampled_at = asked_at;
-                self.sampled(sample);
-                peer.reading.store(Some(Arc::new(Reading {
-                    load,
-                    round_trip: round_trips.iter().copied().min().unwrap_or(took),
-                    at: Instant::now(),
-                })));
-                hash
-            });
-            if let Ok(hash) = failure
-                && listed != Some(hash)
-                && let Ok(answer) = self.ask(&self.client, "/v1/models", LOST_AFTER).await
-                && let Some(models) = ModelList::read(&answer.body)
-            {
-                self.listed(models);
-                listed = Some(hash);
-            }
-            let answerer = peer.reading.load().as_ref().and_then(|it| it.load.gateway);
-            let is_self = answerer == Some(self.shared.id);
-            let own = || ("this gateway's own load".to_owned(), NOT_SKIPPED);
-            peer.diagnose(failure.err().or_else(|| is_self.then(own)));
+            let failure = poller.poll().await.err();
+            peer.diagnose(failure);
             sleep(INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
         }
     }
 }
 
-/// The error is what was seen, and what to do.
-fn read(answer: Result<Answer, CallError>) -> Result<ClusterLoad, (String, &'static str)> {
+struct PeerPoller<'e> {
+    engine: &'e Engine,
+    peer: &'e Peer,
+    /// The newest comes first.
+    round_trips: VecDeque<Duration>,
+    /// [`ClusterLoad::models_hash`] when the peer last listed its models.
+    listed_hash: Option<u64>,
+    heard_at: Instant,
+}
+
+impl PeerPoller<'_> {
+    async fn poll(&mut self) -> Result<(), LoadFailure> {
+        let sent_at = Instant::now();
+        let sample = Arc::new(self.fetch_sample().await?);
+
+        let mut mean = EngineLoad::of(sample.load.all.load());
+        mean.sampled_at = sent_at;
+        self.engine.sampled(mean);
+        self.peer.sample.store(Some(Arc::clone(&sample)));
+
+        self.follow_models(sample.load.models_hash).await;
+
+        if sample.load.gateway == Some(self.engine.shared.id) {
+            return Err(LoadFailure {
+                seen: "this gateway's own load".to_owned(),
+                advice: SELF_ADVICE,
+            });
+        }
+        Ok(())
+    }
+
+    async fn fetch_sample(&mut self) -> Result<PeerSample, LoadFailure> {
+        // A peer answers in the short form if the names of its models are still those of `last`.
+        let sent_at = Instant::now();
+        let last = self.peer.sample.load_full();
+        let path = match &last {
+            Some(last) => format!("{LOAD_PATH}?names={}", last.load.names_hash()),
+            None => LOAD_PATH.to_owned(),
+        };
+        let answer = self
+            .engine
+            .query(&self.engine.client, &path, LOST_AFTER)
+            .await;
+        let round_trip = sent_at.elapsed();
+        self.note_whether_lost(&answer);
+
+        let is_answered = answer.is_ok();
+        let load = read_load(answer);
+        if is_answered {
+            self.engine.observe(|health, now| {
+                health.is_unhealthy = load.is_err();
+                health.heard(now);
+            });
+        }
+
+        let mut load = load?;
+        if let Some(last) = &last {
+            load.take_names_of(&last.load);
+        }
+        Ok(PeerSample {
+            load,
+            round_trip: self.shortest_round_trip(round_trip),
+            received_at: Instant::now(),
+        })
+    }
+
+    fn note_whether_lost(&mut self, answer: &Result<Answer, CallError>) {
+        let is_heard = match answer {
+            Ok(_) => true,
+            // A gateway that has closed its port may still finish its answers.
+            Err(CallError::Connect(error)) => error.kind() == ErrorKind::ConnectionRefused,
+            Err(_) => false,
+        };
+        if is_heard {
+            self.heard_at = Instant::now();
+        }
+
+        let is_lost = self.heard_at.elapsed() >= LOST_AFTER;
+        self.peer.is_lost.store(is_lost, Relaxed);
+    }
+
+    fn shortest_round_trip(&mut self, newest: Duration) -> Duration {
+        self.round_trips.truncate(ROUND_TRIPS - 1);
+        self.round_trips.push_front(newest);
+        self.round_trips.iter().copied().min().unwrap_or(newest)
+    }
+
+    /// Queries the peer's list of models if it has changed.
+    async fn follow_models(&mut self, models_hash: u64) {
+        if self.listed_hash == Some(models_hash) {
+            return;
+        }
+
+        let engine = self.engine;
+        if let Ok(answer) = engine.query(&engine.client, "/v1/models", LOST_AFTER).await
+            && let Some(models) = ModelList::read(&answer.body)
+        {
+            engine.listed(models);
+            self.listed_hash = Some(models_hash);
+        }
+    }
+}
+
+fn read_load(answer: Result<Answer, CallError>) -> Result<ClusterLoad, LoadFailure> {
     const NETWORK: &str =
         "check its gateway, the link, the URL's scheme, and that SSL_CERT_FILE has its authority";
     const OTHER: &str = "give the URL of the clients' port of `kvatlas gateway`, or upgrade it";
-    let answer = answer.map_err(|error| (with_causes(&error), NETWORK))?;
+
+    let answer = answer.map_err(|error| LoadFailure {
+        seen: with_causes(&error),
+        advice: NETWORK,
+    })?;
+    if answer.status == StatusCode::OK {
+        return serde_json::from_slice(&answer.body).map_err(|_| LoadFailure {
+            seen: "an answer that is no load".to_owned(),
+            advice: OTHER,
+        });
+    }
+
     let advice = match answer.status {
-        StatusCode::OK => {
-            let load = serde_json::from_slice(&answer.body);
-            return load.map_err(|_| ("an answer that is no load".to_owned(), OTHER));
-        }
         StatusCode::UNAUTHORIZED => "put a key of its gateway.keys into the peer's key_file",
         status if status.is_server_error() => "wait until its gateway has started, or read its log",
         _ => OTHER,
     };
-    Err((format!("status {}", answer.status.as_u16()), advice))
+    let seen = format!("status {}", answer.status.as_u16());
+    Err(LoadFailure { seen, advice })
 }

@@ -1,4 +1,4 @@
-//! The times by which a drained engine stops being a source of prefixes.
+//! The times by which a drained engine stops being a P2P source.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use crate::Engine;
 #[derive(Debug, Clone, Copy)]
 pub struct Drain {
     pub since: Instant,
-    /// When the engine was last named as a source, or else `since`.
+    /// When the engine was last named as a P2P source, or else `since`.
     pub named_at: Instant,
 }
 
@@ -25,9 +25,15 @@ impl Engine {
     }
 
     pub(crate) fn set_drained(&self, is_drained: bool) {
-        if self.is_drained.swap(is_drained, Relaxed) != is_drained {
-            let (since, named_at) = (Instant::now(), Instant::now());
-            *self.drain.lock() = is_drained.then_some(Drain { since, named_at });
+        let was_drained = self.is_drained.swap(is_drained, Relaxed);
+        if was_drained == is_drained {
+            return;
         }
+
+        let now = Instant::now();
+        *self.drain.lock() = is_drained.then_some(Drain {
+            since: now,
+            named_at: now,
+        });
     }
 }

@@ -61,19 +61,24 @@ impl Engines {
         wanted: &str,
         may_use: impl Fn(&Engine) -> bool,
     ) -> Result<Selection, NoSuchEngine> {
-        let (roster, model) = (self.current(), wanted.strip_prefix("model="));
+        let model = wanted.strip_prefix("model=");
         let is_wanted = |engine: &Engine| match model {
             Some(model) => engine.lists(model) != Some(false),
             None => wanted == "all" || engine.endpoint.matches_id(wanted),
         };
+
         // Other clusters have their own operators, and must not get the engines' key.
-        let engines = roster.all().filter(|it| it.peer().is_none());
-        let engines = engines.filter(|it| is_wanted(it) && may_use(it));
-        let mut engines: Vec<_> = engines.map(Arc::clone).collect();
-        engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
+        let mut engines: Vec<_> = self
+            .current()
+            .all()
+            .filter(|engine| engine.peer().is_none() && is_wanted(engine) && may_use(engine))
+            .cloned()
+            .collect();
         if engines.is_empty() {
             return Err(NoSuchEngine(format!("{wanted:.100}")));
         }
+
+        engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
         Ok(Selection {
             engines,
             is_by_model: model.is_some(),
@@ -88,39 +93,52 @@ impl Engines {
         request: impl Fn(&Engine) -> Result<Request<Bytes>, String>,
         timeout: Duration,
     ) -> Administered {
-        let send = |engine: &Arc<Engine>| {
-            let request = match selection.is_by_model && engine.models().is_none() {
-                true => Err("not sent: the engine has not listed its models".to_owned()),
-                false => request(engine),
+        let mut sends = Vec::new();
+        for engine in &selection.engines {
+            let request = if selection.is_by_model && engine.models().is_none() {
+                Err("not sent: the engine has not listed its models".to_owned())
+            } else {
+                request(engine)
             };
-            let engine = Arc::clone(engine);
-            async move {
-                let answer = async {
-                    let answer = engine.client().send_once(request?, timeout).await;
-                    answer.map_err(|error| with_causes(&error))
-                };
-                let answer = answer.await;
-                engine.check_soon();
-                outcome(&engine, answer)
-            }
-        };
-        let sent: Vec<_> = selection.engines.iter().map(send).collect();
-        let engines = join_all(sent).await;
+            sends.push(send(engine, request, timeout));
+        }
+
+        let engines = join_all(sends).await;
         self.relist(None).await;
         Administered { engines }
     }
 }
 
+async fn send(
+    engine: &Engine,
+    request: Result<Request<Bytes>, String>,
+    timeout: Duration,
+) -> EngineOutcome {
+    let answer = match request {
+        Ok(request) => {
+            let answer = engine.client().send_once(request, timeout).await;
+            answer.map_err(|error| with_causes(&error))
+        }
+        Err(reason) => Err(reason),
+    };
+
+    // The request may have paused the engine, or woken it.
+    engine.check_soon();
+    outcome(engine, answer)
+}
+
 fn outcome(engine: &Engine, answer: Result<Answer, String>) -> EngineOutcome {
-    let read = |body: &[u8]| {
+    let json_or_text = |answer: &Answer| {
+        let body = &answer.body;
         serde_json::from_slice(body).unwrap_or_else(|_| String::from_utf8_lossy(body).into())
     };
     let status = answer.as_ref().ok().map(|answer| answer.status);
-    let body = answer.as_ref().map_or(Value::Null, |it| read(&it.body));
+    let body = answer.as_ref().map_or(Value::Null, json_or_text);
+
     EngineOutcome {
         name: engine.endpoint.name.clone(),
         address: engine.id.address,
-        // vLLM says so with status 200 if its cache is in use and was not emptied.
+        // vLLM answers 200 with `"success": false` if its cache is in use and was not emptied.
         ok: status.is_some_and(|status| status.is_success()) && body["success"] != false,
         status: status.map(|status| status.as_u16()),
         body,

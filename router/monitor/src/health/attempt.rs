@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::health::{Health, Waiting};
-use crate::{Cause, Engine};
-
-/// The shortest prompt whose time says how fast an engine computes.
-const MEASURED_TOKENS_MIN: u32 = 256;
+use super::{Health, Waiting};
+use crate::Engine;
 
 /// A request's prompt.
 #[derive(Debug, Clone, Copy)]
@@ -43,15 +40,6 @@ pub struct Attempt {
 }
 
 impl Engine {
-    /// Whether the engine does not answer, or says itself that it does not work.
-    pub fn is_down(&self) -> bool {
-        use Cause::{NoProgress, NotAsked, RequestsFail};
-        !matches!(
-            self.cause(),
-            None | Some(NotAsked | RequestsFail | NoProgress)
-        )
-    }
-
     /// How long requests have waited at the engine since its last sign of work.
     pub fn time_without_work(&self) -> Duration {
         self.observe(Health::time_without_work)
@@ -62,6 +50,7 @@ impl Engine {
         if let Some(peer) = self.peer() {
             peer.requests.fetch_add(1, Relaxed);
         }
+
         let waiting = self.observe(|health, now| {
             health.sent(now);
             prompt.map(|prompt| health.wait(prompt.tokens, prompt.is_streamed, now))
@@ -85,46 +74,43 @@ impl Attempt {
 
     /// Only the first outcome counts.
     pub fn end(&mut self, outcome: Outcome) {
-        if std::mem::replace(&mut self.has_ended, true) {
+        if self.has_ended {
             return;
         }
+        self.has_ended = true;
+        self.engine
+            .observe(|health, now| self.record(outcome, health, now));
+    }
+
+    fn record(&self, outcome: Outcome, health: &mut Health, now: Instant) {
+        if let Some(waiting) = &self.waiting {
+            health.end_wait(waiting, outcome == Outcome::Abandoned, now);
+        }
+
         let shared = &self.engine.shared;
-        self.engine.observe(|health, now| {
-            if let Some(waiting) = &self.waiting {
-                health.end_wait(waiting, outcome == Outcome::Abandoned, now);
-            }
-            match (outcome, self.waiting) {
-                (
-                    Outcome::Served,
-                    Some(Waiting {
-                        tokens,
-                        since,
-                        is_streamed,
-                        ..
-                    }),
-                ) => {
-                    if tokens >= MEASURED_TOKENS_MIN {
-                        let seconds = now.duration_since(since).as_secs_f64().max(1e-3);
-                        let rate = f64::from(tokens) / seconds;
-                        // Queueing and an unstreamed reply only make an engine seem slower.
-                        let kept = if is_streamed { 0.9 } else { 1.0 };
-                        let rate = rate.max(health.rate.unwrap_or(0.0) * kept);
-                        health.rate = Some(rate);
-                        shared.measured(rate);
-                    }
-                    shared.served(health.served(now));
+        match outcome {
+            Outcome::Served => {
+                if let Some(waiting) = &self.waiting
+                    && let Some(rate) = health.measure_rate(waiting, now)
+                {
+                    shared.set_prefill_rate(rate);
                 }
-                (Outcome::Served, None) => shared.served(health.served(now)),
-                (Outcome::Failed | Outcome::FailedAlone | Outcome::FailedEverywhere, _) => {
-                    if outcome == Outcome::FailedEverywhere {
-                        shared.blame_requests();
-                    }
-                    health.failed(outcome, &shared.peers(), now);
+                let failures_were_bad_requests = health.served(now);
+                if failures_were_bad_requests {
+                    shared.blame_requests();
                 }
-                (Outcome::Unreachable, _) => health.unreachable(),
-                (Outcome::Abandoned | Outcome::Unknown, _) => {}
+                shared.count_served_request();
             }
-        });
+            Outcome::Failed | Outcome::FailedAlone => {
+                health.failed(outcome, &shared.evidence(), now);
+            }
+            Outcome::FailedEverywhere => {
+                shared.blame_requests();
+                health.failed(outcome, &shared.evidence(), now);
+            }
+            Outcome::Unreachable => health.unreachable(),
+            Outcome::Abandoned | Outcome::Unknown => {}
+        }
     }
 
     /// The engine has ended an answer of status 2xx, whole or not. Without a token it has failed.
@@ -132,10 +118,12 @@ impl Attempt {
         if !self.has_ended {
             return self.end(Outcome::Failed);
         }
+
         self.engine.observe(|health, _| {
-            health.broken_off = match is_whole {
-                true => 0,
-                false => health.broken_off.saturating_add(1),
+            health.broken_off = if is_whole {
+                0
+            } else {
+                health.broken_off.saturating_add(1)
             };
         });
     }
@@ -143,11 +131,12 @@ impl Attempt {
     /// Whether the request should stop waiting and go to another engine.
     #[must_use]
     pub fn is_hopeless(&self) -> bool {
-        let peers = self.engine.shared.peers();
-        self.waiting.is_some_and(|waiting| {
-            let engine = &self.engine;
-            engine.observe(|health, now| health.is_hopeless(&waiting, &peers, now))
-        })
+        let Some(waiting) = &self.waiting else {
+            return false;
+        };
+        let pool = self.engine.shared.evidence();
+        self.engine
+            .observe(|health, now| health.has_timed_out(waiting, &pool, now))
     }
 }
 

@@ -39,10 +39,10 @@ impl EngineState {
     }
 }
 
-/// A request goes to one of the engines with the best standing, which is the first here.
+/// A request goes to one of the engines in the best health tier. The best tier comes first here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthTier {
-    /// Up, not asked yet, or due for a trial.
+    /// Up, not asked yet, or due for a half-open probe.
     Open,
     /// Up, but its last requests have failed or have no answer.
     Doubted,
@@ -72,7 +72,7 @@ pub enum Cause {
 
 /// The one wording of a cause, for the log, metrics, `kvatlas pool` and `kvatlas doctor`.
 #[derive(Debug, Clone, Copy)]
-pub struct Explanation {
+pub struct CauseExplanation {
     pub state: EngineState,
     pub level: Level,
     /// For metrics.
@@ -83,10 +83,11 @@ pub struct Explanation {
 
 impl Cause {
     #[must_use]
-    pub fn explain(self) -> Explanation {
+    pub fn explain(self) -> CauseExplanation {
         use EngineState::{Asleep, Failing, Silent, Stalled, Starting};
         const START: &str = "start the engine, check its address, or remove the endpoint";
         const RESTART: &str = "read the engine's log, and restart it";
+
         let (state, label, seen, advice) = match self {
             Self::NotAsked => (Starting, "not_asked", "it has not answered yet", "wait"),
             Self::NotListening => (Starting, "not_listening", "it takes no connections", START),
@@ -129,14 +130,16 @@ impl Cause {
                 "check the engine's process, its machine and the network",
             ),
         };
-        let is_passing = state == Asleep || matches!(self, Self::NotAsked | Self::Loading);
-        Explanation {
+
+        let is_temporary = state == Asleep || matches!(self, Self::NotAsked | Self::Loading);
+        let level = if is_temporary {
+            Level::Warning
+        } else {
+            Level::Error
+        };
+        CauseExplanation {
             state,
-            level: if is_passing {
-                Level::Warning
-            } else {
-                Level::Error
-            },
+            level,
             label,
             seen,
             advice,

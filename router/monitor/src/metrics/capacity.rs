@@ -1,8 +1,8 @@
-//! What an engine has room for, from the labels of vLLM's metrics: tokens and adapters.
+//! An engine's capacity for tokens and adapters, from the labels of vLLM's metrics.
 
 use router_cost::{AdapterId, Adapters};
 
-use crate::metrics::{labels, number};
+use super::series::{labels, number};
 
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {
@@ -31,7 +31,8 @@ impl Capacity {
     }
 
     fn add_cache(&mut self, rest: &[u8]) {
-        let (mut blocks, mut block_size) = (0.0, 0.0);
+        let mut blocks = 0.0;
+        let mut block_size = 0.0;
         labels(rest, |name, value| match name {
             b"kv_cache_size_tokens" => self.rank_tokens = number(value),
             b"num_gpu_blocks" => blocks = number(value).unwrap_or(0.0),
@@ -43,8 +44,9 @@ impl Capacity {
 
     /// Every set of adapters that ever ran stays a series, and its value is the time when it last did.
     fn add_adapters(&mut self, rest: &[u8]) {
-        let (mut slots, mut running) = (None, Vec::new());
-        let time = labels(rest, |name, value| match name {
+        let mut slots = None;
+        let mut running = Vec::new();
+        let value = labels(rest, |name, value| match name {
             b"max_lora" => slots = number(value),
             b"running_lora_adapters" => {
                 let names = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
@@ -52,8 +54,11 @@ impl Capacity {
             }
             _ => {}
         });
-        let time = time.and_then(number::<f64>).filter(|time| time.is_finite());
-        if let (Some(slots), Some(time)) = (slots, time) {
+
+        if let Some(slots) = slots
+            && let Some(time) = value.and_then(number::<f64>)
+            && time.is_finite()
+        {
             self.adapters.note(slots, running.into_iter(), time);
         }
     }

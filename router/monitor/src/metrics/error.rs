@@ -4,7 +4,7 @@ use common_engine::CallError;
 
 /// Why a scrape failed. Every failure is retried.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoadMistake {
+pub(crate) enum ScrapeError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// An answer without metrics. Redirects are not followed.
@@ -16,8 +16,8 @@ pub(crate) enum LoadMistake {
     Value { metric: String },
 }
 
-/// The kinds, in the order of [`LoadMistake::number`].
-pub(crate) const KINDS: [&str; 9] = [
+/// The labels of failed scrapes in metrics, in the order of [`ScrapeError::kind_index`].
+pub(crate) const SCRAPE_ERROR_KINDS: [&str; 9] = [
     "address",
     "connect",
     "timed_out",
@@ -29,8 +29,8 @@ pub(crate) const KINDS: [&str; 9] = [
     "value",
 ];
 
-impl LoadMistake {
-    pub(crate) fn number(&self) -> usize {
+impl ScrapeError {
+    pub(crate) fn kind_index(&self) -> usize {
         match self {
             Self::Call(CallError::Address) => 0,
             Self::Call(CallError::Connect(_)) => 1,

@@ -2,7 +2,7 @@
 
 use common_engine::MetricNames;
 
-use crate::metrics::{labels, number};
+use super::series::{labels, number};
 
 /// Named alike in vLLM and SGLang: requests, their time to the first token, their prompts.
 const COUNTERS: [&str; 3] = [
@@ -28,14 +28,15 @@ impl Served {
     /// What was added to the counters. `None` if they were reset.
     #[must_use]
     pub fn since(&self, before: &Self) -> Option<Self> {
-        let gained = |of: fn(&Self) -> f64| {
-            Some(of(self) - of(before)).filter(|gain| (0.0..f64::from(u32::MAX)).contains(gain))
+        let gain = |now: f64, before: f64| {
+            let gain = now - before;
+            (0.0..f64::from(u32::MAX)).contains(&gain).then_some(gain)
         };
         Some(Self {
-            requests: gained(|it| it.requests)?,
-            first_token_seconds: gained(|it| it.first_token_seconds)?,
-            prompt_tokens: gained(|it| it.prompt_tokens)?,
-            cached_tokens: gained(|it| it.cached_tokens)?,
+            requests: gain(self.requests, before.requests)?,
+            first_token_seconds: gain(self.first_token_seconds, before.first_token_seconds)?,
+            prompt_tokens: gain(self.prompt_tokens, before.prompt_tokens)?,
+            cached_tokens: gain(self.cached_tokens, before.cached_tokens)?,
         })
     }
 }
@@ -48,20 +49,27 @@ impl ServedSums {
     /// Reads a series if its metric matters, and returns whether it does. `rest` has its labels and value.
     pub(crate) fn add(&mut self, names: &MetricNames, name: &[u8], rest: &[u8]) -> bool {
         let mut known = COUNTERS.iter().chain(&names.cached_tokens);
-        let at = known.position(|known| !name.is_empty() && known.as_bytes() == name);
-        if let Some(at) = at
-            && let Some(value) = labels(rest, |_, _| ()).and_then(number::<f64>)
+        let Some(index) = known.position(|known| !name.is_empty() && known.as_bytes() == name)
+        else {
+            return false;
+        };
+
+        if let Some(value) = labels(rest, |_, _| ()).and_then(number::<f64>)
             && (0.0..VALUE_MAX).contains(&value)
         {
-            *self.0[at].get_or_insert(0.0) += value;
+            *self.0[index].get_or_insert(0.0) += value;
         }
-        at.is_some()
+        true
     }
 
     /// `None` for a kind that does not count cached tokens. SGLang lists a counter from its first use.
     pub(crate) fn served(&self, names: &MetricNames) -> Option<Served> {
+        if names.cached_tokens[0].is_empty() {
+            return None;
+        }
+
         let [requests, seconds, prompts, cached, older_cached] = self.0;
-        (!names.cached_tokens[0].is_empty()).then(|| Served {
+        Some(Served {
             requests: requests.unwrap_or(0.0),
             first_token_seconds: seconds.unwrap_or(0.0),
             prompt_tokens: prompts.unwrap_or(0.0),

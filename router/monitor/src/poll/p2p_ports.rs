@@ -17,49 +17,58 @@ use crate::Engine;
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct SourcePorts {
+pub(crate) struct P2pPorts {
     is_refused: Mutex<BTreeMap<u16, bool>>,
     added: Notify,
 }
 
 impl Engine {
-    /// Whether the port has refused the monitor's last connection. The first call has it watched.
+    /// Whether the port has refused the monitor's last connection. The first call starts the probes.
     pub fn refuses_fetches_at(&self, port: u16) -> bool {
-        let ports = &self.source_ports;
+        let ports = &self.p2p_ports;
         *ports.is_refused.lock().entry(port).or_insert_with(|| {
             ports.added.notify_one();
             false
         })
     }
 
-    pub(crate) async fn watch_source_ports(&self) {
-        let ports = &self.source_ports;
+    pub(crate) async fn watch_p2p_ports(&self) {
+        let ports = &self.p2p_ports;
         ports.added.notified().await;
-        let (diagnoses, mut reported) = (Diagnoses::default(), Vec::new());
+
+        let diagnoses = Diagnoses::default();
+        let mut reported = Vec::new();
         loop {
-            let all = Vec::from_iter(ports.is_refused.lock().keys().copied());
-            for port in all.into_iter().filter(|_| !self.is_down()) {
-                self.probe_source_port(port).await;
+            let watched: Vec<u16> = ports.is_refused.lock().keys().copied().collect();
+            for port in watched {
+                // An engine that is down refuses at every port, which says nothing about its setup.
+                if !self.is_down() {
+                    self.probe_p2p_port(port).await;
+                }
             }
+
             let found = self.refusing_ports();
             if found != reported {
                 diagnoses.set(found.clone());
                 reported = found;
             }
+
             let _ = timeout(PROBE_INTERVAL, ports.added.notified()).await;
         }
     }
 
-    async fn probe_source_port(&self, port: u16) {
+    async fn probe_p2p_port(&self, port: u16) {
         let mut address = self.id.address;
         address.set_port(port);
         let probe = timeout(self.shared.settings.timeout, TcpStream::connect(address)).await;
-        let is_refused = matches!(probe, Ok(Err(it)) if it.kind() == ErrorKind::ConnectionRefused);
-        self.source_ports.is_refused.lock().insert(port, is_refused);
+
+        let is_refused =
+            matches!(probe, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
+        self.p2p_ports.is_refused.lock().insert(port, is_refused);
     }
 
     fn refusing_ports(&self) -> Vec<Diagnosis> {
-        let ports = self.source_ports.is_refused.lock();
+        let ports = self.p2p_ports.is_refused.lock();
         let refusing = ports.iter().filter(|(_, is_refused)| **is_refused);
         let found = refusing.map(|(port, _)| Diagnosis {
             level: Level::Warning,
@@ -88,11 +97,11 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let (engine, port) = (Engine::at(address), address.port());
         assert!(!engine.refuses_fetches_at(port));
-        engine.probe_source_port(port).await;
+        engine.probe_p2p_port(port).await;
         assert!(engine.refuses_fetches_at(port));
         assert_eq!(engine.refusing_ports().len(), 1);
         let _listener = socket.listen(1).unwrap();
-        engine.probe_source_port(port).await;
+        engine.probe_p2p_port(port).await;
         assert!(!engine.refuses_fetches_at(port));
         assert_eq!(engine.refusing_ports(), []);
     }

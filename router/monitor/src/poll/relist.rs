@@ -90,7 +90,7 @@ impl Engines {
 
         let lacks_key = |engine: &Arc<Engine>| {
             let counts = !has_no_list || engine.models.load().is_none();
-            counts && engine.facts.lock().wants_key
+            counts && engine.process.lock().wants_key
         };
         self.current().engines.iter().any(lacks_key)
     }

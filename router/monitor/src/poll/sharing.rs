@@ -1,15 +1,16 @@
-//! Readings that the pickers of a pool share, so that an engine is read once however many there are.
+//! Metrics samples that the pickers of a pool share, so that an engine is scraped once however many
+//! pickers there are.
 //!
-//! Every picker begins by reading every engine. It stops when it gets a reading of a picker that
-//! ranks before it for that engine, and begins again when readings are late. The rank is a hash of
-//! picker and engine, so the work is spread evenly and nobody keeps a list of pickers.
+//! Every picker begins by scraping every engine. It stops when it gets a sample from a picker that
+//! ranks before it for that engine, the *reader*, and begins again when samples are late. The rank
+//! is a hash of picker and engine, so the work is spread evenly and nobody keeps a list of pickers.
 //!
-//! A reading does not show that this picker reaches the engine. Only its own questions and requests
-//! do, and a picker whose last question failed takes no readings.
+//! A shared sample does not show that this picker reaches the engine. Only its own queries and
+//! requests do, and a picker whose last query failed takes no shared samples.
 //!
 //! The reader also checks models and health. Another picker repeats that check when the results
-//! differ, or when one of its requests fails or waits long. It believes only the engine itself that
-//! it sleeps, wakes or has restarted, so such a reading makes it ask at once.
+//! differ, or when one of its requests fails or waits long. A picker believes only the engine itself
+//! that it sleeps, wakes or has restarted, so such a sample makes the picker scrape at once.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::metrics::RANKS_MAX;
 use crate::{Engine, EngineLoad, Engines, Roster};
 
-/// Readings are late after this many intervals, and up to half of one more by the picker's rank.
+/// Samples are late after this many intervals, and up to half of one more by the picker's rank.
 const LATE_AFTER_INTERVALS: f64 = 3.0;
 
 /// How often a picker checks an engine itself while the reader's checks agree with its own.
@@ -31,7 +32,7 @@ const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A request that waits this long for its first token may be cut off from its engine.
 const LONG_WAIT: Duration = Duration::from_secs(2);
 
-/// Further readings wait for the next batch.
+/// Further samples wait for the next batch.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// One picker's end of the exchange.
@@ -45,7 +46,7 @@ pub struct ReadingExchange {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Reading {
+struct SharedSample {
     engine: u64,
     /// Since the scrape began.
     age_us: u64,
@@ -91,9 +92,10 @@ impl ReadingExchange {
         }
     }
 
-    /// This picker's readings since the last batch.
+    /// This picker's samples since the last batch.
     pub fn outgoing(&mut self) -> Vec<u8> {
         self.follow_roster();
+
         let mut batch = Vec::new();
         for (key, engine) in &self.by_key {
             if batch.len() >= BATCH_BYTES_MAX {
@@ -103,13 +105,14 @@ impl ReadingExchange {
             let Some(sample) = sharing.unsent.take() else {
                 continue;
             };
-            let reading = Reading {
+
+            let shared = SharedSample {
                 engine: *key,
                 age_us: sample.sampled_at.elapsed().as_micros() as u64,
                 checked: sharing.checked,
                 sample: Arc::unwrap_or_clone(sample),
             };
-            batch = postcard::to_extend(&reading, batch).unwrap_or_default();
+            batch = postcard::to_extend(&shared, batch).unwrap_or_default();
         }
         batch
     }
@@ -117,16 +120,17 @@ impl ReadingExchange {
     /// Takes the batch that another picker made at `sent_at`, as far as it can be decoded.
     pub fn incoming(&mut self, reader: u64, mut batch: &[u8], sent_at: Instant) {
         self.follow_roster();
-        while let Ok((mut reading, rest)) = postcard::take_from_bytes::<Reading>(batch) {
+
+        while let Ok((mut shared, rest)) = postcard::take_from_bytes::<SharedSample>(batch) {
             batch = rest;
-            if let Some(engine) = self.by_key.get(&reading.engine)
-                && let Some(at) = sent_at.checked_sub(Duration::from_micros(reading.age_us))
-                && reading.sample.ranks.len() <= RANKS_MAX
+            if let Some(engine) = self.by_key.get(&shared.engine)
+                && let Some(sampled_at) = sent_at.checked_sub(Duration::from_micros(shared.age_us))
+                && shared.sample.ranks.len() <= RANKS_MAX
             {
-                reading.sample.sampled_at = at;
-                let [own, other] =
-                    [self.picker, reader].map(|it| stable_hash(&(it, reading.engine)));
-                engine.take_reading(reading, own, other);
+                shared.sample.sampled_at = sampled_at;
+                let own_rank = stable_hash(&(self.picker, shared.engine));
+                let readers_rank = stable_hash(&(reader, shared.engine));
+                engine.take_shared_sample(shared, own_rank, readers_rank);
             }
         }
     }
@@ -136,8 +140,10 @@ impl ReadingExchange {
         if Arc::ptr_eq(&roster, &self.roster) {
             return;
         }
+
         let keyed = |engine: &Arc<Engine>| {
-            let (endpoint, ip) = (&engine.endpoint, engine.id.address.ip());
+            let endpoint = &engine.endpoint;
+            let ip = engine.id.address.ip();
             let host = (ip.is_loopback() || ip.is_unspecified()).then_some(&self.host);
             let key = stable_hash(&(&endpoint.name, endpoint.address, &endpoint.url, host));
             (key, Arc::clone(engine))
@@ -155,45 +161,61 @@ impl Engine {
         self.sharing.lock().unsent = self.last_load();
     }
 
-    /// The lower rank reads the engine.
-    fn take_reading(&self, reading: Reading, own_rank: u64, readers_rank: u64) {
+    /// The picker with the lower rank reads the engine.
+    fn take_shared_sample(&self, shared: SharedSample, own_rank: u64, readers_rank: u64) {
         if !self.observe(|health, _| health.is_heard()) {
             return;
         }
-        let (settings, sampled_at) = (&self.shared.settings, reading.sample.sampled_at);
-        let intervals = LATE_AFTER_INTERVALS + 0.5 * own_rank as f64 / u64::MAX as f64;
-        // The next scrape will take as long as this one. A slow engine must not get more readers.
-        let took = Duration::from_micros(reading.age_us);
-        let late = settings
-            .interval
-            .mul_f64(intervals)
-            .saturating_add(2 * took);
-        let late = late.min(settings.stale_after.saturating_sub(settings.timeout));
-        let told = |sample: &EngineLoad| (sample.sleeps, sample.process_start_ms);
-        let known = self.last_load().map_or((false, None), |last| told(&last));
+        let sampled_at = shared.sample.sampled_at;
+        let late_at = sampled_at.checked_add(self.late_after(&shared, own_rank));
         let grace = self.grace();
-        let mut sharing = self.sharing.lock();
+
         // Only the engine itself is believed that it sleeps, wakes or has restarted.
-        if known != told(&reading.sample) {
+        let life_cycle = |sample: &EngineLoad| (sample.sleeps, sample.process_start_ms);
+        let known = self
+            .last_load()
+            .map_or((false, None), |last| life_cycle(&last));
+        let mut sharing = self.sharing.lock();
+        if known != life_cycle(&shared.sample) {
             sharing.covered_until = None;
             return;
         }
+
         if readers_rank < own_rank || sharing.covered_until(grace).is_some() {
-            sharing.covered_until = sharing.covered_until.max(sampled_at.checked_add(late));
-            let agrees = reading.checked.is_some() && reading.checked == sharing.checked;
-            if std::mem::replace(&mut sharing.reader_agrees, agrees) && !agrees {
+            sharing.covered_until = sharing.covered_until.max(late_at);
+            let agrees = shared.checked.is_some() && shared.checked == sharing.checked;
+            if sharing.reader_agrees && !agrees {
                 self.check_soon();
             }
+            sharing.reader_agrees = agrees;
         }
         drop(sharing);
-        if self.last_load().is_none_or(|it| it.sampled_at < sampled_at) {
+
+        if self
+            .last_load()
+            .is_none_or(|last| last.sampled_at < sampled_at)
+        {
             self.shared.scrapes_shared.fetch_add(1, Relaxed);
-            self.take_sample(reading.sample, false);
+            self.take_sample(shared.sample, false);
         }
     }
 
-    /// How much later the readings of an idle engine may come. [`LATE_AFTER_INTERVALS`] has room for
-    /// one interval of its reader's delay.
+    /// The age of a shared sample at which the next one is late.
+    fn late_after(&self, shared: &SharedSample, own_rank: u64) -> Duration {
+        let settings = &self.shared.settings;
+        let intervals = LATE_AFTER_INTERVALS + 0.5 * own_rank as f64 / u64::MAX as f64;
+
+        // The next scrape will take as long as this one. A slow engine must not get more readers.
+        let scrape_time = Duration::from_micros(shared.age_us);
+        let late_after = settings
+            .interval
+            .mul_f64(intervals)
+            .saturating_add(2 * scrape_time);
+        late_after.min(settings.stale_after.saturating_sub(settings.timeout))
+    }
+
+    /// How much later the samples of an idle engine may come. [`LATE_AFTER_INTERVALS`] already allows
+    /// for one interval of its reader's delay.
     fn grace(&self) -> Duration {
         let interval = self.shared.settings.interval;
         self.idle_delay().saturating_sub(interval)
@@ -212,9 +234,12 @@ impl Engine {
     pub(crate) fn note_check(&self) {
         let health = self.observe(|health, _| (health.is_unhealthy, health.is_paused));
         let list = self.models();
-        let models = list.iter().flat_map(|list| list.iter());
-        let models = models.map(|it| (&it.id, &it.root, &it.parent, it.context));
-        self.sharing.lock().checked = Some(stable_hash(&(health, models.collect::<Vec<_>>())));
+        let models: Vec<_> = list
+            .iter()
+            .flat_map(|list| list.iter())
+            .map(|model| (&model.id, &model.root, &model.parent, model.context))
+            .collect();
+        self.sharing.lock().checked = Some(stable_hash(&(health, models)));
     }
 
     /// Whether the reader's checks make one of this picker needless.
@@ -223,7 +248,8 @@ impl Engine {
         let sharing = self.sharing.lock();
         let is_covered = sharing.reader_agrees && sharing.covered_until(grace).is_some();
         drop(sharing);
-        let is_identified = self.facts.lock().identified_at.is_some();
+
+        let is_identified = self.process.lock().identified_at.is_some();
         is_covered
             && is_identified
             && own_check.elapsed() < OWN_CHECK_INTERVAL

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::health::{Activity, Health, Peers};
+use crate::health::{Activity, Health, PoolEvidence};
 use crate::{Cause, HealthTier, Outcome};
 
 struct Watched {
     health: Health,
-    peers: Peers,
+    evidence: PoolEvidence,
     now: Instant,
 }
 
@@ -21,20 +21,25 @@ impl Watched {
             waiting: 0,
             counts_tokens: true,
         });
-        let peers = Peers::default();
-        let mut watched = Self { health, peers, now };
+        let evidence = PoolEvidence::default();
+        let mut watched = Self {
+            health,
+            evidence,
+            now,
+        };
         assert_eq!(watched.after(0), (None, HealthTier::Open));
         watched
     }
 
     fn after(&mut self, seconds: u64) -> (Option<Cause>, HealthTier) {
         self.now += Duration::from_secs(seconds);
-        self.health.judge(&self.peers, self.now)
+        self.health.judge(&self.evidence, self.now)
     }
 
     fn fail(&mut self, times: u32) {
         for _ in 0..times {
-            self.health.failed(Outcome::Failed, &self.peers, self.now);
+            self.health
+                .failed(Outcome::Failed, &self.evidence, self.now);
         }
     }
 }
@@ -45,7 +50,7 @@ fn failures_count_only_beside_an_engine_that_works() {
     engine.fail(50);
     assert_eq!(engine.after(0), (None, HealthTier::Doubted));
     assert_eq!(engine.after(2), (None, HealthTier::Open));
-    engine.peers.served += 1;
+    engine.evidence.served += 1;
     let failing = Some(Cause::RequestsFail);
     assert_eq!(engine.after(0), (failing, HealthTier::LastResort));
     // One request tries it.
@@ -59,21 +64,21 @@ fn failures_count_only_beside_an_engine_that_works() {
 #[test]
 fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
     let mut engine = Watched::up(Some(0));
-    engine.peers.has_bad_requests = true;
+    engine.evidence.has_bad_requests = true;
     engine.fail(5);
-    engine.peers.served += 1;
+    engine.evidence.served += 1;
     assert_eq!(engine.after(30).0, None);
-    engine.peers.has_bad_requests = false;
+    engine.evidence.has_bad_requests = false;
     assert_eq!(engine.after(0), (None, HealthTier::Open));
 }
 
 #[test]
 fn among_bad_requests_it_takes_more_failures() {
     let mut engine = Watched::up(Some(0));
-    engine.peers.has_bad_requests = true;
+    engine.evidence.has_bad_requests = true;
     for failures in 1..=9 {
         engine.fail(1);
-        engine.peers.served += 1;
+        engine.evidence.served += 1;
         assert_eq!(engine.after(0).0.is_some(), failures == 9);
     }
 }

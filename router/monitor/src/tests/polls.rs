@@ -7,12 +7,12 @@ use std::time::Duration;
 use common_engine::{EngineKey, EngineKind, ModelList};
 use futures::FutureExt;
 use router_cost::Load;
+use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine::{Answer, Engine, until, vllm};
 use crate::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeMistake};
-use router_discovery::{PoolEndpoint, PoolView};
 
 /// A pool whose endpoints are asked every 10 ms.
 pub(super) struct Pool {

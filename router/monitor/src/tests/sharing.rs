@@ -133,7 +133,7 @@ async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
         }
         exchange(pickers);
         pickers.each_ref().map(|picker| {
-            picker.first().facts.lock().identified_at = Some(Instant::now());
+            picker.first().process.lock().identified_at = Some(Instant::now());
             picker.first().is_checked_elsewhere(Instant::now())
         })
     };

@@ -5,9 +5,10 @@ use std::time::Instant;
 use router_cost::{AdapterId, AdapterState, SentRequests};
 
 use super::engine::vllm;
-use crate::{EngineLoad, LoadMistake, metrics};
+use crate::EngineLoad;
+use crate::metrics::{self, ScrapeError};
 
-fn read(text: impl AsRef<[u8]>) -> Result<EngineLoad, LoadMistake> {
+fn read(text: impl AsRef<[u8]>) -> Result<EngineLoad, ScrapeError> {
     metrics::read(text.as_ref(), Instant::now())
 }
 
@@ -23,7 +24,7 @@ fn figures(engine: &EngineLoad) -> (u32, u32, f64, Option<u32>) {
 }
 
 /// Three ordinary lines, of which one is replaced by something else.
-fn with(metric: &str, line: &[u8]) -> Result<EngineLoad, LoadMistake> {
+fn with(metric: &str, line: &[u8]) -> Result<EngineLoad, ScrapeError> {
     let mut text = line.to_vec();
     for (name, value) in [
         ("vllm:num_requests_waiting", "3"),
@@ -167,7 +168,7 @@ fn queues_count_where_the_cache_has_no_figure() {
 #[test]
 fn what_is_missing_is_named() {
     for metric in ["vllm:num_requests_waiting", "vllm:num_requests_running"] {
-        let Err(LoadMistake::Missing { metric: named }) = with(metric, b"") else {
+        let Err(ScrapeError::Missing { metric: named }) = with(metric, b"") else {
             panic!("{metric} is not missed");
         };
         assert_eq!(named, metric);
@@ -179,7 +180,7 @@ fn what_is_missing_is_named() {
         "vllm:num_requests_waiting_by_reason 3",
     ] {
         assert!(
-            matches!(read(text), Err(LoadMistake::Missing { .. })),
+            matches!(read(text), Err(ScrapeError::Missing { .. })),
             "{text}"
         );
     }
@@ -202,19 +203,19 @@ fn values_that_are_no_numbers_in_range_are_refused() {
         let line = format!("{metric} {value}");
         let outcome = with(metric, line.as_bytes());
         assert!(
-            matches!(outcome, Err(LoadMistake::Value { metric: ref named }) if named == metric),
+            matches!(outcome, Err(ScrapeError::Value { metric: ref named }) if named == metric),
             "{value}: {outcome:?}"
         );
     }
     let invalid = [metric.as_bytes(), b" \xff\xfe3"].concat();
     assert!(matches!(
         with(metric, &invalid),
-        Err(LoadMistake::Value { .. })
+        Err(ScrapeError::Value { .. })
     ));
     let usage = "vllm:kv_cache_usage_perc";
     let outcome = with(usage, format!("{usage} 57.0").as_bytes());
     assert!(
-        matches!(outcome, Err(LoadMistake::Value { .. })),
+        matches!(outcome, Err(ScrapeError::Value { .. })),
         "{outcome:?}"
     );
 }

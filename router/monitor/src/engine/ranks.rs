@@ -1,0 +1,79 @@
+//! How an engine wants its data-parallel ranks named in `x-data-parallel-rank`.
+//!
+//! Most engines count from 0 behind their address. An engine that refuses such a number gets its
+//! global numbers. If it refuses those too, no rank is named for a while.
+
+use std::time::{Duration, Instant};
+
+use crate::Engine;
+
+/// How long no rank is named to an engine that has refused every numbering.
+const REFUSED_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct RankNumbering {
+    is_global: bool,
+    /// The engine has served a request that named a rank in this way.
+    is_proven: bool,
+    refused_at: Option<Instant>,
+    changed_at: Option<Instant>,
+}
+
+impl Engine {
+    /// The number by which a request names `rank`, of which `first` is the engine's lowest. `None`
+    /// if the engine refuses such requests.
+    pub fn rank_number(&self, rank: u32, first: u32) -> Option<u32> {
+        let numbering = self.numbering.lock();
+        let is_recent = |refused_at: Instant| refused_at.elapsed() < REFUSED_FOR;
+        if numbering.refused_at.is_some_and(is_recent) {
+            None
+        } else if numbering.is_global {
+            Some(rank)
+        } else {
+            rank.checked_sub(first)
+        }
+    }
+
+    /// Whether the engine has served a request that named a rank.
+    pub fn accepts_ranks(&self) -> bool {
+        self.numbering.lock().is_proven
+    }
+
+    pub fn rank_accepted(&self) {
+        self.numbering.lock().is_proven = true;
+    }
+
+    /// The engine has refused a request because it named a rank. Requests that were sent with an
+    /// older numbering change nothing.
+    pub fn rank_refused(&self, sent_at: Instant) {
+        let first_rank = self.last_load().and_then(|load| load.rank_numbers().next());
+        let mut numbering = self.numbering.lock();
+        if numbering
+            .changed_at
+            .is_some_and(|changed_at| changed_at > sent_at)
+        {
+            return;
+        }
+
+        // If the first rank is 0, the global numbers are the ones that were just refused.
+        let is_global = !numbering.is_global && first_rank != Some(0);
+        *numbering = RankNumbering {
+            is_global,
+            is_proven: false,
+            changed_at: Some(Instant::now()),
+            refused_at: (!is_global).then(Instant::now),
+        };
+        drop(numbering);
+
+        let next = if is_global {
+            "ranks are named by their global numbers"
+        } else {
+            "no rank is named for a minute"
+        };
+        let endpoint = self.endpoint.name.as_str();
+        tracing::warn!(
+            endpoint,
+            "the engine has refused x-data-parallel-rank: {next}"
+        );
+    }
+}

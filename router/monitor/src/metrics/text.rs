@@ -1,0 +1,338 @@
+//! Reads an engine's load from its metrics in Prometheus text.
+//!
+//! vLLM's text has 76 kB and is read five times a second, so only the few lines that matter are
+//! parsed. Most others cost one comparison, because the series of a metric follow each other.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use common_engine::{EngineKind, MetricNames};
+use router_cost::Load;
+
+use super::capacity::Capacity;
+use super::series::{labels, number};
+use super::served::ServedSums;
+use super::{EngineLoad, RANKS_MAX, ScrapeError};
+
+/// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
+const USAGE_MAX: f64 = 1.5;
+
+/// Prometheus clients export this metric, except in multi-process mode.
+const PROCESS_START: &[u8] = b"process_start_time_seconds ";
+
+/// Parses the metrics of an engine that was scraped at `sampled_at`. The first known name tells the
+/// kind of engine.
+pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, ScrapeError> {
+    let mut kinds: Vec<_> = EngineKind::KNOWN
+        .into_iter()
+        .filter_map(KindMetrics::new)
+        .collect();
+    let mut process_start_ms = None;
+
+    // The name and the brace of the last metric that did not matter.
+    let mut ignored_prefix = &b"#"[..];
+    for line in lines(text) {
+        if line.starts_with(ignored_prefix) || line.starts_with(b"#") {
+            continue;
+        }
+        if let Some(seconds) = line.strip_prefix(PROCESS_START) {
+            process_start_ms = number(seconds).map(|seconds: f64| (seconds * 1e3) as u64);
+            continue;
+        }
+
+        let name_end = memchr::memchr3(b'{', b' ', b'\t', line);
+        let (name, rest) = line.split_at(name_end.unwrap_or(line.len()));
+        let matters = kinds.iter_mut().find_map(|kind| kind.add(name, rest));
+        if matters != Some(true) && rest.starts_with(b"{") {
+            ignored_prefix = &line[..=name.len()];
+        }
+    }
+
+    // Without any load, the first kind names the missing metric in the error.
+    let kind = kinds
+        .iter()
+        .find(|kind| kind.has_load())
+        .unwrap_or(&kinds[0]);
+    Ok(EngineLoad {
+        process_start_ms,
+        sampled_at,
+        ..kind.sample()?
+    })
+}
+
+fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let ends = memchr::memchr_iter(b'\n', text).chain([text.len()]);
+    let mut start = 0;
+    ends.map(move |end| {
+        let line = &text[start..end];
+        start = end + 1;
+        line.trim_ascii()
+    })
+}
+
+/// The metrics that a text has under the names of one kind of engine.
+struct KindMetrics {
+    kind: EngineKind,
+    names: &'static MetricNames,
+    waiting: Metric,
+    running: Metric,
+    usage: Metric,
+    /// The usage under the name that older releases of the engine give it.
+    older_usage: Metric,
+    /// Output tokens, without the first of each request.
+    tokens: Metric,
+    token_seconds: Metric,
+    finished_requests: Metric,
+    /// vLLM has a series for each sleep state, of which only `awake` is read.
+    awake: Metric,
+    /// SGLang's size of each rank's KV cache.
+    kv_tokens: Metric,
+    /// Counters that grow while the engine computes.
+    work: Vec<Metric>,
+    /// Further queues, whose requests count as waiting.
+    queues: Vec<Metric>,
+    capacity: Capacity,
+    served: ServedSums,
+}
+
+impl KindMetrics {
+    /// `None` for a kind without metrics.
+    fn new(kind: EngineKind) -> Option<Self> {
+        let names = kind.traits().metrics.as_ref()?;
+        let [usage, older_usage] = names.usage.map(Metric::named);
+
+        Some(Self {
+            kind,
+            names,
+            waiting: Metric::named(names.waiting),
+            running: Metric::named(names.running),
+            usage,
+            older_usage,
+            tokens: Metric::named("inter_token_latency_seconds_count"),
+            token_seconds: Metric::named("inter_token_latency_seconds_sum"),
+            finished_requests: Metric::named("e2e_request_latency_seconds_count"),
+            awake: Metric::named("engine_sleep_state"),
+            kv_tokens: Metric::named("max_total_num_tokens"),
+            work: names.work.iter().copied().map(Metric::named).collect(),
+            queues: names
+                .also_waiting
+                .iter()
+                .copied()
+                .map(Metric::named)
+                .collect(),
+            capacity: Capacity::default(),
+            served: ServedSums::default(),
+        })
+    }
+
+    /// Reads one series, and returns whether its metric matters. `None` if it is another kind's.
+    fn add(&mut self, name: &[u8], rest: &[u8]) -> Option<bool> {
+        let name = name.strip_prefix(self.names.prefix.as_bytes())?;
+
+        // A metric may matter to several readers.
+        let mut matters = false;
+        if let Some(metric) = self.metric_named(name) {
+            metric.add(rest);
+            matters = true;
+        }
+        matters |= self.capacity.add(name, rest);
+        matters |= self.served.add(self.names, name, rest);
+        Some(matters)
+    }
+
+    fn metric_named(&mut self, name: &[u8]) -> Option<&mut Metric> {
+        // An empty name stands for a metric that this kind lacks.
+        if name.is_empty() {
+            return None;
+        }
+
+        let single = [
+            &mut self.waiting,
+            &mut self.running,
+            &mut self.usage,
+            &mut self.older_usage,
+            &mut self.tokens,
+            &mut self.token_seconds,
+            &mut self.finished_requests,
+            &mut self.awake,
+            &mut self.kv_tokens,
+        ];
+        let mut all = single
+            .into_iter()
+            .chain(&mut self.work)
+            .chain(&mut self.queues);
+        all.find(|metric| metric.name.as_bytes() == name)
+    }
+
+    fn has_load(&self) -> bool {
+        self.waiting.is_present() || self.running.is_present() || self.usage.is_present()
+    }
+
+    fn sample(&self) -> Result<EngineLoad, ScrapeError> {
+        let load = self.whole_load()?;
+        let rank_kv_tokens = (self.all_kv_tokens() / self.rank_count()) as u32;
+        let mut ranks = Vec::new();
+        for rank in self.running.by_rank.keys().flatten() {
+            let rank_load = Load {
+                kv_tokens: rank_kv_tokens,
+                reply_tokens: load.reply_tokens,
+                ..self.rank_load(*rank)
+            };
+            ranks.push((*rank, rank_load));
+        }
+
+        let has_counter = self.tokens.is_present() || self.work.iter().any(Metric::is_present);
+        Ok(EngineLoad {
+            ranks,
+            adapters: self.capacity.adapters.clone(),
+            served: self.served.served(self.names),
+            kind: Some(self.kind),
+            sleeps: self.awake.is_present() && self.awake.sum() == 0.0,
+            counts_tokens: self.names.counts_tokens && has_counter,
+            work: self.work.iter().map(Metric::sum).sum(),
+            tokens: self.tokens.sum(),
+            token_seconds: self.token_seconds.sum(),
+            ..EngineLoad::of(load)
+        })
+    }
+
+    /// The load of all ranks together. The casts saturate.
+    fn whole_load(&self) -> Result<Load, ScrapeError> {
+        let in_queues: f64 = self.queues.iter().map(Metric::sum).sum();
+        let waiting = (self.checked_sum(&self.waiting)? + in_queues) as u32;
+        let running = self.checked_sum(&self.running)? as u32;
+
+        Ok(Load {
+            waiting,
+            running,
+            kv_usage: self.mean_usage()?.min(1.0),
+            kv_tokens: self.all_kv_tokens() as u32,
+            reply_tokens: Load::mean_reply(
+                self.tokens.sum(),
+                self.finished_requests.sum(),
+                running,
+            ),
+            ..Load::default()
+        })
+    }
+
+    /// The figures that the metrics give for each rank.
+    fn rank_load(&self, rank: u32) -> Load {
+        let queues = self.queues.iter().chain([&self.waiting]);
+        let waiting: f64 = queues.map(|queue| queue.of_rank(rank)).sum();
+
+        Load {
+            waiting: waiting as u32,
+            running: self.running.of_rank(rank) as u32,
+            kv_usage: self.usage().of_rank(rank).min(1.0),
+            ..Load::default()
+        }
+    }
+
+    fn usage(&self) -> &Metric {
+        if self.usage.is_present() {
+            &self.usage
+        } else {
+            &self.older_usage
+        }
+    }
+
+    /// All ranks have caches of the same size, so the mean is the overall usage.
+    fn mean_usage(&self) -> Result<f64, ScrapeError> {
+        let usage = self.usage();
+        if !usage.is_present() {
+            // The queue lengths are useful even without cache usage.
+            return Ok(0.0);
+        }
+
+        let mean = self.checked_sum(usage)? / usage.by_rank.len() as f64;
+        if mean > USAGE_MAX {
+            let metric = self.full_name(usage);
+            return Err(ScrapeError::Value { metric });
+        }
+        Ok(mean)
+    }
+
+    fn all_kv_tokens(&self) -> f64 {
+        let from_labels = self.capacity.kv_tokens(self.rank_count());
+        self.kv_tokens.sum().max(from_labels)
+    }
+
+    fn rank_count(&self) -> f64 {
+        self.running.by_rank.len() as f64
+    }
+
+    fn checked_sum(&self, metric: &Metric) -> Result<f64, ScrapeError> {
+        if !metric.is_present() {
+            let metric = self.full_name(metric);
+            return Err(ScrapeError::Missing { metric });
+        }
+
+        let sum = metric.sum();
+        if metric.is_invalid || !sum.is_finite() {
+            let metric = self.full_name(metric);
+            return Err(ScrapeError::Value { metric });
+        }
+        Ok(sum)
+    }
+
+    fn full_name(&self, metric: &Metric) -> String {
+        format!("{}{}", self.names.prefix, metric.name)
+    }
+}
+
+/// One metric, by data-parallel rank.
+struct Metric {
+    /// Without the kind's prefix.
+    name: &'static str,
+    by_rank: BTreeMap<Option<u32>, f64>,
+    is_invalid: bool,
+}
+
+impl Metric {
+    fn named(name: &'static str) -> Self {
+        Self {
+            name,
+            by_rank: BTreeMap::new(),
+            is_invalid: false,
+        }
+    }
+
+    /// Adds the series whose labels and value `rest` holds.
+    fn add(&mut self, rest: &[u8]) {
+        let mut is_skipped = false;
+        let mut is_of_one_gpu = false;
+        let mut rank = None;
+        let value = labels(rest, |name, value| match name {
+            // SGLang lists its queue once as a whole and again by priority.
+            b"priority" => is_skipped |= !value.is_empty(),
+            b"sleep_state" => is_skipped |= value != b"awake",
+            // vLLM's name for the data-parallel rank, and SGLang's.
+            b"engine" | b"dp_rank" => rank = number(value),
+            name => is_of_one_gpu |= name.ends_with(b"_rank"),
+        });
+        if is_skipped || self.by_rank.len() > RANKS_MAX {
+            return;
+        }
+
+        let known = self.by_rank.entry(rank).or_default();
+        match value.and_then(number::<f64>).filter(|value| *value >= 0.0) {
+            // The GPUs of one rank each report the same requests.
+            Some(value) if is_of_one_gpu => *known = known.max(value),
+            Some(value) => *known += value,
+            None => self.is_invalid = true,
+        }
+    }
+
+    fn is_present(&self) -> bool {
+        !self.by_rank.is_empty()
+    }
+
+    fn of_rank(&self, rank: u32) -> f64 {
+        self.by_rank.get(&Some(rank)).copied().unwrap_or(0.0)
+    }
+
+    fn sum(&self) -> f64 {
+        self.by_rank.values().sum()
+    }
+}

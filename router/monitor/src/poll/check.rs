@@ -1,0 +1,211 @@
+//! Checks one engine's models, health and identity.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use common_engine::{EngineClient, EngineKind, Identity, ModelList};
+use http::StatusCode;
+use tokio::time::{sleep, timeout};
+
+use crate::Engine;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shortest time between two checks, however often requests ask for one.
+const CHECK_GAP: Duration = Duration::from_millis(200);
+/// How often version and event sources are queried without a sign of a restart.
+const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// What one check of an engine leaves for the next.
+#[derive(Default)]
+struct CheckHistory {
+    /// The run of the engine for which `lacks_paused_route` holds.
+    run: u64,
+    lacks_paused_route: bool,
+    /// The last check found the port open again.
+    was_refused: bool,
+}
+
+/// The statuses that a check has got. `None` stands for no answer, or no such query.
+struct Statuses {
+    models: Option<StatusCode>,
+    health: Option<StatusCode>,
+}
+
+impl Engine {
+    pub(super) async fn keep_checking(&self) {
+        let mut history = CheckHistory::default();
+        loop {
+            self.check(&mut history).await;
+            self.identify().await;
+            self.note_check();
+            self.next_check_due().await;
+        }
+    }
+
+    async fn next_check_due(&self) {
+        let checked_at = Instant::now();
+        sleep(CHECK_GAP).await;
+
+        let pause = (CHECK_INTERVAL - CHECK_GAP).mul_f64(rand::random_range(0.8..1.0));
+        loop {
+            let is_wanted = timeout(pause, self.check_now.notified()).await.is_ok();
+            if is_wanted || !self.is_checked_elsewhere(checked_at) {
+                return;
+            }
+        }
+    }
+
+    async fn check(&self, history: &mut CheckHistory) {
+        let run = self.process.lock().run;
+        if history.run != run {
+            history.run = run;
+            history.lacks_paused_route = false;
+        }
+
+        // The list of models stands in for a health route that the engine lacks.
+        let statuses = self.query_models_and_health().await;
+        let health_status = statuses
+            .health
+            .filter(|status| *status != StatusCode::NOT_FOUND);
+        let Some(status) = health_status.or(statuses.models) else {
+            return;
+        };
+
+        let traits = self.kind().unwrap_or_default().traits();
+        let is_paused =
+            traits.unhealthy_is_paused && health_status == Some(StatusCode::SERVICE_UNAVAILABLE);
+        self.observe(|health, now| {
+            health.is_unhealthy = status.is_server_error() && !is_paused;
+            // If the kind has a route that tells a pause, only that route ends the pause.
+            health.is_paused = is_paused || (health.is_paused && traits.paused.is_some());
+            health.heard(now);
+        });
+
+        self.detect_restart_without_metrics(history);
+        if let Some(path) = traits.paused
+            && !history.lacks_paused_route
+        {
+            self.query_paused(path, history).await;
+        }
+    }
+
+    async fn query_models_and_health(&self) -> Statuses {
+        if let Some(kind) = self.kind() {
+            let (models, health) =
+                tokio::join!(self.list_models(&self.client), self.query_health(kind));
+            return Statuses { models, health };
+        }
+
+        // The list may tell the kind. It comes first, because SGLang's `/health` generates a token.
+        let models = self.list_models(&self.client).await;
+        let health = match models {
+            Some(_) => self.query_health(self.kind().unwrap_or_default()).await,
+            None => None,
+        };
+        Statuses { models, health }
+    }
+
+    async fn query_health(&self, kind: EngineKind) -> Option<StatusCode> {
+        let path = kind.traits().health?;
+        let answer = self.query(&self.client, path, CHECK_TIMEOUT).await.ok()?;
+        Some(answer.status)
+    }
+
+    /// Keeps the engine's list of models, and returns the answer's status.
+    pub(super) async fn list_models(&self, client: &EngineClient) -> Option<StatusCode> {
+        let answer = self.query(client, "/v1/models", CHECK_TIMEOUT).await.ok()?;
+        match answer.status {
+            StatusCode::OK => {
+                if let Some(models) = ModelList::read(&answer.body) {
+                    self.listed(models);
+                }
+            }
+            StatusCode::UNAUTHORIZED => self.note_key_wanted(),
+            _ => {}
+        }
+        Some(answer.status)
+    }
+
+    fn note_key_wanted(&self) {
+        let was_known = std::mem::replace(&mut self.process.lock().wants_key, true);
+        if was_known {
+            return;
+        }
+
+        self.shared.key_was_wanted.store(true, Relaxed);
+        tracing::warn!(
+            engine = %self.id.address,
+            "GET /v1/models got 401: put the engine's API key into the file of \
+             gateway.engine_key or epp.scrape.key_file"
+        );
+    }
+
+    /// An engine whose port was closed counts as restarted, unless its metrics can tell. An engine
+    /// that has had metrics gets the time until the next check to show them again.
+    fn detect_restart_without_metrics(&self, history: &mut CheckHistory) {
+        let has_no_metrics =
+            self.last_load().is_none() || (history.was_refused && self.load().is_none());
+        history.was_refused = self.process.lock().was_refused;
+
+        if history.was_refused && has_no_metrics {
+            history.was_refused = false;
+            self.process.lock().was_refused = false;
+            self.replaced();
+        }
+    }
+
+    /// This query goes to the engine's core and waits for the end of a step. So a timeout does not
+    /// count against the engine.
+    async fn query_paused(&self, path: &str, history: &mut CheckHistory) {
+        let Ok(answer) = self.client.get(path, self.shared.settings.timeout).await else {
+            return;
+        };
+        if answer.status.is_server_error() {
+            return;
+        }
+
+        let body = serde_json::from_slice::<serde_json::Value>(&answer.body).ok();
+        let is_paused = body.and_then(|body| body["is_paused"].as_bool());
+        history.lacks_paused_route = is_paused.is_none();
+        self.observe(|health, _| health.is_paused = is_paused == Some(true));
+    }
+
+    /// Queries the version and the event sources if they may have changed.
+    async fn identify(&self) {
+        let kind = self.kind();
+        let run = {
+            let process = self.process.lock();
+            let is_old = |identified_at: Instant| identified_at.elapsed() >= IDENTITY_INTERVAL;
+            let known_kind = process.identity.as_ref().map(|identity| identity.kind);
+            let has_other_kind = kind.is_some() && kind != known_kind;
+            if !process.identified_at.is_none_or(is_old) && !has_other_kind {
+                return;
+            }
+            process.run
+        };
+
+        let answer = if self.answers() {
+            self.client.identify(kind).await.ok()
+        } else {
+            None
+        };
+
+        // After a restart during the query, the answer may be the old process's.
+        let mut process = self.process.lock();
+        let is_current = answer.is_some() && process.run == run;
+        process.identified_at = is_current.then(Instant::now);
+
+        let unknown = || Identity {
+            kind: kind.unwrap_or_default(),
+            ..Identity::default()
+        };
+        let identity = answer
+            .or_else(|| process.identity.clone())
+            .unwrap_or_else(unknown);
+        if process.identity.as_ref() != Some(&identity) {
+            process.identity = Some(identity);
+            self.shared.description_changed();
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The settings of the monitor.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use common_engine::{EngineKey, EngineKind};
+use common_server::config::human_duration;
+use serde::{Deserialize, Serialize};
+
+/// Section `epp.scrape` of the configuration. Users cannot set the fields that serde skips.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MonitorSettings {
+    /// The pause between two readings of an engine's metrics.
+    ///
+    /// It has 20% jitter, so that pickers do not scrape in step. Failing endpoints are scraped less
+    /// often.
+    #[serde(with = "human_duration")]
+    pub interval: Duration,
+    /// How long a reading may take.
+    #[serde(with = "human_duration")]
+    pub timeout: Duration,
+    /// Older readings are not used.
+    #[serde(with = "human_duration")]
+    pub stale_after: Duration,
+    /// A file with the API key that engines require for their metrics; read again when it changes.
+    /// It and `gateway.engine_key` stand in for each other when KVAtlas asks an engine.
+    pub key_file: Option<PathBuf>,
+    #[serde(skip)]
+    pub key: EngineKey,
+    #[serde(skip)]
+    pub metrics_key: EngineKey,
+    /// The kind of all engines. `None`: each one's is learnt.
+    #[serde(skip)]
+    pub kind: Option<EngineKind>,
+    /// `epp.region`.
+    #[serde(skip)]
+    pub region: Option<String>,
+}
+
+impl Default for MonitorSettings {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_millis(200),
+            timeout: Duration::from_secs(1),
+            stale_after: Duration::from_secs(5),
+            key_file: None,
+            key: EngineKey::None,
+            metrics_key: EngineKey::None,
+            kind: None,
+            region: None,
+        }
+    }
+}
+
+/// Settings that cannot work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ScrapeMistake {
+    #[error("interval is {0:?}: give at least 10 ms")]
+    Interval(Duration),
+    #[error("timeout is 0: give each scrape some time, such as 1 s")]
+    Timeout,
+    #[error(
+        "stale_after ({stale_after:?}) is not above interval + timeout ({interval:?} + \
+         {timeout:?}): every slow answer would make its endpoint's load unknown"
+    )]
+    StaleBeforeNext {
+        stale_after: Duration,
+        interval: Duration,
+        timeout: Duration,
+    },
+}
+
+impl MonitorSettings {
+    /// Checks ranges and relations.
+    pub fn validate(&self) -> Result<(), ScrapeMistake> {
+        if self.interval < Duration::from_millis(10) {
+            return Err(ScrapeMistake::Interval(self.interval));
+        }
+        if self.timeout.is_zero() {
+            return Err(ScrapeMistake::Timeout);
+        }
+        if self.stale_after <= self.interval.saturating_add(self.timeout) {
+            return Err(ScrapeMistake::StaleBeforeNext {
+                stale_after: self.stale_after,
+                interval: self.interval,
+                timeout: self.timeout,
+            });
+        }
+        Ok(())
+    }
+}
