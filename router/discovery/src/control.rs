@@ -101,7 +101,7 @@ struct SharedControl {
     state: Mutex<EndpointSources>,
     views: watch::Sender<Arc<PoolView>>,
     source_status: watch::Receiver<Arc<SourceStatus>>,
-    /// That of the source, and stale while a resolver fails.
+    /// The source's status, which also counts as stale while the resolver fails.
     status: watch::Sender<Arc<SourceStatus>>,
 }
 
@@ -126,8 +126,8 @@ impl PoolControl {
         let mut views = pool.views();
         let view = Arc::clone(&views.borrow_and_update());
         let named = named.into_iter().map(|endpoint| {
-            let named = OperatorEntry::new(endpoint, Vec::new());
-            (named.endpoint.url().to_string(), named)
+            let url = endpoint.url().to_string();
+            (url, OperatorEntry::new(endpoint, Vec::new()))
         });
         let shared = Arc::new(SharedControl {
             resolver,
@@ -141,32 +141,16 @@ impl PoolControl {
             }),
         });
         shared.look_up_names().await;
+
         let mut discovery = Discovery {
             views: shared.views.subscribe(),
             status: shared.status.subscribe(),
             tasks: JoinSet::new(),
         };
-        let follower = Arc::clone(&shared);
-        discovery.tasks.spawn(async move {
-            while views.changed().await.is_ok() {
-                let view = Arc::clone(&views.borrow_and_update());
-                follower.change(|state| state.pool = view);
-            }
-            drop(pool);
-        });
-        let follower = Arc::clone(&shared);
-        discovery.tasks.spawn(async move {
-            loop {
-                tokio::time::sleep(LOOKUP_INTERVAL).await;
-                follower.look_up_names().await;
-            }
-        });
-        let (follower, mut status) = (Arc::clone(&shared), shared.source_status.clone());
-        discovery.tasks.spawn(async move {
-            while status.changed().await.is_ok() {
-                follower.publish_status(&follower.state());
-            }
-        });
+        let tasks = &mut discovery.tasks;
+        tasks.spawn(Arc::clone(&shared).follow_views(pool, views));
+        tasks.spawn(Arc::clone(&shared).follow_names());
+        tasks.spawn(Arc::clone(&shared).follow_status());
         (discovery, Self { shared })
     }
 
@@ -181,8 +165,9 @@ impl PoolControl {
     pub fn troubles(&self) -> Vec<String> {
         let mut troubles = self.shared.source_status.borrow().problems();
         for (url, named) in &self.shared.state().named {
-            let failure = named.failure.iter().map(|failure| &failure.reason);
-            troubles.extend(failure.map(|error| format!("{url} cannot be looked up: {error}")));
+            if let Some(failure) = &named.failure {
+                troubles.push(format!("{url} cannot be looked up: {}", failure.reason));
+            }
         }
         troubles
     }
@@ -193,12 +178,14 @@ impl PoolControl {
         if !existing.is_empty() {
             return Ok(existing);
         }
+
         let endpoint: NamedEndpoint = wanted.parse()?;
         let found = endpoint.look_up(&*self.shared.resolver).await;
         let found = found.map_err(|error| PoolControlError::NoAddress {
             wanted: wanted.to_owned(),
             error,
         })?;
+
         let url = endpoint.url().to_string();
         self.shared.change(|state| {
             if state.named.len() >= ENDPOINTS_MAX {
@@ -218,25 +205,7 @@ impl PoolControl {
 
     /// Removes an endpoint that an operator added. In-flight requests continue.
     pub fn remove(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
-        self.shared.change(|state| {
-            let listed = state.matching(wanted);
-            let before = state.named.len();
-            state
-                .named
-                .retain(|_, named| !named.endpoint.matches_id(wanted));
-            if state.named.len() < before {
-                for removed in &listed {
-                    state.drains.end(removed);
-                }
-                return Ok(listed);
-            }
-            match listed.is_empty() {
-                true => Err(state.unknown(wanted)),
-                false => Err(PoolControlError::ListedElsewhere {
-                    wanted: wanted.to_owned(),
-                }),
-            }
-        })
+        self.shared.change(|state| state.remove(wanted))
     }
 
     /// Replaces the set of engines that publish events.
@@ -251,6 +220,33 @@ impl PoolControl {
 }
 
 impl SharedControl {
+    /// Owns `pool`, whose tasks end when it is dropped.
+    async fn follow_views(
+        self: Arc<Self>,
+        pool: Discovery,
+        mut views: watch::Receiver<Arc<PoolView>>,
+    ) {
+        while views.changed().await.is_ok() {
+            let view = Arc::clone(&views.borrow_and_update());
+            self.change(|state| state.pool = view);
+        }
+        drop(pool);
+    }
+
+    async fn follow_names(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LOOKUP_INTERVAL).await;
+            self.look_up_names().await;
+        }
+    }
+
+    async fn follow_status(self: Arc<Self>) {
+        let mut status = self.source_status.clone();
+        while status.changed().await.is_ok() {
+            self.publish_status(&self.state());
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, EndpointSources> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -259,6 +255,7 @@ impl SharedControl {
     fn change<T>(&self, change: impl FnOnce(&mut EndpointSources) -> T) -> T {
         let mut state = self.state();
         let answer = change(&mut state);
+
         let view = state.view();
         let before = Arc::clone(&self.views.borrow());
         if replace(&self.views, view) {
@@ -270,22 +267,34 @@ impl SharedControl {
 
     fn publish_status(&self, state: &EndpointSources) {
         let mut status = SourceStatus::clone(&self.source_status.borrow());
-        let failing = state.named.values().find(|named| named.is_stale);
-        status.stale = status.stale.or_else(|| failing?.failure.clone());
+        if status.stale.is_none()
+            && let Some(failing) = state.named.values().find(|named| named.is_stale)
+        {
+            status.stale.clone_from(&failing.failure);
+        }
         replace(&self.status, status);
     }
 
     async fn look_up_names(&self) {
         let named: Vec<NamedEndpoint> = {
             let state = self.state();
-            state.named.values().map(|it| it.endpoint.clone()).collect()
+            state
+                .named
+                .values()
+                .map(|entry| entry.endpoint.clone())
+                .collect()
         };
+
         let look_up = |endpoint: NamedEndpoint| async move {
             let found = endpoint.look_up(&*self.resolver).await;
             (endpoint.url().to_string(), found)
         };
-        let results = futures::stream::iter(named).map(look_up);
-        let results: Vec<_> = results.buffer_unordered(CONCURRENT_LOOKUPS).collect().await;
+        let results: Vec<_> = futures::stream::iter(named)
+            .map(look_up)
+            .buffer_unordered(CONCURRENT_LOOKUPS)
+            .collect()
+            .await;
+
         self.change(|state| {
             state.end_leases();
             for (url, found) in results {
@@ -298,32 +307,40 @@ impl SharedControl {
 }
 
 impl EndpointSources {
-    /// If several sources list an address, the first wins: pool, operator, engine. Only operators
-    /// can list several engines at one address, under different URLs.
+    /// Every endpoint, sorted by address. If several sources list an address, the first wins: pool,
+    /// operator, engine. Only operators can list several engines at one address, under different URLs.
     fn list(&self) -> Vec<ListedEndpoint> {
+        let pool = self
+            .pool
+            .all_endpoints()
+            .map(|endpoint| (endpoint, ListedBy::Pool));
         let named = self.named.values().flat_map(OperatorEntry::listed);
-        let pool = self.pool.all_endpoints().map(|e| (e, ListedBy::Pool));
-        let all = pool
-            .chain(named)
-            .chain(self.announced.values().map(|e| (e, ListedBy::Engine)));
-        let mut listed = BTreeMap::<_, Vec<ListedEndpoint>>::new();
-        for (endpoint, listed_by) in all {
-            let here = listed.entry(endpoint.address).or_default();
-            let is_other = |known: &ListedEndpoint| {
-                [known.listed_by, listed_by] == [ListedBy::Operator; 2]
+        let announced = self
+            .announced
+            .values()
+            .map(|endpoint| (endpoint, ListedBy::Engine));
+
+        let mut by_address = BTreeMap::<_, Vec<ListedEndpoint>>::new();
+        for (endpoint, listed_by) in pool.chain(named).chain(announced) {
+            let is_other_engine = |known: &ListedEndpoint| {
+                listed_by == ListedBy::Operator
+                    && known.listed_by == ListedBy::Operator
                     && known.endpoint.is_other_engine_than(endpoint)
             };
-            if here.iter().all(is_other) {
-                let mut new = ListedEndpoint {
-                    endpoint: Arc::clone(endpoint),
-                    listed_by,
-                    drained: false,
-                };
-                new.drained = self.drains.covers(&new);
-                here.push(new);
+            let at_address = by_address.entry(endpoint.address).or_default();
+            if !at_address.iter().all(is_other_engine) {
+                continue;
             }
+
+            let mut listed = ListedEndpoint {
+                endpoint: Arc::clone(endpoint),
+                listed_by,
+                drained: false,
+            };
+            listed.drained = self.drains.covers(&listed);
+            at_address.push(listed);
         }
-        listed.into_values().flatten().collect()
+        by_address.into_values().flatten().collect()
     }
 
     /// Also forgets the drains of endpoints that have left the pool.
@@ -367,21 +384,38 @@ impl EndpointSources {
         self.matching(id)
     }
 
-    fn unknown(&self, wanted: &str) -> PoolControlError {
-        let names = self
-            .list()
-            .into_iter()
-            .map(|listed| listed.endpoint.name.clone());
-        let mut known: Vec<String> = names.take(NAMES_IN_ERROR_MAX + 1).collect();
-        if known.len() > NAMES_IN_ERROR_MAX {
-            known[NAMES_IN_ERROR_MAX] = "...".to_owned();
+    /// Removes the operators' entries that match `id`, and returns their endpoints.
+    fn remove(&mut self, id: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
+        let matching = self.matching(id);
+        let entries_before = self.named.len();
+        self.named.retain(|_, named| !named.endpoint.matches_id(id));
+
+        if self.named.len() < entries_before {
+            for removed in &matching {
+                self.drains.end(removed);
+            }
+            Ok(matching)
+        } else if matching.is_empty() {
+            Err(self.unknown(id))
+        } else {
+            let wanted = id.to_owned();
+            Err(PoolControlError::ListedElsewhere { wanted })
         }
+    }
+
+    fn unknown(&self, wanted: &str) -> PoolControlError {
+        let all = self.list();
+        let shown = all.iter().take(NAMES_IN_ERROR_MAX);
+        let mut names: Vec<_> = shown.map(|listed| listed.endpoint.name.as_str()).collect();
+        if all.is_empty() {
+            names.push("none");
+        } else if all.len() > NAMES_IN_ERROR_MAX {
+            names.push("...");
+        }
+
         PoolControlError::Unknown {
             wanted: wanted.to_owned(),
-            known: match known.is_empty() {
-                true => "none".to_owned(),
-                false => known.join(", "),
-            },
+            known: names.join(", "),
         }
     }
 }
@@ -389,9 +423,14 @@ impl EndpointSources {
 /// Logs a summary, which helps to find out why an endpoint gets no requests.
 fn log_change(before: &PoolView, after: &PoolView) {
     let addresses = |view: &PoolView| -> BTreeSet<SocketAddr> {
-        view.endpoints.iter().map(|e| e.address).collect()
+        view.endpoints
+            .iter()
+            .map(|endpoint| endpoint.address)
+            .collect()
     };
-    let (old, new) = (addresses(before), addresses(after));
+    let old = addresses(before);
+    let new = addresses(after);
+
     tracing::info!(
         pool = after.pool,
         synced = after.synced,

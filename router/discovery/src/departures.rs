@@ -68,16 +68,17 @@ impl DepartureTracker {
                 name.clone_into(known);
             }
         }
-        let gone: Vec<SocketAddr> = self
-            .present
-            .keys()
-            .filter(|address| !seen.contains(address))
-            .copied()
-            .collect();
-        for address in gone {
-            let Some(name) = self.present.remove(&address) else {
-                continue;
-            };
+
+        let mut gone = Vec::new();
+        self.present.retain(|address, name| {
+            let is_present = seen.contains(address);
+            if !is_present {
+                gone.push((*address, std::mem::take(name)));
+            }
+            is_present
+        });
+
+        for (address, name) in gone {
             if self.absent.len() >= ABSENT_MAX {
                 tracing::warn!(%address, "too many endpoints are gone; this one is not told");
                 continue;
@@ -100,8 +101,10 @@ impl DepartureTracker {
 
     /// Up to `limit` endpoints whose grace period is over.
     pub(crate) fn due(&self, now: Instant, limit: usize) -> Vec<Departure> {
-        let due = self.absent.iter().filter(|(_, absent)| absent.due <= now);
-        due.take(limit)
+        self.absent
+            .iter()
+            .filter(|(_, absent)| absent.due <= now)
+            .take(limit)
             .map(|(address, absent)| Departure {
                 name: absent.name.clone(),
                 address: *address,
@@ -123,9 +126,12 @@ impl DepartureTracker {
     /// time.
     pub(crate) fn postpone(&mut self, now: Instant, address: SocketAddr) {
         if let Some(absent) = self.absent.get_mut(&address) {
-            let (min, max) = (self.grace, RECHECK_DELAY_MAX.max(self.grace));
+            let backoff = Backoff {
+                min: self.grace,
+                max: RECHECK_DELAY_MAX.max(self.grace),
+            };
             absent.waits += 1;
-            absent.due = now + Backoff { min, max }.longest(absent.waits);
+            absent.due = now + backoff.longest(absent.waits);
         }
     }
 

@@ -59,9 +59,11 @@ impl PoolEndpoint {
     /// Whether two endpoints at one address differ in their path, or are both named by a host.
     pub fn is_other_engine_than(&self, other: &Self) -> bool {
         let is_name = |host: &str| host != "localhost" && host.parse::<IpAddr>().is_err();
-        let (a, b) = (&self.url, &other.url);
-        a.path_prefix != b.path_prefix
-            || (a.host() != b.host() && is_name(a.host()) && is_name(b.host()))
+        let host = self.url.host();
+        let other_host = other.url.host();
+
+        self.url.path_prefix != other.url.path_prefix
+            || (host != other_host && is_name(host) && is_name(other_host))
     }
 
     /// Whether `id` is this endpoint's name, address or URL.
@@ -126,23 +128,40 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     if name == Some("") || given.len() > ENDPOINT_BYTES_MAX {
         return None;
     }
+
     let typed = location.trim();
     let location = host_port::tidy(typed);
-    if let Ok(address) = location.parse::<SocketAddr>() {
-        let endpoint = PoolEndpoint::new(name.unwrap_or_default(), address);
-        let address = endpoint.address;
-        return (address.port() > 0).then(|| NamedEndpoint {
-            name: name.map_or_else(|| address.to_string(), str::to_owned),
-            url: endpoint.url,
-            port: address.port(),
-            address: Some(address),
-            labels: BTreeMap::new(),
-            peer: None,
-        });
+    let mut endpoint = match location.parse() {
+        Ok(address) => endpoint_at(address),
+        Err(_) => parse_url(&location, typed)?,
+    };
+    if endpoint.port == 0 {
+        return None;
     }
+
+    if let Some(name) = name {
+        name.clone_into(&mut endpoint.name);
+    }
+    Some(endpoint)
+}
+
+fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
+    let address = canonical(address);
+    NamedEndpoint {
+        name: address.to_string(),
+        url: BaseUrl::of(address),
+        port: address.port(),
+        address: Some(address),
+        labels: BTreeMap::new(),
+        peer: None,
+    }
+}
+
+/// Reads a URL or `host:port`. The endpoint is named after `typed`, the operator's own spelling.
+fn parse_url(location: &str, typed: &str) -> Option<NamedEndpoint> {
     let (url, default_port) = match location.split_once("://") {
-        Some(("http", _)) => (location.clone(), Some(80)),
-        Some(("https", _)) => (location.clone(), Some(443)),
+        Some(("http", _)) => (location.to_owned(), Some(80)),
+        Some(("https", _)) => (location.to_owned(), Some(443)),
         Some(_) => return None,
         None => (format!("http://{location}"), None),
     };
@@ -152,24 +171,32 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
         authority: uri.authority()?.clone(),
         path_prefix: uri.path().trim_end_matches('/').to_owned(),
     };
+
     // A user's name and password before the host are not accepted.
     let port = match url.authority.as_str().strip_prefix(url.authority.host())? {
         "" => default_port?,
         port => port.strip_prefix(':')?.parse().ok()?,
     };
     let ip: Option<IpAddr> = url.host().parse().ok();
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let is_valid_host = ip.is_some() || (!url.host().is_empty() && url.host().chars().all(is_name));
+    let is_valid_host = ip.is_some() || is_host_name(url.host());
+    if !is_valid_host || uri.query().is_some() {
+        return None;
+    }
+
     let without_scheme = typed.split_once("://").map_or(typed, |(_, rest)| rest);
-    let shown = without_scheme.trim_end_matches('/');
-    (is_valid_host && port > 0 && uri.query().is_none()).then(|| NamedEndpoint {
-        name: name.unwrap_or(shown).to_owned(),
+    Some(NamedEndpoint {
+        name: without_scheme.trim_end_matches('/').to_owned(),
         port,
         address: ip.map(|ip| canonical(SocketAddr::new(ip, port))),
         url,
         labels: BTreeMap::new(),
         peer: None,
     })
+}
+
+fn is_host_name(host: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_plain)
 }
 
 impl NamedEndpoint {
@@ -184,9 +211,11 @@ impl NamedEndpoint {
     /// `role` is a value of the label `llm-d.ai/role`.
     #[must_use]
     pub fn with_role(mut self, role: &str, bootstrap_port: Option<u16>) -> Self {
-        let port = bootstrap_port.map(|port| (BOOTSTRAP_PORT.to_owned(), port.to_string()));
         self.labels.insert(ROLE.to_owned(), role.to_owned());
-        self.labels.extend(port);
+        if let Some(port) = bootstrap_port {
+            self.labels
+                .insert(BOOTSTRAP_PORT.to_owned(), port.to_string());
+        }
         self
     }
 
@@ -203,6 +232,7 @@ impl NamedEndpoint {
                 tokio::time::timeout(LOOKUP_TIMEOUT, found).await??
             }
         };
+
         // Prefer IPv4. A name with both families is usually one engine, which may listen on IPv4
         // only.
         if addresses.iter().any(SocketAddr::is_ipv4) {
@@ -211,7 +241,8 @@ impl NamedEndpoint {
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no address"));
         }
-        let at = |address: SocketAddr| {
+
+        let endpoint = |address: SocketAddr| {
             Arc::new(PoolEndpoint {
                 name: self.name.clone(),
                 address: canonical(address),
@@ -220,7 +251,7 @@ impl NamedEndpoint {
                 peer: self.peer.clone(),
             })
         };
-        Ok(addresses.into_iter().map(at).collect())
+        Ok(addresses.into_iter().map(endpoint).collect())
     }
 
     #[must_use]
@@ -244,24 +275,27 @@ pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        // The standard library keeps only the text of `EAI_NONAME` and `EAI_NODATA`. These are the
-        // texts of glibc, musl and macOS.
-        const NO_SUCH_NAME: [&str; 4] = [
-            "not known",
-            "No address associated",
-            "Name does not resolve",
-            "Name has no usable address",
-        ];
         Box::pin(async move {
             match tokio::net::lookup_host((host, port)).await {
                 Ok(found) => Ok(found.collect()),
-                Err(error) if NO_SUCH_NAME.iter().any(|it| error.to_string().contains(it)) => {
-                    Ok(Vec::new())
-                }
+                Err(error) if is_no_such_name(&error) => Ok(Vec::new()),
                 Err(error) => Err(error),
             }
         })
     }
+}
+
+fn is_no_such_name(error: &io::Error) -> bool {
+    // The standard library keeps only the text of `EAI_NONAME` and `EAI_NODATA`. These are the
+    // texts of glibc, musl and macOS.
+    const TEXTS: [&str; 4] = [
+        "not known",
+        "No address associated",
+        "Name does not resolve",
+        "Name has no usable address",
+    ];
+    let message = error.to_string();
+    TEXTS.iter().any(|text| message.contains(text))
 }
 
 /// Converts an IPv4-mapped address (`::ffff:10.0.0.1`) to IPv4, so that an endpoint has the same

@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{Mistake, Mistakes, Resolved};
+use crate::manifest::{ManifestMistake, ManifestMistakes, Resolved};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::Strategy;
 use load::{LoadedPool, load};
 use missing::{MissingFiles, MissingTracker};
-use read::{FileContent, Reading, read_all, same_contents};
+use read::{FileContent, FilesRead, read_all, same_contents};
 
 /// The shortest interval between two reads, regardless of the settings.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -66,16 +66,16 @@ impl Default for FileSettings {
 
 /// Reads the manifests and follows their changes. A valid change replaces the view. An invalid one
 /// keeps the view and is reported in [`SourceStatus::last_error`](crate::SourceStatus). Each
-/// departure is sent once, and waits until the receiver has room.
+/// departure is sent once, and waits until the receiver has capacity.
 ///
 /// # Errors
 /// All mistakes, if the files are invalid at the start or never stop changing.
 pub async fn follow_files(
     settings: FileSettings,
-) -> Result<(Discovery, mpsc::Receiver<Departure>), Mistakes> {
+) -> Result<(Discovery, mpsc::Receiver<Departure>), ManifestMistakes> {
     let settings = Arc::new(settings);
     let seen = settled(&settings, read(&settings).await).await?;
-    let files = seen.clone().map_err(Mistakes::some)?;
+    let files = seen.clone().map_err(ManifestMistakes::some)?;
     let LoadedPool {
         resolved, files, ..
     } = load_blocking(&settings, files, MissingFiles::default(), Vec::new()).await?;
@@ -84,6 +84,7 @@ pub async fn follow_files(
         endpoints = resolved.endpoints.len(),
         "manifests read"
     );
+
     let publisher = Publisher::new(resolved.view(true, &settings.strategy));
     let mut discovery = publisher.discovery();
     let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
@@ -97,6 +98,7 @@ pub async fn follow_files(
         publisher,
         queue,
     };
+
     follower.observe(Instant::now());
     discovery.tasks.spawn(follower.run());
     Ok((discovery, departures))
@@ -105,8 +107,8 @@ pub async fn follow_files(
 struct FileFollower {
     settings: Arc<FileSettings>,
     missing: MissingTracker,
-    /// The last reading that was applied or refused. `None` if the files have not settled since.
-    seen: Option<Reading>,
+    /// The last read that was applied or refused. `None` if the files have not settled since.
+    seen: Option<FilesRead>,
     /// The files behind the current view.
     applied: Vec<FileContent>,
     /// The pool that the files describe. `None` while they are invalid.
@@ -126,9 +128,9 @@ impl FileFollower {
     }
 
     async fn poll(&mut self) {
-        let mut reading = read(&self.settings).await;
-        if !self.is_unchanged(&reading) {
-            reading = match settled(&self.settings, reading).await {
+        let mut files_read = read(&self.settings).await;
+        if !self.is_unchanged(&files_read) {
+            files_read = match settled(&self.settings, files_read).await {
                 Ok(settled) => settled,
                 Err(unsettled) => {
                     // Report this once, until the files settle.
@@ -139,28 +141,31 @@ impl FileFollower {
                 }
             };
         }
+
         let now = Instant::now();
-        if !self.is_unchanged(&reading) || self.missing.is_due(now) {
-            self.apply_or_refuse(now, reading).await;
+        if !self.is_unchanged(&files_read) || self.missing.is_due(now) {
+            self.apply_or_refuse(now, files_read).await;
         }
     }
 
-    fn is_unchanged(&self, reading: &Reading) -> bool {
+    fn is_unchanged(&self, files_read: &FilesRead) -> bool {
         let seen = self.seen.as_ref();
-        seen.is_some_and(|seen| same_contents(seen, reading))
+        seen.is_some_and(|seen| same_contents(seen, files_read))
     }
 
-    /// Applies or refuses a settled reading.
-    async fn apply_or_refuse(&mut self, now: Instant, reading: Reading) {
-        self.seen = Some(reading.clone());
-        let present = match reading {
+    /// Applies or refuses files that have settled.
+    async fn apply_or_refuse(&mut self, now: Instant, files_read: FilesRead) {
+        self.seen = Some(files_read.clone());
+        let present = match files_read {
             Ok(present) => present,
-            Err(unread) => return self.refuse(Mistakes::some(unread)),
+            Err(unread) => return self.refuse(ManifestMistakes::some(unread)),
         };
+
         let gone = self.missing.update(now, &self.applied, &present);
         for path in &gone.expired {
             tracing::warn!(path = %path.display(), "a manifest is missing for good; what it held is given up");
         }
+
         let applied = self.applied.clone();
         match load_blocking(&self.settings, present, gone, applied).await {
             Ok(loaded) => self.apply(loaded),
@@ -182,26 +187,31 @@ impl FileFollower {
                 "manifests are missing; what they held stays for the grace period"
             );
         }
-        let view = resolved.view(true, &self.settings.strategy);
-        self.publisher.view(view);
+
+        let mut troubles = Vec::new();
+        if kept > 0 {
+            let reason = format!(
+                "{kept} are missing, and what they held stays for a while; put them back to keep it"
+            );
+            troubles.push(Trouble::new("files", reason));
+        }
+        self.publisher
+            .view(resolved.view(true, &self.settings.strategy));
         self.publisher.status(|status| {
             status.last_error = None;
             status.stale = None;
-            let missing = (kept > 0).then(|| {
-                let reason = "are missing, and what they held stays for a while; put them back to \
-                              keep it";
-                Trouble::new("files", format!("{kept} {reason}"))
-            });
-            status.troubles = missing.into_iter().collect();
+            status.troubles = troubles;
         });
+
         self.applied = files;
         self.resolved = Some(resolved);
     }
 
-    fn refuse(&mut self, mistakes: Mistakes) {
+    fn refuse(&mut self, mistakes: ManifestMistakes) {
         for mistake in mistakes.listed() {
             tracing::warn!(%mistake, "manifests changed and are not taken; the last good ones stay");
         }
+
         self.resolved = None;
         self.publisher.status(|status| {
             status.refused = status.refused.saturating_add(1);
@@ -235,25 +245,28 @@ impl FileFollower {
     }
 }
 
-async fn read(settings: &Arc<FileSettings>) -> Reading {
+async fn read(settings: &Arc<FileSettings>) -> FilesRead {
     let settings = Arc::clone(settings);
     blocking(move || read_all(&settings.paths)).await
 }
 
-/// Reads until two consecutive readings are equal, including their stamps. Equal content is not
-/// enough: both readings may have caught the middle of a write.
-async fn settled(settings: &Arc<FileSettings>, mut last: Reading) -> Result<Reading, Mistakes> {
+/// Reads until two consecutive reads are equal, including their stamps. Equal content is not
+/// enough: both reads may have caught the middle of a write.
+async fn settled(
+    settings: &Arc<FileSettings>,
+    mut last: FilesRead,
+) -> Result<FilesRead, ManifestMistakes> {
     let began = Instant::now();
     loop {
         sleep(settings.settle.max(READ_INTERVAL_MIN)).await;
-        let reading = read(settings).await;
-        if reading == last {
-            return Ok(reading);
+        let files_read = read(settings).await;
+        if files_read == last {
+            return Ok(files_read);
         }
         if began.elapsed() >= settings.settle_timeout {
             return Err(unsettled(settings));
         }
-        last = reading;
+        last = files_read;
     }
 }
 
@@ -262,12 +275,12 @@ async fn load_blocking(
     present: Vec<FileContent>,
     gone: MissingFiles,
     applied: Vec<FileContent>,
-) -> Result<LoadedPool, Mistakes> {
+) -> Result<LoadedPool, ManifestMistakes> {
     let settings = Arc::clone(settings);
     blocking(move || load(&settings, present, &gone, &applied)).await
 }
 
-fn unsettled(settings: &FileSettings) -> Mistakes {
+fn unsettled(settings: &FileSettings) -> ManifestMistakes {
     let FileSettings {
         settle,
         settle_timeout,
@@ -276,7 +289,7 @@ fn unsettled(settings: &FileSettings) -> Mistakes {
     let reason = format!(
         "written again and again for {settle_timeout:?}; taken once they hold still for {settle:?}"
     );
-    Mistakes::one(Mistake::of_settings("manifests", reason))
+    ManifestMistakes::one(ManifestMistake::of_settings("manifests", reason))
 }
 
 /// Runs `work` off the async threads: file I/O blocks, and large manifests are slow to parse.

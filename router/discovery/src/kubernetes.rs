@@ -113,14 +113,16 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
             inferred.map_err(|error| AccessError::Infer(Box::new(error)))?
         }
     };
+
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Followers have their own backoff, and report each failure.
     config.default_retry = false;
     let program = HeaderValue::from_static(PROGRAM);
     config.headers.push((USER_AGENT, program));
+
     let namespace = config.default_namespace.clone();
-    let client = Client::try_from(config);
-    let client = client.map_err(|error| AccessError::Credentials(Box::new(error)))?;
+    let client =
+        Client::try_from(config).map_err(|error| AccessError::Credentials(Box::new(error)))?;
     Ok((client, namespace))
 }
 

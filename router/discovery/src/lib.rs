@@ -1,4 +1,13 @@
 //! Discovers a pool's endpoints and routing rules.
+//!
+//! ```text
+//!  files ───────┐
+//!               ├─ manifest ─▶ Discovery ─▶ several_pools ─▶ control ─▶ PoolView
+//!  kubernetes ──┘                                              ▲
+//!                                       operators, lists, announced engines, peers
+//! ```
+//! Each stage takes a [`Discovery`] and gives another. The first stages also report a [`Departure`]
+//! when an endpoint is gone for good.
 
 mod control;
 mod departures;
@@ -20,7 +29,9 @@ pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
     AccessError, KubernetesSettings, TokenReviewer, follow_kubernetes, watched_resources,
 };
-pub use manifest::{Mistake, Mistakes, Origin, PickerConfig, PickerConfigError, PoolGroup};
+pub use manifest::{
+    ManifestMistake, ManifestMistakes, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,
+};
 pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_client};
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceStatus, Trouble};

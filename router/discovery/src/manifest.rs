@@ -6,7 +6,7 @@
 //!                                          each with every mistake it has
 //! ```
 //!
-//! An unknown or unsupported field is a [`Mistake`] that names the field, the problem and the
+//! An unknown or unsupported field is a [`ManifestMistake`] that names the field, the problem and the
 //! accepted values. Nothing is ignored silently. Unknown fields in objects from an API server are
 //! logged instead, because the server may be newer.
 
@@ -24,11 +24,11 @@ mod resource;
 mod routing;
 
 pub(crate) use document::{Document, documents};
-pub use mistake::{Mistake, Mistakes, Origin};
+pub use mistake::{ManifestMistake, ManifestMistakes, ManifestOrigin};
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;
 pub(crate) use pool::{InferencePool, PoolChoice};
-pub(crate) use resolve::{PoolRules, Resolved, endpoints_of, resolve, rules_of};
+pub(crate) use resolve::{PoolRules, Resolved, ResolvedEndpoint, endpoints_of, resolve, rules_of};
 pub(crate) use resource::{
     Kind, Read, Resource, ResourceName, Spec, is_about_routing, read_object,
 };

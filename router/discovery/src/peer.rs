@@ -1,4 +1,4 @@
-//! Other clusters as operators name them, and where a request may go among them.
+//! Other clusters as operators name them, and the paths and the header that clusters use among them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +10,7 @@ use common_server::config::Mistakes;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
-use crate::{EndpointError, NamedEndpoint, SystemResolver};
+use crate::{EndpointError, NamedEndpoint, PoolEndpoint, SystemResolver};
 
 /// Marks a request that comes from another cluster, and so stays where it arrives. Its value is the
 /// number of engines that the request has reached before.
@@ -47,28 +47,33 @@ pub struct PeerSettings {
 impl PeerSettings {
     /// Checks `epp.peers` and `epp.region`.
     pub fn validate(peers: &[Self], region: Option<&str>, mistakes: &mut Mistakes) {
-        const NAME: &str = "a name such as `eu-west-1`";
-        if let Some(region) = region.filter(|region| !is_region(region)) {
-            mistakes.push("region", format!("{region:?}"), NAME);
+        if let Some(region) = region {
+            check_name("region".to_owned(), region, mistakes);
         }
         if peers.len() > PEERS_MAX {
             mistakes.push("peers", peers.len(), "at most 64 peers");
         }
-        let (mut names, mut urls) = (BTreeSet::new(), BTreeSet::new());
+
+        let mut names = BTreeSet::new();
+        let mut urls = BTreeSet::new();
         for (index, peer) in peers.iter().enumerate() {
-            let key = |key| format!("peers.{index}.{key}");
-            for (at, name) in [("name", Some(&peer.name)), ("region", peer.region.as_ref())] {
-                if let Some(name) = name.filter(|name| !is_region(name)) {
-                    mistakes.push(key(at), format!("{name:?}"), NAME);
-                }
+            let key = |field| format!("peers.{index}.{field}");
+            check_name(key("name"), &peer.name, mistakes);
+            if let Some(region) = &peer.region {
+                check_name(key("region"), region, mistakes);
             }
-            match peer.endpoint() {
-                Err(error) => mistakes.push(key("url"), error, "the URL of a gateway"),
-                Ok(at) if !(names.insert(&peer.name) && urls.insert(at.url().to_string())) => {
-                    let seen = format!("{}={}", peer.name, at.url());
-                    mistakes.push(key("name"), seen, "a name and a URL that no other peer has");
+
+            let url = match peer.endpoint() {
+                Ok(endpoint) => endpoint.url().to_string(),
+                Err(error) => {
+                    mistakes.push(key("url"), error, "the URL of a gateway");
+                    continue;
                 }
-                Ok(_) => {}
+            };
+            let is_unique = names.insert(&peer.name) && urls.insert(url.clone());
+            if !is_unique {
+                let seen = format!("{}={url}", peer.name);
+                mistakes.push(key("name"), seen, "a name and a URL that no other peer has");
             }
         }
     }
@@ -82,8 +87,9 @@ impl PeerSettings {
     pub async fn clients(&self) -> io::Result<Vec<EngineClient>> {
         let endpoint = self.endpoint().map_err(io::Error::other)?;
         let found = endpoint.look_up(&SystemResolver).await?;
+
         let key = self.key();
-        let client = |at: &Arc<crate::PoolEndpoint>| peer_client(at.location(), key.clone());
+        let client = |gateway: &Arc<PoolEndpoint>| peer_client(gateway.location(), key.clone());
         Ok(found.iter().map(client).collect())
     }
 
@@ -92,7 +98,13 @@ impl PeerSettings {
     }
 }
 
-/// The peer answers this client's questions for its own cluster only.
+fn check_name(key: String, name: &str, mistakes: &mut Mistakes) {
+    if !is_region(name) {
+        mistakes.push(key, format!("{name:?}"), "a name such as `eu-west-1`");
+    }
+}
+
+/// The peer answers this client's queries for its own cluster only.
 pub fn peer_client(location: EngineLocation, key: EngineKey) -> EngineClient {
     let hop = HeaderName::from_static(HOP_HEADER);
     EngineClient::new(location, key).with_header(hop, HeaderValue::from_static("0"))
@@ -125,7 +137,11 @@ mod tests {
         ];
         let mut mistakes = Mistakes::new();
         PeerSettings::validate(&peers, Some(""), &mut mistakes);
-        let paths: Vec<_> = mistakes.list().iter().map(|it| it.path.as_str()).collect();
+        let paths: Vec<_> = mistakes
+            .list()
+            .iter()
+            .map(|mistake| mistake.path.as_str())
+            .collect();
         let expected = "region peers.1.name peers.2.name peers.3.name peers.3.region peers.3.url";
         assert_eq!(paths.join(" "), expected);
     }

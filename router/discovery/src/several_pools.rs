@@ -1,6 +1,7 @@
 //! Several pools as one source. Their engines have one monitor, and each pool keeps its own rules.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,33 +25,42 @@ pub fn follow_several(
     if pools.len() == 1 {
         return pools.remove(0);
     }
-    let (mut sources, departed): (Vec<_>, Vec<_>) = pools.into_iter().unzip();
+    let (mut sources, departures_by_pool): (Vec<_>, Vec<_>) = pools.into_iter().unzip();
+
     let publisher = Publisher::new(PoolView::default());
     publish(&publisher, &mut sources, false);
     let mut discovery = publisher.discovery();
+    discovery.tasks.spawn(follow_sources(publisher, sources));
+
     let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
-    for mut departed in departed {
-        let queue = queue.clone();
-        discovery.tasks.spawn(async move {
-            while let Some(departure) = departed.recv().await
-                && queue.send(departure).await.is_ok()
-            {}
-        });
+    for of_pool in departures_by_pool {
+        discovery.tasks.spawn(forward(of_pool, queue.clone()));
     }
-    discovery.tasks.spawn(async move {
-        let (mut timeout, mut has_waited) = (Box::pin(sleep(SYNC_TIMEOUT)), false);
-        loop {
-            let changes = sources.iter_mut().map(|source| Box::pin(changed(source)));
-            tokio::select! {
-                _ = select_all(changes) => {}
-                () = &mut timeout, if !has_waited => has_waited = true,
-            }
-            publish(&publisher, &mut sources, has_waited);
-        }
-    });
     (discovery, departures)
 }
 
+async fn forward(mut departures: mpsc::Receiver<Departure>, queue: mpsc::Sender<Departure>) {
+    while let Some(departure) = departures.recv().await {
+        if queue.send(departure).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn follow_sources(publisher: Publisher, mut sources: Vec<Discovery>) {
+    let mut sync_timeout = pin!(sleep(SYNC_TIMEOUT));
+    let mut has_waited = false;
+    loop {
+        let changes = sources.iter_mut().map(|source| Box::pin(changed(source)));
+        tokio::select! {
+            _ = select_all(changes) => {}
+            () = &mut sync_timeout, if !has_waited => has_waited = true,
+        }
+        publish(&publisher, &mut sources, has_waited);
+    }
+}
+
+/// Never completes for a source that has stopped.
 async fn changed(source: &mut Discovery) {
     tokio::select! {
         Ok(()) = source.views.changed() => {}
@@ -60,7 +70,8 @@ async fn changed(source: &mut Discovery) {
 }
 
 fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
-    let (mut pools, mut all) = (Vec::new(), SourceStatus::default());
+    let mut pools = Vec::new();
+    let mut all = SourceStatus::default();
     for source in sources {
         pools.push(Arc::clone(&source.views.borrow_and_update()));
         let status = source.status.borrow_and_update();
@@ -72,14 +83,20 @@ fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
     }
     let synced = pools.iter().filter(|pool| pool.synced).count();
     all.synced = synced == pools.len() || (has_waited && synced > 0);
-    let endpoints = pools.iter().flat_map(|pool| pool.all_endpoints());
-    let endpoints: BTreeMap<_, _> = endpoints.map(|it| (it.address, Arc::clone(it))).collect();
+
+    // An endpoint that is in several pools is listed once.
+    let endpoints: BTreeMap<_, _> = pools
+        .iter()
+        .flat_map(|pool| pool.all_endpoints())
+        .map(|endpoint| (endpoint.address, Arc::clone(endpoint)))
+        .collect();
     let first = PoolView::clone(&pools[0]);
     let view = PoolView {
         synced: all.synced,
         pools,
         ..first
     };
+
     publisher.view(view.with_endpoints(endpoints.into_values()));
     publisher.status(|status| *status = all);
 }
@@ -90,11 +107,12 @@ mod tests {
     use crate::{PoolControl, PoolEndpoint, SystemResolver};
 
     fn pool(name: &str, hosts: &[u8]) -> PoolView {
-        let at = |host: &u8| PoolEndpoint::new(host.to_string(), ([10, 0, 0, *host], 80).into());
+        let endpoint =
+            |host: &u8| PoolEndpoint::new(host.to_string(), ([10, 0, 0, *host], 80).into());
         PoolView {
             pool: name.to_owned(),
             synced: !hosts.is_empty(),
-            endpoints: hosts.iter().map(at).map(Arc::new).collect(),
+            endpoints: hosts.iter().map(endpoint).map(Arc::new).collect(),
             ..PoolView::default()
         }
     }
@@ -111,8 +129,8 @@ mod tests {
         let (all, control) = PoolControl::start(all, named, Arc::new(SystemResolver)).await;
         let views = all.views();
         let members = || {
-            [0, 1, 2].map(|at| {
-                let view = Arc::clone(&views.borrow().pools[at]);
+            [0, 1, 2].map(|index| {
+                let view = Arc::clone(&views.borrow().pools[index]);
                 let names = view.endpoints.iter().map(|endpoint| endpoint.name.as_str());
                 format!("{}:{}", view.pool, names.collect::<String>())
             })

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::manifest::Mistakes;
+use crate::manifest::ManifestMistakes;
 use crate::view::PoolView;
 
 /// A running source of [`PoolView`]s. Dropping it stops the source; the last
@@ -48,7 +48,7 @@ pub struct SourceStatus {
     pub stale: Option<Trouble>,
     /// The current mistakes of the manifests, including files that keep changing. The last valid
     /// manifests stay in use.
-    pub last_error: Option<Arc<Mistakes>>,
+    pub last_error: Option<Arc<ManifestMistakes>>,
     /// Problems that do not make the endpoints stale, such as unreadable kinds and missing files.
     pub troubles: Vec<Trouble>,
     /// The number of published views.
@@ -123,7 +123,9 @@ impl Publisher {
         let changed = replace(&self.views, view);
         self.status(|status| {
             status.synced = synced;
-            status.applied = status.applied.saturating_add(u64::from(changed));
+            if changed {
+                status.applied = status.applied.saturating_add(1);
+            }
         });
     }
 

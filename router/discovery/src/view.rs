@@ -63,23 +63,28 @@ impl PoolView {
             peers: Vec::new(),
             ..self
         };
-        let mut unknown = None;
+
+        let mut with_unknown_role = None;
         for endpoint in endpoints {
             if endpoint.peer.is_some() {
                 view.peers.push(endpoint);
                 continue;
             }
+
             let role = endpoint.role();
-            if role.is_some_and(|role| PREFILL_ROLES.contains(&role)) {
+            let prefills = role.is_some_and(|role| PREFILL_ROLES.contains(&role));
+            let decodes = role.is_none_or(|role| DECODE_ROLES.contains(&role));
+            if prefills {
                 view.prefill_endpoints.push(Arc::clone(&endpoint));
             }
-            if role.is_none_or(|role| DECODE_ROLES.contains(&role)) {
+            if decodes {
                 view.endpoints.push(endpoint);
-            } else if role.is_some_and(|role| role != "encode" && !PREFILL_ROLES.contains(&role)) {
-                unknown = Some(endpoint);
+            } else if !prefills && role != Some("encode") {
+                with_unknown_role = Some(endpoint);
             }
         }
-        if let Some(endpoint) = unknown {
+
+        if let Some(endpoint) = with_unknown_role {
             tracing::warn!(
                 endpoint = endpoint.name.as_str(),
                 role = endpoint.role(),
@@ -109,7 +114,7 @@ impl PoolEndpoint {
         role.is_some_and(|role| PREFILL_ROLES.contains(&role) && !DECODE_ROLES.contains(&role))
     }
 
-    /// By its label, or else SGLang's default.
+    /// The port in its label `sglang.ai/bootstrap-port`, or else SGLang's default.
     pub fn bootstrap_port(&self) -> u16 {
         let port = self.labels.get(BOOTSTRAP_PORT);
         port.and_then(|port| port.parse().ok()).unwrap_or(8998)

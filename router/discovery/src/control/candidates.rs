@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common_server::audit::AUDIT;
 use futures::StreamExt;
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -17,7 +17,7 @@ use crate::endpoint::{NamedEndpoint, PoolEndpoint};
 /// How long an added candidate stays in the pool after it was last named.
 const LEASE: Duration = Duration::from_secs(10 * 60);
 
-/// For all host names of one call. A request waits for them.
+/// The time for all host names of one call together. It is short, because a request waits.
 const LOOKUPS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is done about a candidate that is no name, address or URL of the pool.
@@ -30,72 +30,79 @@ pub enum Strangers {
     Add,
 }
 
+/// A candidate that the pool does not have under this name.
+struct Missing {
+    /// Its position among the candidates.
+    index: usize,
+    endpoint: NamedEndpoint,
+}
+
 impl PoolControl {
     /// The addresses that each candidate stands for; none if the pool does not have it. Only `Add`
     /// renews the leases of added candidates.
     pub async fn find(&self, candidates: &[&str], strangers: Strangers) -> Vec<Vec<SocketAddr>> {
         let mut known = self.shared.state().addresses_by_id();
-        let (mut found, mut missing) = (Vec::new(), Vec::new());
-        for (at, candidate) in candidates.iter().enumerate() {
+        let mut found = vec![Vec::new(); candidates.len()];
+        let mut missing = Vec::new();
+        for (index, candidate) in candidates.iter().enumerate() {
             let endpoint = candidate.parse::<NamedEndpoint>().ok();
             let by_url = || known.get(&endpoint.as_ref()?.url().to_string());
-            let addresses = known.get(*candidate).or_else(by_url);
-            found.push(addresses.cloned().unwrap_or_default());
-            if addresses.is_none() && strangers >= Strangers::LookUp {
-                missing.extend(endpoint.map(|endpoint| (at, endpoint)));
+            if let Some(addresses) = known.get(*candidate).or_else(by_url) {
+                found[index].clone_from(addresses);
+            } else if let Some(endpoint) = endpoint
+                && strangers >= Strangers::LookUp
+            {
+                missing.push(Missing { index, endpoint });
             }
         }
-        let mut new = Vec::new();
-        for (at, endpoint, endpoints) in self.look_up(missing).await {
-            let addresses = endpoints.iter().map(|endpoint| endpoint.address);
-            found[at] = addresses.collect();
+
+        let mut joining = Vec::new();
+        for (candidate, endpoints) in self.look_up(missing).await {
+            let mut addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
             let is_known = |address: &SocketAddr| known.contains_key(&address.to_string());
-            if strangers != Strangers::Add || found[at].iter().any(is_known) {
-                found[at].retain(is_known);
+            if strangers == Strangers::Add && !addresses.iter().any(is_known) {
+                // A later candidate may be another name of the same engine.
+                for address in &addresses {
+                    known.insert(address.to_string(), vec![*address]);
+                }
+                joining.push((
+                    candidate.index,
+                    OperatorEntry::new(candidate.endpoint, endpoints),
+                ));
             } else {
-                known.extend(found[at].iter().map(|it| (it.to_string(), vec![*it])));
-                new.push((at, OperatorEntry::new(endpoint, endpoints)));
+                addresses.retain(is_known);
             }
+            found[candidate.index] = addresses;
         }
-        let lease = Some(Instant::now() + LEASE);
-        if !new.is_empty() {
+
+        if !joining.is_empty() {
             self.shared.change(|state| {
-                for (at, mut entry) in new {
-                    if state.named.len() >= ENDPOINTS_MAX {
-                        found[at].clear();
-                        continue;
+                for (index, entry) in joining {
+                    if !state.lease(entry) {
+                        found[index].clear();
                     }
-                    entry.lease = lease;
-                    let url = entry.endpoint.url().to_string();
-                    tracing::info!(target: AUDIT, url, "a candidate joins the pool");
-                    state.named.entry(url).or_insert(entry);
                 }
             });
         }
-        if strangers != Strangers::Add {
-            return found;
-        }
-        let named: hashbrown::HashSet<_> = found.iter().flatten().copied().collect();
-        for entry in self.shared.state().named.values_mut() {
-            if entry.lease.is_some() && entry.found.iter().any(|it| named.contains(&it.address)) {
-                entry.lease = lease;
-            }
+        if strangers == Strangers::Add {
+            let addresses = found.iter().flatten().copied().collect();
+            self.shared.state().renew_leases(&addresses);
         }
         found
     }
 
     /// Leaves out the hosts that have no address in time.
-    async fn look_up(
-        &self,
-        endpoints: Vec<(usize, NamedEndpoint)>,
-    ) -> Vec<(usize, NamedEndpoint, Vec<Arc<PoolEndpoint>>)> {
+    async fn look_up(&self, missing: Vec<Missing>) -> Vec<(Missing, Vec<Arc<PoolEndpoint>>)> {
         let deadline = Instant::now() + LOOKUPS_TIMEOUT;
-        let look_up = |(at, endpoint): (usize, NamedEndpoint)| async move {
-            let found = timeout_at(deadline, endpoint.look_up(&*self.shared.resolver)).await;
-            Some((at, endpoint, found.ok()?.ok()?))
+        let look_up = |candidate: Missing| async move {
+            let lookup = candidate.endpoint.look_up(&*self.shared.resolver);
+            let endpoints = timeout_at(deadline, lookup).await.ok()?.ok()?;
+            Some((candidate, endpoints))
         };
-        let in_time = endpoints.into_iter();
-        let in_time = in_time.take_while(move |_| Instant::now() < deadline);
+
+        let in_time = missing
+            .into_iter()
+            .take_while(move |_| Instant::now() < deadline);
         let lookups = futures::stream::iter(in_time).map(look_up);
         let found: Vec<_> = lookups.buffered(CONCURRENT_LOOKUPS).collect().await;
         found.into_iter().flatten().collect()
@@ -124,11 +131,35 @@ impl EndpointSources {
     /// Puts endpoints back into service. Candidates among them stay for good.
     pub(super) fn keep(&mut self, id: &str) -> Vec<ListedEndpoint> {
         for entry in self.named.values_mut() {
-            let is_meant =
-                entry.endpoint.matches_id(id) || entry.found.iter().any(|it| it.matches_id(id));
-            entry.lease = entry.lease.filter(|_| !is_meant);
+            let has_endpoint = entry.found.iter().any(|endpoint| endpoint.matches_id(id));
+            if has_endpoint || entry.endpoint.matches_id(id) {
+                entry.lease = None;
+            }
         }
         self.undrain(id)
+    }
+
+    /// Adds a candidate for the time of a lease. Returns false if the pool is full.
+    fn lease(&mut self, mut entry: OperatorEntry) -> bool {
+        if self.named.len() >= ENDPOINTS_MAX {
+            return false;
+        }
+
+        entry.lease = Some(Instant::now() + LEASE);
+        let url = entry.endpoint.url().to_string();
+        tracing::info!(target: AUDIT, url, "a candidate joins the pool");
+        self.named.entry(url).or_insert(entry);
+        true
+    }
+
+    fn renew_leases(&mut self, addresses: &HashSet<SocketAddr>) {
+        let end = Instant::now() + LEASE;
+        let is_named = |endpoint: &Arc<PoolEndpoint>| addresses.contains(&endpoint.address);
+        for entry in self.named.values_mut() {
+            if entry.lease.is_some() && entry.found.iter().any(is_named) {
+                entry.lease = Some(end);
+            }
+        }
     }
 
     pub(super) fn end_leases(&mut self) {

@@ -39,41 +39,44 @@ impl EndpointLists {
 
     /// Adds the files' endpoints to those of flags.
     pub fn add_to(&mut self, named: &mut Vec<NamedEndpoint>) {
-        self.fixed = named.iter().map(|it| it.url().to_string()).collect();
+        self.fixed = named
+            .iter()
+            .map(|endpoint| endpoint.url().to_string())
+            .collect();
         named.extend(self.listed.iter().filter_map(|text| text.parse().ok()));
     }
 
-    /// Applies the files' changes for as long as `pool` exists. A change counts when two readings
-    /// agree, so that a half-written file is not used.
-    pub fn follow(mut self, control: PoolControl, pool: &mut Discovery) {
-        if self.paths.is_empty() {
-            return;
+    /// Applies the files' changes for as long as `pool` exists.
+    pub fn follow(self, control: PoolControl, pool: &mut Discovery) {
+        if !self.paths.is_empty() {
+            pool.tasks.spawn(self.run(control));
         }
-        pool.tasks.spawn(async move {
-            let (findings, mut last) = (Diagnoses::default(), None);
-            loop {
-                tokio::time::sleep(READ_INTERVAL).await;
-                let paths = self.paths.clone();
-                let reading = tokio::task::spawn_blocking(move || read(&paths)).await.ok();
-                let before = std::mem::replace(&mut last, reading.clone());
-                let troubles = match reading.filter(|_| before == last) {
-                    Some(Ok(listed)) => self.apply(listed, &control).await,
-                    Some(Err(error)) => vec![error.0],
-                    None => continue,
-                };
-                let finding = (!troubles.is_empty()).then(|| Diagnosis {
-                    level: Level::Error,
-                    subject: "epp.manifests".to_owned(),
-                    seen: troubles.join("; "),
-                    expected: "an endpoint on each line".to_owned(),
-                    advice: "repair the file; it is read again by itself".to_owned(),
-                });
-                findings.set(Vec::from_iter(finding));
-            }
-        });
     }
 
-    /// Returns the errors of endpoints that could not be added. The next reading tries them again.
+    async fn run(mut self, control: PoolControl) {
+        let findings = Diagnoses::default();
+        let mut last = None;
+        loop {
+            tokio::time::sleep(READ_INTERVAL).await;
+            let paths = self.paths.clone();
+            let content = tokio::task::spawn_blocking(move || read(&paths)).await.ok();
+
+            // A change counts when two reads agree, so that a half-written file is not used.
+            if content != last {
+                last = content;
+                continue;
+            }
+
+            let troubles = match content {
+                Some(Ok(listed)) => self.apply(listed, &control).await,
+                Some(Err(error)) => vec![error.0],
+                None => continue,
+            };
+            findings.set(Vec::from_iter(diagnose(&troubles)));
+        }
+    }
+
+    /// Returns the errors of endpoints that could not be added. The next read tries them again.
     async fn apply(&mut self, mut listed: BTreeSet<String>, control: &PoolControl) -> Vec<String> {
         let url = |text: &String| Some(text.parse::<NamedEndpoint>().ok()?.url().to_string());
         let staying: BTreeSet<_> = self.listed.intersection(&listed).filter_map(url).collect();
@@ -83,6 +86,7 @@ impl EndpointLists {
                 control.remove(&gone).ok();
             }
         }
+
         let mut errors = Vec::new();
         for new in &listed - &self.listed {
             if let Err(error) = control.add(&new).await {
@@ -95,14 +99,32 @@ impl EndpointLists {
     }
 }
 
+fn diagnose(troubles: &[String]) -> Option<Diagnosis> {
+    if troubles.is_empty() {
+        return None;
+    }
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: "epp.manifests".to_owned(),
+        seen: troubles.join("; "),
+        expected: "an endpoint on each line".to_owned(),
+        advice: "repair the file; it is read again by itself".to_owned(),
+    })
+}
+
 fn is_list(path: &Path) -> bool {
-    let text = path.is_file().then(|| read_text(path, MAX_FILE_BYTES).ok());
-    let text = text.flatten().unwrap_or_default();
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(text) = read_text(path, MAX_FILE_BYTES) else {
+        return false;
+    };
+
     let first = typed(&text).next();
     first.is_some_and(|(_, endpoint)| endpoint.parse::<NamedEndpoint>().is_ok())
 }
 
-/// Each endpoint with its line, which may begin with the dash of a YAML list.
+/// Each endpoint with the number of its line. A line may begin with the dash of a YAML list.
 fn typed(text: &str) -> impl Iterator<Item = (usize, &str)> {
     entries(text).flat_map(|(number, line)| {
         let endpoints = host_port::split(line.trim_start_matches("- "));
@@ -122,6 +144,7 @@ fn read(paths: &[PathBuf]) -> Result<BTreeSet<String>, ListError> {
                 "empty; a list without endpoints needs a comment".to_owned(),
             ));
         }
+
         for (number, endpoint) in typed(&text) {
             let parsed = endpoint.parse::<NamedEndpoint>();
             parsed.map_err(|error| wrong(format!("line {number}: {error}")))?;

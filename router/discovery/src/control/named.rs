@@ -32,22 +32,39 @@ impl OperatorEntry {
     }
 
     pub(super) fn listed(&self) -> impl Iterator<Item = (&Arc<PoolEndpoint>, ListedBy)> {
-        let by = self.lease.map_or(ListedBy::Operator, |_| ListedBy::Caller);
-        self.found.iter().map(move |endpoint| (endpoint, by))
+        let listed_by = if self.lease.is_some() {
+            ListedBy::Caller
+        } else {
+            ListedBy::Operator
+        };
+        self.found.iter().map(move |endpoint| (endpoint, listed_by))
     }
 
-    /// A name without addresses loses its endpoints, because others may get those addresses.
     pub(super) fn record_lookup(&mut self, found: io::Result<Vec<Arc<PoolEndpoint>>>) {
-        let error = match found {
-            Ok(found) => return (self.found, self.failure, self.is_stale) = (found, None, false),
-            Err(error) => error,
-        };
+        match found {
+            Ok(found) => {
+                self.found = found;
+                self.failure = None;
+                self.is_stale = false;
+            }
+            Err(error) => self.record_failure(&error),
+        }
+    }
+
+    fn record_failure(&mut self, error: &io::Error) {
+        // A name without addresses loses its endpoints, because others may get those addresses.
         self.is_stale = error.kind() != io::ErrorKind::NotFound;
         if !self.is_stale {
             self.found.clear();
         }
-        let (error, url) = (error.to_string(), self.endpoint.url());
-        if self.failure.as_ref().is_none_or(|it| it.reason != error) {
+
+        let error = error.to_string();
+        if self
+            .failure
+            .as_ref()
+            .is_none_or(|failure| failure.reason != error)
+        {
+            let url = self.endpoint.url();
             let kept = self.found.len();
             tracing::warn!(%url, error, kept, "the host cannot be looked up");
             self.failure = Some(Trouble::new(url.to_string(), error));

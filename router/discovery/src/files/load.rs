@@ -9,8 +9,8 @@ use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
 use crate::manifest::{
-    Document, Mistake, Mistakes, Origin, PoolChoice, Read, Resolved, documents, is_about_routing,
-    read_object, resolve,
+    Document, ManifestMistake, ManifestMistakes, ManifestOrigin, PoolChoice, Read, Resolved,
+    documents, is_about_routing, read_object, resolve,
 };
 
 const DEFAULT_NAMESPACE: &str = "default";
@@ -30,11 +30,12 @@ pub(super) fn load(
     present: Vec<FileContent>,
     missing: &MissingFiles,
     applied: &[FileContent],
-) -> Result<LoadedPool, Mistakes> {
+) -> Result<LoadedPool, ManifestMistakes> {
     let emptied = emptied(&present, applied);
     if missing.kept.is_empty() || !emptied.is_empty() {
         return load_all(settings, present, emptied);
     }
+
     let mut with_missing: Vec<FileContent> = present.iter().chain(&missing.kept).cloned().collect();
     with_missing.sort_by(|a, b| a.path.cmp(&b.path));
     match load_all(settings, with_missing, Vec::new()) {
@@ -48,36 +49,37 @@ pub(super) fn load(
 
 /// Reports files that had manifests and have none now. Such a file was emptied by mistake or is
 /// being written.
-fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<Mistake> {
+fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<ManifestMistake> {
     let is_blank =
         |file: &FileContent| decode_text(&file.bytes).is_ok_and(|text| documents(&text).is_empty());
-    let was_emptied = |file: &&FileContent| {
-        let before = applied.iter().find(|before| before.path == file.path);
-        before.is_some_and(|before| {
-            !Arc::ptr_eq(&before.bytes, &file.bytes)
-                && before.bytes != file.bytes
-                && is_blank(file)
-                && !is_blank(before)
-        })
-    };
     let reason = "held manifests and holds none any more; delete the file, or write \
                   \"endpoints: []\" in a KVAtlasEndpoints to have no endpoints";
-    let emptied = present.iter().filter(was_emptied);
-    emptied
-        .map(|file| file.mistake(0, reason.to_owned()))
-        .collect()
+
+    let mut mistakes = Vec::new();
+    for file in present {
+        let Some(before) = applied.iter().find(|before| before.path == file.path) else {
+            continue;
+        };
+        let has_changed = !Arc::ptr_eq(&before.bytes, &file.bytes) && before.bytes != file.bytes;
+        if has_changed && is_blank(file) && !is_blank(before) {
+            mistakes.push(file.mistake(0, reason.to_owned()));
+        }
+    }
+    mistakes
 }
 
 fn load_all(
     settings: &FileSettings,
     files: Vec<FileContent>,
-    mut mistakes: Vec<Mistake>,
-) -> Result<LoadedPool, Mistakes> {
+    mut mistakes: Vec<ManifestMistake>,
+) -> Result<LoadedPool, ManifestMistakes> {
     let namespace = settings
         .pool_namespace
         .as_deref()
         .unwrap_or(DEFAULT_NAMESPACE);
-    let (mut resources, mut skipped) = (Vec::new(), BTreeMap::<String, usize>::new());
+
+    let mut resources = Vec::new();
+    let mut skipped = BTreeMap::new();
     // References to pools can be checked only if every pool was read.
     let mut all_pools_read = mistakes.is_empty();
     for read in files.iter().flat_map(|file| read_file(file, namespace)) {
@@ -88,7 +90,25 @@ fn load_all(
             *skipped.entry(kind).or_default() += 1;
         }
     }
-    for (kind, count) in skipped {
+    log_skipped(skipped);
+
+    let choice = PoolChoice {
+        name: settings.pool_name.clone(),
+        namespace: settings.pool_namespace.clone(),
+    };
+    let resolved = resolve(&resources, all_pools_read, &choice, &mut mistakes);
+    if let Some(mistakes) = ManifestMistakes::of(mistakes) {
+        return Err(mistakes);
+    }
+    Ok(LoadedPool {
+        resolved: resolved.ok_or_else(ManifestMistakes::no_pool)?,
+        files,
+        kept: 0,
+    })
+}
+
+fn log_skipped(count_by_kind: BTreeMap<String, usize>) {
+    for (kind, count) in count_by_kind {
         if is_about_routing(&kind) {
             tracing::warn!(kind, count, "this kind is not supported; skipped");
         } else {
@@ -98,20 +118,6 @@ fn load_all(
                 "manifests of this kind say nothing to a picker; skipped"
             );
         }
-    }
-    let choice = PoolChoice {
-        name: settings.pool_name.clone(),
-        namespace: settings.pool_namespace.clone(),
-    };
-    let resolved = resolve(&resources, all_pools_read, &choice, &mut mistakes);
-    match (resolved, Mistakes::of(mistakes)) {
-        (Some(resolved), None) => Ok(LoadedPool {
-            resolved,
-            files,
-            kept: 0,
-        }),
-        (_, Some(mistakes)) => Err(mistakes),
-        (None, None) => Err(Mistakes::no_pool()),
     }
 }
 
@@ -126,9 +132,10 @@ fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
         Ok(text) => text,
         Err(error) => return vec![unreadable(0, error.to_string())],
     };
+
     let read = |document: Document| match document.content {
         Ok(value) => {
-            let origin = Origin::File {
+            let origin = ManifestOrigin::File {
                 path: file.path.clone(),
                 document: document.number,
             };

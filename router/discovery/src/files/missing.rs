@@ -46,13 +46,15 @@ impl MissingTracker {
         let mut gone = MissingFiles::default();
         let mut since = BTreeMap::new();
         self.next_expiry = None;
+
         for file in applied {
             if present.contains(file.path.as_path()) {
                 continue;
             }
-            let first = self.since.get(&file.path).copied().unwrap_or(now);
-            since.insert(file.path.clone(), first);
-            let end = first + self.grace;
+            let missing_since = self.since.get(&file.path).copied().unwrap_or(now);
+            since.insert(file.path.clone(), missing_since);
+
+            let end = missing_since + self.grace;
             if end <= now {
                 gone.expired.push(file.path.clone());
             } else {
@@ -60,6 +62,7 @@ impl MissingTracker {
                 self.next_expiry = Some(self.next_expiry.map_or(end, |next| next.min(end)));
             }
         }
+
         self.since = since;
         gone
     }

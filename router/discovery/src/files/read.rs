@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::manifest::{Mistake, Origin};
+use crate::manifest::{ManifestMistake, ManifestOrigin};
 
 const FILE_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 32 << 20;
@@ -16,7 +16,7 @@ const FILES_MAX: usize = 1_000;
 const FOLDER_ENTRIES_MAX: usize = 10_000;
 
 /// The files' contents sorted by path, or the reasons why they could not be read.
-pub(super) type Reading = Result<Vec<FileContent>, Vec<Mistake>>;
+pub(super) type FilesRead = Result<Vec<FileContent>, Vec<ManifestMistake>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileContent {
@@ -27,7 +27,7 @@ pub(super) struct FileContent {
 
 impl FileContent {
     /// A mistake in this file. `document` counts from 1, and 0 means the whole file.
-    pub(super) fn mistake(&self, document: usize, reason: String) -> Mistake {
+    pub(super) fn mistake(&self, document: usize, reason: String) -> ManifestMistake {
         mistake(&self.path, document, reason)
     }
 }
@@ -42,7 +42,7 @@ pub(super) struct Stamp {
 }
 
 /// Compares paths and bytes, and ignores stamps.
-pub(super) fn same_contents(one: &Reading, other: &Reading) -> bool {
+pub(super) fn same_contents(one: &FilesRead, other: &FilesRead) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => {
             let same =
@@ -55,7 +55,7 @@ pub(super) fn same_contents(one: &Reading, other: &Reading) -> bool {
 }
 
 /// Reads files, and the manifests in folders. Does not descend into subfolders.
-pub(super) fn read_all(paths: &[PathBuf]) -> Reading {
+pub(super) fn read_all(paths: &[PathBuf]) -> FilesRead {
     let mut mistakes = Vec::new();
     let mut files = Vec::new();
     for path in paths {
@@ -66,6 +66,7 @@ pub(super) fn read_all(paths: &[PathBuf]) -> Reading {
     }
     files.sort();
     files.dedup();
+
     if files.len() > FILES_MAX {
         let reason = format!(
             "{} files in all; accepted: at most {FILES_MAX}",
@@ -73,26 +74,27 @@ pub(super) fn read_all(paths: &[PathBuf]) -> Reading {
         );
         return Err(vec![mistake(&files[FILES_MAX], 0, reason)]);
     }
+
     let mut contents = Vec::new();
-    let mut total = 0_usize;
+    let mut total_bytes = 0_usize;
     for path in files {
-        match read_file(&path) {
-            Ok((bytes, stamp)) => {
-                total = total.saturating_add(bytes.len());
-                if total > TOTAL_BYTES_MAX {
-                    let reason = format!("more than {TOTAL_BYTES_MAX} bytes in all files");
-                    mistakes.push(mistake(&path, 0, reason));
-                    break;
-                }
-                contents.push(FileContent {
-                    path,
-                    bytes: bytes.into(),
-                    stamp,
-                });
+        let (bytes, stamp) = match read_file(&path) {
+            Ok(read) => read,
+            Err(reason) => {
+                mistakes.push(mistake(&path, 0, reason));
+                continue;
             }
-            Err(reason) => mistakes.push(mistake(&path, 0, reason)),
+        };
+        total_bytes = total_bytes.saturating_add(bytes.len());
+        if total_bytes > TOTAL_BYTES_MAX {
+            let reason = format!("more than {TOTAL_BYTES_MAX} bytes in all files");
+            mistakes.push(mistake(&path, 0, reason));
+            break;
         }
+        let bytes = bytes.into();
+        contents.push(FileContent { path, bytes, stamp });
     }
+
     if mistakes.is_empty() {
         Ok(contents)
     } else {
@@ -105,6 +107,7 @@ fn manifests_at(path: &Path) -> Result<Vec<PathBuf>, String> {
     if !metadata.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     let entries = fs::read_dir(path).map_err(|error| format!("cannot be listed: {error}"))?;
     let mut found = Vec::new();
     for entry in entries.take(FOLDER_ENTRIES_MAX) {
@@ -115,6 +118,7 @@ fn manifests_at(path: &Path) -> Result<Vec<PathBuf>, String> {
             found.push(path);
         }
     }
+
     if found.is_empty() {
         return Err("no *.yaml, *.yml or *.json file in this folder".to_owned());
     }
@@ -138,9 +142,13 @@ fn read_file(path: &Path) -> Result<(Vec<u8>, Stamp), String> {
         return Err("not a regular file".to_owned());
     }
     let file = File::open(path).map_err(|error| format!("cannot be opened: {error}"))?;
+
     // Take the stamp before reading, so that a concurrent write changes the next stamp.
-    let stamp = file.metadata().map(|metadata| stamp_of(&metadata));
-    let stamp = stamp.map_err(|error| format!("cannot be read: {error}"))?;
+    let metadata = file
+        .metadata()
+        .map_err(|error| format!("cannot be read: {error}"))?;
+    let stamp = stamp_of(&metadata);
+
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
@@ -158,9 +166,9 @@ fn stamp_of(metadata: &fs::Metadata) -> Stamp {
     }
 }
 
-fn mistake(path: &Path, document: usize, reason: String) -> Mistake {
-    Mistake {
-        origin: Origin::File {
+fn mistake(path: &Path, document: usize, reason: String) -> ManifestMistake {
+    ManifestMistake {
+        origin: ManifestOrigin::File {
             path: path.to_owned(),
             document,
         },

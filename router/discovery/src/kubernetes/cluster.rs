@@ -1,13 +1,14 @@
 //! The objects read from the API server, and the pool that they describe. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::KubernetesSettings;
 use super::follow::Object;
 use crate::manifest::{
-    InferencePool, Kind, Mistake, Mistakes, PoolGroup, PoolRules, Resolved, Resource, ResourceName,
-    Spec, endpoints_of, rules_of,
+    InferencePool, Kind, ManifestMistake, ManifestMistakes, PoolGroup, PoolRules, Resolved,
+    ResolvedEndpoint, Resource, ResourceName, Spec, endpoints_of, rules_of,
 };
 
 /// The objects of the cluster that concern one pool.
@@ -33,7 +34,7 @@ struct Objects {
     /// The last valid version of each object.
     valid: BTreeMap<String, Resource>,
     /// The mistakes of the objects that are invalid now.
-    invalid: BTreeMap<String, Vec<Mistake>>,
+    invalid: BTreeMap<String, Vec<ManifestMistake>>,
     /// The namespace's other pools, if the followed one is missing.
     others: Vec<String>,
 }
@@ -90,9 +91,12 @@ impl Cluster {
         let objects = self.objects_of(kind);
         objects.settled = true;
         objects.known = true;
+
         objects.valid.retain(|name, _| names.contains(name));
         objects.invalid.retain(|name, _| names.contains(name));
-        listed.into_iter().for_each(|object| objects.apply(object));
+        for object in listed {
+            objects.apply(object);
+        }
     }
 
     pub(super) fn other_pools(&mut self, kind: Kind, names: Vec<String>) {
@@ -139,33 +143,39 @@ impl Cluster {
 
     /// Whether the API server knows InferencePools in none of the followed groups.
     pub(super) fn pool_kind_absent(&self) -> bool {
-        let mut pools = self.objects.iter();
         self.configured.is_none()
-            && pools.all(|(kind, objects)| {
-                !matches!(kind, Kind::Pool(_)) || (objects.settled && !objects.known)
-            })
+            && self
+                .pool_groups()
+                .all(|pools| pools.settled && !pools.known)
+    }
+
+    /// The InferencePools of each followed group.
+    fn pool_groups(&self) -> impl Iterator<Item = &Objects> {
+        let groups = PoolGroup::ALL.into_iter();
+        groups.filter_map(|group| self.objects.get(&Kind::Pool(group)))
     }
 
     /// The message for a missing pool, once every followed group has been read.
     pub(super) fn missing_pool(&self) -> Option<String> {
-        let of_pools = |(kind, _): &(&Kind, &Objects)| matches!(kind, Kind::Pool(_));
-        let pools = || self.objects.iter().filter(of_pools).map(|(_, pools)| pools);
-        let is_there = |pools: &Objects| {
+        let may_have_it = |pools: &Objects| {
             !pools.settled || !pools.valid.is_empty() || !pools.invalid.is_empty()
         };
-        if self.configured.is_some() || self.pool_kind_absent() || pools().any(is_there) {
+        if self.configured.is_some()
+            || self.pool_kind_absent()
+            || self.pool_groups().any(may_have_it)
+        {
             return None;
         }
-        let others: BTreeSet<&str> = pools()
+
+        let names: BTreeSet<&str> = self
+            .pool_groups()
             .flat_map(|pools| &pools.others)
             .map(String::as_str)
             .collect();
-        let others = match others.is_empty() {
-            true => String::new(),
-            false => {
-                let names: Vec<&str> = others.into_iter().collect();
-                format!("; its namespace has {}", names.join(", "))
-            }
+        let others = if names.is_empty() {
+            String::new()
+        } else {
+            format!("; its namespace has {}", Vec::from_iter(names).join(", "))
         };
         Some(format!(
             "there is no InferencePool {}{others}: create it, or name another one (--pool-name, \
@@ -175,42 +185,58 @@ impl Cluster {
     }
 
     /// The current pool and its mistakes.
-    pub(super) fn resolve(&mut self) -> (Resolved, Option<Mistakes>) {
-        let valid = || {
-            self.objects
-                .values()
-                .flat_map(|objects| objects.valid.values())
-        };
-        let invalid = self
+    pub(super) fn resolve(&mut self) -> (Resolved, Option<ManifestMistakes>) {
+        let mut mistakes: Vec<ManifestMistake> = self
             .objects
             .values()
-            .flat_map(|objects| objects.invalid.values());
-        let mut mistakes: Vec<Mistake> = invalid.flatten().cloned().collect();
-        let mut endpoints = BTreeMap::<_, (Arc<_>, bool)>::new();
-        let mut rules = Some(PoolRules::default());
+            .flat_map(|objects| objects.invalid.values())
+            .flatten()
+            .cloned()
+            .collect();
+
+        let mut endpoints = BTreeMap::new();
+        let mut rules = Ok(PoolRules::default());
         if let Some(pool) = self.pool() {
-            rules = rules_of(pool, valid())
-                .map_err(|invalid| mistakes.extend(invalid))
-                .ok();
-            for found in endpoints_of(pool, valid()) {
-                let (ready, address) = (found.ready, found.endpoint.address);
-                let other = endpoints.get(&address);
-                // A terminating pod may still have the address of a new one.
-                if other.is_none_or(|(_, other_ready)| ready && !other_ready) {
-                    endpoints.insert(address, (Arc::new(found.endpoint), ready));
-                }
-            }
+            endpoints = self.endpoints(pool);
+            rules = rules_of(pool, self.valid_resources());
         }
+        match rules {
+            Ok(rules) => self.rules = rules,
+            Err(conflicts) => mistakes.extend(conflicts),
+        }
+
         let settled = self.objects.values().all(|objects| objects.settled);
         self.synced |= settled && self.pool().is_some();
-        if let Some(rules) = rules {
-            self.rules = rules;
-        }
+
         let resolved = Resolved {
             pool: self.pool.to_string(),
             rules: self.rules.clone(),
             endpoints,
         };
-        (resolved, Mistakes::of(mistakes))
+        (resolved, ManifestMistakes::of(mistakes))
+    }
+
+    fn endpoints(&self, pool: &InferencePool) -> BTreeMap<SocketAddr, ResolvedEndpoint> {
+        let mut endpoints = BTreeMap::<_, ResolvedEndpoint>::new();
+        for found in endpoints_of(pool, self.valid_resources()) {
+            let address = found.endpoint.address;
+            let ready = found.ready;
+
+            // A terminating pod may still have the address of a new one.
+            if endpoints
+                .get(&address)
+                .is_none_or(|other| ready && !other.ready)
+            {
+                let endpoint = Arc::new(found.endpoint);
+                endpoints.insert(address, ResolvedEndpoint { endpoint, ready });
+            }
+        }
+        endpoints
+    }
+
+    fn valid_resources(&self) -> impl Iterator<Item = &Resource> {
+        self.objects
+            .values()
+            .flat_map(|objects| objects.valid.values())
     }
 }

@@ -15,7 +15,7 @@ use super::cluster::Cluster;
 use super::follow::{KindChange, KindFollower, Progress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{Kind, Mistakes, Resolved, ResourceName};
+use crate::manifest::{Kind, ManifestMistakes, Resolved, ResourceName};
 use crate::source::{Discovery, Publisher, Trouble};
 use crate::view::PoolView;
 
@@ -39,6 +39,7 @@ pub(super) fn start(
     let mut discovery = publisher.discovery();
     let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
     let (changes, inbox) = mpsc::channel(INBOX_CAPACITY);
+
     let mut driver = ClusterDriver {
         cluster: Cluster::new(pool.clone(), &settings),
         resolved: Resolved::default(),
@@ -56,22 +57,27 @@ pub(super) fn start(
         checks: PodChecks::default(),
     };
     for kind in Kind::ALL {
-        let is_wanted = match kind {
-            Kind::Pool(group) => driver
-                .settings
-                .pool_group
-                .is_none_or(|wanted| wanted == group),
-            // Pods are followed once it is known which the pool selects.
-            Kind::Pod | Kind::Endpoints => false,
-            Kind::Policy | Kind::Model | Kind::Rewrite(_) | Kind::Objective(_) => true,
-        };
-        if is_wanted && driver.settings.pods.is_none() {
+        if is_followed_from_start(kind, &driver.settings) {
             driver.follow(kind, None);
         }
     }
     driver.follow_pods();
+
     discovery.tasks.spawn(driver.run(inbox));
     (discovery, departures)
+}
+
+fn is_followed_from_start(kind: Kind, settings: &KubernetesSettings) -> bool {
+    // A pool that the settings describe needs no custom resources.
+    if settings.pods.is_some() {
+        return false;
+    }
+    match kind {
+        Kind::Pool(group) => settings.pool_group.is_none_or(|wanted| wanted == group),
+        // Pods are followed once it is known which the pool selects.
+        Kind::Pod | Kind::Endpoints => false,
+        Kind::Policy | Kind::Model | Kind::Rewrite(_) | Kind::Objective(_) => true,
+    }
 }
 
 struct ClusterDriver {
@@ -82,7 +88,7 @@ struct ClusterDriver {
     /// The pool behind the last view.
     resolved: Resolved,
     /// The mistakes at the time of the last view.
-    mistakes: Option<Arc<Mistakes>>,
+    mistakes: Option<Arc<ManifestMistakes>>,
     publisher: Publisher,
     tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
@@ -105,6 +111,7 @@ impl ClusterDriver {
         let tick = DEPARTURE_TICK.min(self.settings.departure_grace / 4);
         let mut ticks = interval(tick.max(Duration::from_millis(20)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 // The driver holds a sender, so the channel never closes.
@@ -139,6 +146,7 @@ impl ClusterDriver {
     fn follow(&mut self, kind: Kind, labels: Option<String>) {
         self.started += 1;
         self.cluster.follow(kind);
+
         let follower = KindFollower {
             api: self.api(kind),
             kind,
@@ -150,12 +158,12 @@ impl ClusterDriver {
             progress: Progress::default(),
             unknown_fields: BTreeSet::new(),
         };
-        let follower = RunningFollower {
+        let running = RunningFollower {
             number: self.started,
             labels,
             _task: AbortOnDropHandle::new(tokio::spawn(follower.run())),
         };
-        self.followers.insert(kind, follower);
+        self.followers.insert(kind, running);
     }
 
     /// Follows the pods that the pool selects now.
@@ -168,6 +176,7 @@ impl ClusterDriver {
         if followed.and_then(|pods| pods.labels.as_ref()) == labels.as_ref() {
             return;
         }
+
         self.troubles.readable(Kind::Pod);
         if labels.is_some() {
             // Old pods that also match the new selector stay until the new list arrives.
@@ -183,26 +192,32 @@ impl ClusterDriver {
         if current != Some(follower) {
             return;
         }
+
         match change {
-            KindChange::Applied(object) => return self.cluster.applied(kind, *object),
-            KindChange::Deleted(name) => return self.cluster.deleted(kind, &name),
-            KindChange::OtherPools(names) => return self.cluster.other_pools(kind, names),
-            KindChange::Lost(reason) => return self.troubles.unreadable(kind, reason),
+            KindChange::Applied(object) => self.cluster.applied(kind, *object),
+            KindChange::Deleted(name) => self.cluster.deleted(kind, &name),
+            KindChange::OtherPools(names) => self.cluster.other_pools(kind, names),
+            KindChange::Lost(reason) => self.troubles.unreadable(kind, reason),
             KindChange::Forbidden(reason) => {
                 if !kind.decides_endpoints() {
                     self.cluster.unreadable(kind);
                 }
-                return self.troubles.forbidden(kind, &reason);
+                self.troubles.forbidden(kind, &reason);
             }
             KindChange::Absent if kind == Kind::Pod => {
                 let reason = "the API server does not know pods".to_owned();
-                return self.troubles.unreadable(kind, reason);
+                self.troubles.unreadable(kind, reason);
             }
-            KindChange::Absent => self.cluster.absent(kind),
-            KindChange::Listed(objects) => self.cluster.listed(kind, objects),
-            KindChange::Connected => {}
+            KindChange::Absent => {
+                self.cluster.absent(kind);
+                self.troubles.readable(kind);
+            }
+            KindChange::Listed(objects) => {
+                self.cluster.listed(kind, objects);
+                self.troubles.readable(kind);
+            }
+            KindChange::Connected => self.troubles.readable(kind),
         }
-        self.troubles.readable(kind);
     }
 
     fn publish(&mut self) {
@@ -210,23 +225,30 @@ impl ClusterDriver {
         let view = resolved.view(self.cluster.synced, &self.settings.strategy);
         self.publisher.view(view);
         self.resolved = resolved;
+
         let has_new_mistakes = mistakes.is_some() && mistakes.as_ref() != self.mistakes.as_deref();
         if has_new_mistakes {
-            for mistake in mistakes.iter().flat_map(Mistakes::listed) {
+            for mistake in mistakes.iter().flat_map(ManifestMistakes::listed) {
                 tracing::warn!(%mistake, "not taken; the last good manifest stays in use, if there was one");
             }
         }
         self.mistakes = mistakes.map(Arc::new);
+
         self.observe(Instant::now());
-        let unknown = self.cluster.pool_kind_absent();
-        let unknown = unknown.then(|| POOLS_UNKNOWN.to_owned());
-        set_pool_trouble(&mut self.troubles.no_pools, unknown);
+
+        let no_pools = self
+            .cluster
+            .pool_kind_absent()
+            .then(|| POOLS_UNKNOWN.to_owned());
+        set_pool_trouble(&mut self.troubles.no_pools, no_pools);
         set_pool_trouble(&mut self.troubles.missing_pool, self.cluster.missing_pool());
         self.publisher.status(|status| {
             status.stale = self.troubles.stale();
             status.troubles = self.troubles.others();
             status.last_error = self.mistakes.clone();
-            status.refused = status.refused.saturating_add(u64::from(has_new_mistakes));
+            if has_new_mistakes {
+                status.refused = status.refused.saturating_add(1);
+            }
         });
     }
 
@@ -266,6 +288,7 @@ impl ClusterDriver {
         if !self.is_up_to_date() || !self.tracker.is_due(now, gone.address) {
             return;
         }
+
         match verdict {
             PodVerdict::Gone => {
                 tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
@@ -328,21 +351,23 @@ impl Troubles {
 
     /// The oldest problem that makes the list of endpoints stale.
     fn stale(&self) -> Option<Trouble> {
-        let lost = self
-            .by_kind
+        self.by_kind
             .iter()
-            .filter(|(kind, _)| kind.decides_endpoints());
-        let lost = lost.map(|(_, trouble)| trouble).chain(&self.no_pools);
-        lost.min_by_key(|trouble| trouble.since).cloned()
+            .filter(|(kind, _)| kind.decides_endpoints())
+            .map(|(_, trouble)| trouble)
+            .chain(&self.no_pools)
+            .min_by_key(|trouble| trouble.since)
+            .cloned()
     }
 
     /// The problems that do not make the list of endpoints stale.
     fn others(&self) -> Vec<Trouble> {
-        let others = self
-            .by_kind
+        self.by_kind
             .iter()
-            .filter(|(kind, _)| !kind.decides_endpoints());
-        let others = others.map(|(_, trouble)| trouble);
-        others.chain(&self.missing_pool).cloned().collect()
+            .filter(|(kind, _)| !kind.decides_endpoints())
+            .map(|(_, trouble)| trouble)
+            .chain(&self.missing_pool)
+            .cloned()
+            .collect()
     }
 }

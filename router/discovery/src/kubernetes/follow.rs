@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::KubernetesSettings;
 use crate::manifest::{
-    Kind, Mistake, Origin, PoolGroup, Read, Resource, ResourceName, read_object,
+    Kind, ManifestMistake, ManifestOrigin, PoolGroup, Read, Resource, ResourceName, read_object,
 };
 
 const PAGE_SIZE: u32 = 500;
@@ -68,12 +68,14 @@ pub(super) enum KindChange {
 #[derive(Debug)]
 pub(super) struct Object {
     pub(super) name: String,
-    pub(super) read: Result<Resource, Vec<Mistake>>,
+    pub(super) read: Result<Resource, Vec<ManifestMistake>>,
 }
 
 /// Why a list or a watch failed.
 enum Fault {
+    /// 404: the API server does not know the kind.
     Absent,
+    /// 410: the resource version is too old to watch from.
     Gone,
     Forbidden(String),
     Other(String),
@@ -124,21 +126,13 @@ impl KindFollower {
         let _ = self.changes.send((self.number, self.kind, change)).await;
     }
 
+    /// Tells the driver of a failure, and waits until the next attempt is due.
     async fn report(&mut self, fault: Fault) {
         let fault = match fault {
-            // The RBAC roles of current pickers do not grant the superseded kinds.
-            Fault::Forbidden(reason) if self.is_dispensable() => {
-                if self.progress.unknown_since.is_none() {
-                    tracing::info!(kind = %self.kind, reason, "not granted; counts as not installed");
-                }
-                Fault::Absent
-            }
-            // Rights are checked first, so a kind that is not installed is forbidden too.
-            Fault::Forbidden(_) if !self.progress.known && self.is_not_installed().await => {
-                Fault::Absent
-            }
+            Fault::Forbidden(reason) if self.forbidden_means_absent(&reason).await => Fault::Absent,
             fault => fault,
         };
+
         match fault {
             Fault::Gone => {
                 tracing::debug!(kind = %self.kind, "the watch is too old; listing anew");
@@ -167,6 +161,19 @@ impl KindFollower {
         self.back_off().await;
     }
 
+    async fn forbidden_means_absent(&self, reason: &str) -> bool {
+        // The RBAC roles of current pickers do not grant the superseded kinds.
+        if self.is_dispensable() {
+            if self.progress.unknown_since.is_none() {
+                tracing::info!(kind = %self.kind, reason, "not granted; counts as not installed");
+            }
+            return true;
+        }
+
+        // Rights are checked first, so a kind that is not installed is forbidden too.
+        !self.progress.known && self.is_not_installed().await
+    }
+
     /// Whether the kind is superseded, has never been listed and was not explicitly configured.
     fn is_dispensable(&self) -> bool {
         let wanted = self.settings.pool_group == Some(PoolGroup::Experimental);
@@ -178,10 +185,14 @@ impl KindFollower {
         if self.kind == Kind::Pod {
             return false;
         }
+
         let client = self.api.clone().into_client();
         let kinds = client.list_api_group_resources(self.kind.api_version());
         match with_timeout(self.settings.answer_timeout, kinds).await {
-            Ok(all) => all.resources.iter().all(|it| it.name != self.kind.plural()),
+            Ok(group) => group
+                .resources
+                .iter()
+                .all(|resource| resource.name != self.kind.plural()),
             Err(fault) => matches!(fault, Fault::Absent),
         }
     }
@@ -199,28 +210,7 @@ impl KindFollower {
     }
 
     async fn list(&mut self) -> Result<(), Fault> {
-        let (mut objects, mut count) = (Vec::new(), 0);
-        let mut params = ListParams {
-            label_selector: self.labels.clone(),
-            field_selector: self.field_selector(),
-            limit: Some(PAGE_SIZE),
-            ..ListParams::default()
-        };
-        let version = loop {
-            let list = with_timeout(self.settings.answer_timeout, self.api.list(&params)).await?;
-            count += list.items.len();
-            if count > OBJECTS_MAX {
-                let reason = format!("more than {OBJECTS_MAX} objects; accepted: fewer");
-                return Err(Fault::Other(reason));
-            }
-            for object in &list.items {
-                objects.extend(self.read(object));
-            }
-            params.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
-            if params.continue_token.is_none() {
-                break list.metadata.resource_version.unwrap_or_default();
-            }
-        };
+        let (objects, version) = self.list_pages().await?;
         if version.is_empty() {
             return Err(Fault::Other("the list has no resourceVersion".to_owned()));
         }
@@ -230,12 +220,41 @@ impl KindFollower {
             unknown_since: None,
             known: true,
         };
+
         if objects.is_empty() && matches!(self.kind, Kind::Pool(_)) {
             let others = self.other_pools().await;
             self.send(KindChange::OtherPools(others)).await;
         }
         self.send(KindChange::Listed(objects)).await;
         Ok(())
+    }
+
+    /// The objects that concern the pool, and the resource version of the list.
+    async fn list_pages(&mut self) -> Result<(Vec<Object>, String), Fault> {
+        let mut params = ListParams {
+            label_selector: self.labels.clone(),
+            field_selector: self.field_selector(),
+            limit: Some(PAGE_SIZE),
+            ..ListParams::default()
+        };
+        let mut objects = Vec::new();
+        let mut count = 0;
+        loop {
+            let page = with_timeout(self.settings.answer_timeout, self.api.list(&params)).await?;
+            count += page.items.len();
+            if count > OBJECTS_MAX {
+                let reason = format!("more than {OBJECTS_MAX} objects; accepted: fewer");
+                return Err(Fault::Other(reason));
+            }
+            for object in &page.items {
+                objects.extend(self.read(object));
+            }
+
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok((objects, page.metadata.resource_version.unwrap_or_default()));
+            }
+        }
     }
 
     /// The names of the namespace's pools, for an error message. Empty if listing fails.
@@ -260,36 +279,48 @@ impl KindFollower {
         let starting = api.watch(&params, version);
         let mut events = pin!(with_timeout(self.settings.answer_timeout, starting).await?);
         self.send(KindChange::Connected).await;
-        let idle = self.settings.watch_timeout + WATCH_MARGIN;
+
         // The server ends the watch after its timeout. Longer silence means a dead connection.
-        while let Ok(event) = timeout(idle, events.try_next()).await {
-            let (object, exists) = match event.map_err(|error| fault(&error))? {
-                None => break,
-                Some(WatchEvent::Added(object) | WatchEvent::Modified(object)) => (object, true),
-                Some(WatchEvent::Deleted(object)) => (object, false),
-                Some(WatchEvent::Bookmark(mark)) => {
-                    self.progress.version = Some(mark.metadata.resource_version);
-                    continue;
-                }
-                Some(WatchEvent::Error(status)) => {
-                    self.progress.version = None;
-                    return Err(fault(&kube::Error::Api(status)));
-                }
+        let longest_silence = self.settings.watch_timeout + WATCH_MARGIN;
+        while let Ok(next) = timeout(longest_silence, events.try_next()).await {
+            let Some(event) = next.map_err(|error| fault(&error))? else {
+                break;
             };
-            if let Some(version) = &object.metadata.resource_version {
-                self.progress.version = Some(version.clone());
-            }
-            self.progress.failures = 0;
-            let read = self.read(&object).filter(|_| exists).map(Box::new);
-            let name = object.metadata.name.unwrap_or_default();
-            self.send(read.map_or(KindChange::Deleted(name), KindChange::Applied))
-                .await;
+            self.on_event(event).await?;
         }
+
         if begun.elapsed() < SHORT_WATCH {
             self.back_off().await;
         } else {
             self.progress.failures = 0;
         }
+        Ok(())
+    }
+
+    async fn on_event(&mut self, event: WatchEvent<DynamicObject>) -> Result<(), Fault> {
+        let (object, exists) = match event {
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, true),
+            WatchEvent::Deleted(object) => (object, false),
+            WatchEvent::Bookmark(bookmark) => {
+                self.progress.version = Some(bookmark.metadata.resource_version);
+                return Ok(());
+            }
+            WatchEvent::Error(status) => {
+                self.progress.version = None;
+                return Err(fault(&kube::Error::Api(status)));
+            }
+        };
+
+        if let Some(version) = &object.metadata.resource_version {
+            self.progress.version = Some(version.clone());
+        }
+        self.progress.failures = 0;
+
+        let change = match self.read(&object) {
+            Some(read) if exists => KindChange::Applied(Box::new(read)),
+            _ => KindChange::Deleted(object.metadata.name.unwrap_or_default()),
+        };
+        self.send(change).await;
         Ok(())
     }
 
@@ -306,6 +337,7 @@ impl KindFollower {
         if pool.is_some_and(|pool| pool != self.pool.name) {
             return None;
         }
+
         let mut read = read(self.kind, &self.pool.namespace, object);
         for ignored in &read.ignored {
             let is_new = self.unknown_fields.len() < UNKNOWN_FIELDS_MAX
@@ -314,6 +346,7 @@ impl KindFollower {
                 tracing::warn!(%ignored, "this version does not know it; ignored");
             }
         }
+
         Some(Object {
             read: read.resources.pop().ok_or(read.mistakes),
             name,
@@ -327,7 +360,8 @@ pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> Read 
     // Items of lists may lack their kind.
     value["apiVersion"] = kind.api_version().into();
     value["kind"] = kind.name().into();
-    let origin = Origin::Object {
+
+    let origin = ManifestOrigin::Object {
         kind: kind.name(),
         namespace: namespace.to_owned(),
         name: object.metadata.name.clone().unwrap_or_default(),

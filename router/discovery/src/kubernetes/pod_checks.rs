@@ -71,6 +71,7 @@ async fn check(pods: Api<DynamicObject>, gone: Departure) -> PodVerdict {
         }
         Err(_) => return PodVerdict::Unknown,
     };
+
     let pod = pod.and_then(|mut read| read.resources.pop());
     match pod.map(|pod| pod.spec) {
         Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => PodVerdict::Elsewhere,

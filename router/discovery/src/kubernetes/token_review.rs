@@ -1,10 +1,9 @@
 //! Identifies a client's token through the Kubernetes TokenReview API.
 
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
+use common_server::diagnosis::with_causes;
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::Api;
 use kube::api::PostParams;
-
-use common_server::diagnosis::with_causes;
 
 use super::{AccessError, client};
 
@@ -29,28 +28,39 @@ impl TokenReviewer {
     /// Why the token cannot be reviewed.
     pub async fn service_account(&self, token: String) -> Result<Option<String>, String> {
         for audience in [Some(AUDIENCE.to_owned()), None] {
-            let spec = TokenReviewSpec {
-                token: token.clone(),
-                audiences: audience.clone().map(|audience| vec![audience]),
-            };
-            let review = TokenReview {
-                spec,
-                ..Default::default()
-            };
-            let reviewed = self.0.create(&PostParams::default(), &review).await;
-            let status = reviewed.map_err(|error| with_causes(&error))?.status;
-            let status = status.unwrap_or_default();
+            let status = self.review(token.clone(), audience.clone()).await?;
+
             // An authenticator that knows no audiences ignores the one that was asked for.
             let valid_for = status.audiences.unwrap_or_default();
             let is_meant = audience.is_none_or(|audience| valid_for.contains(&audience));
             if is_meant && status.authenticated == Some(true) {
-                let name = status.user.and_then(|user| user.username);
-                let account = name
-                    .as_ref()
-                    .and_then(|it| it.strip_prefix(SERVICE_ACCOUNT));
-                return Ok(account.map(|account| account.replacen(':', "/", 1)));
+                let user_name = status.user.and_then(|user| user.username);
+                return Ok(user_name.as_deref().and_then(service_account_of));
             }
         }
         Ok(None)
     }
+
+    async fn review(
+        &self,
+        token: String,
+        audience: Option<String>,
+    ) -> Result<TokenReviewStatus, String> {
+        let review = TokenReview {
+            spec: TokenReviewSpec {
+                token,
+                audiences: audience.map(|audience| vec![audience]),
+            },
+            ..TokenReview::default()
+        };
+        match self.0.create(&PostParams::default(), &review).await {
+            Ok(reviewed) => Ok(reviewed.status.unwrap_or_default()),
+            Err(error) => Err(with_causes(&error)),
+        }
+    }
+}
+
+fn service_account_of(user_name: &str) -> Option<String> {
+    let account = user_name.strip_prefix(SERVICE_ACCOUNT)?;
+    Some(account.replacen(':', "/", 1))
 }

@@ -29,51 +29,64 @@ pub(crate) struct Document {
 pub(crate) fn documents(text: &str) -> Vec<Document> {
     if is_nested_too_deeply(text) {
         let reason = format!("more than {OPEN_BRACKETS_MAX} brackets are open at one place");
-        return vec![Document {
-            number: 1,
-            content: Err(reason),
-        }];
+        return vec![Document::unreadable(1, reason)];
     }
-    // YAML refuses the surrogate pairs that JSON has for emoji.
-    let (mut json, budget) = (serde_json::Deserializer::from_str(text), &Budget::default());
-    if let Ok(value @ Value::Object(_)) = (Bounded { budget }).deserialize(&mut json)
-        && json.end().is_ok()
-    {
+
+    // JSON has its own parser, because YAML refuses the surrogate pairs that JSON has for emoji.
+    match json_object(text) {
+        Some(object) => vec![Document::read(1, object)],
+        None => yaml_documents(text),
+    }
+}
+
+impl Document {
+    fn read(number: usize, value: Value) -> Self {
         let content = Ok(value);
-        return vec![Document { number: 1, content }];
+        Self { number, content }
     }
+
+    fn unreadable(number: usize, reason: String) -> Self {
+        let content = Err(reason);
+        Self { number, content }
+    }
+}
+
+fn json_object(text: &str) -> Option<Value> {
+    let mut json = serde_json::Deserializer::from_str(text);
+    let value = read_within_budget(&mut json).ok()?;
+    json.end().ok()?;
+    value.is_object().then_some(value)
+}
+
+fn yaml_documents(text: &str) -> Vec<Document> {
     let mut found = Vec::new();
     for (index, yaml) in serde_yaml_ng::Deserializer::from_str(text).enumerate() {
         let number = index + 1;
         if number > DOCUMENTS_MAX {
             let reason = format!("more than {DOCUMENTS_MAX} documents in one file; split the file");
-            found.push(Document {
-                number,
-                content: Err(reason),
-            });
+            found.push(Document::unreadable(number, reason));
             break;
         }
-        let budget = Budget::default();
-        match (Bounded { budget: &budget }).deserialize(yaml) {
+
+        match read_within_budget(yaml) {
             Ok(Value::Null) => {}
-            Ok(value) => found.push(Document {
-                number,
-                content: Ok(value),
-            }),
+            Ok(value) => found.push(Document::read(number, value)),
             Err(error) => {
                 let reason = match stray_characters(text) {
                     Some((line, saw)) => format!("{saw}, at line {line}"),
                     None => error.to_string(),
                 };
-                found.push(Document {
-                    number,
-                    content: Err(reason),
-                });
+                found.push(Document::unreadable(number, reason));
                 break;
             }
         }
     }
     found
+}
+
+fn read_within_budget<'de, D: Deserializer<'de>>(document: D) -> Result<Value, D::Error> {
+    let budget = &Budget::default();
+    Bounded { budget }.deserialize(document)
 }
 
 /// Also counts brackets in strings and comments: real manifests stay far below the limit.
@@ -109,17 +122,15 @@ impl Default for Budget {
 
 impl Budget {
     fn spend<E: Error>(&self, bytes: usize) -> Result<(), E> {
-        let (Some(nodes), Some(bytes)) = (
-            self.nodes.get().checked_sub(1),
-            self.bytes.get().checked_sub(bytes),
-        ) else {
+        if self.nodes.get() == 0 || self.bytes.get() < bytes {
             return Err(E::custom(format_args!(
                 "the document has more than {DOCUMENT_NODES_MAX} values or {DOCUMENT_BYTES_MAX} \
                  bytes of text (aliases count each time); split it"
             )));
-        };
-        self.nodes.set(nodes);
-        self.bytes.set(bytes);
+        }
+
+        self.nodes.set(self.nodes.get() - 1);
+        self.bytes.set(self.bytes.get() - bytes);
         Ok(())
     }
 }
@@ -192,6 +203,7 @@ impl<'de> Visitor<'de> for Bounded<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         self.budget.spend(0)?;
+
         let mut values = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             self.budget.spend(key.len())?;

@@ -6,8 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 
-use super::mistake::{Origin, quoted};
+use super::mistake::{ManifestOrigin, quoted};
 use super::node::{ManifestFields, ManifestNode};
+use crate::endpoint::PoolEndpoint;
 
 /// The most endpoints in one list.
 const ENDPOINTS_MAX: usize = 10_000;
@@ -44,6 +45,15 @@ impl EngineAddress {
             None => pool_ports.iter().copied().filter(is_active).collect(),
         }
     }
+
+    pub(super) fn endpoint(&self, port: u16) -> PoolEndpoint {
+        let address = SocketAddr::new(self.ip, port);
+        let name = self.name.clone().unwrap_or_else(|| address.to_string());
+        PoolEndpoint {
+            labels: self.labels.clone(),
+            ..PoolEndpoint::new(name, address)
+        }
+    }
 }
 
 pub(super) fn endpoint_list(spec: &mut ManifestFields<'_>) -> Vec<EngineAddress> {
@@ -69,25 +79,33 @@ fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
 
 fn address(node: &ManifestNode<'_>) -> Option<(IpAddr, Option<u16>)> {
     let text = node.text();
-    let with_port = text.parse::<SocketAddr>().ok().filter(|a| a.port() != 0);
-    let found = with_port.map(|address| (address.ip(), Some(address.port())));
-    let found = found.or_else(|| Some((text.parse().ok()?, None)));
-    if found.is_none() && !text.is_empty() {
+    if let Ok(address) = text.parse::<SocketAddr>()
+        && address.port() != 0
+    {
+        return Some((address.ip(), Some(address.port())));
+    }
+    if let Ok(ip) = text.parse() {
+        return Some((ip, None));
+    }
+
+    // An empty text stands for a mistake that has been reported.
+    if !text.is_empty() {
         node.expected("ip, ip:port or [ip]:port, as numbers");
     }
-    found
+    None
 }
 
 /// A pod's address. `None` before the pod has one and after it has terminated.
 pub(super) fn pod(
     name: String,
-    origin: &Origin,
+    origin: &ManifestOrigin,
     metadata: &mut ManifestFields<'_>,
     pod: &mut ManifestFields<'_>,
 ) -> Option<EngineAddress> {
     let is_terminating = metadata.optional("deletionTimestamp").present().is_some();
     let labels = metadata.optional("labels").labels();
     let active_ports = active_ports(&metadata.optional("annotations"));
+
     pod.optional("status").fields(|status| {
         status.allow_others();
         let mut text = |name| status.optional(name).value().and_then(Value::as_str);
@@ -97,36 +115,42 @@ pub(super) fn pod(
             status.optional("podIP").expected("an IPv4 or IPv6 address");
             return None;
         };
-        let conditions = status.optional("conditions");
-        let mut conditions = conditions
-            .value()
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten();
-        let condition = conditions.find(|condition| condition["type"] == "Ready");
-        // A pod in a file may omit the condition and then counts as ready.
-        let ready = match condition {
-            Some(condition) => condition["status"] == "True",
-            None => !matches!(origin, Origin::Object { .. }),
-        };
-        (!ended).then(|| EngineAddress {
+        if ended {
+            return None;
+        }
+
+        Some(EngineAddress {
             name: Some(name),
             ip: ip.to_canonical(),
             port: None,
             active_ports,
             labels,
-            ready: ready && !is_terminating,
+            ready: is_ready(&status.optional("conditions"), origin) && !is_terminating,
         })
     })
+}
+
+fn is_ready(conditions: &ManifestNode<'_>, origin: &ManifestOrigin) -> bool {
+    let conditions = conditions.value().and_then(Value::as_array);
+    let ready = conditions
+        .into_iter()
+        .flatten()
+        .find(|condition| condition["type"] == "Ready");
+    match ready {
+        Some(condition) => condition["status"] == "True",
+        // A pod in a file may omit the condition and then counts as ready.
+        None => !matches!(origin, ManifestOrigin::Object { .. }),
+    }
 }
 
 fn active_ports(annotations: &ManifestNode<'_>) -> Option<Vec<u16>> {
     let annotation = |name: &&str| annotations.value().and_then(|value| value.get(*name));
     let text = ACTIVE_PORTS.iter().find_map(annotation)?.as_str()?;
-    let ports = text.split(',').map(|port| port.trim().parse::<u16>());
-    let ports: Result<Vec<_>, _> = ports.collect();
+
+    let ports: Result<Vec<u16>, _> = text.split(',').map(|port| port.trim().parse()).collect();
     if ports.is_err() {
-        let (seen, names) = (quoted(text), ACTIVE_PORTS.join(" or "));
+        let seen = quoted(text);
+        let names = ACTIVE_PORTS.join(" or ");
         annotations.wrong(format!(
             "{names} is {seen}; accepted: ports, such as 8000,8001"
         ));

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Map, Value};
 
-use super::{Mistake, Origin, PoolChoice, documents, read_object, resolve};
+use super::{ManifestMistake, ManifestOrigin, PoolChoice, documents, read_object, resolve};
 
 const MANIFESTS: [&str; 5] = [
     include_str!("../../../../testdata/manifests/tracking.yaml"),
@@ -86,15 +86,15 @@ const KINDS: [(&str, &str); 9] = [
     ("v1", "List"),
 ];
 
-fn origin() -> Origin {
-    Origin::File {
+fn origin() -> ManifestOrigin {
+    ManifestOrigin::File {
         path: "hostile.yaml".into(),
         document: 1,
     }
 }
 
 /// Reads a value to the end: either it makes sense, or it has mistakes.
-fn read(value: &Value) -> (bool, Vec<Mistake>) {
+fn read(value: &Value) -> (bool, Vec<ManifestMistake>) {
     let read = read_object(value, origin(), "default");
     let mistakes = read.mistakes.clone();
     let understood = !read.resources.is_empty() || !read.skipped.is_empty();

@@ -1,3 +1,5 @@
+//! What is wrong in manifests, and where.
+
 use std::fmt;
 use std::path::PathBuf;
 
@@ -8,8 +10,8 @@ const QUOTED_BYTES: usize = 60;
 
 /// One thing that is wrong in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Mistake {
-    pub origin: Origin,
+pub struct ManifestMistake {
+    pub origin: ManifestOrigin,
     /// The field, as a JSON path from the manifest's root (empty for the whole manifest).
     pub path: String,
     /// What is wrong, and what is accepted.
@@ -18,7 +20,7 @@ pub struct Mistake {
 
 /// Where a manifest comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Origin {
+pub enum ManifestOrigin {
     /// A file, or a folder that should hold files.
     File {
         /// Its path as it was given, or the folder's and the file's name.
@@ -36,7 +38,7 @@ pub enum Origin {
     Settings,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ManifestOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File { path, document: 0 } => write!(f, "{}", path.display()),
@@ -53,17 +55,17 @@ impl fmt::Display for Origin {
     }
 }
 
-impl Mistake {
+impl ManifestMistake {
     pub(crate) fn of_settings(path: &str, reason: impl Into<String>) -> Self {
         Self {
-            origin: Origin::Settings,
+            origin: ManifestOrigin::Settings,
             path: path.to_owned(),
             reason: reason.into(),
         }
     }
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for ManifestMistake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.path.is_empty() {
             write!(f, "{}: {}", self.origin, self.reason)
@@ -75,14 +77,14 @@ impl fmt::Display for Mistake {
 
 /// Everything that is wrong in a set of manifests; never empty.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Mistakes {
-    listed: Vec<Mistake>,
+pub struct ManifestMistakes {
+    listed: Vec<ManifestMistake>,
     unlisted: usize,
 }
 
-impl Mistakes {
+impl ManifestMistakes {
     /// `None` if there are none.
-    pub(crate) fn of(mut mistakes: Vec<Mistake>) -> Option<Self> {
+    pub(crate) fn of(mut mistakes: Vec<ManifestMistake>) -> Option<Self> {
         if mistakes.is_empty() {
             return None;
         }
@@ -97,10 +99,10 @@ impl Mistakes {
     /// The mistake for valid manifests that contain no pool.
     pub(crate) fn no_pool() -> Self {
         let reason = "no InferencePool in the manifests";
-        Self::one(Mistake::of_settings("pool", reason))
+        Self::one(ManifestMistake::of_settings("pool", reason))
     }
 
-    pub(crate) fn one(mistake: Mistake) -> Self {
+    pub(crate) fn one(mistake: ManifestMistake) -> Self {
         Self {
             listed: vec![mistake],
             unlisted: 0,
@@ -108,13 +110,13 @@ impl Mistakes {
     }
 
     /// Like [`of`](Self::of), but an empty list becomes [`no_pool`](Self::no_pool).
-    pub(crate) fn some(mistakes: Vec<Mistake>) -> Self {
+    pub(crate) fn some(mistakes: Vec<ManifestMistake>) -> Self {
         Self::of(mistakes).unwrap_or_else(Self::no_pool)
     }
 
     /// The first hundred mistakes, in the order of the manifests.
     #[must_use]
-    pub fn listed(&self) -> &[Mistake] {
+    pub fn listed(&self) -> &[ManifestMistake] {
         &self.listed
     }
 
@@ -125,7 +127,7 @@ impl Mistakes {
     }
 }
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ManifestMistakes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, mistake) in self.listed.iter().enumerate() {
             if position > 0 {
@@ -145,6 +147,7 @@ pub(super) fn quoted(text: &str) -> String {
     if text.len() <= QUOTED_BYTES {
         return format!("{text:?}");
     }
+
     let mut end = QUOTED_BYTES;
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -11,14 +11,14 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
 
-use super::mistake::{Mistake, Origin, quoted};
+use super::mistake::{ManifestMistake, ManifestOrigin, quoted};
 
 /// Collects what is wrong in one document.
 pub(super) struct DocumentMistakes {
-    pub(super) origin: Origin,
-    pub(super) mistakes: RefCell<Vec<Mistake>>,
+    pub(super) origin: ManifestOrigin,
+    pub(super) mistakes: RefCell<Vec<ManifestMistake>>,
     /// Unknown fields and values in an object from an API server.
-    pub(super) ignored: RefCell<Vec<Mistake>>,
+    pub(super) ignored: RefCell<Vec<ManifestMistake>>,
 }
 
 /// A value and its path in the document.
@@ -48,7 +48,7 @@ impl<'v> ManifestNode<'v> {
         }
     }
 
-    fn at(&self, value: Option<&'v Value>, path: String) -> Self {
+    fn child(&self, value: Option<&'v Value>, path: String) -> Self {
         Self {
             value,
             path,
@@ -77,7 +77,7 @@ impl<'v> ManifestNode<'v> {
     /// Reports an unknown field or value: a mistake in a file, only logged for an API server's
     /// object.
     pub(super) fn unknown(&self, reason: impl Into<String>) {
-        if matches!(self.report.origin, Origin::Object { .. }) {
+        if matches!(self.report.origin, ManifestOrigin::Object { .. }) {
             let ignored = self.mistake(reason.into());
             self.report.ignored.borrow_mut().push(ignored);
         } else {
@@ -85,8 +85,8 @@ impl<'v> ManifestNode<'v> {
         }
     }
 
-    fn mistake(&self, reason: String) -> Mistake {
-        Mistake {
+    fn mistake(&self, reason: String) -> ManifestMistake {
+        ManifestMistake {
             origin: self.report.origin.clone(),
             path: self.path.clone(),
             reason,
@@ -117,6 +117,7 @@ impl<'v> ManifestNode<'v> {
         if map.is_none() {
             self.expected("an object");
         }
+
         let mut fields = ManifestFields {
             map,
             node: self.clone(),
@@ -140,7 +141,8 @@ impl<'v> ManifestNode<'v> {
             self.wrong(format!("{count} items; accepted: at most {limit}"));
             return Vec::new();
         }
-        let item = |(index, value)| self.at(Some(value), format!("{}[{index}]", self.path));
+
+        let item = |(index, value)| self.child(Some(value), format!("{}[{index}]", self.path));
         items.iter().enumerate().map(item).collect()
     }
 
@@ -156,13 +158,17 @@ impl<'v> ManifestNode<'v> {
 
     /// An integer within `range`. Returns the start of the range after a mistake.
     pub(super) fn number<N: TryFrom<i64> + Copy + Into<i64>>(&self, range: RangeInclusive<N>) -> N {
-        let (min, max): (i64, i64) = ((*range.start()).into(), (*range.end()).into());
-        let number = self.value.and_then(Value::as_i64);
-        let number = number.filter(|number| (min..=max).contains(number));
-        number.and_then(|n| N::try_from(n).ok()).unwrap_or_else(|| {
-            self.expected(&format!("a whole number from {min} to {max}"));
-            *range.start()
-        })
+        let min: i64 = (*range.start()).into();
+        let max: i64 = (*range.end()).into();
+        if let Some(number) = self.value.and_then(Value::as_i64)
+            && (min..=max).contains(&number)
+            && let Ok(number) = N::try_from(number)
+        {
+            return number;
+        }
+
+        self.expected(&format!("a whole number from {min} to {max}"));
+        *range.start()
     }
 
     pub(super) fn port(&self) -> u16 {
@@ -172,14 +178,13 @@ impl<'v> ManifestNode<'v> {
     /// One of `accepted`. Returns the first if the value is absent or wrong.
     pub(super) fn choice<T: Copy>(&self, accepted: &[(&str, T)]) -> T {
         let text = self.value.and_then(Value::as_str);
-        let found = accepted.iter().find(|(name, _)| Some(*name) == text);
-        found
-            .unwrap_or_else(|| {
-                let names: Vec<&str> = accepted.iter().map(|(name, _)| *name).collect();
-                self.expected(&names.join(", "));
-                &accepted[0]
-            })
-            .1
+        if let Some((_, chosen)) = accepted.iter().find(|(name, _)| Some(*name) == text) {
+            return *chosen;
+        }
+
+        let names: Vec<&str> = accepted.iter().map(|(name, _)| *name).collect();
+        self.expected(&names.join(", "));
+        accepted[0].1
     }
 
     /// Validates an optional value that the picker does not use.
@@ -196,14 +201,17 @@ impl<'v> ManifestNode<'v> {
             self.expected("an object of texts");
             return BTreeMap::new();
         };
-        let label = |(key, value): (&String, &'v Value)| {
-            let node = self.at(Some(value), joined(&self.path, key));
-            if !value.is_string() {
+
+        let mut labels = BTreeMap::new();
+        for (key, value) in map {
+            if let Value::String(text) = value {
+                labels.insert(key.clone(), text.clone());
+            } else {
+                let node = self.child(Some(value), joined(&self.path, key));
                 node.expected("a text (put numbers and true/false into quotes)");
             }
-            Some((key.clone(), value.as_str()?.to_owned()))
-        };
-        map.iter().filter_map(label).collect()
+        }
+        labels
     }
 }
 
@@ -211,9 +219,11 @@ impl<'v> ManifestFields<'v> {
     /// A field that may be absent; null means absent.
     pub(super) fn optional(&mut self, name: &'static str) -> ManifestNode<'v> {
         self.known.push(name);
-        let value = self.map.and_then(|map| map.get(name));
-        let value = value.filter(|value| !value.is_null());
-        self.node.at(value, joined(&self.node.path, name))
+        let value = self
+            .map
+            .and_then(|map| map.get(name))
+            .filter(|value| !value.is_null());
+        self.node.child(value, joined(&self.node.path, name))
     }
 
     pub(super) fn required(&mut self, name: &'static str) -> ManifestNode<'v> {
@@ -229,6 +239,8 @@ impl<'v> ManifestFields<'v> {
         if let Some(found) = self.optional(name).present() {
             found.wrong(reason);
         }
+
+        // The field must not be listed among the accepted ones.
         self.known.pop();
         self.refused.push(name);
     }
@@ -238,13 +250,17 @@ impl<'v> ManifestFields<'v> {
         self.others_allowed = true;
     }
 
+    /// Reports the fields that the code has not asked for.
     fn finish(mut self) {
+        if self.others_allowed {
+            return;
+        }
+
         self.known.sort_unstable();
-        let map = self.map.filter(|_| !self.others_allowed);
-        for key in map.into_iter().flat_map(Map::keys) {
+        for key in self.map.into_iter().flat_map(Map::keys) {
             if !self.known.contains(&key.as_str()) && !self.refused.contains(&key.as_str()) {
                 let accepted = self.known.join(", ");
-                let node = self.node.at(None, joined(&self.node.path, key));
+                let node = self.node.child(None, joined(&self.node.path, key));
                 node.unknown(format!("unknown field; accepted: {accepted}"));
             }
         }
@@ -253,11 +269,13 @@ impl<'v> ManifestFields<'v> {
 
 /// `path.key`, or `path["key"]` where the key would not read as a name.
 fn joined(path: &str, key: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let is_name = !key.is_empty() && key.chars().all(plain);
-    match (path.is_empty(), is_name) {
-        (true, true) => key.to_owned(),
-        (false, true) => format!("{path}.{key}"),
-        (_, false) => format!("{path}[{}]", quoted(key)),
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    let is_name = !key.is_empty() && key.bytes().all(is_plain);
+    if !is_name {
+        format!("{path}[{}]", quoted(key))
+    } else if path.is_empty() {
+        key.to_owned()
+    } else {
+        format!("{path}.{key}")
     }
 }

@@ -89,9 +89,11 @@ pub enum PickerConfigError {
 impl PickerConfig {
     /// Reads the first YAML or JSON document of a text.
     pub fn read(text: &str) -> Result<Self, PickerConfigError> {
-        let document = documents(text).into_iter().next();
-        let config = document.map_or_else(|| Err("empty".to_owned()), |first| first.content);
-        let config = config.map_err(PickerConfigError::Unreadable)?;
+        let Some(document) = documents(text).into_iter().next() else {
+            return Err(PickerConfigError::Unreadable("empty".to_owned()));
+        };
+        let config = document.content.map_err(PickerConfigError::Unreadable)?;
+
         let kind = text_of(&config["kind"]);
         if kind != "EndpointPickerConfig" {
             return Err(PickerConfigError::OtherKind(quoted(kind)));
@@ -101,63 +103,92 @@ impl PickerConfig {
             let section = "dataLayer.discovery".to_owned();
             return Err(PickerConfigError::OtherEndpoints(section));
         }
+
         let mut read = Self::default();
-        read.read_thresholds(&config["saturationDetector"]);
         let sections = config.as_object().into_iter().flat_map(|map| map.keys());
         let unknown = sections.filter(|name| !SECTIONS.contains(&name.as_str()));
         read.ignored.extend(unknown.cloned());
-        for feature in items(&config["featureGates"]).map(text_of) {
-            match feature.split_once('=').unwrap_or((feature, "true")) {
-                (FLOW_CONTROL, "true") => read.flow_control = true,
-                (FLOW_CONTROL, "false") => read.flow_control = false,
-                _ => drop(read.ignored.insert(feature.to_owned())),
-            }
+
+        read.read_thresholds(&config["saturationDetector"]);
+        read.read_features(&config["featureGates"]);
+        for plugin in items(&config["plugins"]) {
+            read.read_plugin(plugin);
         }
-        read.read_plugins(&config)?;
+        read.by_load = scores_by_load_alone(&config)?;
+        if has_weights(&config) {
+            read.ignored.insert("weight".to_owned());
+        }
         Ok(read)
     }
 
-    fn read_plugins(&mut self, config: &Value) -> Result<(), PickerConfigError> {
-        let (mut scores, mut by_prefix) = (false, false);
-        for plugin in items(&config["plugins"]) {
-            let kind = text_of(&plugin["type"]);
-            if kind == DETECTOR {
-                self.read_thresholds(&plugin["parameters"]);
-            } else if kind == PREFILL_DECIDER {
-                let tokens = plugin["parameters"]["nonCachedTokens"].as_u64();
-                let tokens = u32::try_from(tokens.unwrap_or(0));
-                self.prefill_threshold = Some(tokens.unwrap_or(u32::MAX));
-            } else if kind == ALWAYS_DECIDER {
-                self.always_prefill = true;
-            } else if !HAVE_COUNTERPARTS.contains(&kind) {
-                self.ignored.insert(kind.to_owned());
-            }
-            let name = plugin["name"].as_str().unwrap_or(kind);
-            if chooses_answering_endpoints(config, name) {
-                if SELECTORS.contains(&kind) {
-                    return Err(PickerConfigError::OtherEndpoints(format!("plugin {name}")));
+    fn read_features(&mut self, features: &Value) {
+        for feature in items(features).map(text_of) {
+            match feature.split_once('=').unwrap_or((feature, "true")) {
+                (FLOW_CONTROL, "true") => self.flow_control = true,
+                (FLOW_CONTROL, "false") => self.flow_control = false,
+                _ => {
+                    self.ignored.insert(feature.to_owned());
                 }
-                scores |= kind.ends_with("-scorer");
-                by_prefix |= kind.contains("prefix") || kind.contains("session");
             }
         }
-        self.by_load = scores && !by_prefix;
-        let profiles = items(&config["schedulingProfiles"]);
-        let mut used = profiles.flat_map(|profile| items(&profile["plugins"]));
-        if used.any(|plugin| !plugin["weight"].is_null()) {
-            self.ignored.insert("weight".to_owned());
-        }
-        Ok(())
     }
 
-    fn read_thresholds(&mut self, from: &Value) {
-        let waiting = from["queueDepthThreshold"].as_u64();
-        let waiting = waiting.and_then(|waiting| u32::try_from(waiting).ok());
-        self.saturated_waiting = waiting.or(self.saturated_waiting);
-        let usage = from["kvCacheUtilThreshold"].as_f64();
-        let usage = usage.filter(|usage| (0.0..=1.0).contains(usage));
-        self.saturated_kv_usage = usage.or(self.saturated_kv_usage);
+    fn read_plugin(&mut self, plugin: &Value) {
+        let parameters = &plugin["parameters"];
+        match text_of(&plugin["type"]) {
+            DETECTOR => self.read_thresholds(parameters),
+            PREFILL_DECIDER => {
+                let tokens = parameters["nonCachedTokens"].as_u64().unwrap_or(0);
+                self.prefill_threshold = Some(u32::try_from(tokens).unwrap_or(u32::MAX));
+            }
+            ALWAYS_DECIDER => self.always_prefill = true,
+            kind if HAVE_COUNTERPARTS.contains(&kind) => {}
+            kind => {
+                self.ignored.insert(kind.to_owned());
+            }
+        }
     }
+
+    /// Values outside their range are left out.
+    fn read_thresholds(&mut self, section: &Value) {
+        if let Some(waiting) = section["queueDepthThreshold"].as_u64()
+            && let Ok(waiting) = u32::try_from(waiting)
+        {
+            self.saturated_waiting = Some(waiting);
+        }
+        if let Some(usage) = section["kvCacheUtilThreshold"].as_f64()
+            && (0.0..=1.0).contains(&usage)
+        {
+            self.saturated_kv_usage = Some(usage);
+        }
+    }
+}
+
+/// Whether plugins score the answering endpoints, but by neither prefix nor session. A plugin that
+/// selects among these endpoints is an error.
+fn scores_by_load_alone(config: &Value) -> Result<bool, PickerConfigError> {
+    let mut scores = false;
+    let mut by_prefix = false;
+    for plugin in items(&config["plugins"]) {
+        let kind = text_of(&plugin["type"]);
+        let name = plugin["name"].as_str().unwrap_or(kind);
+        if !chooses_answering_endpoints(config, name) {
+            continue;
+        }
+
+        if SELECTORS.contains(&kind) {
+            return Err(PickerConfigError::OtherEndpoints(format!("plugin {name}")));
+        }
+        scores |= kind.ends_with("-scorer");
+        by_prefix |= kind.contains("prefix") || kind.contains("session");
+    }
+    Ok(scores && !by_prefix)
+}
+
+fn has_weights(config: &Value) -> bool {
+    items(&config["schedulingProfiles"])
+        .flat_map(|profile| items(&profile["plugins"]))
+        .any(|plugin| !plugin["weight"].is_null())
 }
 
 /// Whether a plugin helps to choose the endpoint that answers the client. The `prefill` and

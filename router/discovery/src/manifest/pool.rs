@@ -68,6 +68,16 @@ pub(crate) struct PoolChoice {
     pub(crate) namespace: Option<String>,
 }
 
+impl PoolChoice {
+    pub(super) fn matches(&self, pool: &ResourceName) -> bool {
+        self.name.as_ref().is_none_or(|name| *name == pool.name)
+            && self
+                .namespace
+                .as_ref()
+                .is_none_or(|namespace| *namespace == pool.namespace)
+    }
+}
+
 pub(super) fn inference_pool(
     group: PoolGroup,
     name: ResourceName,
@@ -84,8 +94,10 @@ pub(super) fn inference_pool(
                 let port = picker.optional("port");
                 port.fields(|port| port.required("number").port());
             });
-            let selector = spec.required("selector");
-            let selector = selector.fields(|selector| labels(&selector.required("matchLabels")));
+
+            let selector = spec
+                .required("selector")
+                .fields(|selector| labels(&selector.required("matchLabels")));
             (selector, ports(&spec.required("targetPorts")))
         }
         PoolGroup::Experimental => {
@@ -93,10 +105,12 @@ pub(super) fn inference_pool(
                 check_picker(picker);
                 picker.optional("portNumber").port();
             });
+
             let port = spec.required("targetPortNumber").port();
             (labels(&spec.required("selector")), vec![port])
         }
     };
+
     InferencePool {
         name,
         group,
@@ -121,22 +135,17 @@ fn check_picker(picker: &mut ManifestFields<'_>) {
 }
 
 fn labels(node: &ManifestNode<'_>) -> BTreeMap<String, String> {
-    if node
-        .value()
-        .is_some_and(|value| *value == Value::Object(serde_json::Map::new()))
-    {
+    if matches!(node.value(), Some(Value::Object(labels)) if labels.is_empty()) {
         node.wrong("empty: it would select every pod of the namespace; accepted: labels");
     }
     node.labels()
 }
 
 fn ports(node: &ManifestNode<'_>) -> Vec<u16> {
-    if node
-        .value()
-        .is_some_and(|value| *value == Value::Array(Vec::new()))
-    {
+    if matches!(node.value(), Some(Value::Array(ports)) if ports.is_empty()) {
         node.wrong(format!("no ports; accepted: 1 to {PORTS_MAX}"));
     }
+
     let mut ports = Vec::new();
     for item in node.items(PORTS_MAX) {
         let number = item.fields(|port| port.required("number"));
@@ -150,15 +159,12 @@ fn ports(node: &ManifestNode<'_>) -> Vec<u16> {
 }
 
 fn annotated_strategy(annotations: &ManifestNode<'_>) -> Option<Strategy> {
-    let value = annotations
-        .value()
-        .and_then(|value| value.get(STRATEGY_ANNOTATION));
-    match value.map(|value| value.as_str().unwrap_or_default()) {
-        None => None,
+    let value = annotations.value()?.get(STRATEGY_ANNOTATION)?;
+    match value.as_str() {
         Some("DEFAULT") => Some(Strategy::LoadOnly),
         Some("PREFIX_CACHE") => Some(Strategy::Estimated(EstimatedRouting::default())),
-        Some(_) => {
-            let seen = quoted(&value.map(Value::to_string).unwrap_or_default());
+        _ => {
+            let seen = quoted(&value.to_string());
             annotations.wrong(format!(
                 "{STRATEGY_ANNOTATION} is {seen}; accepted: PREFIX_CACHE, DEFAULT"
             ));

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::mistake::Origin;
+use super::mistake::ManifestOrigin;
 use super::node::{ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup};
 
@@ -14,7 +14,7 @@ const ITEMS_MAX: usize = 256;
 pub(crate) struct PoolReferences {
     /// Each with its group; `None` stands for any group.
     named: Vec<(String, Option<PoolGroup>)>,
-    /// A selected pool meets all. None selects no pool.
+    /// A selected pool meets all requirements. An empty list selects no pool.
     selector: Vec<Requirement>,
 }
 
@@ -24,6 +24,18 @@ struct Requirement {
     /// `None`: any value.
     values: Option<Vec<String>>,
     is_negated: bool,
+}
+
+impl Requirement {
+    fn is_met_by(&self, pool: &InferencePool) -> bool {
+        let is_accepted = |value| {
+            self.values
+                .as_ref()
+                .is_none_or(|values| values.contains(value))
+        };
+        let has_label = pool.labels.get(&self.label).is_some_and(is_accepted);
+        has_label != self.is_negated
+    }
 }
 
 impl PoolReferences {
@@ -38,13 +50,14 @@ impl PoolReferences {
     /// `v1` shows none for an objective that was written with `poolRef`.
     pub(super) fn of_objective(spec: &mut ManifestFields<'_>) -> Self {
         let one = spec.optional("poolRef");
-        let is_file = !matches!(one.report().origin, Origin::Object { .. });
         let more = spec.optional("poolRefs").items(ITEMS_MAX);
         let named = one.clone().present().into_iter().chain(more);
         let pools = Self {
             named: named.map(|node| reference(&node)).collect(),
             selector: spec.optional("poolSelector").fields(selector),
         };
+
+        let is_file = !matches!(one.report().origin, ManifestOrigin::Object { .. });
         if is_file && pools == Self::default() {
             one.wrong("missing; accepted: poolRef, poolRefs, or a poolSelector with labels");
         }
@@ -55,11 +68,7 @@ impl PoolReferences {
         let is_named = self.named.iter().any(|(name, group)| {
             *name == pool.name.name && group.is_none_or(|group| group == pool.group)
         });
-        let is_met = |required: &Requirement| {
-            let (value, values) = (pool.labels.get(&required.label), &required.values);
-            let has = value.is_some_and(|it| values.as_ref().is_none_or(|all| all.contains(it)));
-            has != required.is_negated
-        };
+        let is_met = |requirement: &Requirement| requirement.is_met_by(pool);
         is_named || (self.selects() && self.selector.iter().all(is_met))
     }
 
@@ -79,15 +88,18 @@ fn reference(node: &ManifestNode<'_>) -> (String, Option<PoolGroup>) {
 }
 
 fn selector(fields: &mut ManifestFields<'_>) -> Vec<Requirement> {
-    let labels = fields.optional("matchLabels").labels().into_iter();
-    let labels = labels.map(|(label, value)| Requirement {
-        label,
-        values: Some(vec![value]),
-        is_negated: false,
-    });
-    let expressions = fields.optional("matchExpressions").items(ITEMS_MAX);
-    let expressions = expressions.iter().map(|node| node.fields(expression));
-    labels.chain(expressions).collect()
+    let mut requirements = Vec::new();
+    for (label, value) in fields.optional("matchLabels").labels() {
+        requirements.push(Requirement {
+            label,
+            values: Some(vec![value]),
+            is_negated: false,
+        });
+    }
+    for node in fields.optional("matchExpressions").items(ITEMS_MAX) {
+        requirements.push(node.fields(expression));
+    }
+    requirements
 }
 
 fn expression(fields: &mut ManifestFields<'_>) -> Requirement {
@@ -100,7 +112,7 @@ fn expression(fields: &mut ManifestFields<'_>) -> Requirement {
     let values = fields.optional("values").items(ITEMS_MAX);
     Requirement {
         label: fields.required("key").text().to_owned(),
-        values: has_values.then(|| values.iter().map(|it| it.text().to_owned()).collect()),
+        values: has_values.then(|| values.iter().map(|value| value.text().to_owned()).collect()),
         is_negated,
     }
 }

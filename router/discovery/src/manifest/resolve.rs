@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::mistake::Mistake;
+use super::mistake::ManifestMistake;
 use super::pool::{InferencePool, PoolChoice};
-use super::resource::{Kind, Resource, ResourceName, RouterGroup, Spec};
+use super::resource::{Kind, Resource, RouterGroup, Spec};
 use super::routing::RewriteRule;
 use crate::endpoint::PoolEndpoint;
 use crate::view::{ModelRule, PoolView, Strategy};
@@ -37,14 +37,19 @@ pub(crate) struct FoundEndpoint<'r> {
 pub(crate) struct Resolved {
     pub(crate) pool: String,
     pub(crate) rules: PoolRules,
-    /// Each endpoint, and whether it is ready.
-    pub(crate) endpoints: BTreeMap<SocketAddr, (Arc<PoolEndpoint>, bool)>,
+    pub(crate) endpoints: BTreeMap<SocketAddr, ResolvedEndpoint>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ResolvedEndpoint {
+    pub(crate) endpoint: Arc<PoolEndpoint>,
+    pub(crate) ready: bool,
 }
 
 impl Resolved {
     /// `strategy` applies if the pool's manifests set none.
     pub(crate) fn view(&self, synced: bool, strategy: &Strategy) -> PoolView {
-        let ready = self.endpoints.values().filter(|(_, ready)| *ready);
+        let ready = self.endpoints.values().filter(|resolved| resolved.ready);
         let view = PoolView {
             pool: self.pool.clone(),
             synced,
@@ -53,13 +58,13 @@ impl Resolved {
             objectives: self.rules.objectives.clone(),
             ..PoolView::default()
         };
-        view.with_endpoints(ready.map(|(endpoint, _)| Arc::clone(endpoint)))
+        view.with_endpoints(ready.map(|resolved| Arc::clone(&resolved.endpoint)))
     }
 
     /// The address and name of every endpoint, ready or not.
     pub(crate) fn present(&self) -> impl Iterator<Item = (SocketAddr, &str)> {
         let endpoints = self.endpoints.iter();
-        endpoints.map(|(address, (endpoint, _))| (*address, endpoint.name.as_str()))
+        endpoints.map(|(address, resolved)| (*address, resolved.endpoint.name.as_str()))
     }
 }
 
@@ -67,13 +72,16 @@ impl Resolved {
 pub(crate) fn rules_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
-) -> Result<PoolRules, Vec<Mistake>> {
+) -> Result<PoolRules, Vec<ManifestMistake>> {
     let mut rules = PoolRules {
         strategy: pool.strategy.clone(),
         ..PoolRules::default()
     };
-    let (mut policy, mut models, mut rewrites) = (None, BTreeMap::new(), Vec::new());
+    let mut policy = None;
+    let mut models = BTreeMap::new();
+    let mut rewrites = Vec::new();
     let mut mistakes = Vec::new();
+
     for resource in resources
         .into_iter()
         .filter(|resource| resource.refers_to(pool))
@@ -116,15 +124,15 @@ pub(crate) fn rules_of<'r>(
             Spec::Pool(_) | Spec::Endpoints(_) | Spec::Pod(_) => {}
         }
     }
-    rewrites.sort_by_key(|(kind, created, _)| (*kind, *created));
-    rewrite(
-        &mut rules.models,
-        rewrites.iter().flat_map(|(.., rules)| *rules),
-    );
-    match mistakes.is_empty() {
-        true => Ok(rules),
-        false => Err(mistakes),
+    if !mistakes.is_empty() {
+        return Err(mistakes);
     }
+
+    // The rewrites of llm-d's group come first, and within a group the older ones.
+    rewrites.sort_by_key(|(kind, created, _)| (*kind, *created));
+    let rewrite_rules = rewrites.iter().flat_map(|(.., rules)| *rules);
+    rewrite(&mut rules.models, rewrite_rules);
+    Ok(rules)
 }
 
 /// Applies rewrite rules. The first rule for a model wins, and overrides its InferenceModel.
@@ -157,25 +165,20 @@ pub(crate) fn endpoints_of<'r>(
             }
             _ => &[],
         };
+
         for (index, engine) in engines.iter().enumerate() {
             let path = match resource.kind {
                 Kind::Pod => "status.podIP".to_owned(),
                 _ => format!("spec.endpoints[{index}]"),
             };
-            let ports = engine.ports(&pool.ports).into_iter();
-            found.extend(ports.map(|port| {
-                let address = SocketAddr::new(engine.ip, port);
-                let name = engine.name.clone().unwrap_or_else(|| address.to_string());
-                FoundEndpoint {
-                    endpoint: PoolEndpoint {
-                        labels: engine.labels.clone(),
-                        ..PoolEndpoint::new(name, address)
-                    },
+            for port in engine.ports(&pool.ports) {
+                found.push(FoundEndpoint {
+                    endpoint: engine.endpoint(port),
                     ready: engine.ready,
                     resource,
                     path: path.clone(),
-                }
-            }));
+                });
+            }
         }
     }
     found
@@ -187,57 +190,77 @@ pub(crate) fn resolve(
     resources: &[Resource],
     all_pools_read: bool,
     choice: &PoolChoice,
-    mistakes: &mut Vec<Mistake>,
+    mistakes: &mut Vec<ManifestMistake>,
 ) -> Option<Resolved> {
-    let pools = resources
-        .iter()
-        .filter_map(|resource| match &resource.spec {
-            Spec::Pool(pool) => Some(pool),
-            _ => None,
-        });
-    let pools: Vec<&InferencePool> = pools.collect();
+    let mut pools = Vec::new();
+    for resource in resources {
+        if let Spec::Pool(pool) = &resource.spec {
+            pools.push(pool);
+        }
+    }
+
     check_names(resources, mistakes);
     if all_pools_read {
         check_references(resources, &pools, mistakes);
     }
-    let mut rules = Vec::new();
+
+    let mut rules_by_pool = Vec::new();
     for pool in &pools {
         match rules_of(pool, resources) {
-            Ok(found) => rules.push((*pool, found)),
-            Err(found) => mistakes.extend(found),
+            Ok(rules) => rules_by_pool.push((*pool, rules)),
+            Err(conflicts) => mistakes.extend(conflicts),
         }
     }
-    let pool = choose(&pools, all_pools_read, choice, mistakes)?;
-    let mut endpoints: BTreeMap<SocketAddr, (Arc<PoolEndpoint>, bool)> = BTreeMap::new();
-    for found in endpoints_of(pool, resources) {
-        let address = found.endpoint.address;
-        if let Some((other, _)) = endpoints.get(&address) {
-            let reason = format!("{address} is already the endpoint {:?}", other.name);
-            mistakes.push(found.resource.mistake(found.path, reason));
-        } else {
-            endpoints.insert(address, (Arc::new(found.endpoint), found.ready));
-        }
-    }
-    if endpoints.len() > ENDPOINTS_MAX {
-        let count = endpoints.len();
-        let reason = format!("{count} endpoints; accepted: at most {ENDPOINTS_MAX}");
-        mistakes.push(Mistake::of_settings("endpoints", reason));
-    }
-    let (_, rules) = rules.into_iter().find(|(of, _)| *of == pool)?;
+
+    let chosen = choose(&pools, all_pools_read, choice, mistakes)?;
+    let endpoints = distinct_endpoints(chosen, resources, mistakes);
+    let (_, rules) = rules_by_pool
+        .into_iter()
+        .find(|(pool, _)| *pool == chosen)?;
     Some(Resolved {
-        pool: pool.name.to_string(),
+        pool: chosen.name.to_string(),
         rules,
         endpoints,
     })
 }
 
-fn check_names(resources: &[Resource], mistakes: &mut Vec<Mistake>) {
+/// The pool's endpoints. An address that comes twice is a mistake.
+fn distinct_endpoints(
+    pool: &InferencePool,
+    resources: &[Resource],
+    mistakes: &mut Vec<ManifestMistake>,
+) -> BTreeMap<SocketAddr, ResolvedEndpoint> {
+    let mut endpoints = BTreeMap::<_, ResolvedEndpoint>::new();
+    for found in endpoints_of(pool, resources) {
+        let address = found.endpoint.address;
+        if let Some(other) = endpoints.get(&address) {
+            let reason = format!(
+                "{address} is already the endpoint {:?}",
+                other.endpoint.name
+            );
+            mistakes.push(found.resource.mistake(found.path, reason));
+        } else {
+            let endpoint = Arc::new(found.endpoint);
+            let ready = found.ready;
+            endpoints.insert(address, ResolvedEndpoint { endpoint, ready });
+        }
+    }
+
+    if endpoints.len() > ENDPOINTS_MAX {
+        let count = endpoints.len();
+        let reason = format!("{count} endpoints; accepted: at most {ENDPOINTS_MAX}");
+        mistakes.push(ManifestMistake::of_settings("endpoints", reason));
+    }
+    endpoints
+}
+
+fn check_names(resources: &[Resource], mistakes: &mut Vec<ManifestMistake>) {
     let mut seen = BTreeMap::new();
     for resource in resources
         .iter()
         .filter(|resource| resource.kind != Kind::Pod)
     {
-        let (kind, name) = (resource.kind, &resource.name);
+        let Resource { kind, name, .. } = resource;
         if let Some(first) = seen.insert((kind, name), &resource.origin) {
             let reason = format!("{} {name} is there already, in {first}", kind.name());
             mistakes.push(resource.mistake("metadata.name", reason));
@@ -245,7 +268,11 @@ fn check_names(resources: &[Resource], mistakes: &mut Vec<Mistake>) {
     }
 }
 
-fn check_references(resources: &[Resource], pools: &[&InferencePool], mistakes: &mut Vec<Mistake>) {
+fn check_references(
+    resources: &[Resource],
+    pools: &[&InferencePool],
+    mistakes: &mut Vec<ManifestMistake>,
+) {
     for resource in resources {
         let reason = match &resource.pool {
             Some(pool) if pool.selects() => continue,
@@ -276,17 +303,15 @@ fn choose<'r>(
     pools: &[&'r InferencePool],
     all_pools_read: bool,
     choice: &PoolChoice,
-    mistakes: &mut Vec<Mistake>,
+    mistakes: &mut Vec<ManifestMistake>,
 ) -> Option<&'r InferencePool> {
-    let is = |wanted: &Option<String>, given: &String| wanted.as_ref().is_none_or(|w| w == given);
-    let wanted = |ResourceName { namespace, name }: &ResourceName| {
-        is(&choice.name, name) && is(&choice.namespace, namespace)
-    };
-    let mut found: Vec<&InferencePool> =
-        pools.iter().copied().filter(|p| wanted(&p.name)).collect();
+    let mut found = pools.to_vec();
+    found.retain(|pool| choice.matches(&pool.name));
+
     // A pool that exists in both groups is being migrated. Use the stable one.
     found.sort_by_key(|pool| (&pool.name, pool.group));
     found.dedup_by_key(|pool| &pool.name);
+
     let available = names(pools);
     let reason = match found[..] {
         [pool] => return Some(pool),
@@ -302,6 +327,6 @@ fn choose<'r>(
              --pool-namespace: {available}"
         ),
     };
-    mistakes.push(Mistake::of_settings("pool", reason));
+    mistakes.push(ManifestMistake::of_settings("pool", reason));
     None
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::endpoints::{EngineAddress, endpoint_list, pod};
-use super::mistake::{Mistake, Origin, quoted};
+use super::mistake::{ManifestMistake, ManifestOrigin, quoted};
 use super::node::{DocumentMistakes, ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup, inference_pool};
 use super::references::PoolReferences;
@@ -35,7 +35,7 @@ impl fmt::Display for ResourceName {
 pub(crate) struct Resource {
     pub(crate) kind: Kind,
     pub(crate) name: ResourceName,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ManifestOrigin,
     /// The pools that the resource names.
     pub(crate) pool: Option<PoolReferences>,
     pub(crate) spec: Spec,
@@ -68,8 +68,8 @@ impl Resource {
             && named.is_none_or(|named| named.refers_to(pool))
     }
 
-    pub(super) fn mistake(&self, path: impl Into<String>, reason: String) -> Mistake {
-        Mistake {
+    pub(super) fn mistake(&self, path: impl Into<String>, reason: String) -> ManifestMistake {
+        ManifestMistake {
             origin: self.origin.clone(),
             path: path.into(),
             reason,
@@ -141,6 +141,7 @@ impl Kind {
             RouterGroup::LlmDV1 => "llm-d.ai/v1",
             RouterGroup::Experimental => experimental,
         };
+
         match self {
             Self::Pool(PoolGroup::Stable) => (
                 "InferencePool",
@@ -201,23 +202,29 @@ impl Kind {
 
     /// `None` for a kind that the picker does not use.
     fn of(version: &str, kind: &str) -> Result<Option<Self>, String> {
-        let named = Self::ALL.into_iter().filter(|known| known.name() == kind);
-        let named: Vec<Self> = named.collect();
+        let named: Vec<Self> = Self::ALL
+            .into_iter()
+            .filter(|known| known.name() == kind)
+            .collect();
         if let Some(found) = named.iter().find(|known| known.api_version() == version) {
             return Ok(Some(*found));
         }
-        let routes = is_about_routing(version);
+
+        // Other API groups may have a kind `Pod` of their own, which is no mistake.
+        let is_foreign_pod = kind == "Pod" && !is_about_routing(version);
         let is_own = version.split('/').next() == Some(OWN_GROUP);
         let version = quoted(version);
-        if !named.is_empty() && (kind != "Pod" || routes) {
+        if !named.is_empty() && !is_foreign_pod {
             let accepted: Vec<&str> = named.into_iter().map(Self::api_version).collect();
             let accepted = accepted.join(", ");
             return Err(format!(
                 "{kind} of apiVersion {version}; accepted: {accepted}"
             ));
         }
+
         if is_own {
-            let (kind, accepted) = (quoted(kind), Self::Endpoints.name());
+            let kind = quoted(kind);
+            let accepted = Self::Endpoints.name();
             return Err(format!(
                 "{kind} of {version} is not supported; accepted: {accepted}"
             ));
@@ -242,79 +249,77 @@ pub(crate) struct Read {
     pub(crate) resources: Vec<Resource>,
     /// Kinds in the document that the picker does not use.
     pub(crate) skipped: Vec<String>,
-    pub(crate) mistakes: Vec<Mistake>,
+    pub(crate) mistakes: Vec<ManifestMistake>,
     /// Unknown fields and values in an object from an API server.
-    pub(crate) ignored: Vec<Mistake>,
+    pub(crate) ignored: Vec<ManifestMistake>,
     /// An InferencePool has mistakes.
     pub(crate) pool_unread: bool,
 }
 
 /// Reads one manifest, or a list of them. Resources without a namespace get
 /// `namespace`.
-pub(crate) fn read_object(value: &Value, origin: Origin, namespace: &str) -> Read {
+pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str) -> Read {
     let report = DocumentMistakes {
         origin,
         mistakes: RefCell::default(),
         ignored: RefCell::default(),
     };
+    let root = ManifestNode::root(value, &report);
+
     let mut read = Read::default();
-    read_node(
-        &ManifestNode::root(value, &report),
-        namespace,
-        LIST_DEPTH_MAX,
-        &mut read,
-    );
+    read_node(&root, namespace, LIST_DEPTH_MAX, &mut read);
     read.mistakes = report.mistakes.into_inner();
     read.ignored = report.ignored.into_inner();
     read
 }
 
+/// `depth` is the number of lists that may still be nested.
 fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
-    let mistakes = || node.report().mistakes.borrow().len();
-    let before = mistakes();
+    let mistake_count = || node.report().mistakes.borrow().len();
+    let mistakes_before = mistake_count();
+
     let found = node.fields(|fields| {
         let version = fields.required("apiVersion").text();
         let kind = fields.required("kind").text();
-        let ours = match (version, kind) {
-            ("", _) | (_, "") => Ok(None),
-            ("v1", "List") => {
-                let items = fields.required("items");
-                if depth == 0 {
-                    items.wrong("lists within lists within lists; write the items one by one");
-                } else {
-                    for item in items.items(LIST_ITEMS_MAX) {
-                        read_node(&item, namespace, depth - 1, read);
-                    }
+        match (version, kind) {
+            // The mistake has been reported.
+            ("", _) | (_, "") => {}
+            ("v1", "List") => read_list(&fields.required("items"), namespace, depth, read),
+            _ => match Kind::of(version, kind) {
+                Ok(Some(kind)) => {
+                    return Some(resource(kind, &node.report().origin, fields, namespace));
                 }
-                Ok(None)
-            }
-            _ => Kind::of(version, kind).inspect(|ours| {
-                if ours.is_none() {
-                    read.skipped.push(format!("{version} {kind}"));
-                }
-            }),
-        };
-        let ours = ours.unwrap_or_else(|reason| {
-            node.wrong(reason);
-            None
-        });
-        if ours.is_none() {
-            fields.allow_others();
+                Ok(None) => read.skipped.push(format!("{version} {kind}")),
+                Err(reason) => node.wrong(reason),
+            },
         }
-        ours.map(|kind| resource(kind, &node.report().origin, fields, namespace))
+        fields.allow_others();
+        None
     });
-    if let Some(resource) = found {
-        if mistakes() == before {
-            read.resources.push(resource);
-        } else {
-            read.pool_unread |= matches!(resource.kind, Kind::Pool(_));
-        }
+    let Some(resource) = found else {
+        return;
+    };
+
+    if mistake_count() == mistakes_before {
+        read.resources.push(resource);
+    } else if matches!(resource.kind, Kind::Pool(_)) {
+        read.pool_unread = true;
+    }
+}
+
+fn read_list(items: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
+    if depth == 0 {
+        items.wrong("lists within lists within lists; write the items one by one");
+        return;
+    }
+    for item in items.items(LIST_ITEMS_MAX) {
+        read_node(&item, namespace, depth - 1, read);
     }
 }
 
 fn resource(
     kind: Kind,
-    origin: &Origin,
+    origin: &ManifestOrigin,
     fields: &mut ManifestFields<'_>,
     namespace: &str,
 ) -> Resource {
@@ -326,18 +331,18 @@ fn resource(
             namespace: given.map_or(namespace, |given| given.text()).to_owned(),
             name: metadata.required("name").text().to_owned(),
         };
+
         let (pool, spec) = if kind == Kind::Pod {
             // A pod has hundreds of fields that the picker does not use.
             fields.allow_others();
-            (
-                None,
-                Spec::Pod(pod(name.to_string(), origin, metadata, fields)),
-            )
+            let address = pod(name.to_string(), origin, metadata, fields);
+            (None, Spec::Pod(address))
         } else {
             fields.optional("status");
             let spec = fields.required("spec");
             spec.fields(|spec| read_spec(kind, &name, metadata, spec))
         };
+
         Resource {
             kind,
             name,
@@ -361,6 +366,7 @@ fn read_spec(
         Kind::Policy | Kind::Model | Kind::Rewrite(_) => Some(one(spec.required("poolRef"))),
         Kind::Objective(_) => Some(PoolReferences::of_objective(spec)),
     };
+
     let spec = match kind {
         Kind::Pool(group) => Spec::Pool(inference_pool(group, name.clone(), metadata, spec)),
         Kind::Policy => Spec::Policy(traffic_policy(spec)),

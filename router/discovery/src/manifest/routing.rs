@@ -49,10 +49,12 @@ fn prefix_cache(fields: &mut ManifestFields<'_>) -> Strategy {
         ("estimate", false),
         ("estimation", false),
     ];
-    if !fields.required("mode").choice(&modes) {
+    let is_tracking = fields.required("mode").choice(&modes);
+    if !is_tracking {
         fields.unsupported("trackingConfig", "belongs to mode tracking; remove it");
         return Strategy::Estimated(EstimatedRouting::default());
     }
+
     let tracking = fields.optional("trackingConfig").fields(|config| {
         let indexer = config.optional("indexerConfig");
         indexer.fields(|config| {
@@ -85,16 +87,15 @@ fn hash_seed(node: &ManifestNode<'_>) -> u64 {
             .filter(|number| number.to_string() == *text),
         value => value.and_then(Value::as_i64),
     };
-    let number = number.filter(|number| (0..=HASH_SEED_MAX).contains(number));
-    number
-        .and_then(|n| u64::try_from(n).ok())
-        .unwrap_or_else(|| {
-            node.expected(&format!(
-                "PYTHONHASHSEED as a whole number from 0 to {HASH_SEED_MAX}, or that number as a \
-             text without leading zeros or signs"
-            ));
-            0
-        })
+    if let Some(seed @ 0..=HASH_SEED_MAX) = number {
+        return seed.unsigned_abs();
+    }
+
+    node.expected(&format!(
+        "PYTHONHASHSEED as a whole number from 0 to {HASH_SEED_MAX}, or that number as a text \
+         without leading zeros or signs"
+    ));
+    0
 }
 
 /// What an InferenceModel says of the model that it names.
@@ -107,12 +108,9 @@ pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRule {
             ("Sheddable", Criticality::Sheddable),
         ])
     });
-    let targets = spec.optional("targetModels").present();
     ModelRule {
         criticality: criticality.unwrap_or_default(),
-        targets: targets
-            .map(|node| targets_of(&node, "name", TARGETS_MAX))
-            .unwrap_or_default(),
+        targets: targets_of(&spec.optional("targetModels"), "name", TARGETS_MAX),
     }
 }
 
@@ -124,21 +122,17 @@ pub(super) fn rewrite_rules(spec: &mut ManifestFields<'_>) -> Vec<RewriteRule> {
 
 fn rewrite_rule(rule: &ManifestNode<'_>) -> RewriteRule {
     rule.fields(|fields| {
-        let matches = fields.optional("matches").present();
-        let matches = matches.map(|node| node.items(REWRITES_MAX));
-        let matches = matches.unwrap_or_default();
+        let matches = fields.optional("matches").items(REWRITES_MAX);
         if matches.is_empty() {
             rule.unknown(
                 "a rule for every model is not supported, and requests keep their names; \
                  accepted: matches that name models",
             );
         }
-        let targets = fields.optional("targets").present();
+
         RewriteRule {
             models: matches.iter().map(matched_model).collect(),
-            targets: targets
-                .map(|node| targets_of(&node, "modelRewrite", REWRITES_MAX))
-                .unwrap_or_default(),
+            targets: targets_of(&fields.optional("targets"), "modelRewrite", REWRITES_MAX),
         }
     })
 }
@@ -152,24 +146,27 @@ fn matched_model(item: &ManifestNode<'_>) -> String {
     })
 }
 
-/// `name` is the field with the target's name.
-fn targets_of(node: &ManifestNode<'_>, name: &'static str, limit: usize) -> Vec<TargetModel> {
-    let (mut names, mut weighted) = (BTreeSet::new(), 0);
-    let target = |item: ManifestNode<'_>| {
+fn targets_of(node: &ManifestNode<'_>, name_field: &'static str, limit: usize) -> Vec<TargetModel> {
+    let mut targets = Vec::new();
+    let mut names = BTreeSet::new();
+    let mut weighted = 0;
+    for item in node.items(limit) {
         let (name, weight) = item.fields(|fields| {
             let weight = fields.optional("weight").present();
-            (fields.required(name).text(), weight)
+            (fields.required(name_field).text(), weight)
         });
-        if !names.insert(name.to_owned()) {
+        if !names.insert(name) {
             item.wrong(format!("the target {name:?} comes twice"));
         }
-        weighted += usize::from(weight.is_some());
-        TargetModel {
+        if weight.is_some() {
+            weighted += 1;
+        }
+        targets.push(TargetModel {
             name: name.to_owned(),
             weight: weight.map_or(1, |weight| weight.number(0..=WEIGHT_MAX)),
-        }
-    };
-    let targets: Vec<_> = node.items(limit).into_iter().map(target).collect();
+        });
+    }
+
     if weighted > 0 && weighted < targets.len() {
         node.wrong("some targets have a weight and some have none; accepted: all or none");
     } else if weighted > 0 && targets.iter().all(|target| target.weight == 0) {

@@ -1,7 +1,7 @@
 //! Every mistake that a manifest can have, with its message.
 
 use super::folder::Folder;
-use router_discovery::{FileSettings, Origin, follow_files};
+use router_discovery::{FileSettings, ManifestOrigin, follow_files};
 
 const POOL: &str = "apiVersion: inference.networking.x-k8s.io/v1alpha2
 kind: InferencePool
@@ -341,7 +341,7 @@ async fn mistakes_of_all_files_are_told_at_once() {
         .listed()
         .iter()
         .filter_map(|mistake| match &mistake.origin {
-            Origin::File { path, document } => {
+            ManifestOrigin::File { path, document } => {
                 let name = path.file_name()?.to_str()?.to_owned();
                 Some((name, *document))
             }
