@@ -30,13 +30,15 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
         if node.is_new() || cluster.health.removed() {
             continue;
         }
-        let heard = cluster.health.leader_heard_at();
-        if heard.is_none_or(|at| at.elapsed() > silence) {
+
+        if cluster.health.leader_silent_for(silence) {
             ask_others(cluster).await;
         }
+
         let members = cluster.members();
         cluster.peers.addresses.retain(&members);
         join_all(members.iter().map(|member| look_for(cluster, member))).await;
+
         if let Err(refusal) = node.membership.record_addresses().await {
             tracing::debug!("new addresses are not recorded yet: {}", refusal.message);
         }
@@ -62,20 +64,22 @@ async fn ask_others(cluster: &Cluster) {
 async fn look_for(cluster: &Cluster, member: &Peer) {
     let addresses = &cluster.peers.addresses;
     let current = addresses.current(member);
-    let configured = cluster.settings.peers.get(&member.id).cloned();
-    let configured = configured.filter(|configured| *configured != current);
-    let candidates: Vec<_> = addresses
-        .claimed(member)
-        .into_iter()
-        .chain(configured)
-        .collect();
+
+    let mut candidates = Vec::from_iter(addresses.claimed(member));
+    if let Some(configured) = cluster.settings.peers.get(&member.id)
+        && *configured != current
+    {
+        candidates.push(configured.clone());
+    }
     if candidates.is_empty() || cluster.is_at(member, &current).await {
         return;
     }
+
     for to in candidates {
         if cluster.is_at(member, &to).await {
             tracing::info!(node = member.id, from = current, to, "a node has moved");
-            return addresses.relocate(member, to);
+            addresses.relocate(member, to);
+            return;
         }
     }
 }

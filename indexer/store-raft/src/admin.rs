@@ -196,18 +196,19 @@ impl AdminClient {
     /// # Errors
     /// If the first node cannot be reached.
     pub async fn status(&self) -> Result<ClusterStatus, AdminError> {
-        let here = self.status_at(&self.address).await?;
-        let leader = here
+        let contacted = self.status_at(&self.address).await?;
+
+        let leader = contacted
             .nodes
             .iter()
-            .find(|node| Some(node.node_id) == here.leader_id)
+            .find(|node| Some(node.node_id) == contacted.leader_id)
             .filter(|node| node.address != self.address);
         if let Some(leader) = leader
-            && let Ok(there) = self.status_at(&leader.address).await
+            && let Ok(from_leader) = self.status_at(&leader.address).await
         {
-            return Ok(there);
+            return Ok(from_leader);
         }
-        Ok(here)
+        Ok(contacted)
     }
 
     async fn status_at(&self, address: &str) -> Result<ClusterStatus, AdminError> {
@@ -231,6 +232,7 @@ impl AdminClient {
             let client = self.client(&address)?;
             let reply = call(client).await;
             hops += 1;
+
             let refusal = reply
                 .as_ref()
                 .ok()
@@ -240,6 +242,7 @@ impl AdminClient {
             if !not_leader || hops == HOPS_MAX {
                 return self.outcome(&address, reply);
             }
+
             match refusal.map(|refusal| refusal.leader.clone()) {
                 Some(leader) if !leader.is_empty() && leader != address => address = leader,
                 // An election is under way.
@@ -299,10 +302,11 @@ impl From<StoreStatus> for ClusterStatus {
                 address: member.address,
                 voter: node.voter,
                 node: node.node.map(NodeStatus::from),
-                unreachable: Some(node.unreachable).filter(|seen| !seen.is_empty()),
+                unreachable: Some(node.unreachable).filter(|reason| !reason.is_empty()),
                 lag: node.lag,
             }
         };
+
         Self {
             cluster: status.cluster.map(|cluster| format!("{cluster:016x}")),
             leader_id: status.leader_id,

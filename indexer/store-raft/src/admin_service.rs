@@ -42,6 +42,7 @@ impl StoreAdmin for AdminService {
         let caller = Caller::of(request.extensions());
         let members = request.into_inner().members;
         let change = format!("store: initialise {} nodes", members.len().max(1));
+
         let changed = self.node.membership.initialise(members).await;
         // Refusals are not audited: with `store.bootstrap` a node calls this every second until all
         // others are up.
@@ -102,6 +103,7 @@ impl StoreAdmin for AdminService {
         let caller = Caller::of(request.extensions());
         let member = request.into_inner().member.unwrap_or_default();
         let change = format!("store: admit node {} at {}", member.node_id, member.address);
+
         let before = self.node.cluster.membership();
         let changed = self.node.membership.join(member, Requester::Node).await;
         // Only changes are audited: a node asks every second until it has joined.
@@ -118,6 +120,7 @@ impl StoreAdmin for AdminService {
         let caller = Caller::of(request.extensions());
         let to = Some(request.into_inner().node_id).filter(|id| *id != 0);
         let changed = self.node.membership.transfer(to).await;
+
         let to = to.map_or_else(|| "another node".to_owned(), |id| format!("node {id}"));
         let change = format!("store: move the leadership to {to}");
         Ok(audited(&caller, &change, changed))

@@ -80,7 +80,7 @@ impl AdmittedService {
     /// Whether the caller knows this node's directory id. A new node admits every caller, because
     /// that is how it learns that the cluster knows it under another directory.
     fn admits(&self, request: &http::Request<Body>) -> bool {
-        let named = number(request, DIRECTORY);
+        let named = hex_header(request, DIRECTORY);
         named == Some(self.node.machine.disk.identity().0) || self.node.is_new()
     }
 
@@ -88,12 +88,13 @@ impl AdmittedService {
     fn refusal(&self, request: &http::Request<Body>) -> Status {
         let cluster = &self.node.cluster;
         let id = cluster.settings.node_id;
-        let theirs = number(request, CLUSTER).map(ClusterId);
+        let theirs = hex_header(request, CLUSTER).map(ClusterId);
         if let (Some(mine), Some(theirs)) = (cluster.health.cluster(), theirs)
             && self.node.replaces(theirs)
         {
             return replaced(theirs, mine, id);
         }
+
         Status::failed_precondition(format!(
             "this is node {id}, and the call is for another node, or for another directory \
              than the one that node {id} was added with; correct the node's address, or \
@@ -102,7 +103,7 @@ impl AdmittedService {
     }
 }
 
-fn number(request: &http::Request<Body>, key: &str) -> Option<u64> {
+fn hex_header(request: &http::Request<Body>, key: &str) -> Option<u64> {
     let number = request.headers().get(key)?.to_str().ok()?;
     u64::from_str_radix(number, 16).ok()
 }
@@ -131,6 +132,7 @@ impl Service<http::Request<Body>> for AdmittedService {
             "InstallSnapshot" => (&self.large, None),
             _ => (&self.small, Some(CALL_TIMEOUT)),
         };
+
         if method != "Inspect" && !self.admits(&request) {
             return refuse(self.refusal(&request));
         }
@@ -139,6 +141,7 @@ impl Service<http::Request<Body>> for AdmittedService {
                 "too many calls at a time; try again",
             ));
         };
+
         let answer = class.service.clone().call(request);
         Box::pin(async move {
             let _permit = permit;

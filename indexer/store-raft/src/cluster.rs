@@ -54,7 +54,8 @@ impl Cluster {
     /// Whether this node votes. A node that catches up passes through old memberships, in which its
     /// id may be that of a voter with another directory.
     pub(crate) fn is_voter(&self) -> bool {
-        let (id, membership) = (self.settings.node_id, self.membership());
+        let id = self.settings.node_id;
+        let membership = self.membership();
         let own = membership.membership().get_node(&id);
         own.is_some_and(|own| own.directory == self.peers.disk.identity())
             && membership.voter_ids().any(|voter| voter == id)
@@ -87,8 +88,8 @@ impl Cluster {
     /// Records the address that the sender claims, if both directory ids prove it to be a member.
     pub(crate) fn record_address(&self, header: &RaftHeader) {
         let known = self.member(header.from);
-        let member = known.is_some_and(|known| known.directory.0 == header.from_directory);
-        if member && header.to_directory == self.peers.disk.identity().0 {
+        let is_member = known.is_some_and(|known| known.directory.0 == header.from_directory);
+        if is_member && header.to_directory == self.peers.disk.identity().0 {
             let addresses = &self.peers.addresses;
             addresses.claim(header.from, &header.from_address);
         }
@@ -112,6 +113,7 @@ impl Cluster {
         let metrics = self.raft.metrics().borrow().clone();
         let last = metrics.last_log_index.unwrap_or(0);
         let lag = |matching: Option<LogId<NodeId>>| Some(last.saturating_sub(matching?.index));
+
         let replication = metrics.replication.unwrap_or_default();
         let lags = replication.into_iter();
         lags.map(|(id, matching)| (id, lag(matching))).collect()
@@ -120,6 +122,7 @@ impl Cluster {
     /// Whether this member, and not some other node, answers at the address.
     pub(crate) async fn is_at(&self, member: &Peer, address: &str) -> bool {
         let report = self.peers.inspect(&Peer::at(member.id, address)).await;
+
         // A restarted node may not know its cluster id until it hears from a leader.
         let mine = self.health.cluster().map(|cluster| cluster.0);
         report.is_ok_and(|report| {

@@ -193,7 +193,7 @@ impl Disk {
         raised.map_err(|reason| self.fail(reason))
     }
 
-    /// From here on nothing is written or acknowledged.
+    /// Marks the disk as failed. Afterwards nothing is written or acknowledged.
     pub(crate) fn fail(&self, reason: String) -> DiskError {
         tracing::error!(reason, "the disk failed; nothing is acknowledged any more");
         self.storage.failed.send_replace(Some(reason.clone()));

@@ -36,7 +36,7 @@ pub(crate) enum PreVote {
     LeaderHeard,
     /// The candidate's log is shorter than the voter's.
     LogBehind,
-    /// Of older releases: the candidate is not a voter in the responder's membership.
+    /// The candidate is not a voter in the responder's membership. Only older releases send this.
     NoVoter,
 }
 
@@ -45,33 +45,40 @@ pub(crate) async fn campaign(cluster: Cluster) {
     let settings = &cluster.settings.tuning;
     let spread = settings.election_timeout_max - settings.election_timeout_min;
     // The start counts as a leader's message, so that a restart triggers no election.
-    let mut since = Instant::now();
+    let mut timer_started_at = Instant::now();
+
     loop {
-        let wait = settings.election_timeout_min + jitter(spread);
-        let heard_since = |since: Instant| {
-            let heard = cluster.health.leader_heard_at();
-            heard.map_or(since, |at| at.max(since))
-        };
-        let heard = heard_since(since);
+        let timeout = settings.election_timeout_min + jitter(spread);
+        let silence_began_at = silent_since(&cluster, timer_started_at);
         let now = Instant::now();
-        let asleep = (heard + wait).saturating_duration_since(now);
-        if !asleep.is_zero() {
-            tokio::time::sleep(asleep).await;
-            if now.elapsed() > asleep + settings.election_timeout_min / 2 {
+        let remaining = (silence_began_at + timeout).saturating_duration_since(now);
+
+        if !remaining.is_zero() {
+            tokio::time::sleep(remaining).await;
+            if now.elapsed() > remaining + settings.election_timeout_min / 2 {
                 // This process was not running, so a leader may have sent messages.
-                since = Instant::now();
+                timer_started_at = Instant::now();
             }
-            if heard_since(since) > heard {
+            if silent_since(&cluster, timer_started_at) > silence_began_at {
                 continue;
             }
         }
-        since = Instant::now();
+
+        timer_started_at = Instant::now();
         if can_campaign(&cluster) && pre_vote(&cluster).await {
             tracing::info!("no leader is heard; standing for election");
             if cluster.raft.trigger().elect().await.is_err() {
                 return;
             }
         }
+    }
+}
+
+/// The time of a leader's last message, or the start of the election timer if that is later.
+fn silent_since(cluster: &Cluster, timer_started_at: Instant) -> Instant {
+    match cluster.health.leader_heard_at() {
+        Some(heard_at) => heard_at.max(timer_started_at),
+        None => timer_started_at,
     }
 }
 
@@ -87,7 +94,9 @@ fn can_campaign(cluster: &Cluster) -> bool {
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
 pub(crate) fn answer_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
     let heard = cluster.health.leader_heard_at();
-    if heard.is_some_and(|at| at.elapsed() < cluster.settings.tuning.election_timeout_min) {
+    let lease = cluster.settings.tuning.election_timeout_min;
+
+    if heard.is_some_and(|heard_at| heard_at.elapsed() < lease) {
         PreVote::LeaderHeard
     } else if last < cluster.last_log() {
         PreVote::LogBehind
@@ -101,18 +110,23 @@ async fn pre_vote(cluster: &Cluster) -> bool {
     let membership = cluster.membership();
     let last = cluster.last_log();
     let limit = cluster.settings.tuning.election_timeout_min / 2;
+
     let others = cluster.other_voters().into_iter();
     let asked =
         others.map(|other| async move { (other.id, ask(cluster, &other, last, limit).await) });
     let mut asked: FuturesUnordered<_> = asked.collect();
+
     let mut granted = BTreeSet::from([cluster.settings.node_id]);
     loop {
         let mut configs = membership.membership().get_joint_config().iter();
         if configs.all(|config| config.intersection(&granted).count() > config.len() / 2) {
             return true;
         }
+
         match asked.next().await {
-            Some((id, Ok(PreVote::Granted))) => _ = granted.insert(id),
+            Some((id, Ok(PreVote::Granted))) => {
+                granted.insert(id);
+            }
             Some((_, Ok(PreVote::LeaderHeard))) | None => return false,
             Some((_, Ok(PreVote::LogBehind | PreVote::NoVoter) | Err(_))) => {}
         }
@@ -127,10 +141,12 @@ pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
         let answer = ask(cluster, &other, None, limit).await;
         answer.ok().map(|_| other.id)
     });
+
     let others = join_all(asked).await.into_iter().flatten();
     others.chain([cluster.settings.node_id]).collect()
 }
 
+/// Sends one pre-vote request. `Canvass` is the released name of that call.
 async fn ask(
     cluster: &Cluster,
     voter: &Peer,
@@ -156,12 +172,15 @@ pub(crate) async fn take_over(
             "asked by a node that does not lead",
         ));
     }
+
     let mut metrics = raft.data_metrics();
     let caught_up = metrics.wait_for(|metrics| metrics.last_log >= last);
     let limit = cluster.settings.tuning.election_timeout_max;
-    if !matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_))) || !cluster.is_voter() {
+    let is_caught_up = matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_)));
+    if !is_caught_up || !cluster.is_voter() {
         return Err(Status::failed_precondition("not caught up"));
     }
+
     tracing::info!(leader = from, "the leader goes; standing for election");
     let elected = raft.trigger().elect().await;
     elected.map_err(|error| Status::unavailable(error.to_string()))

@@ -17,46 +17,63 @@ use crate::node::Node;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn enrol(node: Arc<Node>) {
-    let (cluster, settings) = (&node.cluster, &node.cluster.settings);
+    let cluster = &node.cluster;
+    let settings = &cluster.settings;
+
     while !settings.peers.is_empty() && cluster.health.ended().is_none() {
         tokio::time::sleep(ASK_EVERY).await;
+
         if !node.has_joined() {
             let refusal = Box::pin(ask_for_admission(&node)).await;
             let before = std::mem::replace(&mut *node.not_admitted.lock(), refusal.clone());
             if refusal.is_some() && refusal != before {
                 tracing::info!(reason = refusal, "this node has not joined a store yet");
             }
-        } else if !cluster.is_voter()
-            && cluster
-                .health
-                .unready(settings.tuning.contact_max)
-                .is_none()
-            && let Some(leader) = cluster.leader()
-        {
-            let leader = AdminClient::of_node(settings, &cluster.peers.addresses.current(&leader));
-            match Box::pin(leader.promote(settings.node_id)).await {
-                Ok(()) => tracing::info!("this node has caught up, and votes"),
-                Err(error) => tracing::info!(%error, "this node has no vote yet"),
-            }
+        } else if !cluster.is_voter() {
+            ask_for_promotion(&node).await;
         }
     }
 }
 
-/// Asks the peers in turn until a leader answers. Returns why this node was not admitted.
+/// Asks the leader to make this learner a voter, once the learner has caught up.
+async fn ask_for_promotion(node: &Node) {
+    let cluster = &node.cluster;
+    let settings = &cluster.settings;
+    if cluster
+        .health
+        .unready(settings.tuning.contact_max)
+        .is_some()
+    {
+        return;
+    }
+    let Some(leader) = cluster.leader() else {
+        return;
+    };
+
+    let address = cluster.peers.addresses.current(&leader);
+    let admin = AdminClient::of_node(settings, &address);
+    match Box::pin(admin.promote(settings.node_id)).await {
+        Ok(()) => tracing::info!("this node has caught up, and votes"),
+        Err(error) => tracing::info!(%error, "this node has no vote yet"),
+    }
+}
+
+/// Asks the nodes of `peers` in turn until a leader answers. Returns why this node was not
+/// admitted, or `None` if it was.
 async fn ask_for_admission(node: &Node) -> Option<String> {
     let settings = &node.cluster.settings;
-    let mut last = None;
-    for (_, address) in settings
-        .peers
-        .iter()
-        .filter(|(id, _)| **id != settings.node_id)
-    {
-        let peer = AdminClient::of_node(settings, address);
-        let error = peer
-            .admit(settings.node_id, &settings.advertise)
-            .await
-            .err()?;
-        last = Some(match error {
+    let mut last_failure = None;
+
+    for (id, address) in &settings.peers {
+        if *id == settings.node_id {
+            continue;
+        }
+
+        let admin = AdminClient::of_node(settings, address);
+        let Err(error) = admin.admit(settings.node_id, &settings.advertise).await else {
+            return None;
+        };
+        last_failure = Some(match error {
             AdminError::Unreachable { .. } => error.to_string(),
             AdminError::Refused {
                 reason: RefusalReason::NotLeader,
@@ -65,5 +82,6 @@ async fn ask_for_admission(node: &Node) -> Option<String> {
             AdminError::Refused { message, .. } => return Some(message),
         });
     }
-    last
+
+    last_failure
 }

@@ -84,10 +84,10 @@ impl NodeHealth {
     pub(crate) fn applied_to(&self, index: u64) {
         let mut state = self.state.lock();
         state.applied = Some(index);
-        if let Some((needed, at)) = state.catching_up
+        if let Some((needed, confirmed_at)) = state.catching_up
             && needed <= index
         {
-            state.caught_up_at = Some(at);
+            state.caught_up_at = Some(confirmed_at);
             state.catching_up = None;
         }
     }
@@ -114,11 +114,17 @@ impl NodeHealth {
         self.state.lock().leader_heard_at
     }
 
+    /// Whether no leader was heard for longer than `limit`, or none since the start.
+    pub(crate) fn leader_silent_for(&self, limit: Duration) -> bool {
+        self.leader_heard_at()
+            .is_none_or(|heard_at| heard_at.elapsed() > limit)
+    }
+
     /// Records that a quorum confirmed a leader `quorum_age` ago.
     pub(crate) fn hear_majority(&self, quorum_age: Duration) {
-        let at = Instant::now().checked_sub(quorum_age);
+        let confirmed_at = Instant::now().checked_sub(quorum_age);
         let mut state = self.state.lock();
-        state.majority_at = state.majority_at.max(at);
+        state.majority_at = state.majority_at.max(confirmed_at);
     }
 
     /// The time since a majority was last known to answer, if it exceeds `limit`.
@@ -131,12 +137,17 @@ impl NodeHealth {
     /// Records the time since a quorum confirmed this node as leader; `None` if it does not lead.
     pub(crate) fn set_leading(&self, quorum_age: Option<Duration>) {
         let now = Instant::now();
-        let at = quorum_age.and_then(|age| now.checked_sub(age));
+        let confirmed_at = quorum_age.and_then(|age| now.checked_sub(age));
+
         let mut state = self.state.lock();
-        state.quorum_at = at;
-        state.leading_since = at.map(|_| state.leading_since.unwrap_or(now));
-        state.leader_heard_at = state.leader_heard_at.max(at);
-        state.majority_at = state.majority_at.max(at);
+        state.quorum_at = confirmed_at;
+        if confirmed_at.is_some() {
+            state.leading_since.get_or_insert(now);
+        } else {
+            state.leading_since = None;
+        }
+        state.leader_heard_at = state.leader_heard_at.max(confirmed_at);
+        state.majority_at = state.majority_at.max(confirmed_at);
     }
 
     pub(crate) fn leading_for(&self) -> Option<Duration> {
@@ -146,8 +157,8 @@ impl NodeHealth {
 
     /// Milliseconds since a quorum confirmed this node as leader.
     pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
-        let at = self.state.lock().quorum_at?;
-        Some(millis(at.elapsed()))
+        let confirmed_at = self.state.lock().quorum_at?;
+        Some(millis(confirmed_at.elapsed()))
     }
 
     /// A leader that a quorum confirmed `age` ago had committed everything up to
@@ -241,6 +252,7 @@ impl NodeHealth {
         if let Some(reason) = self.ended() {
             return Some(reason);
         }
+
         let state = self.state.lock();
         if state.removed {
             return Some("this node was removed from the cluster".into());
@@ -251,6 +263,7 @@ impl NodeHealth {
         if state.cluster.is_none() {
             return Some("no history has begun here; initialise the cluster or join one".into());
         }
+
         let Some(last) = state.caught_up_at else {
             return Some("this node has not caught up since it started".into());
         };

@@ -30,10 +30,9 @@ impl LeadershipTransfer {
     /// Refuses appends from now on, and transfers the leadership within `limit`.
     pub(crate) async fn drain(&self, limit: Duration) {
         self.cluster.health.pause_appends();
-        if tokio::time::timeout(limit, self.transfer(None))
-            .await
-            .is_err()
-        {
+
+        let transferred = tokio::time::timeout(limit, self.transfer(None)).await;
+        if transferred.is_err() {
             tracing::warn!("nobody took the leadership over within {limit:?}");
         }
     }
@@ -52,20 +51,25 @@ impl LeadershipTransfer {
         if !self.cluster.leads() || self.cluster.other_voters().is_empty() {
             return;
         }
+
         let timeout = self.cluster.settings.tuning.election_timeout_min;
         // A new leader also refuses other candidates for `timeout_min`.
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
+
         let mut round = 0_usize;
         while self.cluster.leads() {
             let successors = self.successors(to);
             if successors.is_empty() {
                 return;
             }
+
+            // Without heartbeats the followers' leases expire, so that they may vote.
             if self.cluster.voters().len() > 3 || round > 0 {
                 self.cluster.raft.runtime_config().heartbeat(false);
                 tokio::time::sleep(timeout).await;
             }
+
             // Each round tries the next best successor.
             let successor = &successors[round % successors.len()];
             let address = successor.address.clone();
@@ -79,6 +83,7 @@ impl LeadershipTransfer {
             }
             round += 1;
         }
+
         // This node stops leading when the election begins. Callers need the winner's address.
         let limit = self.cluster.settings.tuning.election_timeout_max * 3;
         self.wait_for_other_leader(limit).await;
@@ -89,8 +94,10 @@ impl LeadershipTransfer {
         let lags = self.cluster.replication_lags();
         let mut successors = self.cluster.other_voters();
         let staying = self.cluster.final_voters();
-        successors.retain(|peer| staying.contains(&peer.id) && to.is_none_or(|to| to == peer.id));
-        successors.sort_by_key(|peer| lags.get(&peer.id).copied().flatten().unwrap_or(u64::MAX));
+
+        successors
+            .retain(|voter| staying.contains(&voter.id) && to.is_none_or(|to| to == voter.id));
+        successors.sort_by_key(|voter| lags.get(&voter.id).copied().flatten().unwrap_or(u64::MAX));
         successors
     }
 

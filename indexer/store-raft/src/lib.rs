@@ -21,6 +21,7 @@ mod admin_service;
 mod admission;
 mod agreement;
 mod cluster;
+mod compat;
 pub mod disk;
 mod elections;
 mod enrolment;

@@ -64,12 +64,14 @@ impl MembershipChanges {
         check_member(&member)?;
         let StoreMember { node_id, address } = member;
         let known = self.must_know(node_id)?;
+
         if !self.cluster.is_at(&known, &address).await {
             return refuse(
                 StoreRefusalReason::BadNode,
                 format!("node {node_id} of this cluster does not answer at {address}"),
             );
         }
+
         tracing::info!(
             node = node_id,
             from = known.address,
@@ -77,6 +79,7 @@ impl MembershipChanges {
             "told by hand that a node has moved"
         );
         self.cluster.peers.addresses.relocate(&known, address);
+
         // The member learns this node's address from the request's header.
         let _ = self.cluster.peers.inspect(&known).await;
         Ok(())
@@ -85,31 +88,41 @@ impl MembershipChanges {
     /// Writes the addresses in use into the membership, if this node leads. Directory ids and voters
     /// do not change, so no other node can take over a member's identity.
     pub(crate) async fn record_addresses(&self) -> Changed {
-        let moved = || {
-            let moved = self.cluster.members().into_iter().filter_map(|member| {
-                let addr = self.cluster.peers.addresses.current(&member);
-                let directory = member.directory;
-                (addr != member.address).then_some((member.id, RaftNode { addr, directory }))
-            });
-            moved.collect::<BTreeMap<_, _>>()
-        };
-        if !self.cluster.leads() || moved().is_empty() {
+        if !self.cluster.leads() || self.moved_members().is_empty() {
             return Ok(());
         }
+
+        // The members are read again, because they may change while `begin` waits.
         let _change = self.begin().await?;
-        self.apply(ChangeMembers::SetNodes(moved())).await?;
+        self.apply(ChangeMembers::SetNodes(self.moved_members()))
+            .await?;
         tracing::info!("the membership has the new addresses");
         Ok(())
+    }
+
+    /// The members that are reached at another address than the membership has, with that address.
+    fn moved_members(&self) -> BTreeMap<NodeId, RaftNode> {
+        let mut moved = BTreeMap::new();
+        for member in self.cluster.members() {
+            let addr = self.cluster.peers.addresses.current(&member);
+            if addr != member.address {
+                let directory = member.directory;
+                moved.insert(member.id, RaftNode { addr, directory });
+            }
+        }
+        moved
     }
 
     /// Promotes a learner that has caught up to a voter.
     pub(crate) async fn promote(&self, id: NodeId) -> Changed {
         let change = self.begin().await?;
         self.must_know(id)?;
+
         let mut voters = self.cluster.voters();
         if !voters.insert(id) {
             return Ok(());
         }
+
         self.must_be_caught_up(&change, id).await?;
         change.require_majority(&voters, &format!("with node {id}"))?;
         self.apply(ChangeMembers::AddVoterIds([id].into())).await
@@ -120,6 +133,7 @@ impl MembershipChanges {
     pub(crate) async fn remove(&self, id: NodeId) -> Changed {
         let change = self.begin().await?;
         let member = self.must_know(id)?;
+
         let mut voters = self.cluster.voters();
         voters.remove(&id);
         if voters.is_empty() {
@@ -129,24 +143,27 @@ impl MembershipChanges {
             );
         }
         change.require_majority(&voters, &format!("without node {id}"))?;
+
         if id == self.cluster.settings.node_id {
             self.step_down(None).await?;
             return Err(self.not_leader());
         }
+
         if member.directory == DirectoryId::REPLACED {
             // Ends the replacement, so that the id counts as removed.
             self.set_directory(&member, DirectoryId(random_id()))
                 .await?;
         }
         self.drop_member(id).await?;
-        self.tell_removed(&member).await;
+        self.notify_removed(&member).await;
         Ok(())
     }
 
     /// Moves the leadership to the voter `to`, or to any other.
     pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Changed {
         let change = self.begin().await?;
-        let (own, voters) = (self.cluster.settings.node_id, self.cluster.voters());
+        let own = self.cluster.settings.node_id;
+        let voters = self.cluster.voters();
         let Some(id) = to else {
             if voters.len() == 1 {
                 let message = format!("node {own} is the only one with a vote");
@@ -157,14 +174,17 @@ impl MembershipChanges {
         if id == own {
             return Ok(());
         }
+
         self.must_know(id)?;
         if !voters.contains(&id) {
             let message = format!("node {id} has no vote; promote it first");
             return refuse(StoreRefusalReason::Invalid, message);
         }
+
         self.must_be_caught_up(&change, id).await?;
         self.step_down(to).await?;
-        // The new leader confirms that it is the one.
+
+        // The caller is redirected, so that the new leader confirms the transfer.
         Err(self.not_leader())
     }
 
@@ -175,6 +195,7 @@ impl MembershipChanges {
             let message = format!("node {id} does not answer; start it, then try again");
             return refuse(NotCaughtUp, message);
         }
+
         let lag = || self.cluster.replication_lags().get(&id).copied().flatten();
         let end = Instant::now() + CATCH_UP_TIMEOUT;
         while lag().is_none_or(|lag| lag > LAG_MAX) {
@@ -190,12 +211,12 @@ impl MembershipChanges {
     }
 
     /// Best effort: a node that is down asks for its membership when it returns.
-    async fn tell_removed(&self, node: &Peer) {
-        let told = async {
+    async fn notify_removed(&self, node: &Peer) {
+        let notice = async {
             let (mut client, call) = self.cluster.peers.call(node, Bytes::new())?;
             within(NOTIFY_TIMEOUT, client.tell_removed(call)).await
         };
-        if let Err(status) = told.await {
+        if let Err(status) = notice.await {
             let reason = status.message();
             tracing::info!(node = node.id, "was not told that it is removed: {reason}");
         }
@@ -214,6 +235,7 @@ impl MembershipChanges {
             || "no leader is known here".to_owned(),
             |leader| format!("the leader is at {leader}"),
         );
+
         StoreRefusal {
             leader: leader.unwrap_or_default(),
             ..refusal(

@@ -61,6 +61,7 @@ impl NodeMetrics {
             Err(AppendError::TooLarge { .. }) => "TooLarge",
             Err(AppendError::Closed { .. }) => "Closed",
         };
+
         self.appends.get_or_create(&OutcomeLabel { outcome }).inc();
         if result.is_ok() {
             self.append_seconds.observe(took.as_secs_f64());
@@ -69,10 +70,8 @@ impl NodeMetrics {
 
     /// Records the proposal of a log entry.
     pub(crate) fn proposed(&self, batches: usize, bytes: usize) {
-        #[allow(clippy::cast_precision_loss, reason = "far below 2^52")]
-        let (batches, bytes) = (batches as f64, bytes as f64);
-        self.group_batches.observe(batches);
-        self.group_bytes.observe(bytes);
+        self.group_batches.observe(batches as f64);
+        self.group_bytes.observe(bytes as f64);
         self.in_flight.inc();
     }
 
@@ -197,6 +196,7 @@ where
             ("snapshot_bytes", "The snapshot", Some(disk.snapshot_bytes)),
             ("disk_bytes", "The directory", Some(status.disk_bytes)),
         ];
+
         for (name, help, value) in values {
             let Some(value) = value else {
                 continue;
@@ -205,6 +205,7 @@ where
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;
         }
+
         if let Some(age_ms) = status.age_ms {
             let age = ConstGauge::new(age_ms as f64 / 1e3);
             let help = "Since the state was the cluster's for certain";

@@ -46,7 +46,7 @@ pub(crate) struct Links {
 
 pub(crate) struct Link {
     links: Links,
-    peer: Peer,
+    target: Peer,
     /// The current limit on the bytes of entries in one message.
     bytes: usize,
     /// Whether a refusal by the other node was logged.
@@ -59,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for Links {
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> Link {
         Link {
             links: self.clone(),
-            peer: Peer::member(target, node),
+            target: Peer::member(target, node),
             bytes: wire::APPEND_BYTES,
             warned: false,
         }
@@ -79,15 +79,18 @@ impl Link {
     fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
         self.links.peers.end_if_replaced(status);
-        if status.code() == Code::FailedPrecondition && !std::mem::replace(&mut self.warned, true) {
+
+        if status.code() == Code::FailedPrecondition && !self.warned {
+            self.warned = true;
             // Wrong cluster, node or version: an operator must act.
             tracing::warn!(
-                target_node = self.peer.id,
-                address = %self.peer.address,
+                target_node = self.target.id,
+                address = %self.target.address,
                 "refused by the other node: {}",
                 status.message()
             );
         }
+
         match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => NetworkError::new(status).into(),
             _ => Unreachable::new(status).into(),
@@ -101,38 +104,42 @@ impl RaftNetwork<TypeConfig> for Link {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
-        let last = request.entries.last().map(|entry| entry.log_id);
+        let has_entries = !request.entries.is_empty();
         let quorum_age_ms = self.links.peers.health.quorum_age_ms();
         let (message, cut) = wire::append_request(
-            self.links.peers.header(&self.peer),
+            self.links.peers.header(&self.target),
             request,
             self.bytes,
             quorum_age_ms,
         );
-        let message = self.links.peers.addressed(message, &self.peer);
+        let message = self.links.peers.addressed(message, &self.target);
+
         let mut client = self
             .links
             .peers
-            .client(&self.peer, Lane::Log)
+            .client(&self.target, Lane::Log)
             .map_err(|status| self.failed("Append", &status))?;
         // Time out before openraft does, so that the link can shrink its messages.
         let sent = within(option.hard_ttl() * 9 / 10, client.append_entries(message)).await;
         let reply = match sent {
             Ok(reply) => reply,
             Err(status) => {
-                if last.is_some() && status.code() == Code::DeadlineExceeded {
+                if has_entries && status.code() == Code::DeadlineExceeded {
                     self.shrink_messages();
                 }
                 return Err(self.failed("Append", &status));
             }
         };
+
         let peers = &self.links.peers;
-        peers.record_writes(self.peer.directory, reply.writes);
+        peers.record_writes(self.target.directory, reply.writes);
         let response =
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
-        if last.is_some() {
+        if has_entries {
             self.grow_messages();
         }
+
+        // If entries were left out, openraft must learn where the message ended.
         Ok(match (response, cut) {
             (AppendEntriesResponse::Success, Some(cut)) => {
                 AppendEntriesResponse::PartialSuccess(Some(cut))
@@ -148,9 +155,9 @@ impl RaftNetwork<TypeConfig> for Link {
     ) -> Result<VoteResponse<NodeId>, RpcError> {
         let voted = async {
             let peers = &self.links.peers;
-            let (mut client, call) = peers.call(&self.peer, wire::encode(&request))?;
+            let (mut client, call) = peers.call(&self.target, wire::encode(&request))?;
             let reply = within(option.hard_ttl(), client.vote(call)).await?;
-            peers.record_writes(self.peer.directory, reply.writes);
+            peers.record_writes(self.target.directory, reply.writes);
             wire::decode(&reply.payload)
         };
         let voted = voted.await;
@@ -169,7 +176,7 @@ impl RaftNetwork<TypeConfig> for Link {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = sent => sent.map_err(|status| {
                 self.links.metrics.rpc_failed("Snapshot");
-                tracing::warn!(target_node = self.peer.id, "snapshot not sent: {status}");
+                tracing::warn!(target_node = self.target.id, "snapshot not sent: {status}");
                 StreamingError::Unreachable(Unreachable::new(&status))
             }),
         }
@@ -192,10 +199,12 @@ impl Link {
         vote: Vote<NodeId>,
         snapshot: Snapshot<TypeConfig>,
     ) -> Result<SnapshotResponse<NodeId>, Status> {
-        let (meta, image) = (snapshot.meta, snapshot.snapshot);
-        tracing::info!(target_node = self.peer.id, snapshot = %meta.snapshot_id, "sending a snapshot");
+        let meta = snapshot.meta;
+        let image = snapshot.snapshot;
+        tracing::info!(target_node = self.target.id, snapshot = %meta.snapshot_id, "sending a snapshot");
+
         let head = RaftSnapshotPiece {
-            header: Some(self.links.peers.header(&self.peer)),
+            header: Some(self.links.peers.header(&self.target)),
             payload: wire::encode(&SnapshotHead {
                 vote,
                 meta,
@@ -203,9 +212,10 @@ impl Link {
                 revision: image.revision,
             }),
         };
-        let mut client = self.links.peers.client(&self.peer, Lane::Snapshot)?;
+
+        let mut client = self.links.peers.client(&self.target, Lane::Snapshot)?;
         let pieces = send_state(head, image.state);
-        let reply = client.install_snapshot(self.links.peers.addressed(pieces, &self.peer));
+        let reply = client.install_snapshot(self.links.peers.addressed(pieces, &self.target));
         wire::decode(&reply.await?.into_inner().payload)
     }
 }
@@ -246,6 +256,7 @@ pub(crate) async fn receive_state(
         }
         restorer.finish().map_err(damaged)
     });
+
     while let Some(piece) = pieces.message().await? {
         if sender.send(piece).await.is_err() {
             // The restorer failed; its error is returned below.
@@ -253,6 +264,7 @@ pub(crate) async fn receive_state(
         }
     }
     drop(sender);
+
     let restored = restored.await;
     restored.map_err(|error| Status::internal(error.to_string()))?
 }

@@ -30,7 +30,7 @@ pub(crate) struct Node {
     pub(crate) membership: MembershipChanges,
     /// Notified when another node says that this one was removed.
     pub(crate) removal_notice: Notify,
-    /// Why the peers have not admitted this node.
+    /// Why the nodes of `peers` have not admitted this node.
     pub(crate) not_admitted: Mutex<Option<String>>,
     /// For a cluster made from a backup: the one that it replaces, once that is found.
     pub(crate) predecessor: Mutex<Option<ClusterId>>,
@@ -43,35 +43,49 @@ impl Node {
     /// The time since a majority last answered, if it exceeds `contact_max` and this is a member.
     fn majority_lost(&self) -> Option<Duration> {
         let health = &self.cluster.health;
-        let lost = health.majority_lost(self.cluster.settings.tuning.contact_max);
-        lost.filter(|_| !self.is_new() && !health.removed())
+        let silent = health.majority_lost(self.cluster.settings.tuning.contact_max)?;
+        if self.is_new() || health.removed() {
+            return None;
+        }
+        Some(silent)
     }
 
     /// The leader; may be this node. `None` if no majority confirms it any more.
     pub(crate) fn leader_id(&self) -> Option<NodeId> {
         let leader = self.cluster.raft.server_metrics().borrow().current_leader;
-        leader.filter(|_| self.majority_lost().is_none())
+        if self.majority_lost().is_some() {
+            return None;
+        }
+        leader
     }
 
     /// Why readers should go to another node; `None` if they are served here.
     pub(crate) fn unready(&self) -> Option<String> {
         let health = &self.cluster.health;
         let Some(reason) = health.unready(self.cluster.settings.tuning.contact_max) else {
-            // Whoever waits for readiness goes on to stop the next node, so the vote must count.
-            let reason = || "this node has caught up, and waits for its vote".to_owned();
-            return self.awaits_vote().then(reason);
+            // A rolling restart stops the next node as soon as this one is ready. So this node's
+            // vote must count by then.
+            if self.awaits_vote() {
+                return Some("this node has caught up, and waits for its vote".to_owned());
+            }
+            return None;
         };
+
         if health.ended().is_some() {
             return Some(reason);
         }
-        if let Some(refusal) = self.not_admitted.lock().as_ref().filter(|_| self.is_new()) {
+        if let Some(refusal) = self.not_admitted.lock().as_ref()
+            && self.is_new()
+        {
             return Some(format!("{reason}; through store.peers: {refusal}"));
         }
-        let reason = match health.cluster().is_none() && !self.is_new() && !health.removed() {
-            true => "this node is a member of a store, and waits for its leader".to_owned(),
-            false => reason,
-        };
-        Some(self.majority_lost().map_or(reason, majority_lost))
+        if let Some(silent) = self.majority_lost() {
+            return Some(majority_lost(silent));
+        }
+        if health.cluster().is_none() && !self.is_new() && !health.removed() {
+            return Some("this node is a member of a store, and waits for its leader".to_owned());
+        }
+        Some(reason)
     }
 
     /// This node's own status.
@@ -89,8 +103,15 @@ impl Node {
             ServerState::Learner => StoreRole::Learner,
             ServerState::Shutdown => StoreRole::Stopped,
         };
-        let (history, offer) = (&self.machine.history, self.cluster.settings.history.offer());
-        let (at, configuration) = (history.position(), history.configuration());
+
+        let offer = self.cluster.settings.history.offer();
+        let position = self.machine.history.position();
+        let configuration = self.machine.history.configuration();
+        let fingerprint = if health.diverged() {
+            None
+        } else {
+            position.fingerprint
+        };
         StoreNode {
             node_id: metrics.id,
             address: self.cluster.settings.advertise.clone(),
@@ -101,16 +122,13 @@ impl Node {
             last_log: metrics.last_log_index,
             committed: health.committed(),
             applied: health.applied(),
-            revision: health.cluster().map(|_| at.revision.0),
-            fingerprint: at
-                .fingerprint
-                .filter(|_| !health.diverged())
-                .map(Into::into),
+            revision: health.cluster().map(|_| position.revision.0),
+            fingerprint: fingerprint.map(Into::into),
             rules_known: Rules::NEWEST.0,
             rules_offered: offer.rules.0,
             blocks_offered: offer.blocks,
-            rules: configuration.map_or(Rules::FIRST, |it| it.rules).0,
-            blocks: configuration.map_or(offer.blocks, |it| it.blocks),
+            rules: configuration.map_or(Rules::FIRST, |agreed| agreed.rules).0,
+            blocks: configuration.map_or(offer.blocks, |agreed| agreed.blocks),
             snapshot: self.machine.saved_index(),
             purged: metrics.purged.map(|purged| purged.index),
             log_bytes: self.machine.disk.stats().log_bytes,
@@ -124,7 +142,8 @@ impl Node {
 
     /// All members, each with its own report.
     pub(crate) async fn cluster_status(&self) -> StoreStatus {
-        let (lags, voters) = (self.cluster.replication_lags(), self.cluster.voters());
+        let lags = self.cluster.replication_lags();
+        let voters = self.cluster.voters();
         let asked = self.cluster.members().into_iter().map(|member| async {
             let node = if member.id == self.cluster.settings.node_id {
                 Ok(self.report())
@@ -133,6 +152,7 @@ impl Node {
             };
             (member, node)
         });
+
         let nodes = join_all(asked).await.into_iter().map(|(member, node)| {
             let unreachable = node.as_ref().err().cloned().unwrap_or_default();
             StoreNodeStatus {
@@ -146,11 +166,13 @@ impl Node {
                 }),
             }
         });
+
         let (old_voters, new_voters) =
             match &self.cluster.membership().membership().get_joint_config()[..] {
                 [old, new] => (old.iter().copied().collect(), new.iter().copied().collect()),
                 _ => (Vec::new(), Vec::new()),
             };
+
         StoreStatus {
             cluster: self.cluster.health.cluster().map(|cluster| cluster.0),
             leader_id: self.leader_id(),
@@ -194,7 +216,7 @@ impl Node {
         !settings.peers.is_empty() && !self.machine.is_settled_voter(settings.node_id)
     }
 
-    /// Whether this node's cluster was recovered from that one.
+    /// Whether this node's cluster was recovered from the cluster `old`.
     pub(crate) fn replaces(&self, old: ClusterId) -> bool {
         self.machine.disk.recovered_from() == Some(old.to_string())
             || *self.predecessor.lock() == Some(old)

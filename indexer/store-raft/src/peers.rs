@@ -41,7 +41,7 @@ const WINDOW: u32 = 8 << 20;
 /// Concurrent calls on one connection.
 const STREAMS_MAX: u32 = 128;
 
-/// Another node.
+/// A node as others call it: a member of the Raft cluster, or a node that is about to become one.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
@@ -76,11 +76,12 @@ pub(crate) enum Lane {
     Snapshot,
 }
 
+/// Makes this node's calls to other members.
 pub(crate) struct Peers {
     settings: Arc<RaftSettings>,
     pub(crate) disk: Disk,
     pub(crate) health: Arc<NodeHealth>,
-    pub(crate) addresses: AddressBook,
+    pub(crate) addresses: MemberAddresses,
     /// The highest write count seen from each member's directory.
     writes: Mutex<HashMap<DirectoryId, u64>>,
     connections: Mutex<HashMap<(String, Lane), Channel>>,
@@ -88,7 +89,7 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(settings: Arc<RaftSettings>, disk: Disk, health: Arc<NodeHealth>) -> Self {
-        let addresses = AddressBook::default();
+        let addresses = MemberAddresses::default();
         addresses.claim(settings.node_id, &settings.advertise);
         Self {
             settings,
@@ -103,16 +104,17 @@ impl Peers {
     /// Records a member's write count, which is 0 if its release sends none. Returns whether the
     /// count went down.
     ///
-    /// A message that another has overtaken looks the same, so a lower count may only refuse that
-    /// message.
+    /// A message that was overtaken by a later one also has a lower count. So the caller may refuse
+    /// the message, but must not end anything because of it.
     pub(crate) fn record_writes(&self, directory: DirectoryId, writes: u64) -> bool {
         let mut heard = self.writes.lock();
         if heard.len() >= DIRECTORIES_MAX && !heard.contains_key(&directory) {
             return false;
         }
-        let most = heard.entry(directory).or_default();
-        *most = writes.max(*most);
-        writes > 0 && writes < *most
+
+        let highest = heard.entry(directory).or_default();
+        *highest = writes.max(*highest);
+        writes > 0 && writes < *highest
     }
 
     /// Ends this node if the refusal says that its cluster was replaced by a recovered one.
@@ -192,6 +194,7 @@ impl Peers {
         if let Some(channel) = connections.get(&key) {
             return Ok(channel.clone());
         }
+
         let tls = self.settings.tls.as_ref();
         let channel = host::connect(endpoint(address)?, tls, Some(&self.settings));
         if connections.len() >= CONNECTIONS_MAX {
@@ -261,8 +264,9 @@ pub(crate) fn replaced(old: ClusterId, new: ClusterId, id: NodeId) -> Status {
          join this node to that one with an empty directory"
     );
     let mut status = Status::failed_precondition(reason);
-    let mark = MetadataValue::from_static("1");
-    status.metadata_mut().insert(REPLACED, mark);
+    status
+        .metadata_mut()
+        .insert(REPLACED, MetadataValue::from_static("1"));
     status
 }
 
@@ -286,7 +290,7 @@ pub(crate) fn older_directory(id: NodeId) -> String {
 
 /// Addresses that differ from those in the membership. Holds members only.
 #[derive(Debug, Default)]
-pub(crate) struct AddressBook {
+pub(crate) struct MemberAddresses {
     /// Unverified addresses, reported by the node itself or by others.
     claims: Mutex<HashMap<NodeId, String>>,
     /// Verified new addresses.
@@ -301,7 +305,7 @@ struct Move {
     to: String,
 }
 
-impl AddressBook {
+impl MemberAddresses {
     /// Records an unverified address.
     pub(crate) fn claim(&self, id: NodeId, address: &str) {
         let mut claims = self.claims.lock();
@@ -314,25 +318,26 @@ impl AddressBook {
     /// The address at which the node is called.
     pub(crate) fn current(&self, node: &Peer) -> String {
         let moves = self.moves.lock();
-        let moved = moves.get(&node.id);
-        let moved =
-            moved.filter(|moved| moved.directory == node.directory && moved.from == node.address);
-        moved.map_or(&node.address, |moved| &moved.to).clone()
+        match moves.get(&node.id) {
+            Some(moved) if moved.directory == node.directory && moved.from == node.address => {
+                moved.to.clone()
+            }
+            _ => node.address.clone(),
+        }
     }
 
     /// From now on the member is reached at `to`.
     pub(crate) fn relocate(&self, member: &Peer, to: String) {
-        let (from, directory) = (member.address.clone(), member.directory);
-        if directory != DirectoryId::REPLACED {
-            self.moves.lock().insert(
-                member.id,
-                Move {
-                    from,
-                    directory,
-                    to,
-                },
-            );
+        if member.directory == DirectoryId::REPLACED {
+            return;
         }
+
+        let moved = Move {
+            from: member.address.clone(),
+            directory: member.directory,
+            to,
+        };
+        self.moves.lock().insert(member.id, moved);
     }
 
     /// The member's claimed address, if it differs from the current one.

@@ -30,14 +30,20 @@ pub(crate) struct LogPosition {
 
 impl LogPosition {
     pub(crate) fn change_members(&mut self, members: StoredMembership<NodeId, RaftNode>) {
-        let before = self.membership.nodes();
-        let before = before.filter(|(_, node)| node.directory != DirectoryId::REPLACED);
-        self.removed.extend(before.map(|(id, _)| *id));
-        let membership = members.membership();
-        self.removed.retain(|id| membership.get_node(id).is_none());
+        for (id, node) in self.membership.nodes() {
+            let has_left = members.membership().get_node(id).is_none();
+            if has_left && node.directory != DirectoryId::REPLACED {
+                self.removed.insert(*id);
+            }
+        }
+
+        // A removed id that has joined again counts as a member.
+        self.removed
+            .retain(|id| members.membership().get_node(id).is_none());
         while self.removed.len() > REMOVED_MAX {
             self.removed.pop_first();
         }
+
         self.membership = members;
     }
 
@@ -49,11 +55,13 @@ impl LogPosition {
     ) -> String {
         let index = self.applied.map_or(0, |applied| applied.index);
         let removed: Vec<_> = self.removed.iter().map(NodeId::to_string).collect();
-        let removed = match removed.is_empty() {
-            true => String::new(),
-            false => format!("{REMOVED}{}", removed.join(".")),
+        let removed = if removed.is_empty() {
+            String::new()
+        } else {
+            format!("{REMOVED}{}", removed.join("."))
         };
         let origin = origin.map_or_else(String::new, |old| format!("-{RECOVERED_FROM}{old}"));
+
         format!("{node}-{index}-{}{removed}{origin}", revision.0)
     }
 }

@@ -7,7 +7,6 @@
 //! ```
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,12 +16,13 @@ use openraft::error::ClientWriteError;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::ClientWriteResult;
 use openraft::{Raft, ServerState};
-use proto_model::{Batch, Change, Command, KeySpace};
+use proto_model::Batch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
+use crate::compat::FirstReleaseFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
 use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
@@ -50,8 +50,7 @@ pub(crate) struct Proposals {
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
-    /// Set while a member is of the first release.
-    withholds: AtomicBool,
+    pub(crate) first_release: FirstReleaseFilter,
     /// Cancelled after this process's first round of negotiation. Appends wait for it, so that a new
     /// store's configuration precedes its first batch.
     pub(crate) negotiating: CancellationToken,
@@ -80,7 +79,7 @@ impl Proposals {
             metrics,
             queue,
             queue_permits: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
-            withholds: AtomicBool::new(false),
+            first_release: FirstReleaseFilter::default(),
             negotiating: CancellationToken::new(),
         };
         (proposals, proposer.run(waiting))
@@ -92,31 +91,27 @@ impl Proposals {
             let limit = self.cluster.settings.tuning.append_timeout / 2;
             let _ = tokio::time::timeout(limit, self.negotiating.cancelled()).await;
         }
+
         let appended = self.check_and_propose(batch).await;
         self.metrics.appended(&appended, begun.elapsed());
         appended
     }
 
-    pub(crate) fn withhold_newer_spaces(&self, withholds: bool) {
-        if !self.withholds.swap(withholds, Ordering::Relaxed) && withholds {
-            tracing::warn!(
-                "a member cannot read the events of hybrid and draft models; they are left out, and such engines are suspect, until it is upgraded"
-            );
-        }
-    }
-
     pub(crate) async fn check_and_propose(&self, batch: &Batch) -> Result<Appended, AppendError> {
         self.check_leading()?;
-        let (bytes, limit) = (batch_weight(batch), BATCH_BYTES);
-        if bytes > limit {
-            return Err(AppendError::TooLarge { bytes, limit });
+        let bytes = batch_weight(batch);
+        if bytes > BATCH_BYTES {
+            return Err(AppendError::TooLarge {
+                bytes,
+                limit: BATCH_BYTES,
+            });
         }
+
         let mut batch = stamped(batch, clock);
-        if self.withholds.load(Ordering::Relaxed) {
-            withhold_newer_spaces(batch.to_mut());
-        }
+        self.first_release.apply(&mut batch);
         // Plain data: postcard cannot fail.
         let encoded = postcard::to_allocvec(batch.as_ref()).expect("a batch encodes");
+
         let deadline = self.cluster.settings.tuning.append_timeout;
         let appended = tokio::time::timeout(deadline, self.propose(encoded.into())).await;
         appended.unwrap_or_else(|_| {
@@ -132,6 +127,7 @@ impl Proposals {
         if let Some(reason) = self.cluster.health.ended() {
             return Err(AppendError::Closed { reason });
         }
+
         let other_leader = || {
             let leader = self.cluster.leader();
             let other = leader.filter(|leader| leader.id != self.cluster.settings.node_id);
@@ -141,13 +137,17 @@ impl Proposals {
             let leader = self.cluster.health.successor().or_else(other_leader);
             return Err(AppendError::NotLeader { leader });
         }
+
         // Check this before naming a leader, because the last known leader may be lost.
         let contact_max = self.cluster.settings.tuning.contact_max;
         let lost = self.cluster.health.majority_lost(contact_max);
-        if let Some(silent) = lost.filter(|_| self.cluster.health.cluster().is_some()) {
+        if let Some(silent) = lost
+            && self.cluster.health.cluster().is_some()
+        {
             let reason = majority_lost(silent);
             return Err(AppendError::Unavailable { reason });
         }
+
         if !self.cluster.leads() {
             let leader = other_leader();
             return Err(AppendError::NotLeader { leader });
@@ -161,6 +161,7 @@ impl Proposals {
         let queue_permits = Arc::clone(&self.queue_permits)
             .acquire_many_owned(bytes)
             .await;
+
         let (answer, answered) = oneshot::channel();
         let waiting = QueuedProposal {
             batch,
@@ -175,20 +176,6 @@ impl Proposals {
     pub(crate) async fn idle(&self) {
         // The semaphore is never closed.
         let _ = self.queue_permits.acquire_many(QUEUE_BYTES).await;
-    }
-}
-
-/// Makes the messages that name a key space unknown to the first release unreadable ones.
-fn withhold_newer_spaces(batch: &mut Batch) {
-    for command in &mut batch.commands {
-        if let Command::Events(events) = command
-            && events.spaces.iter().any(KeySpace::needs_second_release)
-        {
-            events.spaces.clear();
-            for message in &mut events.messages {
-                message.changes = vec![Change::Unreadable];
-            }
-        }
     }
 }
 
@@ -210,8 +197,8 @@ async fn leadership_lost(
     mut metrics: tokio::sync::watch::Receiver<RaftServerMetrics<NodeId, RaftNode>>,
 ) {
     let term = metrics.borrow_and_update().vote.leader_id().term;
-    let lost = |seen: &RaftServerMetrics<NodeId, RaftNode>| {
-        seen.state != ServerState::Leader || seen.vote.leader_id().term != term
+    let lost = |current: &RaftServerMetrics<NodeId, RaftNode>| {
+        current.state != ServerState::Leader || current.vote.leader_id().term != term
     };
     // If the channel is closed, the node has stopped, and the proposal fails by itself.
     if metrics.wait_for(lost).await.is_err() {
@@ -242,9 +229,11 @@ impl Proposer {
         if group.is_empty() {
             return;
         }
-        let batches: Vec<Bytes> = group.iter().map(|one| one.batch.clone()).collect();
+
+        let batches: Vec<Bytes> = group.iter().map(|queued| queued.batch.clone()).collect();
         let bytes = batches.iter().map(Bytes::len).sum();
         self.metrics.proposed(batches.len(), bytes);
+
         let begun = Instant::now();
         let lost = leadership_lost(self.raft.server_metrics());
         let applied = match self.raft.client_write_ff(Proposal::Batches(batches)).await {
@@ -263,6 +252,7 @@ impl Proposer {
             }),
         };
         self.metrics.committed(begun.elapsed());
+
         let mut applied = applied.map(Vec::into_iter);
         for waiting in group {
             let answer = match &mut applied {
@@ -289,6 +279,7 @@ fn group(
         bytes += next.batch.len();
         group.push(next);
     }
+
     group.retain(|waiting| !waiting.answer.is_closed());
     group
 }

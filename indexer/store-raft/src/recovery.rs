@@ -57,17 +57,22 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     if same_directory(from, &settings.data) {
         return Err(not_empty());
     }
+
     let (origin, history) = match standalone(from, &settings.history).await? {
         Some(history) => {
-            let origin = history.configuration().map(|it| ClusterId(it.history.0));
+            let origin = history
+                .configuration()
+                .map(|agreed| ClusterId(agreed.history.0));
             (origin, history)
         }
         None => Box::pin(stopped_node(from, settings)).await?,
     };
+
     let target = open(settings).await?.shared.disk.clone();
     if target.writes() > 0 {
         return Err(not_empty());
     }
+
     let cluster = ClusterId(random_id());
     let offers = [Some(settings.history.offer())];
     if let Some(agreed) = negotiate(HistoryId(cluster.0), history.configuration(), &offers) {
@@ -75,6 +80,7 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
             .apply(&configuring(agreed, true))
             .map_err(unreadable)?;
     }
+
     let publishers = history.stats().state.publishers;
     let (revision, state) = history.state();
     let revision = History::fresh_revision().max(Revision(revision.0 + 1));
@@ -90,6 +96,7 @@ pub async fn recover(from: &Path, settings: &RaftSettings) -> Result<Recovered, 
     });
     let saved = target.save_snapshot(Snapshot { meta, snapshot }).await;
     saved.map_err(unreadable)?;
+
     Ok(Recovered {
         cluster: cluster.to_string(),
         publishers,
@@ -116,41 +123,52 @@ pub async fn check_backup(
 ) -> Result<BackupSummary, StartError> {
     let history = standalone(directory, settings).await?;
     let history = history.ok_or_else(|| no_index(directory, "backup"))?;
+
     let stats = history.stats();
     Ok(BackupSummary {
         revision: stats.revision.0,
-        history: history.configuration().map(|it| it.history.to_string()),
+        history: history
+            .configuration()
+            .map(|agreed| agreed.history.to_string()),
         publishers: stats.state.publishers,
         memberships: stats.state.memberships,
     })
 }
 
-/// Looks for the cluster that this one replaces, which the backup does not name if it
-/// is of format 2, or was recovered from before. That cluster is older, has a node at the place of one of the `peers`, and takes this node
-/// for its member.
+/// Looks for the cluster that this one replaces, until the node stops. A backup does not name that
+/// cluster if the backup is of format 2, or if a cluster was recovered from it before.
 pub(crate) async fn find_predecessor(node: Arc<Node>) {
-    let (cluster, settings) = (&node.cluster, &node.cluster.settings);
     loop {
         if node.machine.disk.recovered_from().is_some() {
-            let others = settings
-                .peers
-                .iter()
-                .filter(|(id, _)| cluster.member(**id).is_none());
-            let asked = others.map(|(id, address)| async move {
-                let report = cluster.peers.inspect(&Peer::at(*id, address)).await;
-                report.ok().filter(|report| report.node_id == *id)
-            });
-            for report in join_all(asked).await.into_iter().flatten() {
-                let older = report.revision < node.watches.revision().map(|own| own.0);
-                let named = report.addresses.get(&settings.node_id) == Some(&settings.advertise);
-                let theirs = report.cluster.map(ClusterId);
-                if older && named && report.revision.is_some() && theirs != cluster.health.cluster()
-                {
-                    *node.predecessor.lock() = theirs;
-                }
-            }
+            ask_for_predecessor(&node).await;
         }
         tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Asks the nodes of `peers` that are not members. Such a node is of the replaced cluster if its
+/// revision is older than this node's, and if it counts this node as a member.
+async fn ask_for_predecessor(node: &Node) {
+    let cluster = &node.cluster;
+    let settings = &cluster.settings;
+
+    let others = settings
+        .peers
+        .iter()
+        .filter(|(id, _)| cluster.member(**id).is_none());
+    let asked = others.map(|(id, address)| async move {
+        let report = cluster.peers.inspect(&Peer::at(*id, address)).await;
+        report.ok().filter(|report| report.node_id == *id)
+    });
+
+    for report in join_all(asked).await.into_iter().flatten() {
+        let own_revision = node.watches.revision().map(|revision| revision.0);
+        let is_older = report.revision.is_some() && report.revision < own_revision;
+        let names_this_node = report.addresses.get(&settings.node_id) == Some(&settings.advertise);
+        let theirs = report.cluster.map(ClusterId);
+        if is_older && names_this_node && theirs != cluster.health.cluster() {
+            *node.predecessor.lock() = theirs;
+        }
     }
 }
 
@@ -169,9 +187,11 @@ async fn standalone(
     from: &Path,
     settings: &HistorySettings,
 ) -> Result<Option<History>, StartError> {
-    let (directory, settings) = (from.to_owned(), settings.clone());
+    let directory = from.to_owned();
+    let settings = settings.clone();
     let read = tokio::task::spawn_blocking(move || read_directory(&directory, &settings));
     let history = read.await.map_err(unreadable)??;
+
     if history
         .as_ref()
         .is_some_and(|history| history.revision() == Revision(0))
@@ -195,12 +215,15 @@ async fn stopped_node(
             "backup, and no data of a node or a standalone",
         ));
     }
+
     let copy = RaftSettings {
         data: settings.data.join(COPY),
         ..settings.clone()
     };
     let read = async {
-        let (from, to, id) = (from.to_owned(), copy.data.clone(), copy.node_id);
+        let from = from.to_owned();
+        let to = copy.data.clone();
+        let id = copy.node_id;
         let wait = copy.disk.lock_wait;
         let copied = tokio::task::spawn_blocking(move || {
             // An interrupted recovery leaves its copy.
@@ -208,11 +231,13 @@ async fn stopped_node(
             disk::copy(&from, &to, id, wait)
         });
         copied.await.map_err(unreadable)??;
+
         let mut old = open(&copy).await?;
         apply_log(&mut old).await?;
         Ok((old.shared.disk.cluster(), old.shared.history.clone()))
     };
     let read = read.await;
+
     // If the copy stays, opening the new directory fails and names it.
     let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(copy.data)).await;
     read
@@ -223,10 +248,8 @@ async fn apply_log(machine: &mut StateMachine) -> Result<(), StartError> {
     let mut disk = machine.shared.disk.clone();
     let last = disk.get_log_state().await.map_err(unreadable)?.last_log_id;
     let applied = machine.shared.health.applied();
-    let (mut next, end) = (
-        applied.map_or(0, |index| index + 1),
-        next_index(last.as_ref()),
-    );
+    let mut next = applied.map_or(0, |index| index + 1);
+    let end = next_index(last.as_ref());
     while next < end {
         let entries = disk.limited_get_log_entries(next, end).await;
         let entries = entries.map_err(unreadable)?;
@@ -236,6 +259,7 @@ async fn apply_log(machine: &mut StateMachine) -> Result<(), StartError> {
         next += entries.len() as u64;
         machine.apply(entries).await.map_err(unreadable)?;
     }
+
     if machine.shared.history.revision() == Revision(0) {
         return Err(unreadable("no history has begun in it"));
     }
@@ -254,6 +278,7 @@ fn first_snapshot(
     };
     let voters = vec![BTreeSet::from([settings.node_id])];
     let membership = Membership::new(voters, BTreeMap::from([(settings.node_id, node)]));
+
     // Term 0, so that any election has a higher term.
     let first = Some(LogId::default());
     SnapshotMeta {

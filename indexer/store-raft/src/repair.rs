@@ -1,4 +1,4 @@
-//! Replaces a state that differs by the leader's.
+//! Replaces this node's state by the leader's, when the two have diverged.
 //!
 //! openraft ignores a snapshot of entries that the node has committed, so the state is swapped
 //! behind it. The log is equal on all nodes, and so are the revisions. The node stops applying while
@@ -14,17 +14,21 @@ use crate::peers::{Lane, Peer};
 use crate::wire;
 
 pub(crate) async fn repair(node: &Node, leader: &Peer) -> Result<(), Status> {
-    let (machine, peers) = (&node.machine, &node.cluster.peers);
+    let machine = &node.machine;
+    let peers = &node.cluster.peers;
     let _paused = machine.applying.acquire().await;
+
     let (_, call) = peers.call(leader, bytes::Bytes::new())?;
     let mut client = peers.client(leader, Lane::Snapshot)?;
     let mut pieces = client.fetch_state(call).await?.into_inner();
+
     let head = pieces.message().await?;
     let head = head.ok_or_else(|| Status::data_loss("no pieces came"))?;
     let revision: Revision = wire::decode(&head.payload)?;
     if revision < machine.history.revision() {
         return Err(Status::unavailable("it is older than this node's"));
     }
+
     let state = receive_state(machine.disk.settings().limits.clone(), pieces).await?;
     machine.replace_at(revision, state);
     Ok(())

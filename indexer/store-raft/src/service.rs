@@ -56,6 +56,7 @@ impl RaftService {
         if let Some(reason) = self.node.cluster.health.ended() {
             return Err(stopped(reason));
         }
+
         let node_id = self.node.cluster.settings.node_id;
         if header.to != node_id {
             return Err(Status::failed_precondition(format!(
@@ -64,24 +65,14 @@ impl RaftService {
             )));
         }
         if DirectoryId(header.to_directory) != self.node.machine.disk.identity() {
-            let mut peers = self.node.cluster.settings.peers.keys();
-            if self.node.is_new() && peers.any(|id| *id != node_id) {
-                return Err(Status::failed_precondition(format!(
-                    "node {node_id} has an empty directory, and asks its peers for admission"
-                )));
-            }
-            let wrong = other_directory(node_id);
-            if self.node.is_new() && header.to_directory != 0 {
-                // The data of the member with this id is lost, and only an operator replaces it.
-                self.node.fail(&wrong);
-            }
-            return Err(Status::failed_precondition(wrong));
+            return Err(self.refuse_other_directory(header));
         }
         if header.to_writes > self.node.machine.disk.writes() {
-            let wrong = older_directory(node_id);
-            self.node.fail(&wrong);
-            return Err(Status::failed_precondition(wrong));
+            let reason = older_directory(node_id);
+            self.node.fail(&reason);
+            return Err(Status::failed_precondition(reason));
         }
+
         if header.from == node_id {
             return Err(Status::failed_precondition(
                 "this node does not call itself",
@@ -97,8 +88,27 @@ impl RaftService {
                 header.from
             )));
         }
+
         self.node.cluster.record_address(header);
         Ok(header)
+    }
+
+    /// The refusal of a message for another directory than this node's. It may end the node.
+    fn refuse_other_directory(&self, header: &RaftHeader) -> Status {
+        let settings = &self.node.cluster.settings;
+        let node_id = settings.node_id;
+        if self.node.is_new() && settings.peers.keys().any(|id| *id != node_id) {
+            return Status::failed_precondition(format!(
+                "node {node_id} has an empty directory, and asks its peers for admission"
+            ));
+        }
+
+        let reason = other_directory(node_id);
+        if self.node.is_new() && header.to_directory != 0 {
+            // The data of the member with this id is lost, and only an operator replaces it.
+            self.node.fail(&reason);
+        }
+        Status::failed_precondition(reason)
     }
 
     /// Refuses a vote that is not the sender's own, and terms that no cluster reaches by
@@ -108,6 +118,7 @@ impl RaftService {
         if leader.voted_for() != Some(from) {
             return Err(Status::invalid_argument("the vote is not the sender's"));
         }
+
         let known = self.node.cluster.raft.server_metrics().borrow().vote;
         let term = known.leader_id().term;
         if leader.term > term.saturating_add(TERMS_MAX) {
@@ -186,6 +197,7 @@ impl StoreRaft for RaftService {
         let header = self.check(message.header.as_ref())?;
         let request = wire::append_entries(&message.payload, message.batches)?;
         self.check_leader(header.from, &request.vote)?;
+
         // After a restart, openraft 0.9 resumes leading in its last term. A leader with a
         // rolled-back directory would reuse log ids for other entries, so it is refused. This node
         // then hears no leader and asks for a pre-vote, which ends that leader.
@@ -195,10 +207,12 @@ impl StoreRaft for RaftService {
             return Err(Status::aborted(older_directory(header.from)));
         }
         self.record_cluster(header).await?;
+
         let vote = request.vote;
         let committed = request.leader_commit.map(|commit| commit.index);
         let response = self.node.cluster.raft.append_entries(request).await;
         let response = response.map_err(stopped)?;
+
         let health = &self.node.cluster.health;
         let quorum_age = message.quorum_age_ms.map(Duration::from_millis);
         if let AppendEntriesResponse::HigherVote(higher) = &response {
@@ -208,12 +222,16 @@ impl StoreRaft for RaftService {
             // Leaders send to members only.
             health.set_removed(false);
         }
-        if let Some(age) = quorum_age.filter(|_| response.is_success()) {
+        if let Some(age) = quorum_age
+            && response.is_success()
+        {
             health.confirm_committed(committed, age);
         }
+
         Ok(self.reply(&response))
     }
 
+    /// Answers a pre-vote. `Canvass` is the released name of the call.
     async fn canvass(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         self.check(call.header.as_ref())?;
@@ -230,6 +248,7 @@ impl StoreRaft for RaftService {
             return Err(Status::invalid_argument("who leads asks for no vote"));
         }
         self.check_vote(from, &request.vote)?;
+
         let response = self.node.cluster.raft.vote(request).await;
         Ok(self.reply(&response.map_err(stopped)?))
     }
@@ -244,6 +263,7 @@ impl StoreRaft for RaftService {
         let from = self.check(first.header.as_ref())?.from;
         let head: SnapshotHead = wire::decode(&first.payload)?;
         self.check_leader(from, &head.vote)?;
+
         let vote = head.vote;
         let response = Box::pin(self.receive_snapshot(head, pieces)).await?;
         check_not_replaced(&vote, &response.vote)?;
@@ -257,6 +277,7 @@ impl StoreRaft for RaftService {
         request: Request<RaftCall>,
     ) -> Result<Response<Self::FetchStateStream>, Status> {
         self.check(request.get_ref().header.as_ref())?;
+
         let (revision, state) = self.node.machine.history.state();
         let head = RaftSnapshotPiece {
             header: None,
@@ -295,15 +316,15 @@ impl StoreRaft for RaftService {
         let header = self.check(call.header.as_ref())?;
         let revision = self.node.watches.confirmed_revision().await;
         let revision = revision.map_err(Status::unavailable)?;
+
         // A removal counts once it is committed, because until then the node may have to lead.
-        let (latest, applied) = (
-            self.node.cluster.membership(),
-            self.node.machine.membership(),
-        );
+        let latest = self.node.cluster.membership();
+        let applied = self.node.machine.membership();
         let member = [&*latest, &applied].iter().any(|members| {
             let node = members.membership().get_node(&header.from);
             node.is_some_and(|node| node.directory.0 == header.from_directory)
         });
+
         Ok(Response::new(RaftCommitted {
             revision: revision.map(|revision| revision.0),
             member,
@@ -314,6 +335,7 @@ impl StoreRaft for RaftService {
         let call = request.into_inner();
         let header = version_checked(call.header.as_ref())?;
         self.node.cluster.record_address(header);
+
         let may_join = !self.node.has_joined() || self.node.cluster.health.removed();
         let node = StoreNode {
             directory: may_join.then(|| self.node.machine.disk.identity().0),
@@ -337,14 +359,17 @@ impl RaftService {
             // The sender no longer leads.
             return Ok(SnapshotResponse::new(vote));
         }
-        let mine = CancellationToken::new();
-        std::mem::replace(&mut *self.receiving.lock(), mine.clone()).cancel();
+
+        let superseded = CancellationToken::new();
+        let older = std::mem::replace(&mut *self.receiving.lock(), superseded.clone());
+        older.cancel();
         tracing::info!(snapshot = %head.meta.snapshot_id, "receiving a snapshot");
         let limits = self.node.machine.disk.settings().limits.clone();
         let state = tokio::select! {
-            () = mine.cancelled() => return Err(Status::aborted("a newer snapshot came")),
+            () = superseded.cancelled() => return Err(Status::aborted("a newer snapshot came")),
             state = receive_state(limits, pieces) => state?,
         };
+
         let snapshot = Snapshot {
             meta: head.meta,
             snapshot: Box::new(SnapshotImage {
@@ -355,6 +380,7 @@ impl RaftService {
         };
         let installed = raft.install_full_snapshot(head.vote, snapshot).await;
         let response = installed.map_err(stopped)?;
+
         health.hear_leader(None);
         tracing::info!("snapshot installed");
         Ok(response)

@@ -92,6 +92,7 @@ impl RaftTuning {
                 "at least 10ms",
             );
         }
+
         if self.election_timeout_min < heartbeat * 3 {
             let want = format!(
                 "at least three of heartbeat_interval ({})",
@@ -103,6 +104,7 @@ impl RaftTuning {
                 want,
             );
         }
+
         if self.election_timeout_max <= self.election_timeout_min {
             let want = format!(
                 "more than election_timeout_min ({})",
@@ -114,6 +116,7 @@ impl RaftTuning {
                 want,
             );
         }
+
         if self.contact_max < self.election_timeout_max {
             let want = format!(
                 "at least election_timeout_max ({})",
@@ -121,6 +124,7 @@ impl RaftTuning {
             );
             mistakes.push("contact_max", HumanDuration(self.contact_max), want);
         }
+
         if self.log_bytes.bytes() < 1 << 20 {
             mistakes.push("log_bytes", self.log_bytes, "at least 1MiB");
         }

@@ -54,6 +54,7 @@ fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violati
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
+
     let (world, result) = runtime.block_on(Box::pin(async {
         let world = World::enter(seed);
         let mut fleet = Fleet::drawn(seed);
@@ -62,6 +63,7 @@ fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violati
         (world, result)
     }));
     drop(runtime);
+
     let (counts, trace) = world.leave();
     Run {
         result,
@@ -73,7 +75,9 @@ fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violati
 /// Runs all seeds, and then fails if any of them did. `traced` prints the steps of failed runs.
 #[expect(clippy::print_stdout, reason = "the result of a command")]
 fn run_all(seeds: impl Iterator<Item = u64>, traced: bool) -> Counts {
-    let (mut counts, mut failed, mut done) = (Counts::new(), Vec::new(), 0);
+    let mut counts = Counts::new();
+    let mut failed = Vec::new();
+    let mut done = 0;
     for seed in seeds {
         let run = run(seed);
         done += 1;
@@ -88,6 +92,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, traced: bool) -> Counts {
             failed.push(seed);
         }
     }
+
     for (kind, count) in &counts {
         println!("{count:>8}  {kind}");
     }
@@ -132,16 +137,19 @@ fn many_seeds() {
         let advice = "KVATLAS_SEEDS is FROM..TO, FROM.. or SEED, and KVATLAS_MINUTES a number";
         text.parse().expect(advice)
     };
+
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let logs = tracing_subscriber::fmt().with_env_filter(filter);
         logs.with_timer(host::Clock).with_ansi(false).init();
     }
+
     let seeds = variable("KVATLAS_SEEDS", "0..");
     let seeds = match seeds.split_once("..") {
         Some((from, "")) => number(from)..u64::MAX,
         Some((from, to)) => number(from)..number(to),
         None => number(&seeds)..number(&seeds) + 1,
     };
+
     let end = Instant::now() + Duration::from_secs(60 * number(&variable("KVATLAS_MINUTES", "60")));
     let traced = seeds.end == seeds.start + 1;
     run_all(seeds.take_while(|_| Instant::now() < end), traced);

@@ -41,7 +41,7 @@ pub(crate) struct MachineShared {
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) disk: Disk,
     /// Changed only by the one task that applies.
-    at: Mutex<LogPosition>,
+    position: Mutex<LogPosition>,
     /// Set when start-up is over. Until then openraft gets the saved snapshot, because it purges
     /// the log up to that snapshot.
     running: AtomicBool,
@@ -64,7 +64,7 @@ impl StateMachine {
                 history,
                 health,
                 disk,
-                at: Mutex::new(saved.map(LogPosition::from).unwrap_or_default()),
+                position: Mutex::new(saved.map(LogPosition::from).unwrap_or_default()),
                 running: AtomicBool::new(false),
                 bytes_since_snapshot: AtomicU64::new(0),
                 grown: Notify::new(),
@@ -88,19 +88,19 @@ impl MachineShared {
 
     /// The members at the last entry applied. Unlike openraft's membership, it is committed.
     pub(crate) fn membership(&self) -> StoredMembership<NodeId, RaftNode> {
-        self.at.lock().membership.clone()
+        self.position.lock().membership.clone()
     }
 
     /// Whether the node votes, and did so before any change of the voters that is under way.
     pub(crate) fn is_settled_voter(&self, id: NodeId) -> bool {
-        let at = self.at.lock();
-        let before = at.membership.membership().get_joint_config().first();
+        let position = self.position.lock();
+        let before = position.membership.membership().get_joint_config().first();
         before.is_some_and(|voters| voters.contains(&id))
     }
 
     /// Whether a node with this id was removed, and has not joined since.
     pub(crate) fn was_removed(&self, id: NodeId) -> bool {
-        self.at.lock().removed.contains(&id)
+        self.position.lock().removed.contains(&id)
     }
 
     pub(crate) fn is_replacing(&self) -> bool {
@@ -114,7 +114,7 @@ impl MachineShared {
     }
 
     fn replace_if_due(&self) {
-        let is_due = |(at, _): &mut (Revision, State)| *at == self.history.revision();
+        let is_due = |(revision, _): &mut (Revision, State)| *revision == self.history.revision();
         let due = self.replacement.lock().take_if(is_due);
         if let Some((revision, state)) = due {
             self.history.replace(state, revision);
@@ -124,7 +124,8 @@ impl MachineShared {
         }
     }
 
-    /// For a state that the saved snapshot and the log would not give again.
+    /// Makes a snapshot due at once. A state needs this if the saved snapshot and the log would not
+    /// reproduce it after a restart.
     fn request_snapshot(&self) {
         self.bytes_since_snapshot
             .store(u64::MAX / 2, Ordering::Relaxed);
@@ -137,12 +138,13 @@ impl MachineShared {
         for entry in entries {
             let bytes = entry_weight(&entry) as u64;
             let log_id = entry.log_id;
+
             let mut applied = Applied::default();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(membership) => {
                     let membership = StoredMembership::new(Some(log_id), membership);
-                    self.at.lock().change_members(membership);
+                    self.position.lock().change_members(membership);
                 }
                 EntryPayload::Normal(Proposal::Begin { cluster, revision }) => {
                     self.begin_history(cluster, revision)?;
@@ -155,37 +157,44 @@ impl MachineShared {
                     }
                 }
             }
+
             if !self.running.load(Ordering::Relaxed) {
                 self.disk.settings().progress.add(bytes);
             }
-            self.at.lock().applied = Some(log_id);
+            self.position.lock().applied = Some(log_id);
             self.health.applied_to(log_id.index);
             self.bytes_since_snapshot
                 .fetch_add(bytes, Ordering::Relaxed);
             results.push(applied);
         }
+
         self.grown.notify_one();
         Ok(results)
     }
 
     fn apply_batches(&self, batches: &[Bytes]) -> Result<Vec<Appended>, AnyError> {
-        let apply = |bytes: &Bytes| {
-            let batch: Batch =
-                postcard::from_bytes(bytes).map_err(|error| AnyError::new(&error))?;
-            let configures = |it: &Command| matches!(it, Command::Configure { .. });
-            if batch.commands.iter().any(configures) && self.history.configuration().is_none() {
-                let raised = self.disk.raise_format();
-                raised.map_err(|error| AnyError::new(&error))?;
-                // Earlier entries depend on this process's limit, which may be another at a restart.
-                if self.history.stats().state.publishers > 0 {
-                    self.request_snapshot();
-                }
+        batches
+            .iter()
+            .map(|bytes| self.apply_batch(bytes))
+            .collect()
+    }
+
+    fn apply_batch(&self, bytes: &[u8]) -> Result<Appended, AnyError> {
+        let batch: Batch = postcard::from_bytes(bytes).map_err(|error| AnyError::new(&error))?;
+
+        let configures = |command: &Command| matches!(command, Command::Configure { .. });
+        if batch.commands.iter().any(configures) && self.history.configuration().is_none() {
+            let raised = self.disk.raise_format();
+            raised.map_err(|error| AnyError::new(&error))?;
+            // Earlier entries depend on this process's limit, which may be another at a restart.
+            if self.history.stats().state.publishers > 0 {
+                self.request_snapshot();
             }
-            let applied = self.history.apply(&batch);
-            self.replace_if_due();
-            applied.map_err(|error| AnyError::new(&error))
-        };
-        batches.iter().map(apply).collect()
+        }
+
+        let applied = self.history.apply(&batch);
+        self.replace_if_due();
+        applied.map_err(|error| AnyError::new(&error))
     }
 
     /// Only the first `Begin` takes effect; leaders may have proposed several.
@@ -193,6 +202,7 @@ impl MachineShared {
         if self.health.cluster().is_some() {
             return Ok(());
         }
+
         let empty = State::new(self.disk.settings().limits.clone());
         self.history.replace(empty, revision);
         let set = self.disk.set_cluster(cluster);
@@ -204,13 +214,14 @@ impl MachineShared {
 
     /// The current state. Do not call it concurrently with `apply`.
     fn snapshot(&self) -> Snapshot<TypeConfig> {
-        let at = self.at.lock().clone();
+        let position = self.position.lock().clone();
         let (revision, state) = self.history.state();
-        let snapshot_id = at.snapshot_id(self.disk.node(), revision, self.disk.recovered_from());
+        let snapshot_id =
+            position.snapshot_id(self.disk.node(), revision, self.disk.recovered_from());
         Snapshot {
             meta: SnapshotMeta {
-                last_log_id: at.applied,
-                last_membership: at.membership,
+                last_log_id: position.applied,
+                last_membership: position.membership,
                 snapshot_id,
             },
             snapshot: Box::new(SnapshotImage {
@@ -230,12 +241,15 @@ impl MachineShared {
             other => self.disk.fail(other.to_string()),
         });
         saved.map_err(|error| failed(AnyError::new(&error)))?;
-        let (meta, image) = (snapshot.meta, snapshot.snapshot);
+
+        let meta = snapshot.meta;
+        let image = snapshot.snapshot;
         let applied = meta.last_log_id;
-        *self.at.lock() = meta.into();
+        *self.position.lock() = meta.into();
         self.bytes_since_snapshot.store(0, Ordering::Relaxed);
         self.history.replace(image.state, image.revision);
         *self.replacement.lock() = None;
+
         if let Some(cluster) = image.cluster {
             self.health.begin_history(cluster);
         }
@@ -253,8 +267,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, RaftNode>), StorageError<NodeId>>
     {
-        let at = self.shared.at.lock().clone();
-        Ok((at.applied, at.membership))
+        let position = self.shared.position.lock().clone();
+        Ok((position.applied, position.membership))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError<NodeId>>
@@ -264,6 +278,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries: Vec<_> = entries.into_iter().collect();
         let shared = Arc::clone(&self.shared);
+
         let _applying = self.shared.applying.acquire().await;
         let applied = host::spawn_blocking(async move { shared.apply(entries) }).await;
         let applied = applied.unwrap_or_else(|error| Err(AnyError::new(&error)));

@@ -78,7 +78,9 @@ impl From<v1::StoreNode> for NodeStatus {
             committed: node.committed,
             applied: node.applied,
             revision: node.revision,
-            hash: node.fingerprint.map(|it| format!("{:016x}", it.hash)),
+            hash: node
+                .fingerprint
+                .map(|fingerprint| format!("{:016x}", fingerprint.hash)),
             rules: node.rules.max(1),
             rules_offered: node.rules_offered.max(1),
             blocks: Some(node.blocks).filter(|blocks| *blocks > 0),

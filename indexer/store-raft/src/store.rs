@@ -26,7 +26,7 @@ use crate::admin_service::AdminService;
 use crate::admission::AdmittedService;
 use crate::agreement::agree;
 use crate::cluster::Cluster;
-use crate::disk::{BACKUP, DiskSettings, OpenError, RECOVERED_FROM};
+use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::elections::campaign;
 use crate::enrolment::enrol;
 use crate::health::{NodeHealth, millis};
@@ -194,17 +194,11 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let settings = Arc::new(settings);
     let machine = open(&settings).await?;
     let shared = Arc::clone(&machine.shared);
-    let (disk, health) = (shared.disk.clone(), Arc::clone(&shared.health));
-    if let Some(saved) = disk.snapshot()
-        && let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM)
-        && cluster != BACKUP
-    {
-        tracing::warn!(
-            cluster,
-            "this node was recovered from one node of this cluster; what only the others had is lost"
-        );
-    }
+    let disk = shared.disk.clone();
+    let health = Arc::clone(&shared.health);
+    warn_if_recovered(&disk);
     settings.disk.progress.plan(disk.stats().log_bytes);
+
     let peers = Peers::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
     let peers = Arc::new(peers);
     let metrics = Arc::new(NodeMetrics::default());
@@ -217,6 +211,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         .await
         .map_err(unreadable)?;
     shared.run();
+
     let cluster = Cluster {
         settings,
         raft,
@@ -239,8 +234,9 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         cluster: cluster.clone(),
         history: shared.history.clone(),
     });
+
     let node = Arc::new(Node {
-        cluster: cluster.clone(),
+        cluster,
         disk_bytes: AtomicU64::new(0),
         machine: shared,
         transfer,
@@ -252,24 +248,43 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         watches,
         metrics,
     });
+
+    let tasks = Mutex::new(spawn_tasks(&node, proposer));
+    Ok(Arc::new(RaftStore { node, tasks }))
+}
+
+/// Warns at each start of a recovered node, until its first own snapshot.
+fn warn_if_recovered(disk: &Disk) {
+    if let Some(saved) = disk.snapshot()
+        && let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM)
+        && cluster != BACKUP
+    {
+        tracing::warn!(
+            cluster,
+            "this node was recovered from one node of this cluster; what only the others had is lost"
+        );
+    }
+}
+
+fn spawn_tasks(
+    node: &Arc<Node>,
+    proposer: impl Future<Output = ()> + Send + 'static,
+) -> JoinSet<()> {
     let mut running = JoinSet::new();
     running.spawn(proposer);
-    running.spawn(campaign(cluster));
-    running.spawn(tasks::follow_raft(Arc::clone(&node)));
-    running.spawn(tasks::follow_disk(Arc::clone(&node)));
-    running.spawn(tasks::begin_history(Arc::clone(&node)));
-    running.spawn(tasks::take_snapshots(Arc::clone(&node)));
-    running.spawn(tasks::measure_disk(Arc::clone(&node)));
-    running.spawn(tasks::detect_removal(Arc::clone(&node)));
-    running.spawn(tasks::complete_changes(Arc::clone(&node)));
-    running.spawn(agree(Arc::clone(&node)));
-    running.spawn(enrol(Arc::clone(&node)));
-    running.spawn(find_predecessor(Arc::clone(&node)));
-    running.spawn(follow_addresses(Arc::clone(&node)));
-    Ok(Arc::new(RaftStore {
-        node,
-        tasks: Mutex::new(running),
-    }))
+    running.spawn(campaign(node.cluster.clone()));
+    running.spawn(tasks::follow_raft(Arc::clone(node)));
+    running.spawn(tasks::follow_disk(Arc::clone(node)));
+    running.spawn(tasks::begin_history(Arc::clone(node)));
+    running.spawn(tasks::take_snapshots(Arc::clone(node)));
+    running.spawn(tasks::measure_disk(Arc::clone(node)));
+    running.spawn(tasks::detect_removal(Arc::clone(node)));
+    running.spawn(tasks::complete_changes(Arc::clone(node)));
+    running.spawn(agree(Arc::clone(node)));
+    running.spawn(enrol(Arc::clone(node)));
+    running.spawn(find_predecessor(Arc::clone(node)));
+    running.spawn(follow_addresses(Arc::clone(node)));
+    running
 }
 
 /// Opens the directory of a node. The state is that of its snapshot, or empty.
@@ -285,6 +300,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
         Ok::<_, StartError>((disk, saved))
     });
     let (disk, saved) = opened.await.map_err(unreadable)??;
+
     let (applied, revision, state) = match saved {
         Some(Snapshot { meta, snapshot }) => {
             let applied = meta.last_log_id.map(|last| last.index);
@@ -296,8 +312,13 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
         }
     };
     let history = History::new(state, revision, settings.history.clone());
+
     // Without a snapshot the history has not begun, even if the head names a cluster.
-    let begun = disk.cluster().filter(|_| revision > Revision(0));
+    let begun = if revision > Revision(0) {
+        disk.cluster()
+    } else {
+        None
+    };
     let health = Arc::new(NodeHealth::new(begun, applied));
     Ok(StateMachine::new(history, health, disk))
 }
@@ -309,12 +330,13 @@ pub(crate) fn unreadable(error: impl std::fmt::Display) -> StartError {
 }
 
 fn config(settings: &RaftSettings) -> Result<Config, StartError> {
-    let elections = &settings.tuning;
+    let tuning = &settings.tuning;
     // How long openraft's voters refuse other candidates after they heard a leader.
-    let lease = millis(elections.election_timeout_min);
+    let lease = millis(tuning.election_timeout_min);
+
     let config = Config {
         cluster_name: "kvatlas".into(),
-        heartbeat_interval: millis(elections.heartbeat_interval),
+        heartbeat_interval: millis(tuning.heartbeat_interval),
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         // See `elections`.

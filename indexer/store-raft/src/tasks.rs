@@ -31,14 +31,15 @@ pub(crate) async fn follow_raft(node: Arc<Node>) {
     let mut metrics = node.cluster.raft.metrics();
     loop {
         let running = {
-            let now = metrics.borrow_and_update();
-            note_metrics(&node, &now);
-            now.running_state.clone()
+            let current = metrics.borrow_and_update();
+            note_metrics(&node, &current);
+            current.running_state.clone()
         };
         if let Err(fatal) = running {
             node.fail(&format!("Raft stopped: {fatal}"));
             return;
         }
+
         if metrics.changed().await.is_err() {
             node.fail("Raft stopped");
             return;
@@ -54,6 +55,7 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
         if leads.await.is_err() {
             return;
         }
+
         let proposal = Proposal::Begin {
             cluster: ClusterId(random_id()),
             revision: History::fresh_revision(),
@@ -69,16 +71,19 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
 pub(crate) async fn take_snapshots(node: Arc<Node>) {
     loop {
         node.machine.grown.notified().await;
+
         let grown = node.machine.bytes_since_snapshot.load(Ordering::Relaxed);
         let settings = &node.cluster.settings;
         let share = node.machine.disk.stats().snapshot_bytes / 100 * settings.log_share_percent;
         if grown < settings.tuning.log_bytes.0.max(share) {
             continue;
         }
+
         let before = node.machine.saved_index();
         if node.cluster.raft.trigger().snapshot().await.is_err() {
             return;
         }
+
         // Wait for this snapshot, so that only one is written at a time.
         let mut metrics = node.cluster.raft.data_metrics();
         let written =
@@ -125,14 +130,13 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
     let silence = cluster.settings.tuning.election_timeout_max * 2;
     loop {
         let notified = tokio::time::timeout(ASK_EVERY, node.removal_notice.notified()).await;
-        let heard = cluster.health.leader_heard_at();
-        let silent = heard.is_none_or(|at| at.elapsed() > silence);
-        let asks = notified.is_ok() || silent;
+        let asks = notified.is_ok() || cluster.health.leader_silent_for(silence);
         // The disk is asked, because a removed node may never learn that its log was committed.
         let has_belonged = node.machine.disk.cluster().is_some();
         if !asks || !has_belonged || cluster.health.removed() {
             continue;
         }
+
         let others = cluster.others();
         let asked = others.iter().map(|other| cluster.peers.committed(other));
         let mut asked: FuturesUnordered<_> = asked.collect();
@@ -150,13 +154,14 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
 }
 
 fn note_metrics(node: &Node, metrics: &RaftMetrics<NodeId, RaftNode>) {
-    let (id, membership) = (metrics.id, metrics.membership_config.membership());
+    let membership = metrics.membership_config.membership();
     let quorum_age = match metrics.state {
-        ServerState::Leader if membership.voter_ids().eq([id]) => Some(Duration::ZERO),
+        ServerState::Leader if membership.voter_ids().eq([metrics.id]) => Some(Duration::ZERO),
         ServerState::Leader => metrics.millis_since_quorum_ack.map(Duration::from_millis),
         _ => None,
     };
     node.cluster.health.set_leading(quorum_age);
+
     if let Some(age) = quorum_age {
         // A leader has committed its whole log once it has applied it.
         let health = &node.cluster.health;

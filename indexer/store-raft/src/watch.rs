@@ -36,16 +36,21 @@ impl Watches {
     pub(crate) fn watch(self: &Arc<Self>, after: Option<Position>) -> WatchStream {
         let watches = Arc::clone(self);
         let begun = async move {
-            watches.admit(after.map(|at| at.revision)).await?;
+            watches
+                .admit(after.map(|position| position.revision))
+                .await?;
             let items = watches.history.watch_from(after);
             Ok(items.try_filter_map(move |item| ready(watches.backdate(item))))
         };
-        // Nothing comes after an error.
-        let mut ended = false;
-        let items = begun.try_flatten_stream();
-        let items =
-            items.take_while(move |item| ready(!std::mem::replace(&mut ended, item.is_err())));
-        items.boxed()
+
+        // The stream ends after its first error.
+        let mut has_failed = false;
+        let until_error = move |item: &Result<WatchItem, WatchError>| {
+            let goes_on = !has_failed;
+            has_failed = item.is_err();
+            ready(goes_on)
+        };
+        begun.try_flatten_stream().take_while(until_error).boxed()
     }
 
     /// Returns when a watch after `after` can begin here.
@@ -57,6 +62,7 @@ impl Watches {
         if after <= self.history.revision() {
             return Ok(());
         }
+
         let committed = self.leaders_revision().await;
         let committed = committed.map_err(|reason| WatchError::Unavailable { reason })?;
         if committed.is_none_or(|committed| committed < after) {
@@ -64,6 +70,7 @@ impl Watches {
             // begins with a snapshot for such a reader.
             return Ok(());
         }
+
         let reached = self.history.reached(after);
         if tokio::time::timeout(BEHIND_MAX, reached).await.is_err() {
             return Err(WatchError::Unavailable {
@@ -92,6 +99,7 @@ impl Watches {
             return Ok(Some(item));
         };
         self.check_ready()?;
+
         let settings = &self.cluster.settings;
         let fresh = settings
             .history
@@ -101,6 +109,7 @@ impl Watches {
         let Some(age) = age.filter(|age| *age <= fresh) else {
             return Ok(None);
         };
+
         *at_ms = at_ms.saturating_sub(millis(age));
         Ok(Some(item))
     }
@@ -110,6 +119,7 @@ impl Watches {
         if self.cluster.leads() {
             return self.confirmed_revision().await;
         }
+
         let leader = self.cluster.leader().ok_or("no leader is known")?;
         match self.cluster.peers.committed(&leader).await {
             Ok(committed) => Ok(committed.revision.map(Revision)),

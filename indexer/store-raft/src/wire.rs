@@ -69,7 +69,8 @@ pub(crate) fn append_request(
 ) -> (v1::RaftAppendRequest, Option<LogId<NodeId>>) {
     let mut entries = Vec::with_capacity(request.entries.len());
     let mut batches = Vec::new();
-    let (mut size, mut cut) = (0, None);
+    let mut size = 0;
+    let mut cut = None;
     for entry in request.entries {
         let entry_bytes = entry_weight(&entry);
         if size > 0 && size + entry_bytes > bytes {
@@ -77,6 +78,7 @@ pub(crate) fn append_request(
             break;
         }
         size += entry_bytes;
+
         let kind = match entry.payload {
             EntryPayload::Blank => EntryKind::Blank,
             EntryPayload::Membership(membership) => EntryKind::Membership(membership),
@@ -94,6 +96,7 @@ pub(crate) fn append_request(
             kind,
         });
     }
+
     let head = AppendHead {
         vote: request.vote,
         prev_log_id: request.prev_log_id,
@@ -118,6 +121,7 @@ pub(crate) fn append_entries(
     let head: AppendHead = decode(payload)?;
     let mut batches = batches.into_iter();
     let mut entries = Vec::with_capacity(head.entries.len());
+
     for entry in head.entries {
         let payload = match entry.kind {
             EntryKind::Blank => EntryPayload::Blank,
@@ -138,6 +142,7 @@ pub(crate) fn append_entries(
             payload,
         });
     }
+
     if batches.next().is_some() {
         return Err(Status::invalid_argument("more batches than announced"));
     }

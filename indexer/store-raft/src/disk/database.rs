@@ -21,7 +21,11 @@ impl Tree {
 
     /// The tree of the snapshot of this generation.
     pub(super) fn snapshot(generation: u64) -> Self {
-        [Self::EvenSnapshot, Self::OddSnapshot][(generation % 2) as usize]
+        if generation.is_multiple_of(2) {
+            Self::EvenSnapshot
+        } else {
+            Self::OddSnapshot
+        }
     }
 }
 
@@ -40,7 +44,7 @@ pub(crate) trait Database: Debug + Send + Sync {
 
     fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()>;
 
-    /// Makes all changes durable, and records that the write of this number is.
+    /// Makes all changes durable, and records `write` as the number of the last durable write.
     fn sync(&self, write: u64) -> Result<(), String>;
 
     /// Durably records that the data has a configuration.

@@ -45,8 +45,8 @@ impl Index {
     }
 
     pub(super) fn get(&self, index: u64) -> Option<&Indexed> {
-        let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.entries.get(at)
+        let offset = usize::try_from(index.checked_sub(self.first)?).ok()?;
+        self.entries.get(offset)
     }
 
     /// Adds the entry `index`, of `length` bytes. It must follow the last one, if there is any.
@@ -64,6 +64,7 @@ impl Index {
             self.in_memory += 1;
             self.weight_in_memory += entry_weight(entry);
         }
+
         let bytes = u32::try_from(length + ENTRY_OVERHEAD).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
         self.entries.push_back(Indexed {
@@ -75,22 +76,31 @@ impl Index {
 
     /// Keeps the entries of `[first, end)`. Returns the slots of those before, and of those after.
     pub(super) fn cut(&mut self, first: u64, end: u64) -> [Vec<u32>; 2] {
-        let [first, end] = [first, end].map(|index| {
-            let at = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-            at.min(self.entries.len())
-        });
+        let first = self.clamped_offset(first);
+        let end = self.clamped_offset(end);
+
         let after = self.entries.split_off(end);
         let before: VecDeque<_> = self.entries.drain(..first.min(end)).collect();
         self.first += before.len() as u64;
-        [before, after].map(|removed| {
-            let mut slots = Vec::new();
-            for removed in removed {
-                self.bytes -= u64::from(removed.bytes);
-                self.uncache(removed.entry);
-                slots.extend(removed.slots);
-            }
-            slots
-        })
+
+        [self.release(before), self.release(after)]
+    }
+
+    /// The offset of a log index in `entries`, from 0 to their number.
+    fn clamped_offset(&self, index: u64) -> usize {
+        let offset = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        offset.min(self.entries.len())
+    }
+
+    /// Subtracts removed entries from the totals, and returns their slots.
+    fn release(&mut self, removed: VecDeque<Indexed>) -> Vec<u32> {
+        let mut slots = Vec::new();
+        for indexed in removed {
+            self.bytes -= u64::from(indexed.bytes);
+            self.uncache(indexed.entry);
+            slots.extend(indexed.slots);
+        }
+        slots
     }
 
     /// Evicts the oldest cached entries until their weight is at most `weight`.
@@ -140,6 +150,7 @@ impl Slots {
             }
             end = slot + 1;
         }
+
         let peak = end;
         Self {
             free,
@@ -169,6 +180,7 @@ impl Slots {
     pub(super) fn trim(&mut self) -> Vec<u32> {
         let peak = self.peaks[0].max(self.peaks[1]);
         let keep = SLOTS_MIN.max(peak + peak / 4);
+
         let mut removed = Vec::new();
         while self.end > keep && removed.len() < TRIM_MAX && self.free.remove(&(self.end - 1)) {
             self.end -= 1;

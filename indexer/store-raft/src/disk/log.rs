@@ -136,6 +136,7 @@ impl Disk {
                 return Ok(memory.head.purged);
             }
         }
+
         let found = self.entries(index - 1..index, usize::MAX).await?;
         match found.first() {
             Some(entry) => Ok(Some(entry.log_id)),
@@ -161,6 +162,7 @@ impl Disk {
         if in_memory {
             return self.read(range, bytes);
         }
+
         let disk = self.clone();
         let read = host::spawn_blocking(async move { disk.read(range, bytes) }).await;
         read.unwrap_or_else(|error| {
@@ -173,7 +175,8 @@ impl Disk {
     /// As [`entries`](Self::entries), but blocks if an entry is not cached. An entry may be evicted
     /// from the cache at any moment.
     fn read(&self, range: Range<u64>, bytes: usize) -> Result<Vec<Entry<TypeConfig>>, DiskError> {
-        let (mut found, mut taken) = (Vec::new(), 0_usize);
+        let mut found = Vec::new();
+        let mut taken = 0_usize;
         for index in range {
             let Some(entry) = self.read_one(index)? else {
                 if found.is_empty() {
@@ -182,6 +185,7 @@ impl Disk {
                 }
                 break;
             };
+
             taken = taken.saturating_add(entry_weight(&entry));
             if taken > bytes && !found.is_empty() {
                 break;
@@ -204,6 +208,7 @@ impl Disk {
             }) => return Ok(Some(Entry::clone(entry))),
             Some(found) => found.slots.clone(),
         };
+
         match read_slots(&*self.storage.database, index, &slots) {
             Ok(entry) => Ok(Some(entry)),
             // Another entry may have reused the slots meanwhile.

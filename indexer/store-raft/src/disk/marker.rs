@@ -53,6 +53,7 @@ impl Marker {
         let path = directory.join(NAME);
         let mut bytes = vec![0; LENGTH];
         bytes[..HEADER].copy_from_slice(&header(FORMAT_WITHOUT_CONFIGURATION, node));
+
         // Write under a temporary name and rename, so that a marker is never partial.
         let unfinished = directory.join("marker.new");
         std::fs::write(&unfinished, &bytes).map_err(io_error("write", &unfinished))?;
@@ -61,6 +62,7 @@ impl Marker {
             .map_err(io_error("write", &unfinished))?;
         std::fs::rename(&unfinished, &path).map_err(io_error("write", &path))?;
         sync_directory(directory)?;
+
         Self::open(directory, node)
     }
 
@@ -106,12 +108,14 @@ impl Marker {
         let mut bytes = Vec::with_capacity(LENGTH);
         let read = (&self.file).take(LENGTH as u64 + 1).read_to_end(&mut bytes);
         read.map_err(io_error("read", &self.path))?;
+
         if !bytes.starts_with(MAGIC) {
             return Err(OpenError::Foreign {
                 path: self.path.clone(),
                 found: "it does not begin as a marker does".to_owned(),
             });
         }
+
         let format = bytes.get(8..12).and_then(|bytes| bytes.try_into().ok());
         let format = format.map_or(0, u32::from_le_bytes);
         if !(FORMAT_WITHOUT_ROUTES..=FORMAT).contains(&format) {
@@ -121,6 +125,7 @@ impl Marker {
                 known: FORMAT,
             });
         }
+
         if bytes.len() != LENGTH {
             return Err(self.damaged(format!("it has {} bytes, not {LENGTH}", bytes.len())));
         }
@@ -134,10 +139,12 @@ impl Marker {
         if format == FORMAT_WITHOUT_ROUTES {
             self.set_format(FORMAT_WITHOUT_CONFIGURATION)?;
         }
-        let slots = SLOTS.map(|at| &bytes[at..at + SLOT]);
+
+        let slots = SLOTS.map(|offset| &bytes[offset..offset + SLOT]);
         if slots.iter().all(|slot| slot.iter().all(|byte| *byte == 0)) {
             return Ok(None);
         }
+
         let mut last = 0;
         for slot in slots {
             let write = checked(SLOT_SEED, slot)
@@ -157,6 +164,7 @@ impl Marker {
         if bytes[..HEADER] == header(format, self.node) {
             return Ok(());
         }
+
         let seen = checked[12..].try_into().map_or(0, u64::from_le_bytes);
         Err(OpenError::Node {
             path: self.path.parent().unwrap_or(&self.path).to_owned(),

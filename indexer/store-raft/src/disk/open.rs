@@ -81,6 +81,7 @@ impl Opening<'_> {
     fn marker(&self) -> Result<(Marker, Option<u64>), OpenError> {
         let directory = self.directory;
         fs::create_dir_all(directory).map_err(io_error("create", directory))?;
+
         let mut found = Vec::new();
         for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
             let entry = entry.map_err(io_error("list", directory))?;
@@ -97,6 +98,7 @@ impl Opening<'_> {
             }
             drop(Marker::create(directory, self.node)?);
         }
+
         let mut marker = Marker::open(directory, self.node)?;
         marker.lock(directory, self.settings.lock_wait)?;
         let acknowledged = marker.read()?;
@@ -108,10 +110,12 @@ impl Opening<'_> {
         if self.database.exists() {
             fs::remove_dir_all(&self.database).map_err(io_error("remove", &self.database))?;
         }
+
         let database = self.sled(marker)?;
         self.first_head(&database)?;
         let flushed = database.db.flush();
         flushed.map_err(|error| self.sled_error(&error))?;
+
         for name in ["conf", "db"] {
             let path = self.database.join(name);
             let synced = fs::File::open(&path).and_then(|file| file.sync_all());
@@ -119,6 +123,7 @@ impl Opening<'_> {
         }
         sync_directory(&self.database)?;
         sync_directory(self.directory)?;
+
         database.marker.finish()?;
         Ok(database)
     }
@@ -154,6 +159,7 @@ impl Opening<'_> {
             let trees = trees.collect::<Result<_, _>>()?;
             Ok((db, trees))
         };
+
         loop {
             match self.catching_panics(open)? {
                 Ok((db, trees)) => {
@@ -193,6 +199,7 @@ impl Opening<'_> {
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
         let head =
             Head::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
+
         if head.node != self.node {
             return Err(OpenError::Node {
                 path: self.database.clone(),
@@ -208,9 +215,13 @@ impl Opening<'_> {
                 node: self.node,
             });
         }
+
         // The snapshot must cover all purged entries.
-        let (purged, snapshot) = (head.purged, head.snapshot.as_ref());
-        let snapshot = snapshot.and_then(|stored| stored.meta.last_log_id);
+        let purged = head.purged;
+        let snapshot = head
+            .snapshot
+            .as_ref()
+            .and_then(|stored| stored.meta.last_log_id);
         if purged > snapshot {
             return Err(self.damaged(format!(
                 "the log begins after {purged:?}, the snapshot ends at {snapshot:?}"
@@ -222,6 +233,7 @@ impl Opening<'_> {
     fn log(&self, database: &dyn Database, head: &Head) -> Result<(Index, Slots), OpenError> {
         let scan = self.catching_panics(|| LogScan::read(database, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
+
         for slot in &scan.unacknowledged {
             let removed = database.remove(Tree::Log, &slot.to_be_bytes());
             removed.map_err(|error| self.sled_error(&error))?;
@@ -232,6 +244,7 @@ impl Opening<'_> {
                 "cut off what was being written when the process ended"
             );
         }
+
         let present = scan.present.iter().copied();
         Ok((scan.index, Slots::new(present, &scan.used)))
     }
@@ -239,6 +252,7 @@ impl Opening<'_> {
     fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<Storage, OpenError> {
         let head = self.head(&*database, acknowledged)?;
         let (index, slots) = self.log(&*database, &head)?;
+
         let memory = Arc::new(Mutex::new(Memory {
             head: head.clone(),
             committed: head.committed,
@@ -251,6 +265,7 @@ impl Opening<'_> {
             memory: Arc::clone(&memory),
             tail_bytes: self.settings.tail_bytes,
         };
+
         Ok(Storage {
             directory: self.directory.to_owned(),
             settings: self.settings.clone(),
@@ -304,6 +319,7 @@ pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Resu
     let mut marker = Marker::open_read_only(from, node)?;
     marker.lock(from, wait)?;
     marker.check()?;
+
     fs::create_dir_all(to).map_err(io_error("create", to))?;
     for name in [marker::NAME, DATABASE] {
         copy_all(&from.join(name), &to.join(name))?;
@@ -318,6 +334,7 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), OpenError> {
         let copied = fs::File::create(to).and_then(|mut copy| io::copy(&mut original, &mut copy));
         return copied.map(drop).map_err(io_error("write", to));
     }
+
     fs::create_dir(to).map_err(io_error("create", to))?;
     for entry in fs::read_dir(from).map_err(io_error("list", from))? {
         let entry = entry.map_err(io_error("list", from))?;
@@ -334,7 +351,7 @@ pub(super) fn bytes_of(directory: &Path) -> io::Result<u64> {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => bytes += bytes_of(&entry.path())?,
             Ok(metadata) => bytes += metadata.blocks() * 512,
-            // It was removed meanwhile.
+            // The file was removed after the listing.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

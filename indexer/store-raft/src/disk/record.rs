@@ -38,6 +38,7 @@ pub(super) fn record(seed: u64, parts: &[&[u8]]) -> Vec<u8> {
     for part in parts {
         bytes.extend_from_slice(part);
     }
+
     let check = checksum(seed, &bytes[CHECK..]);
     bytes[..CHECK].copy_from_slice(&check);
     bytes
@@ -78,8 +79,8 @@ impl<'a> Piece<'a> {
 }
 
 pub(super) fn encode(entry: &Entry<TypeConfig>) -> Result<Vec<u8>, String> {
-    let room = Vec::with_capacity(entry_weight(entry));
-    let bytes = postcard::to_extend(entry, room).map_err(|error| error.to_string())?;
+    let buffer = Vec::with_capacity(entry_weight(entry));
+    let bytes = postcard::to_extend(entry, buffer).map_err(|error| error.to_string())?;
     if bytes.len() > ENTRY_MAX {
         let length = bytes.len();
         return Err(format!(
@@ -98,9 +99,12 @@ pub(super) fn pieces(write: u64, index: u64, entry: &[u8]) -> impl Iterator<Item
     let chunks = entry.chunks(RECORD - PIECE_HEADER);
     // No entry is empty, and `encode` bounds it: the count fits.
     let count = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
-    let (write, index) = (write.to_le_bytes(), index.to_le_bytes());
+
+    let write = write.to_le_bytes();
+    let index = index.to_le_bytes();
     chunks.zip(0..count).map(move |(bytes, number)| {
-        let (number, count) = (number.to_le_bytes(), count.to_le_bytes());
+        let number = number.to_le_bytes();
+        let count = count.to_le_bytes();
         record(PIECE_SEED, &[&write, &index, &number, &count, bytes])
     })
 }
@@ -112,7 +116,8 @@ const CHUNK_HEADER: usize = 20;
 pub(super) const CHUNK: usize = RECORD - CHUNK_HEADER;
 
 pub(super) fn chunk(generation: u64, number: u32, bytes: &[u8]) -> Vec<u8> {
-    let (generation, number) = (generation.to_le_bytes(), number.to_le_bytes());
+    let generation = generation.to_le_bytes();
+    let number = number.to_le_bytes();
     record(CHUNK_SEED, &[&generation, &number, bytes])
 }
 

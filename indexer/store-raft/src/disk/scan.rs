@@ -36,12 +36,14 @@ impl LogScan {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
         let end = next_index(head.last.as_ref());
+
         for item in database.records(Tree::Log, &[]) {
             let (key, value) = item.map_err(|error| error.to_string())?;
             let slot = key.as_ref().try_into().map(u32::from_be_bytes);
             let slot = slot.map_err(|_| format!("a slot has the key {key:?}"))?;
             let piece = Piece::read(&value)
                 .ok_or_else(|| format!("the check of the log's slot {slot} is wrong"))?;
+
             if piece.index >= end {
                 scan.unacknowledged.push(slot);
                 continue;
@@ -55,6 +57,7 @@ impl LogScan {
                     .add(slot, &piece)?;
             }
         }
+
         scan.index = index_of(entries, head)?;
         check_last(database, &scan.index, head)?;
         Ok(scan)
@@ -69,7 +72,9 @@ impl FoundEntry {
         if twice || (!first && !agrees) {
             return Err(format!("log entry {} is there twice", piece.index));
         }
-        (self.count, self.write) = (piece.count, piece.write);
+
+        self.count = piece.count;
+        self.write = piece.write;
         self.length += piece.bytes.len();
         Ok(())
     }
@@ -78,17 +83,18 @@ impl FoundEntry {
 fn index_of(entries: BTreeMap<u64, FoundEntry>, head: &Head) -> Result<Index, String> {
     let mut index = Index::default();
     let mut next = head.first;
-    for (at, found) in entries {
-        if at != next {
+    for (log_index, found) in entries {
+        if log_index != next {
             break;
         }
         if !found.slots.keys().copied().eq(0..found.count) {
-            return Err(format!("log entry {at} is incomplete"));
+            return Err(format!("log entry {log_index} is incomplete"));
         }
         let slots: EntrySlots = found.slots.into_values().collect();
-        index.push(at, slots, found.length, None);
+        index.push(log_index, slots, found.length, None);
         next += 1;
     }
+
     if next < next_index(head.last.as_ref()) {
         return Err(format!("log entry {next} is missing"));
     }
@@ -103,6 +109,7 @@ fn check_last(database: &dyn Database, index: &Index, head: &Head) -> Result<(),
     let Some(indexed) = index.get(last.index) else {
         return Ok(());
     };
+
     let found = read_slots(database, last.index, &indexed.slots)?.log_id;
     if found != last {
         return Err(format!("the last log entry is {found}, not {last}"));

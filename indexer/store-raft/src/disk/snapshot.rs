@@ -41,6 +41,7 @@ impl Disk {
         let Some(stored) = self.snapshot() else {
             return Ok(None);
         };
+
         // sled reports some kinds of damage by panicking.
         let read = catch_unwind(AssertUnwindSafe(|| self.read_snapshot(&stored)));
         let image = read.unwrap_or_else(|_| Err(self.damaged("the snapshot cannot be read")))?;
@@ -51,11 +52,13 @@ impl Disk {
     }
 
     fn read_snapshot(&self, stored: &StoredSnapshot) -> Result<SnapshotImage, OpenError> {
-        let (database, tree) = (&self.storage.database, Tree::snapshot(stored.generation));
+        let database = &self.storage.database;
+        let tree = Tree::snapshot(stored.generation);
         let DiskSettings {
             limits, progress, ..
         } = &self.storage.settings;
         progress.plan(stored.bytes);
+
         let mut restorer = Restorer::new(limits.clone());
         let mut unread = Vec::new();
         for number in 0..stored.chunks {
@@ -68,6 +71,8 @@ impl Disk {
             })?;
             progress.add(bytes.len() as u64);
             unread.extend_from_slice(bytes);
+
+            // A piece may span chunks, so an incomplete one stays in `unread`.
             let mut rest = unread.as_slice();
             while let Some((piece, tail)) = split_piece(rest) {
                 let piece: ImagePiece =
@@ -77,6 +82,7 @@ impl Disk {
             }
             unread.drain(..unread.len() - rest.len());
         }
+
         if !unread.is_empty() {
             return Err(self.damaged("the snapshot ends within a piece"));
         }
@@ -107,8 +113,10 @@ impl Disk {
     }
 
     fn write_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
-        let (meta, image) = (snapshot.meta, snapshot.snapshot);
+        let meta = snapshot.meta;
+        let image = snapshot.snapshot;
         let _lock = self.storage.snapshot_lock.lock();
+
         if let (Some(mine), Some(other)) = (self.cluster(), image.cluster)
             && mine != other
         {
@@ -117,11 +125,13 @@ impl Disk {
         if image.state.configuration().is_some() {
             self.raise_format()?;
         }
+
         let current = self.snapshot();
         let newer = |stored: &StoredSnapshot| stored.meta.last_log_id > meta.last_log_id;
         if current.as_ref().is_some_and(newer) {
             return Ok(());
         }
+
         let generation = current.map_or(0, |stored| stored.generation + 1);
         let (chunks, bytes) = self.write_chunks(generation, &image.state)?;
         let stored = StoredSnapshot {
@@ -132,6 +142,7 @@ impl Disk {
             generation,
             chunks,
         };
+
         self.write_now(|writer| {
             writer.head.cluster = writer.head.cluster.or(stored.cluster);
             writer.head.snapshot = Some(stored);
@@ -162,15 +173,20 @@ impl Disk {
     /// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot.
     /// Returns the number of chunks and their bytes.
     fn write_chunks(&self, generation: u64, state: &State) -> Result<(u32, u64), DiskError> {
-        let (database, tree) = (&self.storage.database, Tree::snapshot(generation));
+        let database = &self.storage.database;
+        let tree = Tree::snapshot(generation);
         let per_second = self.storage.settings.snapshot_bytes_per_second.max(1);
-        let (begin, mut chunks, mut written) = (Instant::now(), 0_u32, 0_u64);
+
+        let begin = Instant::now();
+        let mut chunks = 0_u32;
+        let mut written = 0_u64;
         let mut write = |bytes: &[u8]| -> Result<(), DiskError> {
             let chunk = chunk(generation, chunks, bytes);
             let put = database.insert(tree, &chunks.to_be_bytes(), chunk);
             put.map_err(failed)?;
             chunks = chunks.checked_add(1).ok_or_else(|| failed("too large"))?;
             written += bytes.len() as u64;
+
             // Throttle, because every append's flush also has to sync these chunks.
             let due = Duration::try_from_secs_f64(written as f64 / per_second as f64);
             let early = due.unwrap_or_default().saturating_sub(begin.elapsed());
@@ -179,6 +195,7 @@ impl Disk {
             }
             Ok(())
         };
+
         let mut buffer = Vec::new();
         for piece in state.image() {
             let piece = postcard::to_stdvec(&piece).map_err(failed)?;
@@ -192,6 +209,7 @@ impl Disk {
         if !buffer.is_empty() {
             write(&buffer)?;
         }
+
         for item in database.records(tree, &chunks.to_be_bytes()) {
             let (key, _) = item.map_err(failed)?;
             database.remove(tree, &key).map_err(failed)?;

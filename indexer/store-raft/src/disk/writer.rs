@@ -71,6 +71,7 @@ impl Disk {
         if let Some(reason) = earlier {
             return Err(DiskError::Failed { reason });
         }
+
         // sled reports some kinds of damage by panicking.
         let written = catch_unwind(AssertUnwindSafe(|| writer.write(change)));
         let written = written.unwrap_or_else(|_| Err("the database panicked".to_owned()));
@@ -85,10 +86,12 @@ impl DiskWriter {
     ) -> Result<(), String> {
         self.head.write += 1;
         change(self)?;
+
         let committed = self.memory.lock().committed;
         self.head.committed = committed.filter(|committed| Some(*committed) <= self.head.last);
         self.write_head()?;
         self.database.sync(self.head.write)?;
+
         let mut memory = self.memory.lock();
         memory.head.clone_from(&self.head);
         memory.index.shrink(self.tail_bytes);
@@ -102,12 +105,14 @@ impl DiskWriter {
                 // The snapshot already covers this entry.
                 continue;
             }
+
             // Only the very first entry may have any index.
             if self.head.last.is_none() {
                 self.head.first = id.index;
             } else if id.index != next_index(self.head.last.as_ref()) {
                 return Err(format!("entry {id} after {:?}", self.head.last));
             }
+
             let bytes = encode(&entry)?;
             let mut used = EntrySlots::new();
             for piece in pieces(self.head.write, id.index, &bytes) {
@@ -116,6 +121,7 @@ impl DiskWriter {
                 written.map_err(|error| error.to_string())?;
                 used.push(slot);
             }
+
             self.head.last = Some(id);
             let mut memory = self.memory.lock();
             let index = &mut memory.index;
@@ -136,11 +142,13 @@ impl DiskWriter {
         if head.purged >= Some(upto) {
             return Ok(());
         }
+
         let end = next_index(Some(&upto));
         head.purged = Some(upto);
         if head.last <= head.purged {
             // Entries with higher indices go too, because their term is earlier.
-            (head.first, head.last) = (end, head.purged);
+            head.first = end;
+            head.last = head.purged;
         } else {
             head.first = head.first.max(end);
         }
@@ -152,14 +160,18 @@ impl DiskWriter {
     fn cut(&mut self) -> Result<(), String> {
         self.write_head()?;
         self.slots.note_peak();
-        let (first, end) = (self.head.first, next_index(self.head.last.as_ref()));
+
+        let first = self.head.first;
+        let end = next_index(self.head.last.as_ref());
         let [before, after] = self.memory.lock().index.cut(first, end);
+
         // Truncated indices will be reused, so their old pieces must be deleted.
         self.remove(&after)?;
         // Purged entries stay on disk until their slots are reused.
         for slot in before.into_iter().chain(after) {
             self.slots.release(slot);
         }
+
         let unused = self.slots.trim();
         self.remove(&unused)
     }

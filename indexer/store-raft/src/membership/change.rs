@@ -23,7 +23,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A change under way.
 pub(crate) struct Change<'a> {
     _permit: SemaphorePermit<'a>,
-    /// The members that answered when it began.
+    /// The members that answered when the change began.
     pub(super) answering: BTreeSet<NodeId>,
 }
 
@@ -51,21 +51,26 @@ impl MembershipChanges {
             let message = "another change of the members is under way; try again";
             refusal(StoreRefusalReason::InProgress, message)
         };
+
         self.must_lead()?;
         let permit = timeout(WAIT_TIMEOUT, self.permit.acquire()).await;
         let change = Change {
             _permit: permit.ok().and_then(Result::ok).ok_or_else(in_progress)?,
             answering: answering(&self.cluster).await,
         };
+
+        // The leadership may have been lost during the wait.
         self.must_lead()?;
         let members = self.cluster.membership();
         for voters in members.membership().get_joint_config() {
             change.require_majority(voters, "at present")?;
         }
+
         let index = members.log_id().map(|entry| entry.index);
         let wait = self.cluster.raft.wait(Some(WAIT_TIMEOUT));
         let applied = Box::pin(wait.applied_index_at_least(index, "the membership")).await;
         applied.map_err(|_| in_progress())?;
+
         if self.cluster.is_joint() {
             let voters = self.cluster.final_voters();
             if !voters.contains(&self.cluster.settings.node_id) {
@@ -76,6 +81,7 @@ impl MembershipChanges {
             tracing::info!(?voters, "completing an interrupted change of the voters");
             self.apply(ChangeMembers::ReplaceAllVoters(voters)).await?;
         }
+
         Ok(change)
     }
 
@@ -96,9 +102,10 @@ impl MembershipChanges {
     }
 
     pub(super) async fn drop_member(&self, id: NodeId) -> Changed {
-        let change = match self.cluster.voters().contains(&id) {
-            true => ChangeMembers::RemoveVoters([id].into()),
-            false => ChangeMembers::RemoveNodes([id].into()),
+        let change = if self.cluster.voters().contains(&id) {
+            ChangeMembers::RemoveVoters([id].into())
+        } else {
+            ChangeMembers::RemoveNodes([id].into())
         };
         self.apply(change).await
     }
@@ -108,6 +115,7 @@ impl MembershipChanges {
             .await
     }
 
+    /// Waits until openraft has committed the change, and turns its errors into refusals.
     pub(super) async fn changed<T>(
         &self,
         change: impl Future<Output = Result<T, RaftError<NodeId, ClientWriteError<NodeId, RaftNode>>>>,
@@ -120,13 +128,14 @@ impl MembershipChanges {
                 format!("not committed within {CHANGE_TIMEOUT:?}; is a majority of the nodes up?"),
             );
         };
+
         match changed {
             Ok(_) => {
                 // openraft answers before it publishes its metrics, which the next step reads.
                 let applied = *self.machine.membership().log_id();
                 let mut metrics = self.cluster.raft.server_metrics();
                 let published =
-                    metrics.wait_for(|seen| *seen.membership_config.log_id() >= applied);
+                    metrics.wait_for(|metrics| *metrics.membership_config.log_id() >= applied);
                 let _ = timeout(WAIT_TIMEOUT, published).await;
                 Ok(())
             }

@@ -36,11 +36,13 @@ impl MembershipChanges {
     pub(crate) async fn initialise(&self, members: Vec<StoreMember>) -> Changed {
         const IN_A_CLUSTER: &str = "this node is in a cluster already; add others with join";
         use StoreRefusalReason::{AlreadyInitialised, Invalid};
+
         let mut members = self.first_members(members)?;
         if matches!(Box::pin(self.cluster.raft.is_initialized()).await, Ok(true)) {
             return refuse(AlreadyInitialised, IN_A_CLUSTER);
         }
-        // A node that has lost its disk would make a second store beside its peers'.
+
+        // A node that has lost its disk would otherwise make a second store beside the first.
         let peers = self.cluster.settings.peers.iter();
         for (id, address) in peers.filter(|(id, _)| !members.contains_key(id)) {
             let report = self.cluster.peers.inspect(&Peer::at(*id, address)).await;
@@ -52,6 +54,7 @@ impl MembershipChanges {
                 return refuse(AlreadyInitialised, message);
             }
         }
+
         for (id, node) in &mut members {
             node.directory = if *id == self.cluster.settings.node_id {
                 self.cluster.peers.disk.identity()
@@ -60,6 +63,7 @@ impl MembershipChanges {
                 self.check_new_member(*id, &node.addr, advice).await?
             };
         }
+
         match Box::pin(self.cluster.raft.initialize(members)).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
@@ -74,13 +78,12 @@ impl MembershipChanges {
         members: Vec<StoreMember>,
     ) -> Result<BTreeMap<NodeId, RaftNode>, StoreRefusal> {
         let invalid = |message: String| refusal(StoreRefusalReason::Invalid, message);
-        let (id, advertise) = (
-            self.cluster.settings.node_id,
-            &self.cluster.settings.advertise,
-        );
+        let id = self.cluster.settings.node_id;
+        let advertise = &self.cluster.settings.advertise;
         if members.len() > NODES_MAX {
             return Err(invalid(format!("at most {NODES_MAX} nodes")));
         }
+
         let mut nodes = BTreeMap::new();
         for member in members {
             check_member(&member)?;
@@ -94,6 +97,7 @@ impl MembershipChanges {
         if addresses.len() != nodes.len() {
             return Err(invalid("two nodes have one address".into()));
         }
+
         if nodes.is_empty() {
             nodes.insert(id, without_directory(advertise.clone()));
         }
@@ -113,33 +117,40 @@ impl MembershipChanges {
     pub(crate) async fn join(&self, member: StoreMember, requester: Requester) -> Changed {
         use StoreRefusalReason::{Invalid, Taken};
         check_member(&member)?;
+
         // A removed node asks every second, and must not delay other changes.
         self.must_lead()?;
         self.must_be_wanted(&member, requester)?;
         let change = self.begin().await?;
         self.must_be_wanted(&member, requester)?;
+
         let StoreMember { node_id, address } = member;
-        let (members, addresses) = (self.cluster.members(), &self.cluster.peers.addresses);
+        let members = self.cluster.members();
+        let addresses = &self.cluster.peers.addresses;
         for member in &members {
-            let (id, known) = (member.id, addresses.current(member));
+            let id = member.id;
+            let known = addresses.current(member);
             let answers = id == node_id && change.answering.contains(&id);
             if answers && known == address {
                 return Ok(());
             }
             if answers || (id != node_id && known == address) {
-                let what = "remove it, or name its address by update";
-                return refuse(Taken, format!("node {id} is at {known}; {what}"));
+                let advice = "remove it, or name its address by update";
+                return refuse(Taken, format!("node {id} is at {known}; {advice}"));
             }
         }
+
         let known = members.iter().find(|member| member.id == node_id);
         if known.is_none() && members.len() >= NODES_MAX {
             return refuse(Invalid, format!("at most {NODES_MAX} nodes"));
         }
+
         if self.machine.was_removed(node_id) {
             self.await_notice_of_removal(node_id, &address).await;
         }
         let advice = "give it an empty directory";
         let directory = self.check_new_member(node_id, &address, advice).await?;
+
         if let Some(known) = known {
             if known.directory == directory {
                 addresses.relocate(known, address);
@@ -153,6 +164,7 @@ impl MembershipChanges {
             self.set_directory(known, DirectoryId::REPLACED).await?;
             self.drop_member(node_id).await?;
         }
+
         let node = RaftNode {
             addr: address,
             directory,
@@ -166,15 +178,17 @@ impl MembershipChanges {
         if requester == Requester::Operator || !self.machine.was_removed(*node_id) {
             return Ok(());
         }
+
         let command = format!("kvatlas store join --node {node_id}={address}");
         let message = format!("node {node_id} was removed; `{command}` adds it again");
         refuse(StoreRefusalReason::Removed, message)
     }
 
-    /// Waits while the node takes itself for a member. It names its directory only afterwards, and
-    /// a script joins it right after the removal.
+    /// Waits until a removed node has learnt of its removal. Only then does the node report its
+    /// directory id, and a script may join it right after the removal.
     async fn await_notice_of_removal(&self, id: NodeId, address: &str) {
-        let (node, cluster) = (Peer::at(id, address), self.cluster.health.cluster());
+        let node = Peer::at(id, address);
+        let cluster = self.cluster.health.cluster();
         let noticed = async {
             while let Ok(report) = self.cluster.peers.inspect(&node).await
                 && report.directory.is_none()
@@ -196,8 +210,8 @@ impl MembershipChanges {
     ) -> Result<DirectoryId, StoreRefusal> {
         use StoreRefusalReason::{AlreadyInitialised, BadNode};
         let report = self.cluster.peers.inspect(&Peer::at(id, address)).await;
-        let report = report.map_err(|seen| {
-            let message = format!("node {id} at {address} does not answer: {seen}");
+        let report = report.map_err(|reason| {
+            let message = format!("node {id} at {address} does not answer: {reason}");
             refusal(BadNode, message)
         })?;
         let seen = report.node_id;
@@ -207,27 +221,26 @@ impl MembershipChanges {
                 format!("at {address} is node {seen}, not node {id}"),
             );
         }
-        let (known, rules) = (
-            report.rules_known.max(1),
-            self.machine.history.configuration(),
-        );
-        if let Some(rules) = rules.map(|it| it.rules.0).filter(|rules| *rules > known) {
+
+        let known = report.rules_known.max(1);
+        if let Some(configuration) = self.machine.history.configuration()
+            && configuration.rules.0 > known
+        {
+            let rules = configuration.rules.0;
             let seen = format!("node {id} knows version {known} of the rules");
             let message = format!("{seen}, and the store has version {rules}; upgrade the node");
             return refuse(BadNode, message);
         }
+
         let mine = self.cluster.health.cluster().map(|cluster| cluster.0);
         let may_join = match report.cluster {
             Some(theirs) => Some(theirs) == mine,
             None => report.last_log.is_none(),
         };
         // Only removed nodes and those that have not joined report their directory id.
-        match report
-            .directory
-            .filter(|directory| may_join && *directory != 0)
-        {
-            Some(directory) => Ok(DirectoryId(directory)),
-            None => {
+        match report.directory {
+            Some(directory) if may_join && directory != 0 => Ok(DirectoryId(directory)),
+            _ => {
                 let message = format!("node {id} is in a cluster already; {advice}");
                 refuse(AlreadyInitialised, message)
             }

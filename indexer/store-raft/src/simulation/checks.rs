@@ -40,20 +40,23 @@ impl Checks {
     pub(super) fn note_members(&mut self, store: &RaftStore) {
         let applied = store.node.machine.membership();
         let own = Some(store.node.machine.disk.identity());
-        let mut members = applied.nodes();
-        if members.any(|(_, node)| Some(node.directory) == own) && !self.directories.contains(&own)
-        {
+        let is_member = applied.nodes().any(|(_, node)| Some(node.directory) == own);
+        if is_member && !self.directories.contains(&own) {
             self.directories.push(own);
         }
-        drop(members);
         if applied.log_id() > self.committed.log_id() {
             self.committed = applied;
         }
     }
 
-    fn count_purge(&mut self, at: usize, store: &RaftStore) {
+    fn count_purge(&mut self, index: usize, store: &RaftStore) {
         let purged = store.node.cluster.raft.data_metrics().borrow().purged;
-        if purged.is_some_and(|last| self.purged.insert(at, last.index) != Some(last.index)) {
+        let Some(last) = purged else {
+            return;
+        };
+
+        let before = self.purged.insert(index, last.index);
+        if before != Some(last.index) {
             world().count("log purged");
         }
     }
@@ -62,8 +65,11 @@ impl Checks {
         if !store.leads() {
             return Ok(());
         }
-        let (status, directory) = (store.status(), store.node.machine.disk.identity());
-        let (term, id) = (status.term, status.node_id);
+
+        let status = store.status();
+        let directory = store.node.machine.disk.identity();
+        let term = status.term;
+        let id = status.node_id;
         match self.leaders.insert((term, id), directory) {
             None => world().record("leader", format_args!("node {id}, term {term}")),
             Some(other) if other != directory => {
@@ -76,34 +82,40 @@ impl Checks {
 
     pub(super) fn check_state(
         &mut self,
-        at: usize,
+        index: usize,
         store: &RaftStore,
         acknowledged: &[Revision],
     ) -> Result<(), Violation> {
         let revision = store.node.machine.history.revision();
-        if self.checked.insert(at, revision) == Some(revision) {
+        if self.checked.insert(index, revision) == Some(revision) {
             return Ok(());
         }
+
         let (_, state) = store.node.machine.history.state();
-        let due = acknowledged.partition_point(|at| *at <= revision) as u64;
+        let due = acknowledged.partition_point(|appended_at| *appended_at <= revision) as u64;
         // Each message stores one block. One more may be committed and not yet acknowledged.
         let blocks = state.stats().blocks;
         if !(due..=due + 1).contains(&blocks) {
             return Err(format!(
-                "machine {at} has {blocks} messages where {due} were acknowledged"
+                "machine {index} has {blocks} messages where {due} were acknowledged"
             ));
         }
+
         if self.corrupted.is_some() {
             return Ok(());
         }
         let mut hash = Xxh3::new();
-        state
-            .image()
-            .for_each(|piece| hash.update(&wire::encode(&piece)));
-        match *self.images.entry(revision).or_insert_with(|| hash.digest()) == hash.digest() {
-            true => Ok(()),
-            false => Err(format!("machine {at} differs at revision {}", revision.0)),
+        for piece in state.image() {
+            hash.update(&wire::encode(&piece));
         }
+        let digest = hash.digest();
+        if *self.images.entry(revision).or_insert(digest) != digest {
+            return Err(format!(
+                "machine {index} differs at revision {}",
+                revision.0
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -116,15 +128,16 @@ impl Fleet {
         if !acknowledged.is_sorted_by(|earlier, later| earlier < later) {
             return Err("an acknowledged revision is not above the one before".to_owned());
         }
+
         let mut checks = std::mem::take(&mut self.checks);
         checks.ticks += 1;
-        for (at, store) in self.running() {
+        for (index, store) in self.running() {
             checks.note_members(store);
-            checks.count_purge(at, store);
+            checks.count_purge(index, store);
             checks.check_leader(store)?;
             // Images are expensive, and a wrong state stays wrong.
             if checks.ticks.is_multiple_of(8) {
-                checks.check_state(at, store, &acknowledged)?;
+                checks.check_state(index, store, &acknowledged)?;
             }
         }
         self.checks = checks;

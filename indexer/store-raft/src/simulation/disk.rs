@@ -73,6 +73,7 @@ impl Mount {
             return;
         }
         self.dead.cancel();
+
         let mut volume = self.volume.lock();
         let undo = std::mem::take(&mut volume.undo);
         let kept = world().draw(0..=undo.len() as u64) as usize;
@@ -92,8 +93,11 @@ impl Mount {
         let Some(trap) = armed.as_mut() else {
             return Ok(());
         };
+
         let snapshot = matches!(tree, Some(Tree::EvenSnapshot | Tree::OddSnapshot));
-        trap.in_snapshot &= !snapshot;
+        if snapshot {
+            trap.in_snapshot = false;
+        }
         if trap.in_snapshot {
             return Ok(());
         }
@@ -101,6 +105,7 @@ impl Mount {
             trap.after -= 1;
             return Ok(());
         }
+
         let kind = match (trap.crashes, tree) {
             (false, _) => "disk error",
             (true, None) => "crash at a sync",
@@ -116,15 +121,17 @@ impl Mount {
     }
 
     fn check_alive(&self) -> sled::Result<()> {
-        match self.dead.is_cancelled() {
-            true => Err(io::Error::other(DISK_ERROR).into()),
-            false => Ok(()),
+        if self.dead.is_cancelled() {
+            return Err(io::Error::other(DISK_ERROR).into());
         }
+        Ok(())
     }
 
     fn change(&self, tree: Tree, key: &[u8], value: Option<IVec>) -> sled::Result<()> {
         self.step(Some(tree))?;
-        let (mut volume, key) = (self.volume.lock(), (tree, IVec::from(key)));
+
+        let mut volume = self.volume.lock();
+        let key = (tree, IVec::from(key));
         let before = volume.set(key.clone(), value);
         volume.undo.push((key, before));
         Ok(())
@@ -140,7 +147,7 @@ impl Database for Mount {
     fn records(&self, tree: Tree, from: &[u8]) -> Records {
         let volume = self.volume.lock();
         let records = volume.records.range((tree, from.into())..);
-        let records = records.take_while(|((of, _), _)| *of == tree);
+        let records = records.take_while(|((record_tree, _), _)| *record_tree == tree);
         let records = records.map(|((_, key), value)| Ok((key.clone(), value.clone())));
         Box::new(records.collect::<Vec<_>>().into_iter())
     }

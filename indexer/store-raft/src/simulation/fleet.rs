@@ -60,7 +60,8 @@ pub(super) struct Machine {
 impl Machine {
     /// Gives a machine without a process an empty disk.
     pub(super) fn empty(&mut self) {
-        (self.volume, self.directory) = (Arc::default(), None);
+        self.volume = Arc::default();
+        self.directory = None;
     }
 }
 
@@ -74,6 +75,7 @@ impl Fleet {
     pub(super) fn drawn(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut one_of = |values: &[u64]| *values.choose(&mut random).expect("not empty");
+
         let mut settings = RaftSettings::new(0, "", "");
         // An entry counts about 350 bytes. With the largest value the log is never purged.
         settings.tuning.log_bytes.0 = one_of(&[2_000, 2_000, 15_000, 1 << 30]);
@@ -81,11 +83,13 @@ impl Fleet {
         settings.entries_per_message = one_of(&[4, 32, 256]);
         settings.disk.tail_bytes = one_of(&[0, 4_000, 1 << 20]) as usize;
         settings.disk.snapshot_bytes_per_second = u64::MAX;
+
         let writer = Arc::<Mutex<Writer>>::default();
         writer.lock().limit = one_of(&[20, 150, 150, 400]) as usize;
         let pause_ms = 60_000 / writer.lock().limit as u64;
         writer.lock().pause_ms = pause_ms;
         tokio::spawn(write(Arc::clone(&writer)));
+
         Self {
             with_peers: random.random_bool(0.5),
             random,
@@ -123,20 +127,22 @@ impl Fleet {
     pub(super) fn current(&self) -> BTreeMap<NodeId, usize> {
         let machines = self.machines.iter().enumerate();
         let current = machines.filter(|(_, machine)| !machine.abandoned);
-        current.map(|(at, machine)| (machine.id, at)).collect()
+        current
+            .map(|(index, machine)| (machine.id, index))
+            .collect()
     }
 
     pub(super) fn addresses(&self) -> Vec<(NodeId, String)> {
-        let address = |(id, at): (NodeId, usize)| (id, self.machines[at].address.clone());
+        let address = |(id, index): (NodeId, usize)| (id, self.machines[index].address.clone());
         self.current().into_iter().map(address).collect()
     }
 
     /// The running nodes, by the index of their machine.
     pub(super) fn running(&self) -> impl Iterator<Item = (usize, &Arc<RaftStore>)> {
         let machines = self.machines.iter().enumerate();
-        machines.filter_map(|(at, machine)| {
+        machines.filter_map(|(index, machine)| {
             let process = machine.process.as_ref()?;
-            (!process.mount.dead.is_cancelled()).then_some((at, &process.store))
+            (!process.mount.dead.is_cancelled()).then_some((index, &process.store))
         })
     }
 
@@ -148,15 +154,15 @@ impl Fleet {
     }
 
     /// The machine that has the directory of this member, unless the directory is lost.
-    pub(super) fn holder(&self, members: &Members, id: NodeId) -> Option<usize> {
+    pub(super) fn machine_of(&self, members: &Members, id: NodeId) -> Option<usize> {
         let directory = members.membership().get_node(&id)?.directory;
-        let at = *self.current().get(&id)?;
-        (self.machines[at].directory == Some(directory)).then_some(at)
+        let index = *self.current().get(&id)?;
+        (self.machines[index].directory == Some(directory)).then_some(index)
     }
 
     /// Kills a machine's process, if it has one. It restarts after `down`.
-    pub(super) fn kill(&mut self, at: usize, down: Option<Duration>) {
-        let machine = &mut self.machines[at];
+    pub(super) fn kill(&mut self, index: usize, down: Option<Duration>) {
+        let machine = &mut self.machines[index];
         machine.starts_at = down.map(|down| Instant::now() + down);
         if let Some(Process { store, mount }) = machine.process.take() {
             self.checks.note_members(&store);
@@ -177,10 +183,11 @@ impl Fleet {
     ) -> Result<bool, Violation> {
         let end = Instant::now() + limit;
         loop {
-            for at in 0..self.machines.len() {
-                self.supervise(at).await?;
+            for index in 0..self.machines.len() {
+                self.supervise(index).await?;
             }
             self.check()?;
+
             let done = done(self);
             if done || Instant::now() >= end {
                 return Ok(done);
@@ -189,14 +196,15 @@ impl Fleet {
         }
     }
 
-    async fn supervise(&mut self, at: usize) -> Result<(), Violation> {
-        let machine = &self.machines[at];
+    async fn supervise(&mut self, index: usize) -> Result<(), Violation> {
+        let machine = &self.machines[index];
         let Some(Process { store, mount }) = &machine.process else {
             if machine.starts_at.is_some_and(|due| due <= Instant::now()) {
-                return Box::pin(self.start(at)).await;
+                return Box::pin(self.start(index)).await;
             }
             return Ok(());
         };
+
         if !mount.dead.is_cancelled() {
             let Some(reason) = store.node.cluster.health.ended() else {
                 return Ok(());
@@ -208,19 +216,20 @@ impl Fleet {
                 return Err(format!("node {} ended: {reason}", machine.id));
             }
         }
-        self.kill(at, Some(world().millis(200..=4000)));
+
+        self.kill(index, Some(world().millis(200..=4000)));
         Ok(())
     }
 
-    async fn start(&mut self, at: usize) -> Result<(), Violation> {
-        let peers = self
-            .addresses()
-            .into_iter()
-            .filter(|_| self.with_peers)
-            .collect();
-        let machine = &mut self.machines[at];
-        let (volume, trap) = (Arc::clone(&machine.volume), machine.trap.take());
-        let mount = Arc::new(Mount::new(at, volume, trap));
+    async fn start(&mut self, index: usize) -> Result<(), Violation> {
+        let mut peers = BTreeMap::new();
+        if self.with_peers {
+            peers.extend(self.addresses());
+        }
+        let machine = &mut self.machines[index];
+        let volume = Arc::clone(&machine.volume);
+        let trap = machine.trap.take();
+        let mount = Arc::new(Mount::new(index, volume, trap));
         let mut settings = RaftSettings {
             node_id: machine.id,
             peers,
@@ -230,6 +239,7 @@ impl Fleet {
         };
         // Every start asks for another limit, above what the writer stores.
         settings.history.limits.blocks = world().draw(1000..=1003) as usize;
+
         let store = match RaftStore::start(settings).await {
             Ok(store) => store,
             Err(error) if error.to_string().contains(DISK_ERROR) => {
@@ -238,10 +248,14 @@ impl Fleet {
             }
             Err(error) => return Err(format!("node {} does not start: {error}", machine.id)),
         };
-        world().record("start", format_args!("node {}, machine {at}", machine.id));
+        world().record(
+            "start",
+            format_args!("node {}, machine {index}", machine.id),
+        );
         machine.directory = Some(store.node.machine.disk.identity());
-        let (address, listener) = (machine.address.clone(), Arc::clone(&mount));
-        let listener = (listener, store.services());
+
+        let address = machine.address.clone();
+        let listener = (Arc::clone(&mount), store.services());
         world().network.lock().listeners.insert(address, listener);
         let node = (Arc::clone(&store), Arc::clone(&mount));
         self.writer.lock().nodes.push(node);
@@ -252,16 +266,20 @@ impl Fleet {
     /// One line for each machine.
     pub(super) fn describe(&self) -> String {
         let mut text = String::new();
-        for (at, machine) in self.machines.iter().enumerate() {
+        for (index, machine) in self.machines.iter().enumerate() {
             let state = machine.process.as_ref().map(|Process { store, .. }| {
-                let (status, members) = (store.status(), store.node.cluster.membership());
-                let (role, term, log) = (status.role_name(), status.term, status.last_log);
+                let status = store.status();
+                let members = store.node.cluster.membership();
+                let role = status.role_name();
+                let term = status.term;
+                let log = status.last_log;
                 let voters = members.membership().get_joint_config();
                 let reason: String = status.reason.chars().take(60).collect();
                 format!("{role}, term {term}, log {log:?}, voters {voters:?}: {reason}")
             });
-            let (id, state) = (machine.id, state.as_deref().unwrap_or("down"));
-            let _ = writeln!(text, "    machine {at}, node {id}: {state}");
+            let id = machine.id;
+            let state = state.as_deref().unwrap_or("down");
+            let _ = writeln!(text, "    machine {index}, node {id}: {state}");
         }
         text
     }

@@ -15,7 +15,7 @@ use rand::seq::SliceRandom;
 use super::Violation;
 use super::fleet::{Fleet, Members};
 use super::host::world;
-use super::operator::{Command, Intent};
+use super::operator::{Command, Removal};
 use super::schedule::calm;
 use crate::{AdminClient, NodeId};
 
@@ -34,6 +34,7 @@ pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
             *process.mount.trap.lock() = None;
         }
     }
+
     leave_a_bare_majority(fleet).await?;
     let messages = fleet.writer.lock().acknowledged.len() + 2;
     fleet.writer.lock().limit = messages;
@@ -41,6 +42,7 @@ pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     if !await_with_addresses(fleet, appended).await? {
         return Err("a majority of the voters acknowledges no append".to_owned());
     }
+
     world().record("healing: all nodes", "");
     start_all(fleet).await?;
     if !fleet.with_peers {
@@ -48,17 +50,18 @@ pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     }
     await_with_addresses(fleet, |fleet| healed(fleet).is_ok()).await?;
     healed(fleet)?;
+
     let acknowledged = fleet.writer.lock().acknowledged.clone();
     let mut checks = std::mem::take(&mut fleet.checks);
     let mut running = fleet.running();
-    running.try_for_each(|(at, store)| checks.check_state(at, store, &acknowledged))
+    running.try_for_each(|(index, store)| checks.check_state(index, store, &acknowledged))
 }
 
 async fn start_all(fleet: &mut Fleet) -> Result<(), Violation> {
     let current = fleet.current();
-    for at in current.values() {
-        if !fleet.running().any(|(running, _)| running == *at) {
-            fleet.kill(*at, Some(Duration::ZERO));
+    for index in current.values() {
+        if !fleet.running().any(|(running, _)| running == *index) {
+            fleet.kill(*index, Some(Duration::ZERO));
         }
     }
     fleet.pass(Duration::ZERO).await
@@ -66,7 +69,7 @@ async fn start_all(fleet: &mut Fleet) -> Result<(), Violation> {
 
 /// Heals the network, and kills voters for as long as a majority is left, the leader first.
 async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
-    let leader = fleet.leader().map(|(at, _)| at);
+    let leader = fleet.leader().map(|(index, _)| index);
     // Nodes that are down show their memberships, but learn nothing meanwhile.
     calm();
     let machines = 0..fleet.machines.len();
@@ -77,6 +80,7 @@ async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
     fleet.pass(Duration::from_secs(2)).await?;
     start_all(fleet).await?;
     fleet.pass(Duration::from_millis(50)).await?;
+
     // Any membership after the committed one may yet be the one that counts.
     let committed = fleet.checks.committed.clone();
     let effective = fleet
@@ -85,21 +89,23 @@ async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
     let newer = effective.filter(|members| members.log_id() > committed.log_id());
     let mut possible: Vec<Members> = newer.map(|members| Members::clone(&members)).collect();
     possible.push(committed);
+
     let mut order: Vec<usize> = fleet.current().into_values().collect();
     order.shuffle(&mut fleet.random);
-    order.sort_by_key(|at| Some(*at) != leader);
+    order.sort_by_key(|index| Some(*index) != leader);
     let mut up: BTreeSet<usize> = order.iter().copied().collect();
-    for at in order {
-        let id = fleet.machines[at].id;
+    for index in order {
+        let id = fleet.machines[index].id;
         let votes = |members: &Members| members.membership().voter_ids().any(|voter| voter == id);
-        up.remove(&at);
+        up.remove(&index);
         let enough = |members: &Members| has_majority(fleet, members, &up);
         if possible.iter().any(votes) && possible.iter().all(enough) {
-            fleet.kill(at, None);
+            fleet.kill(index, None);
         } else {
-            up.insert(at);
+            up.insert(index);
         }
     }
+
     world().record("healing: a bare majority", format_args!("machines {up:?}"));
     calm();
     Ok(())
@@ -108,8 +114,10 @@ async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
 fn has_majority(fleet: &Fleet, members: &Members, up: &BTreeSet<usize>) -> bool {
     let mut configs = members.membership().get_joint_config().iter();
     configs.all(|voters| {
-        let holders = voters.iter().filter_map(|id| fleet.holder(members, *id));
-        holders.filter(|at| up.contains(at)).count() > voters.len() / 2
+        let machines = voters
+            .iter()
+            .filter_map(|id| fleet.machine_of(members, *id));
+        machines.filter(|index| up.contains(index)).count() > voters.len() / 2
     })
 }
 
@@ -121,27 +129,31 @@ async fn await_with_addresses(
     if fleet.wait(PATIENCE, &done).await? {
         return Ok(true);
     }
+
     let addresses = fleet.addresses();
     if fleet.with_peers {
         let peers = addresses.into_iter().collect();
+
         let running = fleet.running();
         let outdated = running.filter(|(_, store)| store.node.cluster.settings.peers != peers);
-        for at in outdated.map(|(at, _)| at).collect::<Vec<_>>() {
-            world().record("restart with new peers", format_args!("machine {at}"));
-            fleet.kill(at, Some(Duration::ZERO));
+        for index in outdated.map(|(index, _)| index).collect::<Vec<_>>() {
+            world().record("restart with new peers", format_args!("machine {index}"));
+            fleet.kill(index, Some(Duration::ZERO));
         }
         return fleet.wait(LIMIT, done).await;
     }
+
     let running = fleet
         .running()
-        .map(|(at, store)| (at, store.node.cluster.addresses()));
-    for (at, known) in running.collect::<Vec<_>>() {
-        let moved =
-            |(id, address): &&(NodeId, String)| known.get(id).is_some_and(|at| at != address);
+        .map(|(index, store)| (index, store.node.cluster.addresses()));
+    for (index, known) in running.collect::<Vec<_>>() {
+        let moved = |(id, address): &&(NodeId, String)| {
+            known.get(id).is_some_and(|in_use| in_use != address)
+        };
         for (id, address) in addresses.iter().filter(moved) {
-            let client = AdminClient::new(&fleet.machines[at].address, None);
+            let client = AdminClient::new(&fleet.machines[index].address, None);
             if client.update(*id, address).await.is_ok() {
-                world().record("update: done", format_args!("node {id} at machine {at}"));
+                world().record("update: done", format_args!("node {id} at machine {index}"));
             }
         }
     }
@@ -154,9 +166,10 @@ async fn replace_lost_members(fleet: &mut Fleet) -> Result<(), Violation> {
         for _ in 0..4 {
             let members = &fleet.checks.committed;
             let member = members.membership().get_node(&id).is_some();
-            if !member || fleet.holder(members, id).is_some() {
+            if !member || fleet.machine_of(members, id).is_some() {
                 break;
             }
+
             let join = Command::Join(id, address.clone());
             let script = vec![Command::Remove(id), join, Command::Promote(id)];
             let nodes = fleet.addresses();
@@ -174,9 +187,10 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
     if members.membership().get_joint_config().len() > 1 {
         return Err("a joint configuration is left".to_owned());
     }
+
     let asked = members.nodes().filter_map(|(id, _)| {
-        let holder = fleet.holder(&members, *id);
-        let (_, store) = fleet.running().find(|(at, _)| Some(*at) == holder)?;
+        let machine = fleet.machine_of(&members, *id);
+        let (_, store) = fleet.running().find(|(index, _)| Some(*index) == machine)?;
         Some(store.node.cluster.settings.history.offer().blocks)
     });
     let limit = leader
@@ -184,26 +198,29 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
         .machine
         .history
         .configuration()
-        .map(|it| it.blocks);
+        .map(|configuration| configuration.blocks);
     if limit != asked.max() {
         return Err(format!(
             "the limit is {limit:?}, not the highest of the members"
         ));
     }
+
     let last = fleet.writer.lock().acknowledged.last().copied();
-    let (voters, intents) = (leader.node.cluster.voters(), fleet.operator.intents.lock());
+    let voters = leader.node.cluster.voters();
+    let removals = fleet.operator.removals.lock();
     for id in fleet.current().into_keys() {
         let member = members.membership().get_node(&id).is_some();
-        match intents.get(&id) {
-            Some(Intent::Removed) if member => return Err(format!("removed node {id} is back")),
+        match removals.get(&id) {
+            Some(Removal::Done) if member => return Err(format!("removed node {id} is back")),
             None if fleet.with_peers && !voters.contains(&id) => {
                 return Err(format!("node {id} of the peers does not vote"));
             }
             _ if !member => continue,
             _ => {}
         }
-        let holder = fleet.holder(&members, id);
-        let node = fleet.running().find(|(at, _)| Some(*at) == holder);
+
+        let machine = fleet.machine_of(&members, id);
+        let node = fleet.running().find(|(index, _)| Some(*index) == machine);
         let (_, store) = node.ok_or_else(|| format!("member {id} does not run"))?;
         let revision = store.stats().revision;
         let current = revision == leader.stats().revision && Some(revision) >= last;

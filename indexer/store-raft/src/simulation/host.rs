@@ -94,6 +94,7 @@ impl World {
                 print(panic);
             }));
         });
+
         let world = Arc::new(Self {
             began: Instant::now(),
             random: Mutex::new(SmallRng::seed_from_u64(!seed)),

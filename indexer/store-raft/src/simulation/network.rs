@@ -64,20 +64,24 @@ impl Channel {
         let listener = world().network.lock().listeners.get(&self.address).cloned();
         let caller = self.caller.as_deref();
         let alive = caller.is_none_or(|caller| !caller.dead.is_cancelled());
-        let Some((receiver, mut routes)) = listener.filter(|_| alive) else {
+        let listener = if alive { listener } else { None };
+        let Some((receiver, mut routes)) = listener else {
             sleep(world().millis(1..=3)).await;
             return Err(reset());
         };
+
         let machines = caller.map(|caller| (caller.machine, receiver.machine));
         travel(machines).await?;
         if request.uri().path().ends_with("/InstallSnapshot") {
             world().count("snapshot sent");
         }
+
         let answer = receiver.dead.run_until_cancelled(routes.call(request));
         let Ok(answer) = answer.await.ok_or_else(reset)?;
         if receiver.dead.is_cancelled() {
             return Err(reset());
         }
+
         travel(machines.map(|(caller, receiver)| (receiver, caller))).await?;
         Ok(answer)
     }
@@ -95,12 +99,13 @@ async fn travel(machines: Option<(usize, usize)>) -> Result<(), Status> {
         sleep(KEEP_ALIVE).await;
         return Err(reset());
     }
+
     let late = world.chance(loss);
     sleep(world.millis(if late { 50..=2000 } else { 1..=4 })).await;
-    match world.chance(loss) {
-        true => Err(reset()),
-        false => Ok(()),
+    if world.chance(loss) {
+        return Err(reset());
     }
+    Ok(())
 }
 
 fn reset() -> Status {

@@ -25,10 +25,10 @@ pub(super) enum Command {
     Transfer(NodeId),
 }
 
-/// What the commands so far say about a node id.
+/// Whether the commands so far have removed a node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Intent {
-    Removed,
+pub(super) enum Removal {
+    Done,
     /// A command may or may not have taken effect.
     Unknown,
 }
@@ -37,7 +37,7 @@ pub(super) enum Intent {
 pub(super) struct Operator {
     script: Option<JoinHandle<()>>,
     /// Has no entry for an id that was never to be removed.
-    pub(super) intents: Arc<Mutex<BTreeMap<NodeId, Intent>>>,
+    pub(super) removals: Arc<Mutex<BTreeMap<NodeId, Removal>>>,
 }
 
 impl Operator {
@@ -48,11 +48,11 @@ impl Operator {
 
     /// Runs the commands in the background, up to the first that keeps failing.
     pub(super) fn begin(&mut self, nodes: Vec<(NodeId, String)>, script: Vec<Command>) {
-        let intents = Arc::clone(&self.intents);
+        let removals = Arc::clone(&self.removals);
         self.script = Some(tokio::spawn(async move {
             'script: for command in script {
                 for _ in 0..TRIES {
-                    if Box::pin(give(&nodes, &command, &intents)).await {
+                    if Box::pin(give(&nodes, &command, &removals)).await {
                         continue 'script;
                     }
                     sleep(Duration::from_secs(1)).await;
@@ -67,16 +67,21 @@ impl Operator {
 async fn give(
     nodes: &[(NodeId, String)],
     command: &Command,
-    intents: &Mutex<BTreeMap<NodeId, Intent>>,
+    removals: &Mutex<BTreeMap<NodeId, Removal>>,
 ) -> bool {
     match command {
-        Command::Remove(id) => _ = intents.lock().entry(*id).or_insert(Intent::Unknown),
+        Command::Remove(id) => {
+            removals.lock().entry(*id).or_insert(Removal::Unknown);
+        }
         Command::Join(id, _) => {
-            let mut intents = intents.lock();
-            intents.entry(*id).and_modify(|id| *id = Intent::Unknown);
+            let mut removals = removals.lock();
+            removals
+                .entry(*id)
+                .and_modify(|removal| *removal = Removal::Unknown);
         }
         _ => {}
     }
+
     let asked = async {
         let first = world().draw(0..=nodes.len() as u64) as usize;
         for (_, address) in nodes.iter().cycle().skip(first).take(nodes.len()) {
@@ -95,6 +100,7 @@ async fn give(
     };
     let answer = timeout(PATIENCE, asked).await;
     let answer = answer.unwrap_or_else(|_| Err("interrupted".to_owned()));
+
     let [done, failed] = match command {
         Command::Join(..) => ["join: done", "join: failed"],
         Command::Promote(_) => ["promote: done", "promote: failed"],
@@ -106,7 +112,7 @@ async fn give(
         Err(reason) => world().record(failed, format_args!("{command:?}: {reason}")),
     }
     if let (Command::Remove(id), Ok(())) = (command, &answer) {
-        intents.lock().insert(*id, Intent::Removed);
+        removals.lock().insert(*id, Removal::Done);
     }
     answer.is_ok()
 }

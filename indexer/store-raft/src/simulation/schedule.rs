@@ -65,6 +65,7 @@ pub(super) async fn form(fleet: &mut Fleet, nodes: NodeId) -> Result<(), Violati
         fleet.add(id);
     }
     fleet.pass(Duration::ZERO).await?;
+
     let members = fleet.addresses();
     let made = AdminClient::new(&members[0].1, None).init(&members).await;
     made.map_err(|error| format!("no store is made: {error}"))?;
@@ -74,13 +75,16 @@ pub(super) async fn form(fleet: &mut Fleet, nodes: NodeId) -> Result<(), Violati
 pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     let nodes = *[1, 3, 3, 3, 5].choose(&mut fleet.random).expect("some");
     form(fleet, nodes).await?;
+
     for _ in 0..STEPS {
         let cut = !world().network.lock().cuts.is_empty();
         if cut || fleet.running().count() < fleet.current().len() {
             world().count("step during another fault");
         }
+
         let drawn = STEPS_DRAWN.choose_weighted(&mut fleet.random, |(_, weight)| *weight);
         take(fleet, drawn.expect("weights").0).await;
+
         let longest = *[30, 1500, 6000].choose(&mut fleet.random).expect("some");
         let pause = Duration::from_millis(fleet.random.random_range(0..=longest));
         fleet.pass(pause).await?;
@@ -90,44 +94,47 @@ pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
 
 async fn take(fleet: &mut Fleet, step: Step) {
     let world = world();
-    let at = victim(fleet);
-    let (id, address) = (fleet.machines[at].id, fleet.machines[at].address.clone());
-    let node = format!("node {id}, machine {at}");
+    let index = victim(fleet);
+    let id = fleet.machines[index].id;
+    let address = fleet.machines[index].address.clone();
+    let node = format!("node {id}, machine {index}");
+
     // A third of the machines that go down stay down until the healing.
     let down = Duration::from_millis(fleet.random.random_range(0..=8000));
     let down = fleet.random.random_ratio(2, 3).then_some(down);
+
     match step {
         Step::Kill => {
             world.record("kill", node);
-            fleet.kill(at, down);
+            fleet.kill(index, down);
         }
         Step::PowerFailure => {
             world.record("power failure of all nodes", "");
-            for at in fleet.current().into_values() {
-                fleet.kill(at, Some(world.millis(0..=2000)));
+            for index in fleet.current().into_values() {
+                fleet.kill(index, Some(world.millis(0..=2000)));
             }
         }
         Step::Drain => {
             world.record("drain", node);
-            if let Some(process) = &fleet.machines[at].process {
+            if let Some(process) = &fleet.machines[index].process {
                 process.store.drain(Duration::from_secs(5)).await;
             }
-            fleet.kill(at, down);
+            fleet.kill(index, down);
         }
-        Step::Trap => set_trap(fleet, at),
-        Step::LoseDisk if may_lose(fleet, id) => lose_disk(fleet, at),
+        Step::Trap => set_trap(fleet, index),
+        Step::LoseDisk if may_lose(fleet, id) => lose_disk(fleet, index),
         Step::ReviveAbandoned => revive_abandoned(fleet),
         Step::Move => {
             world.record("new address", node);
-            relocate(fleet, at);
+            relocate(fleet, index);
         }
         Step::MoveAll => {
             world.record("new addresses of all nodes", "");
-            for at in fleet.current().into_values() {
-                relocate(fleet, at);
+            for index in fleet.current().into_values() {
+                relocate(fleet, index);
             }
         }
-        Step::Partition => partition(fleet, at),
+        Step::Partition => partition(fleet, index),
         Step::BadNetwork => {
             world.record("lost and late messages", "");
             world.network.lock().loss = fleet.random.random_range(0.01..0.15);
@@ -156,16 +163,22 @@ pub(super) fn calm() {
     world.record("calm", "");
     *world.stalls.lock() = 0.0;
     let mut network = world.network.lock();
-    (network.loss, network.cuts) = (0.0, BTreeSet::new());
+    network.loss = 0.0;
+    network.cuts.clear();
 }
 
 /// A machine, more often the leader's than another.
 fn victim(fleet: &mut Fleet) -> usize {
-    let leader = fleet.leader().map(|(at, _)| at);
-    let leader = leader.filter(|at| !fleet.machines[*at].abandoned);
+    let leader = fleet.leader().map(|(index, _)| index);
+    let leader = leader.filter(|index| !fleet.machines[*index].abandoned);
     let any = fleet.current().into_values().choose(&mut fleet.random);
-    let leader = leader.filter(|_| fleet.random.random_ratio(1, 5));
-    leader.or(any).expect("there are machines")
+
+    if let Some(leader) = leader
+        && fleet.random.random_ratio(1, 5)
+    {
+        return leader;
+    }
+    any.expect("there are machines")
 }
 
 fn command(fleet: &mut Fleet, script: Vec<Command>) {
@@ -173,14 +186,16 @@ fn command(fleet: &mut Fleet, script: Vec<Command>) {
     fleet.operator.begin(nodes, script);
 }
 
-fn set_trap(fleet: &mut Fleet, at: usize) {
+fn set_trap(fleet: &mut Fleet, index: usize) {
     let in_snapshot = fleet.random.random_bool(0.5);
+    let steps_max = if in_snapshot { 3 } else { 40 };
     let trap = Some(Trap {
-        after: (fleet.random).random_range(0..=if in_snapshot { 3 } else { 40 }),
+        after: fleet.random.random_range(0..=steps_max),
         in_snapshot,
         crashes: fleet.random.random_ratio(4, 5),
     });
-    let machine = &mut fleet.machines[at];
+
+    let machine = &mut fleet.machines[index];
     match &machine.process {
         Some(process) => *process.mount.trap.lock() = trap,
         None => machine.trap = trap,
@@ -195,9 +210,10 @@ fn may_lose(fleet: &Fleet, id: NodeId) -> bool {
         let effective = leader.node.cluster.membership();
         effective.log_id() == members.log_id()
     });
+
     let survives = |voters: &BTreeSet<NodeId>| {
         let others = voters.iter().filter(|other| **other != id);
-        let kept = others.filter(|other| fleet.holder(members, **other).is_some());
+        let kept = others.filter(|other| fleet.machine_of(members, **other).is_some());
         kept.count() > voters.len() / 2
     };
     let mut configs = members.membership().get_joint_config().iter();
@@ -206,27 +222,28 @@ fn may_lose(fleet: &Fleet, id: NodeId) -> bool {
 }
 
 /// An empty disk takes the place of a node's, in its machine or in another one.
-fn lose_disk(fleet: &mut Fleet, mut at: usize) {
-    let id = fleet.machines[at].id;
-    fleet.kill(at, Some(world().millis(0..=3000)));
+fn lose_disk(fleet: &mut Fleet, mut index: usize) {
+    let id = fleet.machines[index].id;
+    fleet.kill(index, Some(world().millis(0..=3000)));
     if fleet.random.random_ratio(1, 3) {
-        world().record("machine lost", format_args!("node {id}, machine {at}"));
-        let lost = &mut fleet.machines[at];
-        (lost.abandoned, lost.starts_at) = (true, None);
-        at = fleet.add(id);
+        world().record("machine lost", format_args!("node {id}, machine {index}"));
+        let lost = &mut fleet.machines[index];
+        lost.abandoned = true;
+        lost.starts_at = None;
+        index = fleet.add(id);
     } else {
-        world().record("disk lost", format_args!("node {id}, machine {at}"));
-        fleet.machines[at].empty();
+        world().record("disk lost", format_args!("node {id}, machine {index}"));
+        fleet.machines[index].empty();
     }
+
     if fleet.random.random_bool(0.5) {
-        set_trap(fleet, at);
+        set_trap(fleet, index);
     }
+
     // Nodes with peers need no command, but scripts may still give them.
-    if fleet
-        .random
-        .random_bool(if fleet.with_peers { 0.2 } else { 0.8 })
-    {
-        let join = Command::Join(id, fleet.machines[at].address.clone());
+    let script_chance = if fleet.with_peers { 0.2 } else { 0.8 };
+    if fleet.random.random_bool(script_chance) {
+        let join = Command::Join(id, fleet.machines[index].address.clone());
         command(fleet, vec![Command::Remove(id), join, Command::Promote(id)]);
     }
 }
@@ -234,42 +251,45 @@ fn lose_disk(fleet: &mut Fleet, mut at: usize) {
 /// A machine that was thought lost returns with its data, after its node was replaced.
 fn revive_abandoned(fleet: &mut Fleet) {
     let members = fleet.checks.committed.membership();
-    for (at, machine) in fleet.machines.iter_mut().enumerate() {
+    for (index, machine) in fleet.machines.iter_mut().enumerate() {
         let member = members.get_node(&machine.id);
         let replaced = member.is_some_and(|member| Some(member.directory) != machine.directory);
         let waits = machine.abandoned && machine.starts_at.is_none();
         // One that was never a member would be a second new node with this id.
         let has_data = fleet.checks.directories.contains(&machine.directory);
         if waits && replaced && has_data {
-            world().record("replaced machine returns", format_args!("machine {at}"));
+            world().record("replaced machine returns", format_args!("machine {index}"));
             machine.starts_at = Some(Instant::now());
         }
     }
 }
 
-fn relocate(fleet: &mut Fleet, at: usize) {
-    fleet.kill(at, Some(world().millis(0..=2000)));
-    fleet.machines[at].address = fleet.new_address();
+fn relocate(fleet: &mut Fleet, index: usize) {
+    fleet.kill(index, Some(world().millis(0..=2000)));
+    fleet.machines[index].address = fleet.new_address();
 }
 
 /// Cuts a machine and some others off the rest: both ways, one way, or single links only.
-fn partition(fleet: &mut Fleet, at: usize) {
-    let (machines, random) = (0..fleet.machines.len(), &mut fleet.random);
-    let inside = |other: &usize| *other == at || random.random_ratio(1, 5);
+fn partition(fleet: &mut Fleet, index: usize) {
+    let machines = 0..fleet.machines.len();
+    let random = &mut fleet.random;
+    let inside = |other: &usize| *other == index || random.random_ratio(1, 5);
     let (inside, outside): (Vec<_>, Vec<_>) = machines.partition(inside);
+
     let (kind, both_ways, share) = match random.random_range(0..4) {
         0 => ("partition in one direction", false, 1.0),
         1 => ("partition of some links", true, 0.5),
         _ => ("partition", true, 1.0),
     };
     let mut cuts = BTreeSet::new();
-    for (from, to) in inside
-        .iter()
-        .flat_map(|from| outside.iter().map(|to| (*from, *to)))
-    {
-        if random.random_bool(share) {
-            cuts.insert((from, to));
-            cuts.extend(both_ways.then_some((to, from)));
+    for &from in &inside {
+        for &to in &outside {
+            if random.random_bool(share) {
+                cuts.insert((from, to));
+                if both_ways {
+                    cuts.insert((to, from));
+                }
+            }
         }
     }
     world().record(kind, format_args!("machines {cuts:?}"));
@@ -282,21 +302,20 @@ fn grow(fleet: &mut Fleet, other: NodeId) {
     if id > NODES_MAX {
         return;
     }
+
     world().record("new node", id);
-    let at = fleet.add(id);
+    let index = fleet.add(id);
     if fleet.random.random_bool(0.5) {
-        set_trap(fleet, at);
+        set_trap(fleet, index);
     }
+
     let mut script = Vec::new();
     if !fleet.with_peers {
-        let join = Command::Join(id, fleet.machines[at].address.clone());
+        let join = Command::Join(id, fleet.machines[index].address.clone());
         script.extend([join, Command::Promote(id)]);
     }
-    script.extend(
-        fleet
-            .random
-            .random_bool(0.5)
-            .then_some(Command::Remove(other)),
-    );
+    if fleet.random.random_bool(0.5) {
+        script.push(Command::Remove(other));
+    }
     command(fleet, script);
 }

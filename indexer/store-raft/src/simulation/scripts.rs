@@ -48,7 +48,7 @@ async fn append(fleet: &mut Fleet, messages: usize) -> Outcome {
 }
 
 fn node(fleet: &Fleet, id: NodeId) -> Option<&RaftStore> {
-    let found = fleet.running().find(|(at, _)| *at == machine(id));
+    let found = fleet.running().find(|(index, _)| *index == machine(id));
     found.map(|(_, store)| &**store)
 }
 
@@ -84,7 +84,8 @@ async fn first_leads(fleet: &Fleet) -> AdminClient {
 }
 
 async fn join_and_promote(fleet: &Fleet, id: NodeId) {
-    let (admin, address) = (admin(fleet, 1), &fleet.machines[machine(id)].address);
+    let admin = admin(fleet, 1);
+    let address = &fleet.machines[machine(id)].address;
     admin.join(id, address).await.expect("joined");
     admin.promote(id).await.expect("promoted");
 }
@@ -99,12 +100,13 @@ fn refusal(result: Result<(), AdminError>) -> RefusalReason {
 #[test]
 fn a_dead_learner_is_not_promoted() {
     play(1, false, async |fleet| {
-        let (admin, at) = (admin(fleet, 1), fleet.add(2));
+        let admin = admin(fleet, 1);
+        let index = fleet.add(2);
         fleet.pass(Duration::ZERO).await?;
-        let address = &fleet.machines[at].address;
+        let address = &fleet.machines[index].address;
         admin.join(2, address).await.expect("joined");
         ready(fleet, 2).await?;
-        fleet.kill(at, None);
+        fleet.kill(index, None);
         assert_eq!(refusal(admin.promote(2).await), RefusalReason::NotCaughtUp);
         admin.remove(2).await.expect("removed");
         Ok(())
@@ -212,15 +214,13 @@ fn falsify(fleet: &mut Fleet, id: NodeId) {
     let (revision, mut state) = history.state();
     let publisher = state.publishers().next().expect("one").clone();
     let cursor = state.cursor(&publisher).expect("known");
-    let (incarnation, next) = (Some(cursor.incarnation), cursor.next);
-    state.apply(
-        &Command::Gap {
-            publisher,
-            incarnation,
-            next,
-        },
-        &mut Vec::new(),
-    );
+
+    let gap = Command::Gap {
+        publisher,
+        incarnation: Some(cursor.incarnation),
+        next: cursor.next,
+    };
+    state.apply(&gap, &mut Vec::new());
     history.replace(state, revision);
 }
 
@@ -258,7 +258,7 @@ fn a_node_whose_state_differs_takes_that_of_the_majority_and_keeps_it() {
 #[test]
 fn the_format_is_raised_when_the_last_member_offers_it() {
     let run = simulate(0, async |fleet| {
-        let is_raised = |fleet: &Fleet| fleet.running().any(|(_, it)| it.status().rules > 1);
+        let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
         fleet.settings.history.keep_format = true;
         form(fleet, 3).await?;
         fleet.settings.history.keep_format = false;

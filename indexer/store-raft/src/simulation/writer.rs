@@ -38,16 +38,22 @@ pub(super) async fn write(writer: Arc<Mutex<Writer>>) {
             writer.nodes.retain(|(_, mount)| !mount.dead.is_cancelled());
             let next = writer.acknowledged.len();
             // Deposed leaders that do not know it are among these.
-            let leaders = writer.nodes.iter().filter(|(store, _)| store.leads());
-            let leaders: Vec<_> = leaders.filter(|_| next < writer.limit).collect();
+            let mut leaders = Vec::new();
+            if next < writer.limit {
+                leaders.extend(writer.nodes.iter().filter(|(store, _)| store.leads()));
+            }
             let drawn = world().draw(0..=leaders.len().max(1) as u64 - 1) as usize;
             (next as u64, leaders.get(drawn).copied().cloned())
         };
+
         let mut appended = None;
         if let Some((store, mount)) = leader {
             let answer = timeout(APPEND_TIMEOUT, store.append(&message(next))).await;
-            appended = answer.ok().filter(|_| !mount.dead.is_cancelled());
+            if !mount.dead.is_cancelled() {
+                appended = answer.ok();
+            }
         }
+
         let pause = match appended {
             Some(Ok(appended)) => {
                 writer.lock().acknowledged.push(appended.revision);
@@ -72,6 +78,7 @@ fn message(sequence: u64) -> Batch {
             local: LocalHash(sequence + 1),
         }],
     };
+
     let command = EventsCommand {
         publisher: Publisher {
             endpoint: Endpoint::new("simulation", "engine:8000").expect("a valid address"),
@@ -92,6 +99,7 @@ fn message(sequence: u64) -> Batch {
             changes: vec![stored],
         }],
     };
+
     Batch {
         commands: vec![Command::Events(command)],
     }
