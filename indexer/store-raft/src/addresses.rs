@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use crate::client::Member;
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::peers::Peer;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -36,7 +36,7 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
         }
 
         let members = cluster.members();
-        cluster.peers.addresses.retain(&members);
+        cluster.client.addresses.retain(&members);
         join_all(members.iter().map(|member| look_for(cluster, member))).await;
 
         if let Err(refusal) = node.membership.record_addresses().await {
@@ -48,21 +48,21 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
 /// Sends this node's address to the other members, and collects the addresses that they use.
 async fn ask_others(cluster: &Cluster) {
     let others = cluster.others();
-    let asked = others.iter().map(|other| cluster.peers.inspect(other));
+    let asked = others.iter().map(|other| cluster.client.inspect(other));
     for report in join_all(asked).await.into_iter().flatten() {
         for other in &others {
             let address = report.addresses.get(&other.id);
             // The membership's stale address must not overwrite a newer claim.
             if let Some(address) = address.filter(|address| **address != other.address) {
-                cluster.peers.addresses.claim(other.id, address);
+                cluster.client.addresses.claim(other.id, address);
             }
         }
     }
 }
 
 /// Adopts the member's claimed address, or else its address in `peers`, if it has moved there.
-async fn look_for(cluster: &Cluster, member: &Peer) {
-    let addresses = &cluster.peers.addresses;
+async fn look_for(cluster: &Cluster, member: &Member) {
+    let addresses = &cluster.client.addresses;
     let current = addresses.current(member);
 
     let mut candidates = Vec::from_iter(addresses.claimed(member));

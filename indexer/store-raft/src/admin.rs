@@ -14,8 +14,8 @@ use proto_api::v1::{
 use serde::Serialize;
 use tonic::{Code, Response, Status};
 
+use crate::client::endpoint;
 use crate::host::{self, Channel};
-use crate::peers::endpoint;
 use crate::settings::RaftSettings;
 use crate::status::NodeStatus;
 use crate::types::NodeId;

@@ -22,8 +22,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
+use crate::client::{CLUSTER, DIRECTORY, replaced};
 use crate::node::Node;
-use crate::peers::{CLUSTER, DIRECTORY, replaced};
 use crate::service::RaftService;
 use crate::types::ClusterId;
 use crate::wire::MESSAGE_BYTES_MAX;

@@ -19,9 +19,9 @@ use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
 use tokio::time::{sleep, timeout};
 
+use crate::client::Member;
 use crate::compat;
 use crate::node::Node;
-use crate::peers::Peer;
 use crate::repair::repair;
 
 const ROUND: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const OUTVOTED_ROUNDS: u32 = 3;
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Members, each with its report if it answered.
-pub(crate) type Reports = Vec<(Peer, Option<StoreNode>)>;
+pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
 /// Runs a round every [`ROUND`] and at each change of leader or members, until the node stops.
 pub(crate) async fn agree(node: Arc<Node>) {
@@ -90,10 +90,10 @@ pub(crate) async fn agree(node: Arc<Node>) {
 }
 
 /// Asks each member for its report. A report of another node or cluster counts as no answer.
-async fn ask(node: &Node, members: Vec<Peer>) -> Reports {
+async fn ask(node: &Node, members: Vec<Member>) -> Reports {
     let own = node.cluster.health.cluster().map(|cluster| cluster.0);
     let asked = members.into_iter().map(|member| async move {
-        let report = node.cluster.peers.inspect(&member).await.ok();
+        let report = node.cluster.client.inspect(&member).await.ok();
         let is_member = |report: &StoreNode| {
             report.node_id == member.id && report.cluster.is_none_or(|theirs| Some(theirs) == own)
         };
@@ -127,7 +127,7 @@ async fn configure(node: &Node, reports: &Reports) {
     let Ok(_no_change) = timeout(ROUND, node.membership.permit.acquire()).await else {
         return;
     };
-    let identity = |member: &Peer| (member.id, member.directory);
+    let identity = |member: &Member| (member.id, member.directory);
     let asked = reports.iter().map(|(member, _)| identity(member));
     if !cluster.others().iter().map(identity).eq(asked) {
         return;
@@ -146,7 +146,7 @@ async fn is_outvoted(node: &Node, reports: &Reports) -> bool {
     count_voters(node, reports, false).await > node.cluster.voters().len() / 2
 }
 
-async fn compare_with_leader(node: &Node, leader: Peer) {
+async fn compare_with_leader(node: &Node, leader: Member) {
     let cluster = &node.cluster;
     if node.machine.is_replacing() {
         return;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use openraft::{LogId, Raft, ServerState, StoredMembership};
 use proto_api::v1::RaftHeader;
 
+use crate::client::{Member, MemberClient};
 use crate::health::NodeHealth;
-use crate::peers::{Peer, Peers};
 use crate::settings::RaftSettings;
 use crate::types::{NodeId, RaftNode, TypeConfig};
 
@@ -16,7 +16,7 @@ use crate::types::{NodeId, RaftNode, TypeConfig};
 pub(crate) struct Cluster {
     pub(crate) settings: Arc<RaftSettings>,
     pub(crate) raft: Raft<TypeConfig>,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) client: Arc<MemberClient>,
     pub(crate) health: Arc<NodeHealth>,
 }
 
@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     /// The leader; may be this node.
-    pub(crate) fn leader(&self) -> Option<Peer> {
+    pub(crate) fn leader(&self) -> Option<Member> {
         let leader = self.raft.server_metrics().borrow().current_leader?;
         self.member(leader)
     }
@@ -35,16 +35,16 @@ impl Cluster {
         Arc::clone(&self.raft.server_metrics().borrow().membership_config)
     }
 
-    pub(crate) fn members(&self) -> Vec<Peer> {
+    pub(crate) fn members(&self) -> Vec<Member> {
         let membership = self.membership();
         let nodes = membership.membership().nodes();
-        nodes.map(|(id, node)| Peer::member(*id, node)).collect()
+        nodes.map(|(id, node)| Member::new(*id, node)).collect()
     }
 
-    pub(crate) fn member(&self, id: NodeId) -> Option<Peer> {
+    pub(crate) fn member(&self, id: NodeId) -> Option<Member> {
         let membership = self.membership();
         let node = membership.membership().get_node(&id)?;
-        Some(Peer::member(id, node))
+        Some(Member::new(id, node))
     }
 
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
@@ -57,7 +57,7 @@ impl Cluster {
         let id = self.settings.node_id;
         let membership = self.membership();
         let own = membership.membership().get_node(&id);
-        own.is_some_and(|own| own.directory == self.peers.disk.identity())
+        own.is_some_and(|own| own.directory == self.client.disk.identity())
             && membership.voter_ids().any(|voter| voter == id)
     }
 
@@ -72,13 +72,13 @@ impl Cluster {
         self.membership().membership().get_joint_config().len() > 1
     }
 
-    pub(crate) fn others(&self) -> Vec<Peer> {
+    pub(crate) fn others(&self) -> Vec<Member> {
         let mut members = self.members();
         members.retain(|member| member.id != self.settings.node_id);
         members
     }
 
-    pub(crate) fn other_voters(&self) -> Vec<Peer> {
+    pub(crate) fn other_voters(&self) -> Vec<Member> {
         let voters = self.voters();
         let mut others = self.others();
         others.retain(|other| voters.contains(&other.id));
@@ -89,8 +89,8 @@ impl Cluster {
     pub(crate) fn record_address(&self, header: &RaftHeader) {
         let known = self.member(header.from);
         let is_member = known.is_some_and(|known| known.directory.0 == header.from_directory);
-        if is_member && header.to_directory == self.peers.disk.identity().0 {
-            let addresses = &self.peers.addresses;
+        if is_member && header.to_directory == self.client.disk.identity().0 {
+            let addresses = &self.client.addresses;
             addresses.claim(header.from, &header.from_address);
         }
     }
@@ -99,7 +99,7 @@ impl Cluster {
     pub(crate) fn addresses(&self) -> HashMap<NodeId, String> {
         let members = self.members().into_iter();
         members
-            .map(|member| (member.id, self.peers.addresses.current(&member)))
+            .map(|member| (member.id, self.client.addresses.current(&member)))
             .collect()
     }
 
@@ -120,8 +120,8 @@ impl Cluster {
     }
 
     /// Whether this member, and not some other node, answers at the address.
-    pub(crate) async fn is_at(&self, member: &Peer, address: &str) -> bool {
-        let report = self.peers.inspect(&Peer::at(member.id, address)).await;
+    pub(crate) async fn is_at(&self, member: &Member, address: &str) -> bool {
+        let report = self.client.inspect(&Member::at(member.id, address)).await;
 
         // A restarted node may not know its cluster id until it hears from a leader.
         let mine = self.health.cluster().map(|cluster| cluster.0);

@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::client::{Member, within};
 use crate::cluster::Cluster;
-use crate::peers::{Peer, within};
 use crate::types::{NodeId, jitter};
 use crate::wire;
 
@@ -149,13 +149,13 @@ pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
 /// Sends one pre-vote request. `Canvass` is the released name of that call.
 async fn ask(
     cluster: &Cluster,
-    voter: &Peer,
+    voter: &Member,
     last: Option<LogId<NodeId>>,
     limit: Duration,
 ) -> Result<PreVote, Status> {
-    let (mut client, call) = cluster.peers.call(voter, wire::encode(&last))?;
-    let reply = within(limit, client.canvass(call)).await;
-    let reply = reply.inspect_err(|status| cluster.peers.end_if_replaced(status))?;
+    let (mut stub, call) = cluster.client.call(voter, wire::encode(&last))?;
+    let reply = within(limit, stub.canvass(call)).await;
+    let reply = reply.inspect_err(|status| cluster.client.end_if_replaced(status))?;
     wire::decode(&reply.payload)
 }
 

@@ -50,7 +50,7 @@ async fn ask_for_promotion(node: &Node) {
         return;
     };
 
-    let address = cluster.peers.addresses.current(&leader);
+    let address = cluster.client.addresses.current(&leader);
     let admin = AdminClient::of_node(settings, &address);
     match Box::pin(admin.promote(settings.node_id)).await {
         Ok(()) => tracing::info!("this node has caught up, and votes"),

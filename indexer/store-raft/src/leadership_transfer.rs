@@ -15,8 +15,8 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
+use crate::client::{Member, within};
 use crate::cluster::Cluster;
-use crate::peers::{Peer, within};
 use crate::proposals::Proposals;
 use crate::types::NodeId;
 use crate::wire;
@@ -90,7 +90,7 @@ impl LeadershipTransfer {
     }
 
     /// `to`, or else the other voters that stay, the one with the longest log first.
-    fn successors(&self, to: Option<NodeId>) -> Vec<Peer> {
+    fn successors(&self, to: Option<NodeId>) -> Vec<Member> {
         let lags = self.cluster.replication_lags();
         let mut successors = self.cluster.other_voters();
         let staying = self.cluster.final_voters();
@@ -101,11 +101,11 @@ impl LeadershipTransfer {
         successors
     }
 
-    async fn ask_to_campaign(&self, successor: &Peer) -> Result<(), Status> {
+    async fn ask_to_campaign(&self, successor: &Member) -> Result<(), Status> {
         let last = wire::encode(&self.cluster.last_log());
-        let (mut client, call) = self.cluster.peers.call(successor, last)?;
+        let (mut stub, call) = self.cluster.client.call(successor, last)?;
         let limit = self.cluster.settings.tuning.election_timeout_max;
-        within(limit, client.stand_for_election(call)).await?;
+        within(limit, stub.stand_for_election(call)).await?;
         Ok(())
     }
 

@@ -20,6 +20,7 @@ mod admin;
 mod admin_service;
 mod admission;
 mod agreement;
+mod client;
 mod cluster;
 mod compat;
 pub mod disk;
@@ -35,7 +36,6 @@ mod membership;
 mod metrics;
 mod network;
 mod node;
-mod peers;
 mod position;
 mod proposals;
 mod recovery;
@@ -53,7 +53,7 @@ mod watch;
 mod wire;
 
 pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
-pub use peers::server;
+pub use client::server;
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
 pub use settings::{RaftSettings, RaftTuning};
 #[cfg(test)]

@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 
 use self::change::Change;
 pub(crate) use self::joining::Requester;
+use crate::client::{Member, within};
 use crate::cluster::Cluster;
 use crate::leadership_transfer::LeadershipTransfer;
-use crate::peers::{Peer, within};
 use crate::state_machine::MachineShared;
 use crate::types::{DirectoryId, NodeId, RaftNode, random_id};
 
@@ -78,10 +78,10 @@ impl MembershipChanges {
             to = address,
             "told by hand that a node has moved"
         );
-        self.cluster.peers.addresses.relocate(&known, address);
+        self.cluster.client.addresses.relocate(&known, address);
 
         // The member learns this node's address from the request's header.
-        let _ = self.cluster.peers.inspect(&known).await;
+        let _ = self.cluster.client.inspect(&known).await;
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl MembershipChanges {
     fn moved_members(&self) -> BTreeMap<NodeId, RaftNode> {
         let mut moved = BTreeMap::new();
         for member in self.cluster.members() {
-            let addr = self.cluster.peers.addresses.current(&member);
+            let addr = self.cluster.client.addresses.current(&member);
             if addr != member.address {
                 let directory = member.directory;
                 moved.insert(member.id, RaftNode { addr, directory });
@@ -211,10 +211,10 @@ impl MembershipChanges {
     }
 
     /// Best effort: a node that is down asks for its membership when it returns.
-    async fn notify_removed(&self, node: &Peer) {
+    async fn notify_removed(&self, node: &Member) {
         let notice = async {
-            let (mut client, call) = self.cluster.peers.call(node, Bytes::new())?;
-            within(NOTIFY_TIMEOUT, client.tell_removed(call)).await
+            let (mut stub, call) = self.cluster.client.call(node, Bytes::new())?;
+            within(NOTIFY_TIMEOUT, stub.tell_removed(call)).await
         };
         if let Err(status) = notice.await {
             let reason = status.message();
@@ -245,7 +245,7 @@ impl MembershipChanges {
         }
     }
 
-    fn must_know(&self, id: NodeId) -> Result<Peer, StoreRefusal> {
+    fn must_know(&self, id: NodeId) -> Result<Member, StoreRefusal> {
         self.cluster.member(id).ok_or_else(|| {
             let members = self.cluster.members();
             let known: Vec<_> = members.iter().map(|member| member.id.to_string()).collect();

@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use crate::client::{Lane, Member, MemberClient, within};
 use crate::host;
 use crate::metrics::NodeMetrics;
-use crate::peers::{Lane, Peer, Peers, within};
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
 use crate::wire::{self, SnapshotHead};
 
@@ -40,13 +40,13 @@ type RpcError = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
 /// What all links of a node share.
 #[derive(Clone)]
 pub(crate) struct Links {
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) client: Arc<MemberClient>,
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
 pub(crate) struct Link {
     links: Links,
-    target: Peer,
+    target: Member,
     /// The current limit on the bytes of entries in one message.
     bytes: usize,
     /// Whether a refusal by the other node was logged.
@@ -59,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for Links {
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> Link {
         Link {
             links: self.clone(),
-            target: Peer::member(target, node),
+            target: Member::new(target, node),
             bytes: wire::APPEND_BYTES,
             warned: false,
         }
@@ -78,7 +78,7 @@ impl Link {
 
     fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
-        self.links.peers.end_if_replaced(status);
+        self.links.client.end_if_replaced(status);
 
         if status.code() == Code::FailedPrecondition && !self.warned {
             self.warned = true;
@@ -105,22 +105,22 @@ impl RaftNetwork<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
         let has_entries = !request.entries.is_empty();
-        let quorum_age_ms = self.links.peers.health.quorum_age_ms();
+        let quorum_age_ms = self.links.client.health.quorum_age_ms();
         let (message, cut) = wire::append_request(
-            self.links.peers.header(&self.target),
+            self.links.client.header(&self.target),
             request,
             self.bytes,
             quorum_age_ms,
         );
-        let message = self.links.peers.addressed(message, &self.target);
+        let message = self.links.client.addressed(message, &self.target);
 
-        let mut client = self
+        let mut stub = self
             .links
-            .peers
-            .client(&self.target, Lane::Log)
+            .client
+            .stub(&self.target, Lane::Log)
             .map_err(|status| self.failed("Append", &status))?;
         // Time out before openraft does, so that the link can shrink its messages.
-        let sent = within(option.hard_ttl() * 9 / 10, client.append_entries(message)).await;
+        let sent = within(option.hard_ttl() * 9 / 10, stub.append_entries(message)).await;
         let reply = match sent {
             Ok(reply) => reply,
             Err(status) => {
@@ -131,8 +131,9 @@ impl RaftNetwork<TypeConfig> for Link {
             }
         };
 
-        let peers = &self.links.peers;
-        peers.record_writes(self.target.directory, reply.writes);
+        self.links
+            .client
+            .record_writes(self.target.directory, reply.writes);
         let response =
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
         if has_entries {
@@ -154,10 +155,14 @@ impl RaftNetwork<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError> {
         let voted = async {
-            let peers = &self.links.peers;
-            let (mut client, call) = peers.call(&self.target, wire::encode(&request))?;
-            let reply = within(option.hard_ttl(), client.vote(call)).await?;
-            peers.record_writes(self.target.directory, reply.writes);
+            let (mut stub, call) = self
+                .links
+                .client
+                .call(&self.target, wire::encode(&request))?;
+            let reply = within(option.hard_ttl(), stub.vote(call)).await?;
+            self.links
+                .client
+                .record_writes(self.target.directory, reply.writes);
             wire::decode(&reply.payload)
         };
         let voted = voted.await;
@@ -204,7 +209,7 @@ impl Link {
         tracing::info!(target_node = self.target.id, snapshot = %meta.snapshot_id, "sending a snapshot");
 
         let head = RaftSnapshotPiece {
-            header: Some(self.links.peers.header(&self.target)),
+            header: Some(self.links.client.header(&self.target)),
             payload: wire::encode(&SnapshotHead {
                 vote,
                 meta,
@@ -213,9 +218,9 @@ impl Link {
             }),
         };
 
-        let mut client = self.links.peers.client(&self.target, Lane::Snapshot)?;
+        let mut stub = self.links.client.stub(&self.target, Lane::Snapshot)?;
         let pieces = send_state(head, image.state);
-        let reply = client.install_snapshot(self.links.peers.addressed(pieces, &self.target));
+        let reply = stub.install_snapshot(self.links.client.addressed(pieces, &self.target));
         wire::decode(&reply.await?.into_inner().payload)
     }
 }

@@ -148,7 +148,7 @@ impl Node {
             let node = if member.id == self.cluster.settings.node_id {
                 Ok(self.report())
             } else {
-                self.cluster.peers.inspect(&member).await
+                self.cluster.client.inspect(&member).await
             };
             (member, node)
         });
@@ -162,7 +162,7 @@ impl Node {
                 unreachable,
                 member: Some(StoreMember {
                     node_id: member.id,
-                    address: self.cluster.peers.addresses.current(&member),
+                    address: self.cluster.client.addresses.current(&member),
                 }),
             }
         });

@@ -22,9 +22,9 @@ use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredM
 use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
+use crate::client::Member;
 use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
 use crate::node::Node;
-use crate::peers::Peer;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
@@ -157,7 +157,7 @@ async fn ask_for_predecessor(node: &Node) {
         .iter()
         .filter(|(id, _)| cluster.member(**id).is_none());
     let asked = others.map(|(id, address)| async move {
-        let report = cluster.peers.inspect(&Peer::at(*id, address)).await;
+        let report = cluster.client.inspect(&Member::at(*id, address)).await;
         report.ok().filter(|report| report.node_id == *id)
     });
 

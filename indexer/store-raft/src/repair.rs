@@ -8,19 +8,19 @@
 use proto_model::Revision;
 use tonic::Status;
 
+use crate::client::{Lane, Member};
 use crate::network::receive_state;
 use crate::node::Node;
-use crate::peers::{Lane, Peer};
 use crate::wire;
 
-pub(crate) async fn repair(node: &Node, leader: &Peer) -> Result<(), Status> {
+pub(crate) async fn repair(node: &Node, leader: &Member) -> Result<(), Status> {
     let machine = &node.machine;
-    let peers = &node.cluster.peers;
+    let client = &node.cluster.client;
     let _paused = machine.applying.acquire().await;
 
-    let (_, call) = peers.call(leader, bytes::Bytes::new())?;
-    let mut client = peers.client(leader, Lane::Snapshot)?;
-    let mut pieces = client.fetch_state(call).await?.into_inner();
+    let (_, call) = client.call(leader, bytes::Bytes::new())?;
+    let mut stub = client.stub(leader, Lane::Snapshot)?;
+    let mut pieces = stub.fetch_state(call).await?.into_inner();
 
     let head = pieces.message().await?;
     let head = head.ok_or_else(|| Status::data_loss("no pieces came"))?;

@@ -19,12 +19,12 @@ use proto_api::v1::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::client::{older_directory, other_directory};
 use crate::cluster::Cluster;
 use crate::elections::{answer_pre_vote, take_over};
 use crate::host;
 use crate::network::{receive_state, send_state};
 use crate::node::Node;
-use crate::peers::{older_directory, other_directory};
 use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
 use crate::wire::{self, SnapshotHead};
 
@@ -201,8 +201,8 @@ impl StoreRaft for RaftService {
         // After a restart, openraft 0.9 resumes leading in its last term. A leader with a
         // rolled-back directory would reuse log ids for other entries, so it is refused. This node
         // then hears no leader and asks for a pre-vote, which ends that leader.
-        let peers = &self.node.cluster.peers;
-        if peers.record_writes(DirectoryId(header.from_directory), header.from_writes) {
+        let client = &self.node.cluster.client;
+        if client.record_writes(DirectoryId(header.from_directory), header.from_writes) {
             // The sender logs no warning for this code. Its message may only have been overtaken.
             return Err(Status::aborted(older_directory(header.from)));
         }

@@ -25,6 +25,7 @@ use crate::admin::ClusterStatus;
 use crate::admin_service::AdminService;
 use crate::admission::AdmittedService;
 use crate::agreement::agree;
+use crate::client::MemberClient;
 use crate::cluster::Cluster;
 use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::elections::campaign;
@@ -36,7 +37,6 @@ use crate::membership::MembershipChanges;
 use crate::metrics::NodeMetrics;
 use crate::network::Links;
 use crate::node::Node;
-use crate::peers::Peers;
 use crate::proposals::Proposals;
 use crate::recovery::find_predecessor;
 use crate::settings::RaftSettings;
@@ -199,11 +199,11 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     warn_if_recovered(&disk);
     settings.disk.progress.plan(disk.stats().log_bytes);
 
-    let peers = Peers::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
-    let peers = Arc::new(peers);
+    let client = MemberClient::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
+    let client = Arc::new(client);
     let metrics = Arc::new(NodeMetrics::default());
     let links = Links {
-        peers: Arc::clone(&peers),
+        client: Arc::clone(&client),
         metrics: Arc::clone(&metrics),
     };
     let config = Arc::new(config(&settings)?);
@@ -215,7 +215,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let cluster = Cluster {
         settings,
         raft,
-        peers,
+        client,
         health,
     };
     let (proposals, proposer) = Proposals::new(cluster.clone(), Arc::clone(&metrics));

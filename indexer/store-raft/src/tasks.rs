@@ -138,7 +138,7 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
         }
 
         let others = cluster.others();
-        let asked = others.iter().map(|other| cluster.peers.committed(other));
+        let asked = others.iter().map(|other| cluster.client.committed(other));
         let mut asked: FuturesUnordered<_> = asked.collect();
         while let Some(answer) = asked.next().await {
             // Only a leader that a quorum confirms answers.

@@ -121,7 +121,7 @@ impl Watches {
         }
 
         let leader = self.cluster.leader().ok_or("no leader is known")?;
-        match self.cluster.peers.committed(&leader).await {
+        match self.cluster.client.committed(&leader).await {
             Ok(committed) => Ok(committed.revision.map(Revision)),
             Err(status) => Err(format!(
                 "the leader (node {}) does not say what is committed: {}",

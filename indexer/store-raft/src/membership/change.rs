@@ -10,8 +10,8 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::{Changed, MembershipChanges, refusal, refuse};
+use crate::client::Member;
 use crate::elections::answering;
-use crate::peers::Peer;
 use crate::types::{DirectoryId, NodeId, RaftNode};
 
 /// How long a change waits for the one before it.
@@ -95,7 +95,7 @@ impl MembershipChanges {
         )
     }
 
-    pub(super) async fn set_directory(&self, member: &Peer, directory: DirectoryId) -> Changed {
+    pub(super) async fn set_directory(&self, member: &Member, directory: DirectoryId) -> Changed {
         let addr = member.address.clone();
         let nodes = [(member.id, RaftNode { addr, directory })];
         self.apply(ChangeMembers::SetNodes(nodes.into())).await

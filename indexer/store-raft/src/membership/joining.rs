@@ -15,7 +15,7 @@ use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::time::{sleep, timeout};
 
 use super::{Changed, MembershipChanges, check_member, refusal, refuse};
-use crate::peers::Peer;
+use crate::client::Member;
 use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
 
 /// A larger cluster is slower without being safer.
@@ -45,7 +45,7 @@ impl MembershipChanges {
         // A node that has lost its disk would otherwise make a second store beside the first.
         let peers = self.cluster.settings.peers.iter();
         for (id, address) in peers.filter(|(id, _)| !members.contains_key(id)) {
-            let report = self.cluster.peers.inspect(&Peer::at(*id, address)).await;
+            let report = self.cluster.client.inspect(&Member::at(*id, address)).await;
             if report.is_ok_and(|report| report.cluster.is_some()) {
                 let message = format!(
                     "node {id} of store.peers is in a store already; see \
@@ -57,7 +57,7 @@ impl MembershipChanges {
 
         for (id, node) in &mut members {
             node.directory = if *id == self.cluster.settings.node_id {
-                self.cluster.peers.disk.identity()
+                self.cluster.client.disk.identity()
             } else {
                 let advice = "join this node to that one";
                 self.check_new_member(*id, &node.addr, advice).await?
@@ -126,7 +126,7 @@ impl MembershipChanges {
 
         let StoreMember { node_id, address } = member;
         let members = self.cluster.members();
-        let addresses = &self.cluster.peers.addresses;
+        let addresses = &self.cluster.client.addresses;
         for member in &members {
             let id = member.id;
             let known = addresses.current(member);
@@ -187,10 +187,10 @@ impl MembershipChanges {
     /// Waits until a removed node has learnt of its removal. Only then does the node report its
     /// directory id, and a script may join it right after the removal.
     async fn await_notice_of_removal(&self, id: NodeId, address: &str) {
-        let node = Peer::at(id, address);
+        let node = Member::at(id, address);
         let cluster = self.cluster.health.cluster();
         let noticed = async {
-            while let Ok(report) = self.cluster.peers.inspect(&node).await
+            while let Ok(report) = self.cluster.client.inspect(&node).await
                 && report.directory.is_none()
                 && report.cluster.map(ClusterId) == cluster
             {
@@ -209,7 +209,7 @@ impl MembershipChanges {
         advice: &str,
     ) -> Result<DirectoryId, StoreRefusal> {
         use StoreRefusalReason::{AlreadyInitialised, BadNode};
-        let report = self.cluster.peers.inspect(&Peer::at(id, address)).await;
+        let report = self.cluster.client.inspect(&Member::at(id, address)).await;
         let report = report.map_err(|reason| {
             let message = format!("node {id} at {address} does not answer: {reason}");
             refusal(BadNode, message)

@@ -43,15 +43,15 @@ const STREAMS_MAX: u32 = 128;
 
 /// A node as others call it: a member of the Raft cluster, or a node that is about to become one.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
+pub(crate) struct Member {
     pub(crate) id: NodeId,
     pub(crate) address: String,
     /// The directory that the member was added with; 0 if the node is not a member.
     pub(crate) directory: DirectoryId,
 }
 
-impl Peer {
-    pub(crate) fn member(id: NodeId, node: &RaftNode) -> Self {
+impl Member {
+    pub(crate) fn new(id: NodeId, node: &RaftNode) -> Self {
         Self {
             id,
             address: node.addr.clone(),
@@ -77,7 +77,7 @@ pub(crate) enum Lane {
 }
 
 /// Makes this node's calls to other members.
-pub(crate) struct Peers {
+pub(crate) struct MemberClient {
     settings: Arc<RaftSettings>,
     pub(crate) disk: Disk,
     pub(crate) health: Arc<NodeHealth>,
@@ -87,7 +87,7 @@ pub(crate) struct Peers {
     connections: Mutex<HashMap<(String, Lane), Channel>>,
 }
 
-impl Peers {
+impl MemberClient {
     pub(crate) fn new(settings: Arc<RaftSettings>, disk: Disk, health: Arc<NodeHealth>) -> Self {
         let addresses = MemberAddresses::default();
         addresses.claim(settings.node_id, &settings.advertise);
@@ -125,7 +125,7 @@ impl Peers {
         }
     }
 
-    pub(crate) fn header(&self, to: &Peer) -> RaftHeader {
+    pub(crate) fn header(&self, to: &Member) -> RaftHeader {
         let heard = self.writes.lock().get(&to.directory).copied();
         RaftHeader {
             version: wire::VERSION,
@@ -140,21 +140,21 @@ impl Peers {
         }
     }
 
-    /// A small call to the other node, and the client to send it with.
+    /// A small call to the other node, and the gRPC stub to send it with.
     pub(crate) fn call(
         &self,
-        to: &Peer,
+        to: &Member,
         payload: Bytes,
     ) -> Result<(StoreRaftClient<Channel>, Request<RaftCall>), Status> {
         let call = RaftCall {
             header: Some(self.header(to)),
             payload,
         };
-        Ok((self.client(to, Lane::Log)?, self.addressed(call, to)))
+        Ok((self.stub(to, Lane::Log)?, self.addressed(call, to)))
     }
 
     /// Wraps the message, with the receiver's directory id and the cluster id as metadata.
-    pub(crate) fn addressed<T>(&self, message: T, to: &Peer) -> Request<T> {
+    pub(crate) fn addressed<T>(&self, message: T, to: &Member) -> Request<T> {
         let mut request = Request::new(message);
         let cluster = self.health.cluster().map(|cluster| cluster.0);
         for (key, number) in [(DIRECTORY, Some(to.directory.0)), (CLUSTER, cluster)] {
@@ -167,21 +167,21 @@ impl Peers {
     }
 
     /// Asks for the committed revision. Only a leader that a quorum confirms answers.
-    pub(crate) async fn committed(&self, leader: &Peer) -> Result<RaftCommitted, Status> {
-        let (mut client, call) = self.call(leader, Bytes::new())?;
-        within(COMMITTED_TIMEOUT, client.committed(call)).await
+    pub(crate) async fn committed(&self, leader: &Member) -> Result<RaftCommitted, Status> {
+        let (mut stub, call) = self.call(leader, Bytes::new())?;
+        within(COMMITTED_TIMEOUT, stub.committed(call)).await
     }
 
     /// The node's own status, or why it did not answer.
-    pub(crate) async fn inspect(&self, node: &Peer) -> Result<StoreNode, String> {
+    pub(crate) async fn inspect(&self, node: &Member) -> Result<StoreNode, String> {
         let reason = |status: Status| call_failure(&status, self.settings.tls.is_some());
-        let (mut client, call) = self.call(node, Bytes::new()).map_err(reason)?;
-        let answer = within(INSPECT_TIMEOUT, client.inspect(call)).await;
+        let (mut stub, call) = self.call(node, Bytes::new()).map_err(reason)?;
+        let answer = within(INSPECT_TIMEOUT, stub.inspect(call)).await;
         answer.map_err(reason)
     }
 
-    /// Connects on first use.
-    pub(crate) fn client(&self, to: &Peer, lane: Lane) -> Result<StoreRaftClient<Channel>, Status> {
+    /// A gRPC stub, which connects on first use.
+    pub(crate) fn stub(&self, to: &Member, lane: Lane) -> Result<StoreRaftClient<Channel>, Status> {
         let channel = self.channel(&self.addresses.current(to), lane)?;
         Ok(StoreRaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -316,7 +316,7 @@ impl MemberAddresses {
     }
 
     /// The address at which the node is called.
-    pub(crate) fn current(&self, node: &Peer) -> String {
+    pub(crate) fn current(&self, node: &Member) -> String {
         let moves = self.moves.lock();
         match moves.get(&node.id) {
             Some(moved) if moved.directory == node.directory && moved.from == node.address => {
@@ -327,7 +327,7 @@ impl MemberAddresses {
     }
 
     /// From now on the member is reached at `to`.
-    pub(crate) fn relocate(&self, member: &Peer, to: String) {
+    pub(crate) fn relocate(&self, member: &Member, to: String) {
         if member.directory == DirectoryId::REPLACED {
             return;
         }
@@ -341,13 +341,13 @@ impl MemberAddresses {
     }
 
     /// The member's claimed address, if it differs from the current one.
-    pub(crate) fn claimed(&self, member: &Peer) -> Option<String> {
+    pub(crate) fn claimed(&self, member: &Member) -> Option<String> {
         let claim = self.claims.lock().get(&member.id).cloned();
         claim.filter(|claim| *claim != self.current(member))
     }
 
     /// Drops the moves that the membership has made obsolete.
-    pub(crate) fn retain(&self, members: &[Peer]) {
+    pub(crate) fn retain(&self, members: &[Member]) {
         let still_valid = |id: &NodeId, moved: &mut Move| {
             let mut members = members.iter();
             members.any(|member| member.id == *id && member.address == moved.from)
