@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use proto_api::v1::StoreNode;
 use proto_model::{Batch, Change, Command, KeySpace};
 
-use crate::agreement::Reports;
 use crate::node::Node;
+use crate::state_machine::agreement::Reports;
 
 /// Turns the node's [`FirstReleaseFilter`] on or off. The first release is known by a report with
 /// neither rules nor addresses.

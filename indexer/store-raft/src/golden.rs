@@ -20,9 +20,9 @@ use proto_model::{Configuration, HistoryId, Holder, Revision, Rules};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::elections::PreVote;
+use crate::leadership::elections::PreVote;
+use crate::rpc::wire::{self, SnapshotHead};
 use crate::types::{ClusterId, DirectoryId, NodeId, Proposal, RaftNode, TypeConfig};
-use crate::wire::{self, SnapshotHead};
 
 /// Of term 3 and node 2: the bytes are `3, 2, index`.
 pub(crate) fn log_id(index: u64) -> LogId<NodeId> {

@@ -4,6 +4,7 @@
 //! change and after it.
 
 mod change;
+pub(crate) mod enrolment;
 mod joining;
 
 use std::collections::BTreeMap;
@@ -19,9 +20,9 @@ use tokio::time::{Instant, sleep};
 
 use self::change::Change;
 pub(crate) use self::joining::Requester;
-use crate::client::{Member, within};
-use crate::cluster::Cluster;
-use crate::leadership_transfer::LeadershipTransfer;
+use crate::leadership::transfer::LeadershipTransfer;
+use crate::node::cluster::Cluster;
+use crate::rpc::client::{Member, within};
 use crate::state_machine::MachineShared;
 use crate::types::{DirectoryId, NodeId, RaftNode, random_id};
 

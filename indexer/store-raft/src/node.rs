@@ -1,5 +1,10 @@
 //! A node: holds its parts, and reports its status.
 
+pub(crate) mod cluster;
+pub(crate) mod health;
+pub(crate) mod metrics;
+pub(crate) mod tasks;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,11 +16,11 @@ use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreSta
 use proto_model::Rules;
 use tokio::sync::Notify;
 
-use crate::cluster::Cluster;
-use crate::health::{majority_lost, millis};
-use crate::leadership_transfer::LeadershipTransfer;
+use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
-use crate::metrics::NodeMetrics;
+use crate::node::cluster::Cluster;
+use crate::node::health::{majority_lost, millis};
+use crate::node::metrics::NodeMetrics;
 use crate::proposals::Proposals;
 use crate::state_machine::MachineShared;
 use crate::types::{ClusterId, NodeId};

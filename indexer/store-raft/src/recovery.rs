@@ -22,9 +22,9 @@ use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredM
 use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
-use crate::client::Member;
 use crate::disk::{self, BACKUP, Disk, RECOVERED_FROM};
 use crate::node::Node;
+use crate::rpc::client::Member;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};

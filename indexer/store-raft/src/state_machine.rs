@@ -7,6 +7,10 @@
 //!                          snapshot, written in the background
 //! ```
 
+pub(crate) mod agreement;
+mod position;
+mod repair;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -23,9 +27,9 @@ use proto_model::{Batch, Command, Revision};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::disk::{Disk, DiskError};
-use crate::health::NodeHealth;
 use crate::host;
-use crate::position::LogPosition;
+use crate::node::health::NodeHealth;
+use crate::state_machine::position::LogPosition;
 use crate::types::{
     Applied, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
 };

@@ -10,8 +10,8 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::{Changed, MembershipChanges, refusal, refuse};
-use crate::client::Member;
-use crate::elections::answering;
+use crate::leadership::elections::answering;
+use crate::rpc::client::Member;
 use crate::types::{DirectoryId, NodeId, RaftNode};
 
 /// How long a change waits for the one before it.

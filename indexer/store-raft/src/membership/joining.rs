@@ -15,7 +15,7 @@ use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::time::{sleep, timeout};
 
 use super::{Changed, MembershipChanges, check_member, refusal, refuse};
-use crate::client::Member;
+use crate::rpc::client::Member;
 use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode};
 
 /// A larger cluster is slower without being safer.

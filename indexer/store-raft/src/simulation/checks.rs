@@ -14,8 +14,9 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Violation;
 use super::fleet::{Fleet, Members};
 use super::host::world;
+use crate::RaftStore;
+use crate::rpc::wire;
 use crate::types::{DirectoryId, NodeId};
-use crate::{RaftStore, wire};
 
 #[derive(Default)]
 pub(super) struct Checks {

@@ -18,7 +18,7 @@ use super::disk::{DISK_ERROR, Mount, Trap, Volume};
 use super::host::world;
 use super::operator::Operator;
 use super::writer::{Writer, write};
-use crate::client::other_directory;
+use crate::rpc::client::other_directory;
 use crate::types::{DirectoryId, NodeId, RaftNode};
 use crate::{RaftSettings, RaftStore};
 

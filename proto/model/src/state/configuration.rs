@@ -20,7 +20,7 @@ use crate::{BlockKey, Delta, Holder, Medium, Publisher};
 ///    fields of a stored variant.
 /// 3. Raise `FORMAT` in `indexer/store/src/disk/frame.rs`, `indexer/store-raft/src/disk/marker.rs`
 ///    and `indexer/store-redis/src/stored.rs`, and write it from that version on only. Raising
-///    `VERSION` in `indexer/store-raft/src/wire.rs` forces all nodes to be upgraded at once.
+///    `VERSION` in `indexer/store-raft/src/rpc/wire.rs` forces all nodes to be upgraded at once.
 /// 4. Add golden files to `testdata/store`, and run the failure suite's `upgrade` with the previous
 ///    release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -19,10 +19,10 @@ use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
 use tokio::time::{sleep, timeout};
 
-use crate::client::Member;
 use crate::compat;
 use crate::node::Node;
-use crate::repair::repair;
+use crate::rpc::client::Member;
+use crate::state_machine::repair::repair;
 
 const ROUND: Duration = Duration::from_secs(2);
 

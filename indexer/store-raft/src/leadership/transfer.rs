@@ -15,11 +15,11 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
-use crate::client::{Member, within};
-use crate::cluster::Cluster;
+use crate::node::cluster::Cluster;
 use crate::proposals::Proposals;
+use crate::rpc::client::{Member, within};
+use crate::rpc::wire;
 use crate::types::NodeId;
-use crate::wire;
 
 pub(crate) struct LeadershipTransfer {
     pub(crate) cluster: Cluster,

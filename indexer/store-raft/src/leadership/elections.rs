@@ -24,10 +24,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::client::{Member, within};
-use crate::cluster::Cluster;
+use crate::node::cluster::Cluster;
+use crate::rpc::client::{Member, within};
+use crate::rpc::wire;
 use crate::types::{NodeId, jitter};
-use crate::wire;
 
 /// The answer to a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

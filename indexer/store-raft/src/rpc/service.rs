@@ -19,14 +19,14 @@ use proto_api::v1::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::client::{older_directory, other_directory};
-use crate::cluster::Cluster;
-use crate::elections::{answer_pre_vote, take_over};
 use crate::host;
-use crate::network::{receive_state, send_state};
+use crate::leadership::elections::{answer_pre_vote, take_over};
 use crate::node::Node;
+use crate::node::cluster::Cluster;
+use crate::rpc::client::{older_directory, other_directory};
+use crate::rpc::network::{receive_state, send_state};
+use crate::rpc::wire::{self, SnapshotHead};
 use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
-use crate::wire::{self, SnapshotHead};
 
 /// How far a vote's term may be ahead of the last known one. That many elections take days.
 const TERMS_MAX: u64 = 1_000_000;

@@ -22,11 +22,11 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
-use crate::client::{CLUSTER, DIRECTORY, replaced};
 use crate::node::Node;
-use crate::service::RaftService;
+use crate::rpc::client::{CLUSTER, DIRECTORY, replaced};
+use crate::rpc::service::RaftService;
+use crate::rpc::wire::MESSAGE_BYTES_MAX;
 use crate::types::ClusterId;
-use crate::wire::MESSAGE_BYTES_MAX;
 
 /// Concurrent appends and snapshots. A leader sends one of each; a change of leader or connection
 /// adds a few.

@@ -8,10 +8,10 @@
 use proto_model::Revision;
 use tonic::Status;
 
-use crate::client::{Lane, Member};
-use crate::network::receive_state;
 use crate::node::Node;
-use crate::wire;
+use crate::rpc::client::{Lane, Member};
+use crate::rpc::network::receive_state;
+use crate::rpc::wire;
 
 pub(crate) async fn repair(node: &Node, leader: &Member) -> Result<(), Status> {
     let machine = &node.machine;

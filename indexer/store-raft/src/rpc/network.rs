@@ -20,11 +20,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::{Lane, Member, MemberClient, within};
 use crate::host;
-use crate::metrics::NodeMetrics;
+use crate::node::metrics::NodeMetrics;
+use crate::rpc::client::{Lane, Member, MemberClient, within};
+use crate::rpc::wire::{self, SnapshotHead};
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
-use crate::wire::{self, SnapshotHead};
 
 /// The lowest size limit of a slow link, in bytes.
 const BYTES_MIN: usize = 64 << 10;

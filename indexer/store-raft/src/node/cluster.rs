@@ -6,8 +6,8 @@ use std::sync::Arc;
 use openraft::{LogId, Raft, ServerState, StoredMembership};
 use proto_api::v1::RaftHeader;
 
-use crate::client::{Member, MemberClient};
-use crate::health::NodeHealth;
+use crate::node::health::NodeHealth;
+use crate::rpc::client::{Member, MemberClient};
 use crate::settings::RaftSettings;
 use crate::types::{NodeId, RaftNode, TypeConfig};
 
