@@ -32,7 +32,8 @@ pub(crate) fn log_id(index: u64) -> LogId<NodeId> {
 /// A joint configuration, with node 3 as a learner.
 fn membership() -> Membership<NodeId, RaftNode> {
     let nodes = [1, 2, 3].map(|id| {
-        let (addr, directory) = (format!("n:{id}"), DirectoryId(10 + id));
+        let addr = format!("n:{id}");
+        let directory = DirectoryId(10 + id);
         (id, RaftNode { addr, directory })
     });
     let voters = vec![BTreeSet::from([2]), BTreeSet::from([1, 2])];
@@ -124,7 +125,8 @@ fn append_responses() {
 
 #[test]
 fn vote_request_and_responses() {
-    let (vote, last) = (Vote::new(4, 2), Some(log_id(8)));
+    let vote = Vote::new(4, 2);
+    let last = Some(log_id(8));
     assert_bytes(&VoteRequest::new(vote, last), &[4, 2, 0, 1, 3, 2, 8]);
     let refused = VoteResponse::new(vote, last, false);
     assert_bytes(&refused, &[4, 2, 0, 0, 1, 3, 2, 8]);

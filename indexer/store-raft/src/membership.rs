@@ -262,7 +262,8 @@ impl MembershipChanges {
 }
 
 fn check_member(member: &StoreMember) -> Changed {
-    let (id, address) = (member.node_id, &member.address);
+    let id = member.node_id;
+    let address = &member.address;
     if id == 0 {
         return refuse(
             StoreRefusalReason::Invalid,

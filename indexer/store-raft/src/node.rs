@@ -37,7 +37,7 @@ pub(crate) struct Node {
     pub(crate) removal_notice: Notify,
     /// Why the nodes of `peers` have not admitted this node.
     pub(crate) not_admitted: Mutex<Option<String>>,
-    /// For a cluster made from a backup: the one that it replaces, once that is found.
+    /// The cluster that this recovered cluster replaces, once `find_predecessor` has found it.
     pub(crate) predecessor: Mutex<Option<ClusterId>>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) watches: Arc<Watches>,

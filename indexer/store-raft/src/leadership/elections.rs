@@ -36,7 +36,8 @@ pub(crate) enum PreVote {
     LeaderHeard,
     /// The candidate's log is shorter than the voter's.
     LogBehind,
-    /// The candidate is not a voter in the responder's membership. Only older releases send this.
+    /// The candidate is not a voter in the responder's membership. Only b1fa6af and 3e1403b send
+    /// this.
     NoVoter,
 }
 

@@ -161,7 +161,7 @@ impl NodeHealth {
         Some(millis(confirmed_at.elapsed()))
     }
 
-    /// A leader that a quorum confirmed `age` ago had committed everything up to
+    /// Records that a leader, which a quorum confirmed `age` ago, had committed everything up to
     /// `committed`.
     pub(crate) fn confirm_committed(&self, committed: Option<u64>, age: Duration) {
         let mut state = self.state.lock();

@@ -91,6 +91,7 @@ impl NodeMetrics {
         status: impl Fn() -> (NodeStatus, DiskStats) + Send + Sync + 'static,
     ) {
         let registry = registry.sub_registry_with_prefix("kvatlas_store_raft");
+
         registry.register(
             "appends",
             "Appends, by what became of them",
@@ -126,6 +127,7 @@ impl NodeMetrics {
             "Calls to other nodes that failed",
             self.rpc_errors.clone(),
         );
+
         registry.register_collector(Box::new(StatusGauges(status)));
     }
 }

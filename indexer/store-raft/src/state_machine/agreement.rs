@@ -1,4 +1,5 @@
-//! The leader puts the members' rules and limit in the log, and all nodes compare their states.
+//! The leader puts the rules and the limit that all members accept into the log, and all nodes
+//! compare their states.
 //!
 //! A node reports its revision and fingerprint. The node that asked looks that revision up among
 //! its own recent ones. The leader's state is the reference, unless a majority of the voters has
