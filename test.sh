@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need, and runs all of them.
+# Installs what the tests need, runs all of them, and prints the time of each part.
 #
 #   ./test.sh             everything
 #   ./test.sh --prepare   only what the tests need; prints the variables to set
@@ -21,7 +21,31 @@ export CARGO_PROFILE_DEV_DEBUG="${CARGO_PROFILE_DEV_DEBUG:-0}" CARGO_INCREMENTAL
 # Property tests try the same cases everywhere. Another number tries others.
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
-section() { printf '\n=== %s\n' "$*"; }
+current_section=""
+section_began=0
+section_times=""
+
+# Ends the running part, and notes its time for the summary.
+end_section() {
+  if [ -n "$current_section" ]; then
+    section_times+=$(printf '%6d s  %s' $((SECONDS - section_began)) "$current_section")$'\n'
+  fi
+  current_section=""
+}
+
+section() {
+  end_section
+  current_section=$*
+  section_began=$SECONDS
+  printf '\n=== %s\n' "$*"
+}
+
+# Runs at the exit, so a failed run has its times too.
+print_times() {
+  end_section
+  printf '\n=== Times\n%s%6d s  in all\n' "$section_times" "$SECONDS" >&2
+}
+trap print_times EXIT
 
 fail() {
   printf 'test.sh: %s\n' "$*" >&2
@@ -158,6 +182,9 @@ cargo fmt --all --check
 section "Lints"
 cargo clippy --workspace --all-targets --locked -- -D warnings
 
+section "Building the tests"
+cargo test --workspace --lib --bins --tests --locked --no-run --quiet
+
 section "Tests"
 # The program of this build, for the tests that would build one of their own.
 KVATLAS_BINARY="${KVATLAS_BINARY:-$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/debug/kvatlas}"
@@ -168,4 +195,4 @@ else
   cargo test --workspace --lib --bins --tests --locked --no-fail-fast
 fi
 
-section "All passed"
+printf '\n=== All passed\n'
