@@ -305,7 +305,8 @@ impl Replayer {
             .map_err(|_| ReplayError::Stopped)?;
         let mut connection = self.with_timeout(self.connect(&addresses)).await?;
 
-        // The replay needs two more, which a host that never answers cannot occupy.
+        // The replay itself needs two more permits. They are taken after the handshake, so a host
+        // that never completes one cannot occupy them.
         let _running_at_host = self
             .running_per_host
             .acquire(host)

@@ -278,8 +278,8 @@ pub(crate) struct StreamCache {
 }
 
 impl StreamCache {
-    /// As [`PublisherResolver::resolve`]. `rank` is `None` for an unreadable payload, which is attributed to
-    /// the topic's last rank.
+    /// As [`PublisherResolver::resolve`]. `rank` is `None` for an unreadable payload, which is
+    /// attributed to the topic's last rank.
     pub(crate) fn resolve(
         &mut self,
         resolver: &PublisherResolver,
