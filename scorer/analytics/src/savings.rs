@@ -7,6 +7,7 @@
 //! Every scorer gets all decisions and all deltas, so each has the sums of the whole fleet.
 
 mod causes;
+mod decode_engines;
 mod evicted;
 mod replay;
 mod stored_blocks;

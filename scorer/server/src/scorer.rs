@@ -114,7 +114,7 @@ impl Scorer {
                 && let Some(chosen) = decision.endpoints.first()
             {
                 let replicas = self.scoring.replicas();
-                replicas.set_decode_engine(&chosen.address, true);
+                replicas.report_decode_engine(&chosen.address);
             }
         }
 

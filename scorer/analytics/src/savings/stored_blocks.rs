@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use parking_lot::Mutex;
-use proto_api::host_and_port;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, Source};
 
 use super::TIMES;
+use super::decode_engines::DecodeEngines;
 use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
 use super::replay::ReplayDetector;
 use super::tally::{Sum, Tally};
@@ -21,8 +21,6 @@ use crate::{IndexView, ObservedIndex};
 /// Neighbouring blocks of a prompt have the same holders, so only one in this many is looked up
 /// while the answer stays the same.
 const STRETCH: usize = 16;
-
-const DECODE_ENGINES_MAX: usize = 1 << 16;
 
 /// The count for one store.
 #[derive(Debug, Default)]
@@ -35,8 +33,7 @@ pub struct StoredBlocks {
 struct State {
     streams: HashMap<Holder, Stream>,
     evicted: EvictedByModel,
-    /// Addresses with and without their ports, because topics may have either form.
-    decode_engines: HashSet<String>,
+    decode_engines: DecodeEngines,
 }
 
 /// The events of one holder.
@@ -131,16 +128,15 @@ impl StoredBlocks {
         state.evicted = EvictedByModel::default();
     }
 
-    /// Says whether an engine gets its prompts' blocks by KV transfer, and so computes none.
-    pub fn set_decode_engine(&self, address: &str, only_decodes: bool) {
-        let engines = &mut self.state.lock().decode_engines;
-        for name in [address, host_and_port(address).0] {
-            if !only_decodes {
-                engines.remove(name);
-            } else if engines.len() < DECODE_ENGINES_MAX {
-                engines.get_or_insert_with(name, str::to_owned);
-            }
-        }
+    /// Takes the address of each engine of the pool, and whether that engine only decodes.
+    pub fn describe_engines(&self, pool: &[(String, bool)]) {
+        self.state.lock().decode_engines.describe(pool);
+    }
+
+    /// Notes that an engine has got a request's blocks by KV transfer.
+    pub fn report_decode_engine(&self, address: &str) {
+        let mut state = self.state.lock();
+        state.decode_engines.report(address, Instant::now());
     }
 }
 
@@ -250,7 +246,7 @@ impl State {
             .is_live
             .get_or_insert_with(|| replay.is_live(&status.cursor, batch.applied_at_ms, batch.now));
         let address = status.publisher.endpoint.address();
-        if !is_live || blocks.are_fetched() || self.decode_engines.contains(address) {
+        if !is_live || blocks.are_fetched() || self.decode_engines.contains(address, batch.now) {
             return;
         }
 

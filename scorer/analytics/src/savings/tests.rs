@@ -436,7 +436,7 @@ fn only_blocks_that_an_engine_computes_count() {
         live(3, &[stored(3, Gpu, 9..10), stored(3, Cpu, 9..10)]),
         [137, 37, 0]
     );
-    engines.1.set_decode_engine("10.0.0.3:80", true);
+    engines.1.report_decode_engine("10.0.0.3:80");
     assert_eq!(live(3, &[stored(3, Gpu, 10..20)]), [137, 37, 0]);
     // Only blocks whose last copy was evicted need more cache.
     assert_eq!(

@@ -34,10 +34,12 @@ impl Scoring {
         let served = Arc::new(ServedModels::new(engines, self.catalog()));
         let before = std::mem::replace(&mut *self.engines().served.write(), Arc::clone(&served));
 
-        for engine in engines {
-            let address = engine.location.address.to_string();
-            self.replicas()
-                .set_decode_engine(&address, engine.only_decodes);
+        let pool: Vec<_> = engines
+            .iter()
+            .map(|engine| (engine.location.address.to_string(), engine.only_decodes))
+            .collect();
+        for stored_blocks in self.replicas().stored_blocks() {
+            stored_blocks.describe_engines(&pool);
         }
 
         let library = self.library();

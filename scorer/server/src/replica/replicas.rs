@@ -99,10 +99,10 @@ impl Replicas {
         self.iter().map(|replica| &replica.stored_blocks)
     }
 
-    /// Says whether an engine gets its prompts' blocks by KV transfer, and so computes none.
-    pub(crate) fn set_decode_engine(&self, address: &str, only_decodes: bool) {
+    /// Notes that an engine has got a request's blocks by KV transfer.
+    pub(crate) fn report_decode_engine(&self, address: &str) {
         for stored_blocks in self.stored_blocks() {
-            stored_blocks.set_decode_engine(address, only_decodes);
+            stored_blocks.report_decode_engine(address);
         }
     }
 
