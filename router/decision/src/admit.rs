@@ -28,7 +28,7 @@ pub(crate) struct Admitter {
     is_fetch_enabled: bool,
 }
 
-/// A request that may go on to an engine. No later step changes it.
+/// A request that may go on to an engine. Later steps only read it, but the last takes its permit.
 pub(crate) struct Admitted<'a> {
     /// Its deadline is extended by the time in the queue.
     pub(crate) route: RouteRequest,

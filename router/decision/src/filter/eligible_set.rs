@@ -41,7 +41,8 @@ pub(super) struct EligibleSet {
     generation: u64,
     pub(super) decode: Group,
     pub(super) prefill: Group,
-    /// The shortest context of the decode engines, if their lengths differ.
+    /// The shortest context of the decode engines, if their lengths differ. Always `None` in a small
+    /// set, whose engines are all listed anyway.
     pub(super) context_min: Option<u32>,
     /// Why no engine is eligible. Both groups are then empty, but a peer may still serve the request.
     pub(super) refusal: Option<Refused>,
