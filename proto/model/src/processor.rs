@@ -46,6 +46,34 @@ pub fn equal_bytes(bytes: u128, wanted: u8) -> u16 {
     portable::equal_bytes(bytes, wanted)
 }
 
+/// A bit for each of the words that equals `wanted` under the mask, the first word's lowest.
+#[inline]
+#[must_use]
+pub fn equal_words(words: &[u32; 16], mask: u32, wanted: u32) -> u16 {
+    #[cfg(target_arch = "x86_64")]
+    #[expect(unsafe_code, reason = "the only way to name the instructions")]
+    // SAFETY: every x86-64 processor has SSE2. Each load reads four of the sixteen words, and needs
+    // no alignment.
+    unsafe {
+        use std::arch::x86_64::{
+            _mm_and_si128, _mm_cmpeq_epi32, _mm_loadu_si128, _mm_movemask_epi8, _mm_packs_epi16,
+            _mm_packs_epi32, _mm_set1_epi32,
+        };
+        let mask = _mm_set1_epi32(mask as i32);
+        let wanted = _mm_set1_epi32(wanted as i32);
+        let compare = |first: usize| {
+            let four = _mm_loadu_si128(words[first..first + 4].as_ptr().cast());
+            _mm_cmpeq_epi32(_mm_and_si128(four, mask), wanted)
+        };
+
+        let low = _mm_packs_epi32(compare(0), compare(4));
+        let high = _mm_packs_epi32(compare(8), compare(12));
+        _mm_movemask_epi8(_mm_packs_epi16(low, high)) as u16
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    portable::equal_words(words, mask, wanted)
+}
+
 /// The highest bit of each byte, the first byte's lowest.
 #[inline]
 #[must_use]
@@ -72,6 +100,15 @@ mod portable {
     }
 
     #[inline]
+    pub(super) fn equal_words(words: &[u32; 16], mask: u32, wanted: u32) -> u16 {
+        let mut equal = 0;
+        for (position, word) in words.iter().enumerate() {
+            equal |= u16::from(word & mask == wanted) << position;
+        }
+        equal
+    }
+
+    #[inline]
     pub(super) fn high_bits(bytes: u128) -> u16 {
         // The product gathers the eight bits in its top byte.
         let gathered = |word: u64| (word.wrapping_mul(0x0002_0408_1020_4081) >> 56) as u16;
@@ -83,6 +120,17 @@ mod portable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_ways_find_exactly_the_equal_words() {
+        for bits in (0..=u16::MAX).step_by(7) {
+            let tags = [0x8000_0200, 0x8000_0100];
+            let word = |index: usize| tags[usize::from(bits >> index & 1)] | index as u32;
+            let words = std::array::from_fn(word);
+            assert_eq!(equal_words(&words, !0xff, tags[1]), bits);
+            assert_eq!(portable::equal_words(&words, !0xff, tags[1]), bits);
+        }
+    }
 
     #[test]
     fn both_ways_find_exactly_the_equal_bytes() {
