@@ -1,204 +1,330 @@
-//! How fast the state applies, and how much memory it takes.
+//! How much processor time the state needs for an event, and how much memory it takes.
 //!
-//! `cargo run --release -p indexer-state --example churn [blocks per publisher] [routed keys per publisher]`
+//! `cargo run --release -p indexer-state --example churn [blocks per publisher] [routed keys per publisher] [publishers]`
 //!
-//! With routed keys, every removed block is looked up among them, too.
+//! With routed keys, every removed block is looked up among them, too. Needs Linux.
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "it measures time; the crate does not"
-)]
+use std::collections::VecDeque;
+use std::io::{self, Write};
 
-use std::io::Write;
-use std::time::Instant;
-
-use indexer_state::{State, StateLimits};
+use indexer_state::{Restorer, State, StateLimits};
 use proto_model::*;
 
-const PUBLISHERS: u32 = 16;
+/// Events that are generated ahead of one measurement, which must last many ticks of the clock.
+const EVENTS_PER_MEASUREMENT: usize = 1_000_000;
 
-/// Blocks per stored run: a prompt of 1,024 tokens in blocks of 16.
-const RUN: u64 = 64;
+/// Requests that an engine decodes at a time.
+const DECODING_REQUESTS: usize = 32;
 
-fn main() -> std::io::Result<()> {
-    let blocks = std::env::args()
-        .nth(1)
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(250_000);
-    let mut engines: Vec<Engine> = (0..PUBLISHERS).map(|n| Engine::new(n, blocks)).collect();
-    let mut state = State::new(StateLimits::default());
-    let routed: u64 = std::env::args()
-        .nth(2)
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(0);
-    for engine in engines.iter().filter(|_| routed > 0) {
-        state.apply(&engine.route(routed), &mut Vec::new());
-    }
-    let mut out = std::io::stdout().lock();
-    // The state has no configuration, so its hash is timed apart.
-    let (history, hash) = (HistoryId(0), 0);
-    let mut fingerprint = Fingerprint { history, hash };
-    for round in ["fill", "churn", "churn", "churn"] {
-        let (mut seconds, mut hashing, mut events) = (0.0, 0.0, 0);
-        for _ in 0..blocks / RUN {
-            for engine in &mut engines {
-                let (command, count) = engine.next();
-                let mut deltas = Vec::new();
-                let begin = Instant::now();
-                state.apply(&command, &mut deltas);
-                let applied = Instant::now();
-                deltas.iter().for_each(|delta| fingerprint.add(delta));
-                std::hint::black_box(fingerprint);
-                hashing += applied.elapsed().as_secs_f64();
-                seconds += begin.elapsed().as_secs_f64();
-                events += count;
-            }
-        }
-        let stats = state.stats();
+const MARKER_GROUP: u16 = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Workload {
+    /// Prompts of 20 to 275 blocks, evicted from their last block on, as by vLLM.
+    Prompts,
+    /// The same, evicted from their first block on, as by SGLang.
+    HeadsFirst,
+    /// Messages that add two blocks to a reply, and evict two.
+    Decode,
+    /// Prompts with a copy of each block on the CPU.
+    Offloaded,
+    /// Prompts with a marker of a second KV-cache group for each block.
+    Hybrid,
+}
+
+const WORKLOADS: [Workload; 5] = [
+    Workload::Prompts,
+    Workload::HeadsFirst,
+    Workload::Decode,
+    Workload::Offloaded,
+    Workload::Hybrid,
+];
+
+fn main() -> io::Result<()> {
+    let argument = |index: usize| std::env::args().nth(index)?.parse::<usize>().ok();
+    let blocks = argument(1).unwrap_or(77_000);
+    let routed_keys = argument(2).unwrap_or(0);
+    let publishers = argument(3).unwrap_or(16);
+
+    let mut out = io::stdout().lock();
+    writeln!(out, "processor ns for an event; bytes for a membership")?;
+    for workload in WORKLOADS {
+        let engine = |number| Engine::new(number, workload, blocks);
+        let mut fleet = Fleet::new((0..publishers).map(engine).collect(), routed_keys);
+        let held = blocks * publishers;
+
+        let fill = fleet.store(held)?;
+        fleet.store(held)?;
+        let churn = fleet.store(2 * held)?;
+        let bytes = fleet.bytes_per_membership();
+
+        let snapshot = fleet.state.clone();
+        let under_snapshot = fleet.store(held / 10)?;
+        drop(snapshot);
+
+        let restore = fleet.restore()?;
+        let restored_bytes = fleet.bytes_per_membership();
+        let restored = fleet.store(held)?;
+
         writeln!(
             out,
-            "{round}: {:.2} million block events/s, {:.1} % of the time for the hash, {} memberships, {:.1} bytes each in tables, {} MiB resident",
-            events as f64 / seconds / 1e6,
-            100.0 * hashing / seconds,
-            stats.memberships,
-            stats.table_bytes as f64 / stats.memberships as f64,
-            resident_kib()? / 1024,
+            "{workload:?}: fill {fill:.0}, churn {churn:.0}, {bytes:.1} bytes, under a snapshot \
+             {under_snapshot:.0}, image and restore {restore:.0}, then churn {restored:.0}, \
+             {restored_bytes:.1} bytes"
         )?;
     }
-    let begin = Instant::now();
-    let keys: usize = state
-        .view()
-        .map(|delta| {
-            if let Delta::Stored { keys, .. } = delta {
-                keys.len()
-            } else {
-                0
-            }
-        })
-        .sum();
-    writeln!(
-        out,
-        "view: {keys} keys in {:.2} s",
-        begin.elapsed().as_secs_f64()
-    )?;
-    let begin = Instant::now();
-    let copy = state.clone();
-    writeln!(out, "cut: {:.1} us", begin.elapsed().as_secs_f64() * 1e6)?;
-    let (command, _) = engines[0].next();
-    let begin = Instant::now();
-    state.apply(&command, &mut Vec::new());
-    writeln!(
-        out,
-        "first change of a publisher under a cut: {:.1} ms",
-        begin.elapsed().as_secs_f64() * 1e3
-    )?;
-    drop(copy);
     Ok(())
 }
 
-/// Stores runs of new blocks, and evicts the oldest once it is full.
+struct Fleet {
+    engines: Vec<Engine>,
+    state: State,
+}
+
+impl Fleet {
+    fn new(engines: Vec<Engine>, routed_keys: usize) -> Self {
+        let mut state = State::new(StateLimits::default());
+
+        // A configured state also hashes its deltas, as every store's state does.
+        let configure = Command::Configure {
+            configuration: Configuration {
+                history: HistoryId(1),
+                rules: Rules::NEWEST,
+                blocks: u64::MAX,
+            },
+            is_restored: false,
+        };
+        state.apply(&configure, &mut Vec::new());
+
+        if routed_keys > 0 {
+            for engine in &engines {
+                state.apply(&engine.route(routed_keys), &mut Vec::new());
+            }
+        }
+        Self { engines, state }
+    }
+
+    /// Lets the engines store so many blocks, in turns. Returns the nanoseconds for an event.
+    fn store(&mut self, blocks: usize) -> io::Result<f64> {
+        let mut stored = 0;
+        let mut events = 0;
+        let mut nanos = 0;
+
+        while stored < blocks {
+            let mut commands = Vec::new();
+            let events_before = events;
+            while stored < blocks && events < events_before + EVENTS_PER_MEASUREMENT {
+                for engine in &mut self.engines {
+                    let hashes_before = engine.hashes;
+                    let changes = engine.next_changes();
+                    stored += engine.hashes - hashes_before;
+                    events += changes.iter().map(events_of).sum::<usize>();
+                    commands.push(engine.command(changes));
+                }
+            }
+
+            let began = processor_nanos()?;
+            let mut deltas = Vec::new();
+            for command in &commands {
+                self.state.apply(command, &mut deltas);
+                deltas.clear();
+            }
+            nanos += processor_nanos()? - began;
+        }
+        Ok(nanos as f64 / events as f64)
+    }
+
+    /// Replaces the state by one from its image. Returns the nanoseconds for a block.
+    fn restore(&mut self) -> io::Result<f64> {
+        let began = processor_nanos()?;
+        let mut restorer = Restorer::new(StateLimits::default());
+        for piece in self.state.image() {
+            restorer.push(piece).map_err(io::Error::other)?;
+        }
+        let restored = restorer.finish().map_err(io::Error::other)?;
+        let nanos = processor_nanos()? - began;
+
+        self.state = restored;
+        Ok(nanos as f64 / self.state.stats().blocks as f64)
+    }
+
+    fn bytes_per_membership(&self) -> f64 {
+        self.state.table_bytes() as f64 / self.state.stats().memberships as f64
+    }
+}
+
+/// Stores new blocks, and evicts those of the oldest finished requests once it is full.
 struct Engine {
     publisher: Publisher,
-    space: KeySpace,
-    next: u64,
-    hash: u64,
-    oldest: u64,
-    blocks: u64,
+    workload: Workload,
+    capacity: usize,
+    sequence: u64,
+    /// The number of blocks stored so far.
+    hashes: usize,
+    decoding: VecDeque<Vec<EngineHash>>,
+    evictable: VecDeque<EngineHash>,
 }
 
 impl Engine {
-    fn new(number: u32, blocks: u64) -> Self {
-        let endpoint: Endpoint = format!("10.0.0.{number}:8000").parse().expect("valid");
-        let space = KeySpace {
-            profile: Profile::Content,
-            model: "model".to_owned(),
-            lora: None,
-            block_size: 16,
-            extras: Extras::Published,
-        };
-        let hash = u64::from(number) << 40;
+    fn new(number: usize, workload: Workload, capacity: usize) -> Self {
+        let address = format!("10.0.{}.{}:8000", number / 256, number % 256);
         Self {
             publisher: Publisher {
-                endpoint,
+                endpoint: address.parse().expect("a valid endpoint"),
                 rank: Rank(0),
             },
-            space,
-            next: 0,
-            hash,
-            oldest: hash,
-            blocks,
+            workload,
+            capacity,
+            sequence: 0,
+            hashes: 0,
+            decoding: vec![Vec::new(); DECODING_REQUESTS].into(),
+            evictable: VecDeque::new(),
         }
     }
 
     /// A prompt of which the engine never says anything.
-    fn route(&self, keys: u64) -> Command {
+    fn route(&self, keys: usize) -> Command {
         Command::RouteRecorded(RouteRecorded {
             publisher: self.publisher.clone(),
             kind: RouteKind::Speculative,
             recorded_at: Timestamp(1),
             expires_at: Some(Timestamp(u64::MAX)),
             capacity: u32::MAX,
-            keys: (0..keys).map(|key| BlockKey(!spread(key).0)).collect(),
+            keys: (0..keys).map(|key| BlockKey(!spread(key))).collect(),
         })
     }
 
-    fn next(&mut self) -> (Command, u64) {
-        let block = |hash: u64| StoredBlock {
-            hash: spread(hash),
-            local: LocalHash(spread(hash).0),
+    fn next_changes(&mut self) -> Vec<Change> {
+        let mut changes = self.evict();
+
+        let random = (spread(self.hashes) >> 16) as usize;
+        let mut request = self.decoding.pop_front().unwrap_or_default();
+        let parent = request.last().copied();
+        let count = match self.workload {
+            Workload::Decode => 2,
+            _ => 20 + random % 256,
         };
-        let stored = Change::Stored {
+        let numbers = self.hashes..self.hashes + count;
+        let hashes: Vec<_> = numbers.map(|number| EngineHash(spread(number))).collect();
+        self.hashes += count;
+
+        let block = |hash: &EngineHash| StoredBlock {
+            hash: *hash,
+            local: LocalHash(hash.0),
+        };
+        changes.push(Change::Stored {
             space: 0,
             medium: Medium::Gpu,
             group: 0,
-            parent: None,
-            blocks: (self.hash..self.hash + RUN).map(block).collect(),
-        };
-        self.hash += RUN;
-        let mut changes = vec![stored];
-        let mut count = RUN;
-        if self.hash - self.oldest > self.blocks {
-            let hashes = (self.oldest..self.oldest + RUN).map(spread).collect();
-            self.oldest += RUN;
-            changes.insert(
-                0,
-                Change::Removed {
-                    medium: Medium::Gpu,
-                    group: 0,
-                    hashes,
-                },
-            );
-            count += RUN;
+            parent,
+            blocks: hashes.iter().map(block).collect(),
+        });
+        request.extend(&hashes);
+        if let Some((space, medium, group)) = self.second_copy() {
+            changes.push(Change::StoredByHash {
+                space,
+                medium,
+                group,
+                hashes,
+            });
         }
+
+        let is_finished = self.workload != Workload::Decode || random.is_multiple_of(20);
+        if is_finished {
+            if self.workload != Workload::HeadsFirst {
+                request.reverse();
+            }
+            self.evictable.extend(request.drain(..));
+        }
+        self.decoding.push_back(request);
+        changes
+    }
+
+    fn evict(&mut self) -> Vec<Change> {
+        let decoding: usize = self.decoding.iter().map(Vec::len).sum();
+        let excess = (decoding + self.evictable.len()).saturating_sub(self.capacity);
+        let count = excess.min(self.evictable.len());
+        if count == 0 {
+            return Vec::new();
+        }
+
+        let hashes: Vec<_> = self.evictable.drain(..count).collect();
+        let removed = |medium, group| Change::Removed {
+            medium,
+            group,
+            hashes: hashes.clone(),
+        };
+        let mut changes = vec![removed(Medium::Gpu, 0)];
+        if let Some((_, medium, group)) = self.second_copy() {
+            changes.push(removed(medium, group));
+        }
+        changes
+    }
+
+    /// The space, medium and group in which each block is stored once more.
+    fn second_copy(&self) -> Option<(u16, Medium, u16)> {
+        match self.workload {
+            Workload::Offloaded => Some((0, Medium::Cpu, 0)),
+            Workload::Hybrid => Some((1, Medium::Gpu, MARKER_GROUP)),
+            Workload::Prompts | Workload::HeadsFirst | Workload::Decode => None,
+        }
+    }
+
+    fn command(&mut self, changes: Vec<Change>) -> Command {
+        let mut spaces = vec![space(Extras::Published)];
+        if self.workload == Workload::Hybrid {
+            spaces.push(space(Extras::Group(CacheGroup {
+                number: MARKER_GROUP,
+                needs: GroupNeeds::State,
+            })));
+        }
+
         let message = Message {
-            sequence: self.next,
-            timestamp: Timestamp(self.next),
+            sequence: self.sequence,
+            timestamp: Timestamp(self.sequence),
             stream: None,
             changes,
         };
-        self.next += 1;
-        let command = EventsCommand {
+        self.sequence += 1;
+
+        Command::Events(EventsCommand {
             publisher: self.publisher.clone(),
             model: "model".to_owned(),
-            spaces: vec![self.space.clone()],
+            spaces,
             messages: vec![message],
-        };
-        (Command::Events(command), count)
+        })
     }
 }
 
-fn spread(number: u64) -> EngineHash {
-    EngineHash(
-        (number + 1)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            .rotate_left(29),
-    )
+fn space(extras: Extras) -> KeySpace {
+    KeySpace {
+        profile: Profile::Content,
+        model: "model".to_owned(),
+        lora: None,
+        block_size: 16,
+        extras,
+    }
 }
 
-fn resident_kib() -> std::io::Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    Ok(line
-        .and_then(|line| line.split_whitespace().next()?.parse().ok())
-        .unwrap_or(0))
+fn events_of(change: &Change) -> usize {
+    match change {
+        Change::Stored { blocks, .. } => blocks.len(),
+        Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => hashes.len(),
+        Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 0,
+    }
+}
+
+/// Looks like a hash, and differs for each number.
+fn spread(number: usize) -> u64 {
+    let product = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (product ^ product >> 32).wrapping_mul(0xd6e8_feb8_6659_fd93)
+}
+
+/// The time that this thread has run.
+fn processor_nanos() -> io::Result<u64> {
+    // The kernel brings the figure up to date when the thread yields.
+    std::thread::yield_now();
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat")?;
+    let nanos = statistics.split_whitespace().next().unwrap_or_default();
+    nanos.parse().map_err(io::Error::other)
 }

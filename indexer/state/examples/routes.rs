@@ -64,7 +64,7 @@ fn measure(kind: RouteKind, keys: u64, out: &mut impl Write) -> std::io::Result<
         1e3 * expiring / (ROUTES / 100) as f64,
         1e3 * slowest,
         stats.route_keys,
-        stats.table_bytes as f64 / stats.route_keys as f64,
+        state.table_bytes() as f64 / stats.route_keys as f64,
     )
 }
 

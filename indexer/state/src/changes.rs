@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use crate::parked::ParkedCopy;
 use crate::publisher::{ApplyContext, KnownSpace, PublisherState};
 use crate::routes::MEDIUM;
-use crate::table::RUN;
+use crate::table::PREFETCHED_BLOCKS;
 
 /// One publisher while the messages of one command are applied to it.
 pub(crate) struct Changes<'a, 'c> {
@@ -95,26 +95,21 @@ impl<'a, 'c> Changes<'a, 'c> {
     fn removed(&mut self, mut hashes: &[EngineHash], medium: Medium, group: u16) {
         self.context.deltas.reserve(hashes.len());
         let is_first_group = self.state.groups.index(group) == Some(0);
-        let mut keys = [0; RUN];
+
         while !hashes.is_empty() {
-            let run = &hashes[..hashes.len().min(RUN)];
             let PublisherState { table, spaces, .. } = &mut *self.state;
             let is_plain = |space: u16| is_first_group && !spaces[usize::from(space)].is_group;
-            let keys = table.remove_run(run, medium, is_plain, &mut keys);
-            for key in keys {
-                self.context.deltas.removed(medium, *key);
-            }
-            if keys.is_empty() {
-                // Unusual blocks come in runs too.
-                for hash in run {
+            let on_removed = |key| self.context.deltas.removed(medium, key);
+            let mut done = table.remove_stretch(hashes, medium, is_plain, on_removed);
+
+            if done == 0 {
+                // Unusual blocks come in stretches too.
+                done = hashes.len().min(PREFETCHED_BLOCKS);
+                for hash in &hashes[..done] {
                     self.remove_copy(*hash, medium, group);
                 }
             }
-            hashes = &hashes[if keys.is_empty() {
-                run.len()
-            } else {
-                keys.len()
-            }..];
+            hashes = &hashes[done..];
         }
     }
 
@@ -131,7 +126,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         {
             let deltas = &mut self.context.deltas;
             self.state.update_member(id, medium, deltas);
-            self.state.table.release(id);
+            self.state.table.release_and_tidy(id);
         } else if self.state.parked.take_copy(hash, group, medium) {
             *self.context.parked_total -= 1;
         } else if !self.state.groups.is_excluded(group) {

@@ -155,9 +155,12 @@ fn publisher_pieces(
     state: &PublisherState,
 ) -> impl Iterator<Item = ImagePiece> {
     let image = publisher_image(publisher, state);
-    let mut order: Vec<SlotId> = state.table.ids().collect();
-    order.sort_unstable_by_key(|id| state.table.hash(*id));
-    let blocks = order.into_iter().map(move |id| block_image(state, id));
+
+    let table = &state.table;
+    let mut order: Vec<(u64, SlotId)> = table.ids().map(|id| (table.hash(id), id)).collect();
+    order.sort_unstable_by_key(|(hash, _)| *hash);
+
+    let blocks = order.into_iter().map(move |(_, id)| block_image(state, id));
     let parked = state.parked.iter().copied();
     once(ImagePiece::Publisher(Box::new(image)))
         .chain(into_pieces(blocks, ImagePiece::Blocks))
@@ -195,7 +198,9 @@ fn block_image(state: &PublisherState, id: SlotId) -> BlockImage {
     for group in 0..state.groups.columns() {
         for medium in Medium::ALL {
             let count = state.table.copies(id, group, medium);
-            if let (Ok(group), Ok(count @ 1..)) = (u8::try_from(group), u16::try_from(count)) {
+            if count > 0
+                && let Ok(group) = u8::try_from(group)
+            {
                 copies.push(CopyImage {
                     group,
                     medium,

@@ -19,6 +19,7 @@
 //!  slot_index                   where a block is found
 //!  table, groups, parked        one publisher's blocks, KV-cache groups, copies without a key
 //!  deltas, publisher            what readers receive; everything about one publisher
+//!  shared_publisher             what snapshots share with the live state
 //!  changes, stored, messages    one change, one store, the messages of one command
 //!  routes                       what routing decisions say of caches
 //!  state                        all publishers, and every command
@@ -39,6 +40,7 @@ mod parked;
 mod publisher;
 mod restore;
 mod routes;
+mod shared_publisher;
 mod shares;
 mod slot_index;
 mod state;

@@ -3,7 +3,7 @@
 use proto_model::Rules;
 use serde::{Deserialize, Serialize};
 
-/// Most key spaces of one publisher: slots name them in ten bits.
+/// Most key spaces of one publisher.
 pub(crate) const SPACES_MAX: usize = 1024;
 
 /// Bounds on what publishers can make the state hold.
@@ -22,8 +22,8 @@ pub struct StateLimits {
     /// applied; `shares.rs` has the rules.
     pub blocks_per_publisher: usize,
     /// Blocks of all publishers together. A store beyond is treated like one beyond
-    /// `blocks_per_publisher`. A block takes 24 bytes in its slot and 8 to 16 in two indexes:
-    /// the default of 134,217,728 bounds tables at about 6 GiB.
+    /// `blocks_per_publisher`. A block of a long chain takes about 25 bytes, and a lone or restored
+    /// one about 35: the default of 134,217,728 bounds tables at about 3 to 5 GiB.
     pub blocks: usize,
     /// Parked copies per publisher. One more drops the oldest, which is counted and makes the
     /// publisher `partial`.
@@ -98,7 +98,5 @@ pub struct StateStats {
     pub parked: u64,
     /// Triples of publisher, kind and block key, from routes.
     pub route_keys: u64,
-    /// Bytes of the tables of blocks and routes, without parked copies and names.
-    pub table_bytes: u64,
     pub counters: Counters,
 }

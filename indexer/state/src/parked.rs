@@ -66,6 +66,12 @@ impl Parked {
         Some(copy)
     }
 
+    /// Whether a copy waits for `hash`.
+    pub(crate) fn is_needed(&self, hash: EngineHash) -> bool {
+        let mut ids = self.by_needs.range((hash, 0)..=(hash, u64::MAX));
+        ids.next().is_some()
+    }
+
     /// The copies that wait for `hash` with their ids, oldest first.
     pub(crate) fn needing(&self, hash: EngineHash) -> Vec<(u64, ParkedCopy)> {
         let ids = self.by_needs.range((hash, 0)..=(hash, u64::MAX));

@@ -275,9 +275,7 @@ impl PublisherState {
             lost.iter().for_each(|key| deltas.removed(medium, *key));
             gained.iter().for_each(|key| deltas.stored(medium, *key));
         }
-        for id in slots {
-            self.table.release(id);
-        }
+        self.table.release_all();
     }
 
     /// Derives a restored block's memberships from its copies.

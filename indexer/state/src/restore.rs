@@ -12,8 +12,12 @@ use crate::order::PublisherPosition;
 use crate::parked::ParkedCopy;
 use crate::publisher::{KnownSpace, PublisherState};
 use crate::routes::RouteTable;
+use crate::shared_publisher::SharedPublisher;
 use crate::state::State;
-use crate::table::{COPIES_MAX, GROUPS_MAX};
+use crate::table::{Block, COPIES_MAX, GROUPS_MAX};
+
+/// A publisher's count of blocks is checked only after its blocks, so it must not size much memory.
+const RESERVED_BLOCKS_MAX: u64 = 1 << 20;
 
 /// The image is damaged or was made by another version. A retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -191,7 +195,7 @@ impl Restorer {
         self.state.parked_total += state.parked.len();
         self.state.blocks_total += state.table.weight();
         let publishers = &mut self.state.publishers;
-        publishers.insert(Arc::new(image.publisher), Arc::new(state));
+        publishers.insert(Arc::new(image.publisher), SharedPublisher::new(state));
         Ok(())
     }
 
@@ -263,6 +267,9 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
     });
     let groups: Vec<Group> = groups.collect();
     state.groups.restore(&groups, &image.excluded);
+
+    let blocks = image.blocks.min(RESERVED_BLOCKS_MAX);
+    state.table.reserve_heads(blocks as usize);
     Ok(state)
 }
 
@@ -283,10 +290,16 @@ fn restore_block(
         let (count, most) = (copy.count.into(), COPIES_MAX.into());
         check_range(publisher, "count of copies", count, most)?;
     }
-    let id = state.table.insert(block.hash.0, block.key.0, block.space);
+
+    // An image is sorted by hash and names no parents, so the order of chains is lost.
+    let new = Block {
+        hash: block.hash.0,
+        key: block.key.0,
+    };
+    let id = state.table.insert(new, None, block.space);
     for copy in &block.copies {
-        let (group, count) = (usize::from(copy.group), u32::from(copy.count));
-        state.table.set_copies(id, group, copy.medium, count);
+        let column = usize::from(copy.group);
+        state.table.set_copies(id, column, copy.medium, copy.count);
     }
     state.restore_members(id);
     Ok(())

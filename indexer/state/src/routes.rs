@@ -35,7 +35,7 @@ use proto_model::{
 
 use crate::deltas::{DeltaWriter, HolderNumbers, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
-use crate::table::RUN;
+use crate::table::PREFETCHED_BLOCKS;
 pub(crate) use table::RouteTable;
 use table::{RouteTables, RoutedOnly};
 
@@ -245,7 +245,7 @@ impl RecordedRoutes {
         };
         let dropped: Vec<u64> = deltas[from..]
             .iter()
-            .flat_map(|delta| removed_keys(delta).chunks(RUN))
+            .flat_map(|delta| removed_keys(delta).chunks(PREFETCHED_BLOCKS))
             .flat_map(|keys| known.keys.among(keys))
             .collect();
         if dropped.is_empty() {

@@ -14,7 +14,6 @@
 use std::sync::Arc;
 
 use proto_model::{Change, Delta, EventsCommand, Medium, Outcome, Publisher, Rules, Trust};
-use smallvec::SmallVec;
 
 use crate::limits::StateLimits;
 use crate::publisher::{ApplyContext, PublisherState};
@@ -152,22 +151,11 @@ impl PublisherState {
     /// Readers get a new holder with the blocks that stay, which are usually far fewer than those
     /// that go.
     fn keep_gpu_only(&mut self, context: &mut ApplyContext<'_>) {
-        let table = &self.table;
-        let kept = table.ids().filter_map(|id| {
-            let columns = 0..self.groups.columns();
-            let copies = columns.map(|column| table.copies(id, column, Medium::Gpu));
-            let copies: SmallVec<[u32; 4]> = copies.collect();
-            let is_on_gpu = copies.iter().any(|count| *count > 0);
-            is_on_gpu.then(|| (table.hash(id), table.key(id), table.space(id), copies))
-        });
-        let kept: Vec<_> = kept.collect();
+        let kept = self
+            .table
+            .with_copies_on(Medium::Gpu, self.groups.columns());
         self.empty_table(context);
-        for (hash, key, space, copies) in kept {
-            let id = self.table.insert(hash, key, space);
-            for (column, count) in copies.into_iter().enumerate() {
-                self.table.set_copies(id, column, Medium::Gpu, count);
-            }
-        }
+        self.table = kept;
         self.update_all_members(&mut context.deltas);
     }
 }

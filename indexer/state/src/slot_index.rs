@@ -1,48 +1,64 @@
-//! A hash table of slot numbers, with one cache line per lookup.
+//! A hash table of slot numbers, with four bytes an entry and usually one cache line per lookup.
 //!
 //! ```text
-//!  bucket: 12 tags │ overflows │ 12 slot numbers        tag 0: vacant
+//!  bucket: 15 entries │ overflows          entry: 1 │ tag │ slot number          0: vacant
 //! ```
+//!
+//! The slot number takes only the bits that the largest one needs. The others hold a tag, which is a
+//! part of the value's hash and spares nearly all comparisons with other values.
+//!
 //! An entry lies in its home bucket or, if that is full, in a later one. A bucket counts the
 //! entries that passed it, so a removal leaves no tombstone and churn never forces a rebuild.
 //!
-//! hashbrown reads two lines per lookup, cannot prefetch them, and rebuilds under churn. With it
-//! and the same memory, the example `churn` applies 3.5 million events a second instead of 8.5.
+//! hashbrown reads two lines per lookup, cannot prefetch them, and rebuilds under churn.
 
 use std::hint::black_box;
 
-use proto_model::processor::{equal_bytes, prefetch};
+use proto_model::processor::{equal_words, prefetch};
 
 /// Entries of a bucket.
-const WIDTH: usize = 12;
+const WIDTH: usize = 15;
 
-/// Entries per bucket, on average, at which the table grows by half.
-const FILL_MAX: usize = 8;
+/// The word of a bucket that counts its overflows.
+const OVERFLOWS: usize = WIDTH;
+
+/// Set in every entry, so that no entry equals [`VACANT`].
+const OCCUPIED: u32 = 1 << 31;
+
+const VACANT: u32 = 0;
+
+/// An index that saves memory. A search for an absent value often reads a second bucket.
+pub(crate) type DenseIndex = SlotIndex<12, 125>;
+
+/// An index in which nearly every search reads one bucket.
+pub(crate) type SparseIndex = SlotIndex<8, 150>;
+
+/// The index hashes values but does not store them, so the caller compares them. At an average of
+/// `FILL_MAX` entries per bucket, it grows to `GROWTH_PERCENT` of its size.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SlotIndex<const FILL_MAX: usize, const GROWTH_PERCENT: usize> {
+    buckets: Vec<Bucket>,
+    len: usize,
+    /// The low bits of an entry, which hold the slot number.
+    slot_mask: u32,
+}
 
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C, align(64))]
 struct Bucket {
-    tags: [u8; WIDTH],
-    /// Entries that found this bucket full and lie in a later one.
-    overflows: u32,
-    slots: [u32; WIDTH],
-}
-
-/// The index hashes values but does not store them, so the caller compares them.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SlotIndex {
-    buckets: Vec<Bucket>,
-    len: usize,
+    /// The entries, and then the number of entries that found this bucket full and lie in a later
+    /// one.
+    words: [u32; WIDTH + 1],
 }
 
 /// Where the search for a value begins. Valid until the table grows.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Probe {
     home: u32,
-    tag: u8,
+    tag: u32,
 }
 
-/// Where an entry lies. Valid until the table changes.
+/// Where an entry lies. Valid until that entry is removed or the table grows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found {
     pub(crate) slot: u32,
@@ -50,7 +66,7 @@ pub(crate) struct Found {
     position: usize,
 }
 
-impl SlotIndex {
+impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GROWTH_PERCENT> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -64,7 +80,7 @@ impl SlotIndex {
         let hash = mix(value);
         Probe {
             home: (((hash >> 32) * self.buckets.len() as u64) >> 32) as u32,
-            tag: (hash as u8).max(1),
+            tag: hash as u32 | OCCUPIED,
         }
     }
 
@@ -83,47 +99,82 @@ impl SlotIndex {
         Some(self.locate(self.probe(value), matches)?.slot)
     }
 
+    /// The first slot whose tag fits, which is nearly always the value's. Only for prefetching.
+    #[inline]
+    pub(crate) fn guess(&self, probe: Probe) -> Option<u32> {
+        Some(self.locate(probe, |_| true)?.slot)
+    }
+
     /// Adds a slot that is not in the table. `value_of` gives the value of any other one.
     pub(crate) fn insert(&mut self, value: u64, slot: u32, value_of: impl Fn(u32) -> u64) {
-        self.reserve(1, value_of);
+        if !self.has_capacity_for(1) {
+            let slots = self.slots();
+            self.grow(1, slots.into_iter().map(|slot| (value_of(slot), slot)));
+        }
         self.put(self.probe(value), slot);
     }
 
     #[inline]
-    pub(crate) fn remove(&mut self, probe: Probe, slot: u32) {
+    pub(crate) fn remove(&mut self, value: u64, slot: u32) {
+        let probe = self.probe(value);
         if let Some(found) = self.locate(probe, |other| other == slot) {
             self.take(probe, found);
         }
     }
 
-    /// Makes room for `more` calls of [`Self::put`].
+    /// Records that the value has moved to another slot.
     #[inline]
-    pub(crate) fn reserve(&mut self, more: usize, value_of: impl Fn(u32) -> u64) {
-        while self.len + more > self.buckets.len() * FILL_MAX {
-            self.grow(&value_of);
+    pub(crate) fn relocate(&mut self, value: u64, from: u32, to: u32) {
+        let probe = self.probe(value);
+        if let Some(found) = self.locate(probe, |other| other == from) {
+            let entry = self.entry(probe, to);
+            self.buckets[found.bucket].words[found.position] = entry;
         }
+    }
+
+    /// Whether `more` calls of [`Self::put`] are allowed.
+    #[inline]
+    pub(crate) fn has_capacity_for(&self, more: usize) -> bool {
+        self.len + more <= self.buckets.len() * FILL_MAX
+    }
+
+    /// Builds a larger table from all pairs of value and slot, with capacity for `more`.
+    #[cold]
+    pub(crate) fn grow(&mut self, more: usize, entries: impl Iterator<Item = (u64, u32)>) {
+        let needed = (self.len + more).div_ceil(FILL_MAX);
+        let count = needed.max(self.buckets.len() * GROWTH_PERCENT / 100);
+        self.buckets = vec![Bucket::default(); count];
+        self.len = 0;
+
+        entries.for_each(|(value, slot)| self.put(self.probe(value), slot));
     }
 
     #[inline(always)]
     pub(crate) fn locate(&self, probe: Probe, matches: impl Fn(u32) -> bool) -> Option<Found> {
-        let mut at = probe.home as usize;
+        let tag_mask = !self.slot_mask;
+        let mut index = probe.home as usize;
         loop {
-            let bucket = self.buckets.get(at)?;
-            let mut positions = bucket.with_tag(probe.tag);
+            let bucket = self.buckets.get(index)?;
+
+            let mut positions = bucket.matching(tag_mask, probe.tag & tag_mask);
             while positions != 0 {
                 let position = positions.trailing_zeros() as usize;
-                let slot = bucket.slots[position];
+                let slot = bucket.words[position] & self.slot_mask;
                 if matches(slot) {
                     return Some(Found {
                         slot,
-                        bucket: at,
+                        bucket: index,
                         position,
                     });
                 }
                 positions &= positions - 1;
             }
-            at = self.after(at);
-            if bucket.overflows == 0 || at == probe.home as usize {
+
+            if bucket.words[OVERFLOWS] == 0 {
+                return None;
+            }
+            index = self.after(index);
+            if index == probe.home as usize {
                 return None;
             }
         }
@@ -131,62 +182,81 @@ impl SlotIndex {
 
     #[inline(always)]
     pub(crate) fn put(&mut self, probe: Probe, slot: u32) {
-        let mut at = probe.home as usize;
+        let entry = self.entry(probe, slot);
+        let mut index = probe.home as usize;
         loop {
-            let bucket = &mut self.buckets[at];
-            let vacant = bucket.with_tag(0).trailing_zeros() as usize;
+            let bucket = &mut self.buckets[index];
+            let vacant = bucket.matching(OCCUPIED, VACANT).trailing_zeros() as usize;
             if vacant < WIDTH {
-                (bucket.tags[vacant], bucket.slots[vacant]) = (probe.tag, slot);
+                bucket.words[vacant] = entry;
                 self.len += 1;
                 return;
             }
-            bucket.overflows += 1;
-            at = self.after(at);
+
+            bucket.words[OVERFLOWS] += 1;
+            index = self.after(index);
         }
     }
 
-    /// Removes what [`Self::locate`] has just found with this probe.
+    /// Removes what [`Self::locate`] has found with this probe.
     #[inline(always)]
     pub(crate) fn take(&mut self, probe: Probe, found: Found) {
-        self.buckets[found.bucket].tags[found.position] = 0;
+        self.buckets[found.bucket].words[found.position] = VACANT;
         self.len -= 1;
+
         let mut passed = probe.home as usize;
         while passed != found.bucket {
-            self.buckets[passed].overflows -= 1;
+            self.buckets[passed].words[OVERFLOWS] -= 1;
             passed = self.after(passed);
         }
     }
 
+    #[inline(always)]
+    fn entry(&mut self, probe: Probe, slot: u32) -> u32 {
+        if slot > self.slot_mask {
+            self.shorten_tags(slot);
+        }
+        probe.tag & !self.slot_mask | slot
+    }
+
+    /// Takes from all tags the bits that this slot number needs.
     #[cold]
-    fn grow(&mut self, value_of: impl Fn(u32) -> u64) {
-        let buckets = vec![Bucket::default(); self.buckets.len() * 3 / 2 + 1];
-        let old = std::mem::replace(self, Self { buckets, len: 0 });
-        for bucket in &old.buckets {
-            let entries = bucket.tags.into_iter().zip(bucket.slots);
-            for (_, slot) in entries.filter(|(tag, _)| *tag != 0) {
-                self.put(self.probe(value_of(slot)), slot);
+    fn shorten_tags(&mut self, slot: u32) {
+        assert!(slot < OCCUPIED, "slot numbers have 31 bits");
+        let slot_mask = u32::MAX >> slot.leading_zeros();
+        let taken_bits = slot_mask & !self.slot_mask;
+
+        for bucket in &mut self.buckets {
+            for entry in &mut bucket.words[..WIDTH] {
+                *entry &= !taken_bits;
             }
         }
+        self.slot_mask = slot_mask;
+    }
+
+    fn slots(&self) -> Vec<u32> {
+        let entries = self
+            .buckets
+            .iter()
+            .flat_map(|bucket| &bucket.words[..WIDTH]);
+        entries
+            .filter(|entry| **entry != VACANT)
+            .map(|entry| entry & self.slot_mask)
+            .collect()
     }
 
     #[inline]
     fn after(&self, bucket: usize) -> usize {
-        match bucket + 1 {
-            next if next < self.buckets.len() => next,
-            _ => 0,
-        }
+        let next = bucket + 1;
+        if next < self.buckets.len() { next } else { 0 }
     }
 }
 
 impl Bucket {
-    /// A bit for each position that has the tag.
+    /// A bit for each position whose entry, under the mask, equals `wanted`.
     #[inline(always)]
-    fn with_tag(&self, tag: u8) -> u16 {
-        // With the neighbouring field, this is one load.
-        let mut bytes = [0; 16];
-        bytes[..WIDTH].copy_from_slice(&self.tags);
-        bytes[WIDTH..].copy_from_slice(&self.overflows.to_ne_bytes());
-        equal_bytes(u128::from_le_bytes(bytes), tag) & ((1 << WIDTH) - 1)
+    fn matching(&self, mask: u32, wanted: u32) -> u16 {
+        equal_words(&self.words, mask, wanted) & ((1 << WIDTH) - 1)
     }
 
     #[inline]
@@ -195,13 +265,13 @@ impl Bucket {
             prefetch(self);
         } else {
             // Several such loads overlap, because nothing depends on them.
-            black_box(self.overflows);
+            black_box(self.words[OVERFLOWS]);
         }
     }
 }
 
-/// Spreads hashes and keys over a table. They are hashes already, but not all
-/// engines' are good ones; the order of a table is never observable.
+/// Spreads hashes and keys over a table. They are hashes already, but not all engines' hashes are
+/// good ones. The order of a table is never observable.
 #[inline]
 pub(crate) fn mix(value: u64) -> u64 {
     let product = u128::from(value ^ 0x9e37_79b9_7f4a_7c15) * 0xd6e8_feb8_6659_fd93;
@@ -224,22 +294,25 @@ mod tests {
             toggled in prop::collection::vec(0_u32..150, 0..600),
         ) {
             let value_of = |slot: u32| u64::from(slot) % values;
-            let (mut index, mut expected) = (SlotIndex::default(), BTreeSet::new());
+            let mut index = DenseIndex::default();
+            let mut expected = BTreeSet::new();
             for slot in toggled {
                 if expected.insert(slot) {
                     index.insert(value_of(slot), slot, value_of);
                 } else {
                     expected.remove(&slot);
-                    index.remove(index.probe(value_of(slot)), slot);
+                    index.remove(value_of(slot), slot);
                 }
             }
-            let found = (0..150).filter_map(|slot| index.find(value_of(slot), |it| it == slot));
-            prop_assert_eq!(&found.collect::<BTreeSet<_>>(), &expected);
+
+            let find = |slot| index.find(value_of(slot), |other| other == slot);
+            prop_assert_eq!(&(0..150).filter_map(find).collect::<BTreeSet<_>>(), &expected);
             prop_assert_eq!(index.len(), expected.len());
+
             for slot in expected {
-                index.remove(index.probe(value_of(slot)), slot);
+                index.remove(value_of(slot), slot);
             }
-            prop_assert!(index.buckets.iter().all(|bucket| bucket.overflows == 0));
+            prop_assert!(index.buckets.iter().all(|bucket| bucket.words[OVERFLOWS] == 0));
         }
     }
 }

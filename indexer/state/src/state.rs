@@ -1,7 +1,7 @@
 //! The state of all publishers, and what each command does to it.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use proto_model::{
@@ -15,15 +15,17 @@ use crate::limits::{Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::RecordedRoutes;
+use crate::shared_publisher::SharedPublisher;
 
 /// Everything that the index knows of all publishers.
 ///
-/// A clone costs one pointer per publisher and is a snapshot. A publisher's blocks are copied when
-/// the publisher changes while a clone still holds them.
+/// A clone is a snapshot, and costs one pointer per publisher. It shares the blocks and has no
+/// index of them, so holding it costs what changes meanwhile. Commands can be applied to a clone
+/// too, but each publisher's first one then builds that publisher's index.
 #[derive(Debug, Clone)]
 pub struct State {
     pub(crate) limits: StateLimits,
-    pub(crate) publishers: BTreeMap<Arc<Publisher>, Arc<PublisherState>>,
+    pub(crate) publishers: BTreeMap<Arc<Publisher>, SharedPublisher>,
     pub(crate) holders: HolderNumbers,
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
@@ -139,21 +141,27 @@ impl State {
             publishers: self.publishers.len() as u64,
             parked: self.parked_total as u64,
             route_keys: self.routes.keys() as u64,
-            table_bytes: self.routes.bytes() as u64,
             counters: self.counters,
             ..StateStats::default()
         };
         for state in self.publishers.values() {
             stats.blocks += state.table.len() as u64;
-            stats.table_bytes += state.table.bytes() as u64;
             let members = Medium::ALL.map(|medium| state.table.members(medium));
             stats.memberships += members.iter().sum::<u64>();
         }
         stats
     }
 
+    /// Bytes of the tables of blocks and routes, without parked copies and names. Linear in the
+    /// number of runs.
+    #[must_use]
+    pub fn table_bytes(&self) -> usize {
+        let tables = self.publishers.values().map(SharedPublisher::table_bytes);
+        tables.sum::<usize>() + self.routes.bytes()
+    }
+
     fn apply_events(&mut self, command: &EventsCommand, deltas: &mut Vec<Delta>) -> Outcome {
-        let state = self.publishers.get(&command.publisher).map(AsRef::as_ref);
+        let state = self.publishers.get(&command.publisher).map(Deref::deref);
         if !spaces_fit(command, state, &self.limits) {
             return Outcome {
                 refused: Some(Refusal::BadSpace),
@@ -318,7 +326,7 @@ impl State {
             publisher: publisher.clone(),
             source: Source::Confirmed,
         });
-        let state = Arc::new(PublisherState::new(holder));
+        let state = SharedPublisher::new(PublisherState::new(holder));
         self.publishers.insert(Arc::new(publisher.clone()), state);
         self.routes.known_by_events(publisher);
         true
@@ -334,8 +342,8 @@ impl State {
         let Some(state) = self.publishers.get_mut(publisher) else {
             return Outcome::default();
         };
-        let state = Arc::make_mut(state);
-        let (before, from) = (state.progress(), deltas.len());
+        let before = state.progress();
+        let from = deltas.len();
         let blocks_elsewhere = self.blocks_total.saturating_sub(state.table.weight());
         let mut context = ApplyContext {
             publisher,
@@ -347,7 +355,7 @@ impl State {
             holders: &mut self.holders,
             cache_ended: false,
         };
-        let mut outcome = change(state, &mut context);
+        let mut outcome = state.change(|state| change(state, &mut context));
         context.deltas.flush();
         let cache_ended = context.cache_ended;
         self.blocks_total = blocks_elsewhere.saturating_add(state.table.weight());

@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, StoredBlock,
-    Trust, marker_hash,
+    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
+    StoredBlock, Trust, marker_hash,
 };
 
 use crate::changes::Changes;
 use crate::groups::GroupEffect;
 use crate::parked::ParkedCopy;
 use crate::publisher::KnownSpace;
-use crate::table::{NewBlock, RUN, SlotId};
+use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, Stretch};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
@@ -23,95 +23,156 @@ struct CopyTarget {
     decides_alone: bool,
 }
 
+/// The point of a chain at which the next block is stored.
+struct ChainEnd {
+    chain: ContentChain,
+    /// `None` at the root.
+    parent: Option<SlotId>,
+}
+
+/// The key of a block that is being stored, and the block from whose key it was chained.
+#[derive(Debug, Clone, Copy)]
+struct DerivedKey {
+    key: u64,
+    parent: Option<SlotId>,
+}
+
 /// A block that has been given a copy.
 #[derive(Debug, Clone, Copy)]
 struct AddedBlock {
-    /// The key of its hash, which an earlier store may have decided.
-    key: u64,
+    id: SlotId,
     /// Whether the hash was not held before.
-    new: bool,
+    is_new: bool,
+}
+
+impl ChainEnd {
+    fn key_of_next(&mut self, scope: Scope, local: LocalHash) -> DerivedKey {
+        DerivedKey {
+            key: scope.key(self.chain.push(local)).0,
+            parent: self.parent,
+        }
+    }
 }
 
 impl Changes<'_, '_> {
-    /// A run of blocks equals one store per block, each the child of the previous one.
+    /// A store of several blocks equals one store per block, each the child of the previous one.
     pub(crate) fn stored(
         &mut self,
         space: u16,
         medium: Medium,
         group: u16,
-        parent: Option<EngineHash>,
+        mut parent: Option<EngineHash>,
         blocks: &[StoredBlock],
     ) {
         let Some(target) = self.target(space, medium, group, blocks.len()) else {
             return;
         };
         let KnownSpace { space, scope, .. } = self.space_at(target);
-        let (scope, profile, extras) = (*scope, space.profile, space.extras);
-        if profile == Profile::Engine {
-            return self.stored_engine(target, blocks, |block| block.hash);
+        if space.profile == Profile::Engine {
+            return self.stored_engine(target, parent, blocks, |block| block.hash);
         }
+        let scope = *scope;
         self.context.deltas.reserve(blocks.len());
-        let may_be_copy = medium != Medium::Gpu && extras == Extras::Hidden;
-        let mut parent = parent;
-        for blocks in blocks.chunks(RUN) {
-            let added = self
-                .chain_after(parent, target.space)
-                .map_or(0, |mut chain| {
-                    let keyed =
-                        |block: &StoredBlock| (block.hash, scope.key(chain.push(block.local)));
-                    self.add_run(blocks.iter().map(keyed), target)
+
+        let mut following = blocks.len();
+        for blocks in blocks.chunks(PREFETCHED_BLOCKS) {
+            following -= blocks.len();
+
+            let mut added = 0;
+            if let Some(mut end) = self.chain_after(parent, target.space) {
+                let keyed = blocks.iter().map(|block| Block {
+                    hash: block.hash.0,
+                    key: scope.key(end.chain.push(block.local)).0,
                 });
-            let (added, others) = blocks.split_at(added);
-            parent = added.last().map(|block| block.hash).or(parent);
-            // The chain after the parent, if the previous iteration computed it.
-            let mut known = None;
-            for block in others {
-                let parent = parent.replace(block.hash);
-                let chain = known.take();
-                if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
-                    // The event hides the block's extras, but its key is already known.
-                    self.add_copy(id, target);
-                } else if let Some(mut chain) =
-                    chain.or_else(|| self.chain_after(parent, target.space))
-                {
-                    let key = scope.key(chain.push(block.local)).0;
-                    let held = self.add_and_resolve(block.hash, key, target);
-                    known = (held == Some(key)).then_some(chain);
-                } else {
-                    let needs = parent.unwrap_or(block.hash);
-                    self.park(block.hash, needs, Some(block.local), target);
-                }
+                added = self.add_stretch(keyed, end.parent, following, target);
             }
+
+            let (usual, unusual) = blocks.split_at(added);
+            if !unusual.is_empty() {
+                let parent = usual.last().map(|block| block.hash).or(parent);
+                self.add_one_by_one(parent, unusual, target);
+            }
+            parent = blocks.last().map(|block| block.hash);
         }
     }
 
-    /// Adds the leading blocks that need no more than a slot, and returns their number. For the
-    /// others, the table's buckets are prefetched.
+    /// Adds the leading blocks that are new and need nothing but a slot, and returns their number.
+    /// For the others, the table's buckets are prefetched.
     #[inline]
-    fn add_run(
+    fn add_stretch(
         &mut self,
-        blocks: impl Iterator<Item = (EngineHash, BlockKey)>,
+        keyed: impl Iterator<Item = Block>,
+        parent: Option<SlotId>,
+        following: usize,
         target: CopyTarget,
     ) -> usize {
-        let (mut run, mut length) = ([NewBlock::default(); RUN], 0);
-        for (new, (hash, key)) in run.iter_mut().zip(blocks) {
-            (new.hash, new.key) = (hash.0, key.0);
+        let mut buffer = [Block::default(); PREFETCHED_BLOCKS];
+        let mut length = 0;
+        for (slot, block) in buffer.iter_mut().zip(keyed) {
+            *slot = block;
             length += 1;
         }
-        let (run, parked) = (&run[..length], &self.state.parked);
-        let is_awaited = |block: &NewBlock| !parked.needing(EngineHash(block.hash)).is_empty();
+        let blocks = &buffer[..length];
+
+        let parked = &self.state.parked;
+        let is_awaited = |block: &Block| parked.is_needed(EngineHash(block.hash));
         if !target.decides_alone
-            || self.room() < length
-            || (!parked.is_empty() && run.iter().any(is_awaited))
+            || self.free_capacity() < length
+            || (!parked.is_empty() && blocks.iter().any(is_awaited))
         {
-            self.state.table.prefetch_run(run);
+            self.state.table.prefetch(blocks);
             return 0;
         }
-        let added = self.state.table.add_run(run, target.space, target.medium);
-        for block in &run[..added] {
+
+        let added = self.state.table.add_stretch(Stretch {
+            blocks,
+            parent,
+            space: target.space,
+            medium: target.medium,
+            following,
+        });
+        for block in &blocks[..added] {
             self.context.deltas.stored(target.medium, block.key);
         }
         added
+    }
+
+    /// The general way for a chain in profile `content`.
+    fn add_one_by_one(
+        &mut self,
+        mut parent: Option<EngineHash>,
+        blocks: &[StoredBlock],
+        target: CopyTarget,
+    ) {
+        let KnownSpace { space, scope, .. } = self.space_at(target);
+        let scope = *scope;
+        let may_be_copy = target.medium != Medium::Gpu && space.extras == Extras::Hidden;
+
+        // The chain after the parent, if the previous iteration computed it.
+        let mut known_end = None;
+        for block in blocks {
+            let parent = parent.replace(block.hash);
+            let end = known_end.take();
+
+            if may_be_copy && let Some(id) = self.state.table.find(block.hash.0) {
+                // The event hides the block's extras, but its key is already known.
+                self.add_copy(id, target);
+                continue;
+            }
+            let Some(mut end) = end.or_else(|| self.chain_after(parent, target.space)) else {
+                let needs = parent.unwrap_or(block.hash);
+                self.park(block.hash, needs, Some(block.local), target);
+                continue;
+            };
+
+            let derived = end.key_of_next(scope, block.local);
+            if let Some(id) = self.add_and_resolve(block.hash, derived, target)
+                && self.state.table.key(id) == derived.key
+            {
+                end.parent = Some(id);
+                known_end = Some(end);
+            }
+        }
     }
 
     pub(crate) fn stored_by_hash(
@@ -125,12 +186,14 @@ impl Changes<'_, '_> {
         if self.spaces.get(usize::from(space)).is_some_and(is_group) {
             return self.stored_markers(space, medium, group, hashes);
         }
+
         let Some(target) = self.target(space, medium, group, hashes.len()) else {
             return;
         };
         if self.space_at(target).space.profile == Profile::Engine {
-            return self.stored_engine(target, hashes, |hash| *hash);
+            return self.stored_engine(target, None, hashes, |hash| *hash);
         }
+
         for hash in hashes {
             match self.state.table.find(hash.0) {
                 Some(id) => self.add_copy(id, target),
@@ -147,6 +210,7 @@ impl Changes<'_, '_> {
         let Some(space) = self.space(space) else {
             return;
         };
+
         let target = CopyTarget {
             space,
             medium,
@@ -154,12 +218,13 @@ impl Changes<'_, '_> {
             decides_alone: false,
         };
         self.context.deltas.reserve(blocks.len());
+
         for block in blocks {
             let hash = marker_hash(group, *block);
             if let Some(id) = self.state.table.find(hash.0) {
                 self.add_copy(id, target);
-            } else if let Some(key) = self.marker_key(*block, group) {
-                self.add(hash, key, target);
+            } else if let Some(derived) = self.marker_key(*block, group) {
+                self.add_new(hash, derived, target);
             } else {
                 self.park(hash, *block, None, target);
             }
@@ -167,27 +232,49 @@ impl Changes<'_, '_> {
     }
 
     /// The key of a group's marker for a block, if the block's own key is known.
-    fn marker_key(&self, block: EngineHash, group: u16) -> Option<u64> {
+    fn marker_key(&self, block: EngineHash, group: u16) -> Option<DerivedKey> {
         let id = self.state.table.find(block.0)?;
         let KnownSpace { space, scope, .. } = self.state.space_of(id);
         let key = BlockKey(self.state.table.key(id));
-        Some(space.marker_key(*scope, group, key).0)
+        Some(DerivedKey {
+            key: space.marker_key(*scope, group, key).0,
+            parent: None,
+        })
     }
 
+    /// In profile `engine` the hash gives the key. The parent only decides where a block lies.
     fn stored_engine<B>(
         &mut self,
         target: CopyTarget,
+        mut parent: Option<EngineHash>,
         blocks: &[B],
         hash_of: fn(&B) -> EngineHash,
     ) {
         let scope = self.space_at(target).scope;
-        for blocks in blocks.chunks(RUN) {
-            let keyed = blocks.iter().map(hash_of);
-            let keyed = keyed.map(|hash| (hash, scope.engine_key(hash)));
-            let added = self.add_run(keyed.clone(), target);
-            for (hash, key) in keyed.skip(added) {
-                self.add_and_resolve(hash, key.0, target);
+        self.context.deltas.reserve(blocks.len());
+
+        let mut following = blocks.len();
+        for blocks in blocks.chunks(PREFETCHED_BLOCKS) {
+            following -= blocks.len();
+            let keyed = blocks.iter().map(hash_of).map(|hash| Block {
+                hash: hash.0,
+                key: scope.engine_key(hash).0,
+            });
+
+            let mut parent_id = parent.and_then(|hash| self.state.table.find(hash.0));
+            let added = self.add_stretch(keyed.clone(), parent_id, following, target);
+            if added > 0 {
+                parent_id = None;
             }
+
+            for Block { hash, key } in keyed.skip(added) {
+                let derived = DerivedKey {
+                    key,
+                    parent: parent_id,
+                };
+                parent_id = self.add_and_resolve(EngineHash(hash), derived, target);
+            }
+            parent = blocks.last().map(hash_of);
         }
     }
 
@@ -203,6 +290,7 @@ impl Changes<'_, '_> {
             return None;
         }
         let space = self.space(space)?;
+
         match self.state.groups.stored(group, medium) {
             GroupEffect::Known => {}
             // Blocks without a copy in the group stop being members on the medium.
@@ -217,6 +305,7 @@ impl Changes<'_, '_> {
                 return None;
             }
         }
+
         let is_group = self.state.spaces[usize::from(space)].is_group;
         Some(CopyTarget {
             space,
@@ -230,51 +319,86 @@ impl Changes<'_, '_> {
         &self.state.spaces[usize::from(target.space)]
     }
 
-    /// The chain that continues after `parent`, if its key is known and belongs to the same key
-    /// space.
-    fn chain_after(&self, parent: Option<EngineHash>, space: u16) -> Option<ContentChain> {
+    /// The chain that continues after `parent`, if its key is known and belongs to the same scope.
+    fn chain_after(&self, parent: Option<EngineHash>, space: u16) -> Option<ChainEnd> {
         let Some(parent) = parent else {
-            return Some(ContentChain::root());
+            return Some(ChainEnd {
+                chain: ContentChain::root(),
+                parent: None,
+            });
         };
+
         let id = self.state.table.find(parent.0)?;
         let scope = self.state.spaces[usize::from(space)].scope;
+        if scope != self.state.space_of(id).scope {
+            return None;
+        }
+
         let key = BlockKey(self.state.table.key(id));
-        (scope == self.state.space_of(id).scope).then(|| ContentChain::after(scope.chain(key)))
+        Some(ChainEnd {
+            chain: ContentChain::after(scope.chain(key)),
+            parent: Some(id),
+        })
     }
 
-    /// Adds a copy, then the copies that were parked for the hash. Returns the key that the hash
-    /// has, or `None` if the block was refused.
+    /// Adds a copy, then the copies that were parked for the hash. `None` if the block was refused.
     #[inline]
-    fn add_and_resolve(&mut self, hash: EngineHash, key: u64, target: CopyTarget) -> Option<u64> {
-        let added = self.add(hash, key, target)?;
-        if added.new && !self.state.parked.is_empty() {
+    fn add_and_resolve(
+        &mut self,
+        hash: EngineHash,
+        derived: DerivedKey,
+        target: CopyTarget,
+    ) -> Option<SlotId> {
+        let added = self.add(hash, derived, target)?;
+        if added.is_new && !self.state.parked.is_empty() {
             self.resolve_parked(hash);
         }
-        Some(added.key)
+        Some(added.id)
     }
 
+    /// Adds a copy. A hash that is held keeps the key that its first store gave it.
     #[inline]
-    fn add(&mut self, hash: EngineHash, key: u64, target: CopyTarget) -> Option<AddedBlock> {
-        if let Some(id) = self.state.table.find(hash.0) {
-            let held = self.state.table.key(id);
-            if held != key {
-                self.context.counters.conflicts += 1;
-                self.state.lower_trust(Trust::Suspect);
-            }
-            self.add_copy(id, target);
-            return Some(AddedBlock {
-                key: held,
-                new: false,
-            });
+    fn add(
+        &mut self,
+        hash: EngineHash,
+        derived: DerivedKey,
+        target: CopyTarget,
+    ) -> Option<AddedBlock> {
+        let Some(id) = self.state.table.find(hash.0) else {
+            let id = self.add_new(hash, derived, target)?;
+            return Some(AddedBlock { id, is_new: true });
+        };
+
+        if self.state.table.key(id) != derived.key {
+            self.context.counters.conflicts += 1;
+            self.state.lower_trust(Trust::Suspect);
         }
+        self.add_copy(id, target);
+        Some(AddedBlock { id, is_new: false })
+    }
+
+    /// Adds the first copy of a hash that is not held. `None` if the block was refused.
+    #[inline]
+    fn add_new(
+        &mut self,
+        hash: EngineHash,
+        derived: DerivedKey,
+        target: CopyTarget,
+    ) -> Option<SlotId> {
         if self.is_full() {
             self.refuse_block();
             return None;
         }
-        let id = self.state.table.insert(hash.0, key, target.space);
+
+        let block = Block {
+            hash: hash.0,
+            key: derived.key,
+        };
+        let id = self.state.table.insert(block, derived.parent, target.space);
         self.add_copy(id, target);
-        let kept = !self.state.table.release(id);
-        kept.then_some(AddedBlock { key, new: true })
+
+        let got_no_copy = self.state.table.release(id);
+        if got_no_copy { None } else { Some(id) }
     }
 
     fn add_copy(&mut self, id: SlotId, target: CopyTarget) {
@@ -282,13 +406,15 @@ impl Changes<'_, '_> {
             return;
         };
         let medium = target.medium;
-        let full = column > 0 && self.state.table.copies(id, column, medium) == 0 && self.is_full();
-        if full {
+
+        let adds_weight = column > 0 && self.state.table.copies(id, column, medium) == 0;
+        if adds_weight && self.is_full() {
             self.refuse_block();
         } else if !self.state.table.add_copy(id, column, medium) {
             self.context.counters.copies_uncounted += 1;
             self.state.lower_trust(Trust::Suspect);
         }
+
         let deltas = &mut self.context.deltas;
         self.state.update_member(id, medium, deltas);
     }
@@ -298,19 +424,20 @@ impl Changes<'_, '_> {
         let mut known = VecDeque::from([hash]);
         while let Some(hash) = known.pop_front() {
             for (id, copy) in self.state.parked.needing(hash) {
-                let Some(key) = self.key_of(&copy) else {
+                let Some(derived) = self.key_of(&copy) else {
                     continue;
                 };
                 self.state.parked.remove(id);
                 *self.context.parked_total -= 1;
+
                 let target = CopyTarget {
                     space: copy.space,
                     medium: copy.medium,
                     group: copy.group,
                     decides_alone: false,
                 };
-                let added = self.add(copy.hash, key, target);
-                if added.is_some_and(|added| added.new) {
+                let added = self.add(copy.hash, derived, target);
+                if added.is_some_and(|added| added.is_new) {
                     known.push_back(copy.hash);
                 }
             }
@@ -318,17 +445,20 @@ impl Changes<'_, '_> {
     }
 
     /// The key of a parked copy, if the hash that it needs is known.
-    fn key_of(&self, copy: &ParkedCopy) -> Option<u64> {
+    fn key_of(&self, copy: &ParkedCopy) -> Option<DerivedKey> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {
             Some(local) => {
-                let mut chain = self.chain_after(Some(copy.needs), copy.space)?;
-                Some(known.scope.key(chain.push(local)).0)
+                let mut end = self.chain_after(Some(copy.needs), copy.space)?;
+                Some(end.key_of_next(known.scope, local))
             }
             None if known.is_group => self.marker_key(copy.needs, copy.group),
             None => {
                 let id = self.state.table.find(copy.needs.0)?;
-                Some(self.state.table.key(id))
+                Some(DerivedKey {
+                    key: self.state.table.key(id),
+                    parent: None,
+                })
             }
         }
     }
@@ -343,10 +473,11 @@ impl Changes<'_, '_> {
         if self.is_full() {
             return self.refuse_block();
         }
+
         let limits = self.context.limits;
-        let full = self.state.parked.len() >= limits.parked_per_publisher
+        let is_at_limit = self.state.parked.len() >= limits.parked_per_publisher
             || *self.context.parked_total >= limits.parked;
-        if full {
+        if is_at_limit {
             self.context.counters.parked_dropped += 1;
             self.state.lower_trust(Trust::Partial);
             if self.state.parked.pop_oldest().is_none() {
@@ -354,6 +485,7 @@ impl Changes<'_, '_> {
             }
             *self.context.parked_total -= 1;
         }
+
         self.state.parked.push(ParkedCopy {
             hash,
             needs,
@@ -366,7 +498,7 @@ impl Changes<'_, '_> {
     }
 
     /// How many more blocks the limits allow.
-    fn room(&self) -> usize {
+    fn free_capacity(&self) -> usize {
         let limits = self.context.limits;
         let left = limits.blocks.saturating_sub(self.context.blocks_elsewhere);
         let allowed = left.min(limits.blocks_per_publisher);
@@ -374,7 +506,7 @@ impl Changes<'_, '_> {
     }
 
     fn is_full(&self) -> bool {
-        self.room() == 0
+        self.free_capacity() == 0
     }
 
     fn refuse_block(&mut self) {

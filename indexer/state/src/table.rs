@@ -1,89 +1,79 @@
 //! The blocks of one publisher: engine hash, key, and counts of copies.
 //!
+//! Engines store and evict chains, so the table keeps blocks in *runs*, in chain order.
+//!
 //! ```text
-//!  by_hash: hash ─┐              slots: [hash|key|meta] [hash|key|meta] ...
-//!                 ├─▶ slot index ──▶ 24 bytes each, reused through a free list
-//!  by_key:  key ──┘
-//!  shared:  key ──▶ counts, for the keys that more than one hash has
+//!  index (only the live state)      list (copied at the first      blocks (shared with snapshots,
+//!                                   change after a snapshot)       16 bytes each)
+//!  by_hash: every block ─┐
+//!                        ├─▶ run ─▶ masks: live, members, … ─────▶ [hash|key] [hash|key] …
+//!  by_key:  heads only ──┘
 //! ```
 //!
-//! Several engine hashes may have one key: extras that the engine hashes but does not publish,
-//! or an adapter loaded again. The membership must last as long as the last of them. Counting
-//! that for every key would cost another 16 bytes per block. So `by_key` only finds the *first*
-//! hash of a key. When a second one comes, the key moves to `shared`, which counts, and stays
-//! there until no hash has it.
+//! A removal clears bits and never splits a run. A run that is half empty is packed.
+//!
+//! Where a block lies depends on the table's history, and a restored table has another layout than
+//! the one that was saved. So no delta and no image may depend on the order of [`Table::ids`].
 
-mod runs;
-
-mod slot_meta;
+mod index;
+mod run;
+mod run_list;
+mod stretches;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 
-use hashbrown::HashMap;
 use proto_model::{BlockKey, Medium};
 
-pub(crate) use self::runs::{NewBlock, RUN};
-use self::slot_meta::SlotMeta;
-pub(crate) use self::slot_meta::{COPIES_MAX, GROUPS_MAX};
-use crate::slot_index::{SlotIndex, mix};
+pub(crate) use self::index::TableIndex;
+pub(crate) use self::run::Block;
+use self::run::{Run, has, positions, set};
+pub(crate) use self::run_list::SlotId;
+use self::run_list::{RunList, RunNumber, SHORT_STRETCH, position_of, run_of, slot_id};
+pub(crate) use self::stretches::{PREFETCHED_BLOCKS, Stretch};
 
-/// Ends the free list.
-const NONE: u32 = u32::MAX;
+/// Most copies of one block on one medium in one group that are counted.
+pub(crate) const COPIES_MAX: u16 = 2047;
 
-/// Names a slot until it is freed.
-pub(crate) type SlotId = u32;
+/// Most prefix-complete groups of one publisher. Each has a *column* for its copies.
+pub(crate) const GROUPS_MAX: usize = 8;
 
-#[derive(Debug, Clone, Copy)]
-struct Slot {
-    /// The engine hash, or the next free slot.
-    hash: u64,
-    key: u64,
-    meta: SlotMeta,
-}
-
-/// How many hashes have a key, and how many of them are members per medium.
-#[derive(Debug, Clone, Copy, Default)]
-struct SharedKey {
-    slots: u32,
-    present: [u32; Medium::ALL.len()],
-}
-
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
-    slots: Vec<Slot>,
-    free: u32,
-    by_hash: SlotIndex,
-    by_key: SlotIndex,
-    shared: HashMap<u64, SharedKey, Mixing>,
-    /// Copies of groups other than the first: (slot, group, medium) -> count.
-    side: HashMap<u64, u32, Mixing>,
+    runs: RunList,
+    /// Empty between [`Self::take_index`] and [`Self::put_index`]. The table can then be read, but
+    /// neither searched nor changed.
+    index: TableIndex,
+    /// Triples of block, medium and column other than the first that have copies.
+    counts_in_other_columns: usize,
     members: [u64; Medium::ALL.len()],
     copies: [u64; Medium::ALL.len()],
 }
 
-impl Default for Table {
-    fn default() -> Self {
-        Self {
-            slots: Vec::new(),
-            free: NONE,
-            by_hash: SlotIndex::default(),
-            by_key: SlotIndex::default(),
-            shared: HashMap::default(),
-            side: HashMap::default(),
-            members: [0; Medium::ALL.len()],
-            copies: [0; Medium::ALL.len()],
-        }
-    }
-}
-
 impl Table {
-    pub(crate) fn len(&self) -> usize {
-        self.by_hash.len()
+    pub(crate) fn take_index(&mut self) -> TableIndex {
+        std::mem::take(&mut self.index)
     }
 
-    /// Slots plus side counts: what the limit on blocks bounds.
+    /// Takes the index back, or builds it if there is none.
+    pub(crate) fn put_index(&mut self, index: Option<TableIndex>) {
+        self.index = index.unwrap_or_else(|| TableIndex::of(&self.runs));
+    }
+
+    /// Sizes the index for blocks that are about to be inserted without their parents.
+    pub(crate) fn reserve_heads(&mut self, blocks: usize) {
+        self.index.reserve_hashes(&self.runs, blocks);
+        self.index.reserve_heads(&self.runs, blocks);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.runs.blocks
+    }
+
+    /// What the limit on blocks bounds: a block counts once more for each further group.
     pub(crate) fn weight(&self) -> usize {
-        self.by_hash.len() + self.side.len()
+        self.len() + self.counts_in_other_columns
     }
 
     /// Keys that are members on `medium`.
@@ -102,246 +92,343 @@ impl Table {
             .any(|other| *other != medium && self.copies[*other as usize] > 0)
     }
 
+    /// Without the index. Linear in the number of runs.
     pub(crate) fn bytes(&self) -> usize {
-        self.slots.capacity() * size_of::<Slot>()
-            + self.by_hash.bytes()
-            + self.by_key.bytes()
-            + self.shared.allocation_size()
-            + self.side.allocation_size()
+        self.runs.bytes()
     }
 
     #[inline]
     pub(crate) fn find(&self, hash: u64) -> Option<SlotId> {
-        let matches = |id| self.slots[id as usize].hash == hash;
-        self.by_hash.find(hash, matches)
+        self.index.by_hash.find(hash, |id| self.hash(id) == hash)
     }
 
+    #[inline]
     pub(crate) fn hash(&self, id: SlotId) -> u64 {
-        self.slots[id as usize].hash
+        self.runs.block(id).hash
     }
 
+    #[inline]
     pub(crate) fn key(&self, id: SlotId) -> u64 {
-        self.slots[id as usize].key
+        self.runs.block(id).key
     }
 
     /// The index of the key space that the block was stored in.
+    #[inline]
     pub(crate) fn space(&self, id: SlotId) -> u16 {
-        self.slots[id as usize].meta.space()
+        self.runs[run_of(id)].space
     }
 
-    pub(crate) fn is_member(&self, id: SlotId, medium: Medium) -> bool {
-        self.slots[id as usize].meta.member(medium)
-    }
-
-    /// Every slot in use, in arbitrary order.
+    /// Every block, run by run.
     pub(crate) fn ids(&self) -> impl Iterator<Item = SlotId> + '_ {
-        (0..)
-            .zip(&self.slots)
-            .filter(|(_, slot)| slot.meta != SlotMeta::FREE)
-            .map(|(id, _)| id)
+        self.runs.ids(|run| run.live)
     }
 
     /// The keys that are members on `medium`, each once. Most keys follow their parent's.
     pub(crate) fn member_keys(&self, medium: Medium) -> Vec<BlockKey> {
-        let mut keys = Vec::new();
+        let mut keys = Vec::with_capacity(self.members(medium) as usize);
         let mut shared_keys = BTreeSet::new();
-        for id in self.ids().filter(|id| self.is_member(*id, medium)) {
-            let slot = self.slots[id as usize];
-            if !slot.meta.shared() || shared_keys.insert(slot.key) {
-                keys.push(BlockKey(slot.key));
+
+        for (_, run) in self.runs.iter() {
+            for position in positions(run.media[medium as usize].members) {
+                let key = run.block(position).key;
+                if !has(run.shared, position) || shared_keys.insert(key) {
+                    keys.push(BlockKey(key));
+                }
             }
         }
         keys
     }
 
-    /// Adds a block that is not in the table. It must be given a copy next, or
-    /// be released.
+    /// Adds a block that is not in the table. It must be given a copy next, or be released.
+    ///
+    /// `parent` is the block from whose key this key was chained. It may be left out only if no
+    /// block with the same key can have been inserted with its parent: the module `index` says why.
     #[inline]
-    pub(crate) fn insert(&mut self, hash: u64, key: u64, space: u16) -> SlotId {
-        let id = self.take_slot(Slot {
-            hash,
-            key,
-            meta: SlotMeta::new(space),
-        });
-        let hash_of = |id| self.slots[id as usize].hash;
-        self.by_hash.insert(hash, id, hash_of);
-        self.link_key(id, key);
+    pub(crate) fn insert(&mut self, block: Block, parent: Option<SlotId>, space: u16) -> SlotId {
+        let is_shared = self.index.is_shared(block.key) || self.share_with_twin(block.key, parent);
+
+        self.index.reserve_hashes(&self.runs, 1);
+        let number = self.runs.run_for(parent, space, 1);
+        let run = &mut self.runs[number];
+        let id = slot_id(number, run.end());
+        run.append(&[block], 0);
+        self.runs.blocks += 1;
+
+        let by_hash = &mut self.index.by_hash;
+        by_hash.put(by_hash.probe(block.hash), id);
+        if is_shared {
+            self.make_shared(id);
+        } else {
+            self.link_or_make_head(id, parent);
+        }
         id
     }
 
-    /// Frees the slot if no copy is left, and returns whether it did.
+    /// Removes the block if no copy is left, and returns whether it did. No other block moves.
+    #[inline]
     pub(crate) fn release(&mut self, id: SlotId) -> bool {
-        let slot = self.slots[id as usize];
-        if slot.meta == SlotMeta::FREE || !slot.meta.has_no_copies() {
+        let number = run_of(id);
+        let position = position_of(id);
+        let run = &self.runs[number];
+        if !has(run.live & !run.with_copies(), position) {
             return false;
         }
-        self.free_slot(id, slot);
+
+        let block = run.block(position);
+        self.index.by_hash.remove(block.hash, id);
+        if has(run.shared, position) {
+            self.index.remove_shared(block.key);
+        }
+
+        self.vacate(number, 1 << position);
+        self.free_if_empty(number);
         true
     }
 
-    /// Copies of the block on `medium` in the group at index `group`.
-    pub(crate) fn copies(&self, id: SlotId, group: usize, medium: Medium) -> u32 {
-        if group == 0 {
-            return self.slots[id as usize].meta.copies(medium);
+    /// [`Self::release`], and then closes the holes that releases have left. Other blocks may move.
+    #[inline]
+    pub(crate) fn release_and_tidy(&mut self, id: SlotId) {
+        if self.release(id) && self.runs[run_of(id)].live != 0 {
+            self.tidy_run(run_of(id));
         }
-        self.side
-            .get(&side_key(id, group, medium))
-            .copied()
-            .unwrap_or(0)
+    }
+
+    /// Removes every block without a copy. Other blocks may move.
+    pub(crate) fn release_all(&mut self) {
+        let unused: Vec<SlotId> = self.runs.ids(|run| run.live & !run.with_copies()).collect();
+        for id in &unused {
+            self.release(*id);
+        }
+
+        for ids in unused.chunk_by(|one, next| run_of(*one) == run_of(*next)) {
+            let number = run_of(ids[0]);
+            if self.runs[number].live != 0 {
+                self.tidy_run(number);
+            }
+        }
+    }
+
+    /// A table with the copies on `medium` in the first `columns` columns, and without members.
+    pub(crate) fn with_copies_on(&self, medium: Medium, columns: usize) -> Self {
+        let mut table = Self::default();
+        let mut previous = None;
+
+        for id in self.ids() {
+            let predecessor = previous.take();
+            if (0..columns).all(|column| self.copies(id, column, medium) == 0) {
+                continue;
+            }
+
+            let is_linked = has(self.runs[run_of(id)].linked(), position_of(id));
+            let parent = if is_linked { predecessor } else { None };
+            let new_id = table.insert(self.runs.block(id), parent, self.space(id));
+            for column in 0..columns {
+                table.set_copies(new_id, column, medium, self.copies(id, column, medium));
+            }
+            previous = Some(new_id);
+        }
+        table
+    }
+
+    #[inline]
+    pub(crate) fn copies(&self, id: SlotId, column: usize, medium: Medium) -> u16 {
+        self.runs[run_of(id)].copies(position_of(id), column, medium)
     }
 
     /// Counts one more copy; false if the count is at its maximum.
-    pub(crate) fn add_copy(&mut self, id: SlotId, group: usize, medium: Medium) -> bool {
-        let held = self.copies(id, group, medium);
+    #[inline]
+    pub(crate) fn add_copy(&mut self, id: SlotId, column: usize, medium: Medium) -> bool {
+        let held = self.copies(id, column, medium);
         if held < COPIES_MAX {
-            self.set_copies(id, group, medium, held + 1);
+            self.set_copies(id, column, medium, held + 1);
         }
         held < COPIES_MAX
     }
 
     /// Takes one copy away; false if there is none.
-    pub(crate) fn take_copy(&mut self, id: SlotId, group: usize, medium: Medium) -> bool {
-        let held = self.copies(id, group, medium);
+    #[inline]
+    pub(crate) fn take_copy(&mut self, id: SlotId, column: usize, medium: Medium) -> bool {
+        let held = self.copies(id, column, medium);
         if held > 0 {
-            self.set_copies(id, group, medium, held - 1);
+            self.set_copies(id, column, medium, held - 1);
         }
         held > 0
     }
 
-    pub(crate) fn set_copies(&mut self, id: SlotId, group: usize, medium: Medium, count: u32) {
-        let held = self.copies(id, group, medium);
+    #[inline]
+    pub(crate) fn set_copies(&mut self, id: SlotId, column: usize, medium: Medium, count: u16) {
+        let held = self.copies(id, column, medium);
+        self.runs[run_of(id)].set_copies(position_of(id), column, medium, count);
+
         let total = &mut self.copies[medium as usize];
         *total = *total - u64::from(held) + u64::from(count);
-        let meta = &mut self.slots[id as usize].meta;
-        if group == 0 {
-            meta.set_copies(medium, count);
-            return;
-        }
-        let key = side_key(id, group, medium);
-        if count == 0 {
-            if self.side.remove(&key).is_some() {
-                meta.add_side(-1);
-            }
-        } else if self.side.insert(key, count).is_none() {
-            meta.add_side(1);
+
+        if column > 0 && held == 0 && count > 0 {
+            self.counts_in_other_columns += 1;
+        } else if column > 0 && held > 0 && count == 0 {
+            self.counts_in_other_columns -= 1;
         }
     }
 
-    /// Makes the block a member on `medium`, or not. True if that changed
-    /// whether the *key* is one.
-    pub(crate) fn set_member(&mut self, id: SlotId, medium: Medium, member: bool) -> bool {
-        let slot = &mut self.slots[id as usize];
-        if slot.meta.member(medium) == member {
+    /// Makes the block a member on `medium`, or not. True if that changed whether the *key* is one.
+    #[inline]
+    pub(crate) fn set_member(&mut self, id: SlotId, medium: Medium, is_member: bool) -> bool {
+        let run = &mut self.runs[run_of(id)];
+        let position = position_of(id);
+        let members = &mut run.media[medium as usize].members;
+        if has(*members, position) == is_member {
             return false;
         }
-        slot.meta.set_member(medium, member);
-        let mut changed = true;
-        if slot.meta.shared()
-            && let Some(shared) = self.shared.get_mut(&slot.key)
-        {
-            let present = &mut shared.present[medium as usize];
-            let before = *present;
-            *present = if member { before + 1 } else { before - 1 };
-            changed = (before == 0) != (*present == 0);
-        }
-        if changed {
-            let count = &mut self.members[medium as usize];
-            *count = if member { *count + 1 } else { *count - 1 };
-        }
-        changed
-    }
+        set(members, position, is_member);
 
-    #[inline]
-    fn take_slot(&mut self, slot: Slot) -> SlotId {
-        if self.free != NONE {
-            let id = self.free;
-            // A free slot's hash was written from a slot number.
-            #[expect(clippy::cast_possible_truncation, reason = "written from a u32")]
-            let next = self.slots[id as usize].hash as u32;
-            self.free = next;
-            self.slots[id as usize] = slot;
-            return id;
-        }
-        if self.slots.len() == self.slots.capacity() {
-            // An eighth at a time: doubling would waste half of a large table.
-            self.slots.reserve_exact(self.slots.len() / 8 + 16);
-        }
-        let id = u32::try_from(self.slots.len()).unwrap_or(NONE);
-        self.slots.push(slot);
-        id
-    }
-
-    #[inline]
-    fn free_slot(&mut self, id: SlotId, slot: Slot) {
-        self.by_hash.remove(self.by_hash.probe(slot.hash), id);
-        if !slot.meta.shared() {
-            self.by_key.remove(self.by_key.probe(slot.key), id);
-        } else if let Some(shared) = self.shared.get_mut(&slot.key) {
-            shared.slots -= 1;
-            if shared.slots == 0 {
-                self.shared.remove(&slot.key);
+        if has(run.shared, position) {
+            let key = run.block(position).key;
+            if !self.index.count_shared_member(key, medium, is_member) {
+                return false;
             }
         }
-        self.return_slot(id);
-    }
 
-    #[inline]
-    fn return_slot(&mut self, id: SlotId) {
-        self.slots[id as usize] = Slot {
-            hash: u64::from(self.free),
-            key: 0,
-            meta: SlotMeta::FREE,
-        };
-        self.free = id;
-    }
-
-    #[inline]
-    fn link_key(&mut self, id: SlotId, key: u64) {
-        let key_of = |id| self.slots[id as usize].key;
-        match self.by_key.find(key, |other| key_of(other) == key) {
-            None if !self.shared.contains_key(&key) => self.by_key.insert(key, id, key_of),
-            first => self.share_key(id, key, first),
+        if is_member {
+            self.members[medium as usize] += 1;
+        } else {
+            self.members[medium as usize] -= 1;
         }
+        true
     }
 
-    /// `first` is the slot that has had the key alone.
+    /// The linked block behind `parent`, if it has this key.
+    #[inline]
+    fn linked_child(&self, parent: Option<SlotId>, key: u64) -> Option<SlotId> {
+        let child = parent? + 1;
+        let is_linked = has(self.runs[run_of(child)].linked(), position_of(child));
+        (is_linked && self.key(child) == key).then_some(child)
+    }
+
+    /// If a block has had this key alone, makes the key shared and returns true.
+    #[inline]
+    fn share_with_twin(&mut self, key: u64, parent: Option<SlotId>) -> bool {
+        let twin = self
+            .linked_child(parent, key)
+            .or_else(|| self.index.find_head(&self.runs, key));
+        if let Some(twin) = twin {
+            self.make_shared(twin);
+        }
+        twin.is_some()
+    }
+
     #[cold]
-    fn share_key(&mut self, id: SlotId, key: u64, first: Option<SlotId>) {
-        let shared = self.shared.entry(key).or_default();
-        if let Some(first) = first {
-            self.by_key.remove(self.by_key.probe(key), first);
-            let meta = &mut self.slots[first as usize].meta;
-            meta.set_shared();
-            shared.slots = 1;
-            shared.present = Medium::ALL.map(|medium| u32::from(meta.member(medium)));
+    fn make_shared(&mut self, id: SlotId) {
+        let run = &mut self.runs[run_of(id)];
+        let position = position_of(id);
+        if has(run.heads, position) {
+            self.index.by_key.remove(run.block(position).key, id);
         }
-        shared.slots += 1;
-        self.slots[id as usize].meta.set_shared();
-    }
-}
+        set(&mut run.heads, position, false);
+        set(&mut run.shared, position, true);
+        let has_linked_child = has(run.linked(), position + 1);
 
-fn side_key(id: SlotId, group: usize, medium: Medium) -> u64 {
-    u64::from(id) << 8 | (group as u64) << 2 | medium as u64
-}
+        self.index.add_shared(&self.runs, id);
 
-/// Hashes one u64 with [`mix`].
-type Mixing = std::hash::BuildHasherDefault<MixHasher>;
-
-#[derive(Debug, Default)]
-struct MixHasher(u64);
-
-impl std::hash::Hasher for MixHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = mix(self.0 ^ u64::from(*byte));
+        // The child's twin may come as the child of another block with this key.
+        if has_linked_child {
+            self.make_head(id + 1);
         }
     }
 
-    fn write_u64(&mut self, value: u64) {
-        self.0 = mix(self.0 ^ value);
+    /// A new block is linked as it is, if it lies right behind a parent with a key of its own.
+    #[inline]
+    fn link_or_make_head(&mut self, id: SlotId, parent: Option<SlotId>) {
+        let is_linked = parent.is_some_and(|parent| {
+            parent + 1 == id && !has(self.runs[run_of(parent)].shared, position_of(parent))
+        });
+        if !is_linked {
+            self.make_head(id);
+        }
+    }
+
+    #[inline]
+    fn make_head(&mut self, id: SlotId) {
+        self.index.reserve_heads(&self.runs, 1);
+        set(&mut self.runs[run_of(id)].heads, position_of(id), true);
+
+        let probe = self.index.by_key.probe(self.key(id));
+        self.index.by_key.put(probe, id);
+    }
+
+    /// Drops blocks without copies from a run. Their hashes have left the index already.
+    #[inline]
+    fn vacate(&mut self, number: RunNumber, blocks: u64) {
+        let run = &mut self.runs[number];
+        for position in positions(run.heads & blocks) {
+            let key = run.block(position).key;
+            self.index.by_key.remove(key, slot_id(number, position));
+        }
+        run.live &= !blocks;
+        run.heads &= !blocks;
+        run.shared &= !blocks;
+
+        let orphans = run.linked() & blocks << 1;
+        for position in positions(orphans) {
+            self.make_head(slot_id(number, position));
+        }
+        self.runs.blocks -= blocks.count_ones() as usize;
+    }
+
+    #[inline]
+    fn free_if_empty(&mut self, number: RunNumber) {
+        if self.runs[number].live == 0 {
+            self.runs.free(number);
+        }
+    }
+
+    /// After removals: frees the run, moves its last few blocks to a mixed run, or packs it.
+    #[inline]
+    fn tidy_run(&mut self, number: RunNumber) {
+        let run = &self.runs[number];
+        let space = run.space;
+        let length = run.len();
+
+        if length == 0 {
+            self.runs.free(number);
+        } else if length < SHORT_STRETCH
+            && self.runs.has_too_many_runs()
+            && !self.runs.is_open_mixed_run(number)
+        {
+            let mixed = self.runs.mixed_run(space, length);
+            let old = self.runs.free(number);
+            self.move_blocks(&old, number, mixed);
+        } else if run.is_half_empty() {
+            let old = std::mem::take(&mut self.runs[number]);
+            self.runs[number].space = space;
+            self.move_blocks(&old, number, number);
+        }
+    }
+
+    /// Appends the blocks of `old`, which was run `from`, to run `to`. Linked blocks stay behind
+    /// their parents.
+    fn move_blocks(&mut self, old: &Run, from: RunNumber, to: RunNumber) {
+        let start = self.runs[to].end();
+        self.runs[to].append_run(old);
+
+        let moves = (start..)
+            .zip(positions(old.live))
+            .filter(|(position, old_position)| from != to || position != old_position);
+        for (_, old_position) in moves.clone() {
+            let block = old.block(old_position);
+            self.index.by_hash.prefetch(block.hash);
+            if has(old.heads, old_position) {
+                self.index.by_key.prefetch(block.key);
+            }
+        }
+
+        for (position, old_position) in moves {
+            let block = old.block(old_position);
+            let old_id = slot_id(from, old_position);
+            let new_id = slot_id(to, position);
+            self.index.by_hash.relocate(block.hash, old_id, new_id);
+            if has(old.heads, old_position) {
+                self.index.by_key.relocate(block.key, old_id, new_id);
+            }
+        }
     }
 }

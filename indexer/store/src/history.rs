@@ -117,8 +117,22 @@ impl History {
         drop(old);
     }
 
-    /// The current state and its revision. Copies a pointer per publisher;
-    /// tables are copied only when they change while the copy is held.
+    /// Continues with the same state at another revision. Watchers at other revisions have lagged.
+    pub fn continue_at(&self, revision: Revision) {
+        let pinned = {
+            let state = self.shared.state.lock();
+            let mut core = self.shared.core.lock();
+            core.restart(&state, revision);
+            core.pinned.take()
+        };
+        self.shared.changed.send_replace(());
+
+        // Freeing a large snapshot takes time, so do it outside the lock.
+        drop(pinned);
+    }
+
+    /// A snapshot of the state, and its revision. It takes a pointer per publisher at first, and
+    /// then costs what changes while it is held.
     #[must_use]
     pub fn state(&self) -> (Revision, State) {
         let state = self.shared.state.lock();

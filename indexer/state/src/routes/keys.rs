@@ -15,7 +15,7 @@ use std::collections::btree_map::Entry;
 use proto_model::BlockKey;
 use smallvec::SmallVec;
 
-use crate::slot_index::SlotIndex;
+use crate::slot_index::SparseIndex;
 
 /// The null slot number.
 const NONE: u32 = u32::MAX;
@@ -45,7 +45,7 @@ struct RouteSlot {
 #[derive(Debug, Clone)]
 pub(crate) struct RouteKeys {
     slots: Vec<RouteSlot>,
-    by_key: SlotIndex,
+    by_key: SparseIndex,
     /// Keys of one route have one expiry, so there are few times.
     due: BTreeMap<u64, SmallVec<[u32; 4]>>,
     /// Uses so far.
@@ -62,7 +62,7 @@ impl Default for RouteKeys {
     fn default() -> Self {
         Self {
             slots: Vec::new(),
-            by_key: SlotIndex::default(),
+            by_key: SparseIndex::default(),
             due: BTreeMap::new(),
             uses: 0,
             oldest: NONE,
@@ -255,7 +255,7 @@ impl RouteKeys {
         let key = self.slots[at as usize].key;
         self.unlink(at);
         self.unschedule(at);
-        self.by_key.remove(self.by_key.probe(key), at);
+        self.by_key.remove(key, at);
         self.slots[at as usize].newer = self.free;
         (self.free, self.expected) = (at, NONE);
         if self.by_key.len() == 0 {

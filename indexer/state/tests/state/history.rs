@@ -162,7 +162,7 @@ fn command(step: &Step, model: &Naive, clock: &mut u64) -> Option<Command> {
     })
 }
 
-fn reload(state: &State, limits: StateLimits) -> State {
+pub(crate) fn reload(state: &State, limits: StateLimits) -> State {
     let mut restorer = Restorer::new(limits);
     for piece in state.image() {
         let bytes = postcard::to_stdvec(&piece).expect("encodes");
@@ -173,7 +173,7 @@ fn reload(state: &State, limits: StateLimits) -> State {
     restorer.finish().expect("complete")
 }
 
-fn compare(state: &State, replica: &Replica, model: &Naive) {
+pub(crate) fn compare(state: &State, replica: &Replica, model: &Naive) {
     let known: Vec<_> = state.publishers().cloned().collect();
     let expected: Vec<_> = model.publishers.keys().cloned().collect();
     assert_eq!(known, expected);

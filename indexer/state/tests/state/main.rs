@@ -1,6 +1,7 @@
 //! The state against its rules, a naive model, and a simulated fleet.
 
 mod bounds;
+mod chains;
 mod changes;
 mod configure;
 mod history;
@@ -11,5 +12,6 @@ mod order;
 mod routes;
 mod shares;
 mod simulation;
+mod snapshots;
 mod support;
 mod view;

@@ -74,8 +74,7 @@ impl StreamPosition {
                 self.epoch = Some(entry.revision.0.to_string());
                 if let Replica::Served(history) = &self.replica {
                     // The state is unchanged, but continues at the epoch's revision.
-                    let (_, state) = history.state();
-                    history.replace(state, entry.revision);
+                    history.continue_at(entry.revision);
                 }
             }
             EntryPayload::Batch { .. } | EntryPayload::Epoch { .. } => {

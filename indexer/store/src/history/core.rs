@@ -21,8 +21,9 @@ const GAVE_WAY_MS: u64 = 600_000;
 
 /// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
 /// reader that is faster than the changes reads a snapshot, the changes are smaller than it: 8
-/// bytes a key. In memory, small deltas take up to four times their size on the wire.
-const HELD_BYTES_PER_KEY: u64 = 32;
+/// bytes a key. Twice that is allowed, because small deltas take more memory than bytes on the wire.
+/// It is also what a reader that hangs can cost, besides the blocks that its snapshot keeps.
+const HELD_BYTES_PER_KEY: u64 = 16;
 
 /// The same for each publisher's names, spaces and status.
 const HELD_BYTES_PER_PUBLISHER: u64 = 1024;

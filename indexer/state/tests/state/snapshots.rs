@@ -1,0 +1,113 @@
+//! Long chains against the naive model, and the snapshots that are taken on the way.
+
+use indexer_state::{State, StateLimits};
+use proto_model::*;
+
+use crate::chains::ChainEngine;
+use crate::history::{compare, reload};
+use crate::naive::Naive;
+use crate::support::*;
+
+/// The seeds cover every number of media and groups, and every length of stretches.
+#[test]
+fn long_chains_give_what_the_naive_model_gives() {
+    for seed in 0..12 {
+        let mut engine = ChainEngine::new(seed, 8);
+        let mut state = State::new(StateLimits::default());
+        let mut model = Naive::default();
+        let mut replica = Replica::default();
+
+        for step in 0..60 {
+            let command = engine.next_command(0);
+            let mut deltas = Vec::new();
+            assert_eq!(state.apply(&command, &mut deltas), model.apply(&command));
+            for delta in &deltas {
+                replica.apply(delta);
+            }
+            if step % 10 == 9 {
+                compare(&state, &replica, &model);
+            }
+        }
+
+        let view: Vec<Delta> = state.view().collect();
+        assert_eq!(Replica::of(&view).keys, replica.keys, "seed {seed}");
+    }
+}
+
+/// A restored table has another layout, and a clone has to build its index.
+#[test]
+fn restored_and_cloned_states_give_the_deltas_of_the_original() {
+    for seed in 0..12 {
+        let mut engine = ChainEngine::new(seed, 200);
+        let mut state = State::new(StateLimits::default());
+        let mut copies = Vec::new();
+
+        for step in 0..400 {
+            if step % 100 == 50 {
+                copies = vec![state.clone(), reload(&state, StateLimits::default())];
+            }
+
+            let command = engine.next_command(0);
+            let mut deltas = Vec::new();
+            state.apply(&command, &mut deltas);
+            for copy in &mut copies {
+                let mut deltas_of_copy = Vec::new();
+                copy.apply(&command, &mut deltas_of_copy);
+                assert_eq!(deltas_of_copy, deltas, "seed {seed}, step {step}");
+            }
+        }
+
+        for copy in &copies {
+            assert!(copy.image().eq(state.image()), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_held_snapshot_never_changes() {
+    for seed in 0..12 {
+        let mut engine = ChainEngine::new(seed, 20);
+        let mut state = State::new(StateLimits::default());
+        let mut snapshots = Vec::new();
+
+        for step in 0..200 {
+            state.apply(&engine.next_command(0), &mut Vec::new());
+            if step % 20 == 0 {
+                let image: Vec<_> = state.image().collect();
+                let view: Vec<_> = state.view().collect();
+                snapshots.push((state.clone(), image, view));
+            }
+        }
+
+        for (snapshot, image, view) in snapshots {
+            assert!(snapshot.image().eq(image), "seed {seed}");
+            assert!(snapshot.view().eq(view), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_and_the_change_after_it_copy_little() {
+    const BLOCKS: u64 = 50_000;
+    let blocks: Vec<_> = (0..BLOCKS).map(|number| (number, number)).collect();
+    let mut state = State::new(StateLimits::default());
+    let fill = message(0, 1, vec![stored(None, &blocks)]);
+    state.apply(&events(0, vec![fill]), &mut Vec::new());
+
+    let mut snapshot = None;
+    let taken = allocation_counter::measure(|| snapshot = Some(state.clone()));
+    assert!(taken.bytes_total < 4096, "{taken:?}");
+
+    let mut bytes_of_change = |sequence: u64| {
+        let last = BLOCKS + sequence - 2;
+        let changes = vec![stored(Some(last), &[(last + 1, 1)]), removed(&[sequence])];
+        let command = events(0, vec![message(sequence, 1 + sequence, changes)]);
+        let apply = || assert_eq!(state.apply(&command, &mut Vec::new()).applied, 1);
+        allocation_counter::measure(apply).bytes_total
+    };
+
+    // The first change copies the list of runs, but neither their blocks nor the index.
+    assert!(bytes_of_change(1) < 3 * BLOCKS);
+    assert!(bytes_of_change(2) < 4096);
+    assert_eq!(snapshot.map(|held| held.stats().blocks), Some(BLOCKS));
+}
