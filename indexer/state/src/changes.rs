@@ -120,6 +120,7 @@ impl<'a, 'c> Changes<'a, 'c> {
             Some(_) => hash,
             None => marker_hash(group, hash),
         };
+
         if let Some(id) = self.state.table.find(hash.0)
             && let Some(column) = self.state.column(id, group)
             && self.state.table.take_copy(id, column, medium)
@@ -140,6 +141,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         if !self.state.table.has_copies_off(medium) {
             return self.state.empty_table(self.context);
         }
+
         let columns = self.state.groups.columns();
         let slots: Vec<_> = self.state.table.ids().collect();
         for id in slots {
@@ -155,6 +157,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         let Some(column) = self.state.groups.exclude(group) else {
             return;
         };
+
         // The last group takes the excluded one's column.
         let last = self.state.groups.list().len();
         let slots = self.state.table.ids();
@@ -162,9 +165,10 @@ impl<'a, 'c> Changes<'a, 'c> {
         for id in blocks {
             let table = &mut self.state.table;
             for medium in Medium::ALL {
-                let moved = match column == last {
-                    true => 0,
-                    false => table.copies(id, last, medium),
+                let moved = if column == last {
+                    0
+                } else {
+                    table.copies(id, last, medium)
                 };
                 table.set_copies(id, column, medium, moved);
                 table.set_copies(id, last, medium, 0);
@@ -177,18 +181,19 @@ impl<'a, 'c> Changes<'a, 'c> {
         *self.context.parked_total -= self.state.parked.drop_where(dropped);
     }
 
-    /// The publisher's index of the command's space `at`, announced if it is new.
-    pub(crate) fn space(&mut self, at: u16) -> Option<u16> {
-        let at = usize::from(at);
-        if let Some(index) = *self.indexes.get(at)? {
+    /// The publisher's index of one of the command's spaces, which is announced if it is new.
+    pub(crate) fn space(&mut self, index_in_command: u16) -> Option<u16> {
+        let index_in_command = usize::from(index_in_command);
+        if let Some(index) = *self.indexes.get(index_in_command)? {
             return Some(index);
         }
-        let space = &self.spaces[at];
+
+        let space = &self.spaces[index_in_command];
         let index = match self.state.space_index(space) {
             Some(index) => index,
             None => self.announce(space)?,
         };
-        self.indexes[at] = Some(index);
+        self.indexes[index_in_command] = Some(index);
         Some(index)
     }
 
@@ -202,6 +207,7 @@ impl<'a, 'c> Changes<'a, 'c> {
             // An earlier writer did not record the blocks of excluded groups.
             self.state.lower_trust(Trust::Partial);
         }
+
         self.state.spaces.push(KnownSpace::new(space));
         self.context.deltas.push(Delta::Space(SpaceAnnounced {
             publisher: self.context.publisher.clone(),

@@ -34,18 +34,21 @@ impl State {
         if self.configuration() == Some(new) {
             return;
         }
+
         let mut fingerprint = Fingerprint {
             history: new.history,
             hash: self.fingerprint.map_or(0, |before| before.hash),
         };
         let next_holder = self.holders.next.into();
         fingerprint.add_words([new.history.0, rules.0.into(), new.blocks, next_holder]);
+
         // Copies may have diverged before there was a hash.
         for (publisher, state) in &self.publishers {
             fingerprint.add(&Delta::Status(state.status(publisher)));
             let members = Medium::ALL.map(|medium| state.table.members(medium));
             fingerprint.add_words(members.into_iter().chain([state.holder.0.into()]));
         }
+
         self.adopt(new, fingerprint.hash);
     }
 

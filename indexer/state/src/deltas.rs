@@ -24,12 +24,13 @@ impl HolderNumbers {
 pub(crate) struct DeltaWriter<'a> {
     out: &'a mut Vec<Delta>,
     holder: Holder,
-    run: Option<KeyRun>,
+    pending: Option<PendingKeys>,
     reserved: usize,
 }
 
-struct KeyRun {
-    stored: bool,
+/// The keys of the next delta.
+struct PendingKeys {
+    is_stored: bool,
     medium: Medium,
     keys: Vec<BlockKey>,
 }
@@ -39,7 +40,7 @@ impl<'a> DeltaWriter<'a> {
         Self {
             out,
             holder,
-            run: None,
+            pending: None,
             reserved: 0,
         }
     }
@@ -70,49 +71,50 @@ impl<'a> DeltaWriter<'a> {
     }
 
     pub(crate) fn flush(&mut self) {
-        let Some(KeyRun {
-            stored,
-            medium,
-            mut keys,
-        }) = self.run.take()
-        else {
+        let Some(mut pending) = self.pending.take() else {
             return;
         };
+
         // Histories keep deltas and account only for their keys, not for spare capacity.
-        keys.shrink_to(keys.len() * 2);
+        pending.keys.shrink_to(pending.keys.len() * 2);
+
         let holder = self.holder;
-        self.out.push(match stored {
-            true => Delta::Stored {
+        let PendingKeys { medium, keys, .. } = pending;
+        let delta = if pending.is_stored {
+            Delta::Stored {
                 holder,
                 medium,
                 keys,
-            },
-            false => Delta::Removed {
+            }
+        } else {
+            Delta::Removed {
                 holder,
                 medium,
                 keys,
-            },
-        });
+            }
+        };
+        self.out.push(delta);
     }
 
     #[inline]
-    fn key(&mut self, stored: bool, medium: Medium, key: u64) {
-        if let Some(run) = &mut self.run
-            && run.stored == stored
-            && run.medium == medium
-            && run.keys.len() < KEYS_PER_DELTA
+    fn key(&mut self, is_stored: bool, medium: Medium, key: u64) {
+        if let Some(pending) = &mut self.pending
+            && pending.is_stored == is_stored
+            && pending.medium == medium
+            && pending.keys.len() < KEYS_PER_DELTA
         {
-            return run.keys.push(BlockKey(key));
+            return pending.keys.push(BlockKey(key));
         }
-        self.begin_run(stored, medium, key);
+        self.begin_delta(is_stored, medium, key);
     }
 
-    fn begin_run(&mut self, stored: bool, medium: Medium, key: u64) {
+    fn begin_delta(&mut self, is_stored: bool, medium: Medium, key: u64) {
         self.flush();
+
         let mut keys = Vec::with_capacity(self.reserved);
         keys.push(BlockKey(key));
-        self.run = Some(KeyRun {
-            stored,
+        self.pending = Some(PendingKeys {
+            is_stored,
             medium,
             keys,
         });

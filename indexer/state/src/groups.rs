@@ -20,7 +20,7 @@ pub(crate) struct Group {
 }
 
 /// The known groups and their media. A group's index in the list is the table's column for its
-/// copies. The first column is the cheapest, because it lies in the slot itself.
+/// copies. The first column is the cheapest, because a run's masks hold it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Groups {
     list: SmallVec<[Group; 1]>,
@@ -56,8 +56,9 @@ impl Groups {
 
     /// Columns of the groups that a member on `medium` must have copies in.
     pub(crate) fn on(&self, medium: Medium) -> impl Iterator<Item = usize> + '_ {
-        let groups = self.list.iter().enumerate();
-        groups
+        self.list
+            .iter()
+            .enumerate()
             .filter(move |(_, group)| group.media.contains(medium))
             .map(|(column, _)| column)
     }
@@ -89,12 +90,14 @@ impl Groups {
             group.media = group.media.with(medium);
             return GroupEffect::NewOnMedium;
         }
+
         if self.is_excluded(id) {
             return GroupEffect::Excluded;
         }
         if self.list.len() == GROUPS_MAX {
             return GroupEffect::TooMany;
         }
+
         let media = MediumSet::EMPTY.with(medium);
         self.list.push(Group { id, media });
         GroupEffect::NewOnMedium
@@ -103,11 +106,12 @@ impl Groups {
     /// Excludes the group and returns its column, if it was known. The last group takes over that
     /// column, so the caller must move the last group's counts there.
     pub(crate) fn exclude(&mut self, id: u16) -> Option<usize> {
-        if let Err(at) = self.excluded.binary_search(&id)
+        if let Err(index) = self.excluded.binary_search(&id)
             && self.excluded.len() < EXCLUDED_MAX
         {
-            self.excluded.insert(at, id);
+            self.excluded.insert(index, id);
         }
+
         let column = self.index(id)?;
         self.list.swap_remove(column);
         Some(column)

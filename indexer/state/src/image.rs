@@ -14,16 +14,19 @@ use smallvec::SmallVec;
 
 use crate::parked::ParkedCopy;
 use crate::publisher::PublisherState;
-use crate::routes::RecordedRoutes;
+use crate::routes::{RecordedRoutes, RouteTable};
 use crate::state::State;
 use crate::table::SlotId;
 
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
 
-/// A piece of an image. They come in this order: one `Begin`; `Configured` if there is a configuration; per publisher one `Publisher`, its
-/// `Blocks`, its `Parked`; if there are tables of routes one `RecordedRoutes`, and per table one
-/// `RouteTable` and its `RouteKeys`; one `End`.
+/// A piece of an image. The pieces come in this order:
+///
+/// 1. `Begin`, and `Configured` if there is a configuration.
+/// 2. For each publisher: `Publisher`, its `Blocks`, its `Parked`.
+/// 3. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
+/// 4. `End`.
 ///
 /// Images are persisted, so a variant's position and fields must never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +112,7 @@ pub struct RouteTableImage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteKeyImage {
     pub key: BlockKey,
-    /// `None`: the key stays as long as there is room.
+    /// `None`: the key stays as long as the table has capacity.
     pub expires_at: Option<Timestamp>,
 }
 
@@ -120,8 +123,11 @@ impl State {
             next_holder: self.holders.next,
             publishers: self.publishers.len() as u64,
         };
-        let publishers = self.publishers.iter();
-        let publishers = publishers.flat_map(|(name, state)| publisher_pieces(name, state));
+        let publishers = self
+            .publishers
+            .iter()
+            .flat_map(|(name, state)| publisher_pieces(name, state));
+
         once(begin)
             .chain(self.configured_piece())
             .chain(publishers)
@@ -130,7 +136,10 @@ impl State {
     }
 
     fn configured_piece(&self) -> Option<ImagePiece> {
-        let unconfirmed = self.publishers.values().filter(|it| it.is_unconfirmed);
+        let unconfirmed = self
+            .publishers
+            .values()
+            .filter(|state| state.is_unconfirmed);
         Some(ImagePiece::Configured {
             configuration: self.configuration()?,
             hash: self.fingerprint?.hash,
@@ -209,6 +218,7 @@ fn block_image(state: &PublisherState, id: SlotId) -> BlockImage {
             }
         }
     }
+
     BlockImage {
         hash: EngineHash(state.table.hash(id)),
         key: BlockKey(state.table.key(id)),
@@ -220,23 +230,31 @@ fn block_image(state: &PublisherState, id: SlotId) -> BlockImage {
 fn route_pieces(routes: &RecordedRoutes) -> impl Iterator<Item = ImagePiece> {
     let tables = routes.tables().count() as u64;
     let begin = (tables > 0).then_some(ImagePiece::Routes { tables });
-    let pieces = routes.tables().flat_map(|(publisher, kind, table)| {
-        let image = RouteTableImage {
-            publisher: publisher.clone(),
-            kind,
-            holder: table.holder,
-            touched: table.last_used,
-            keys: table.keys.len() as u64,
-        };
-        let keys = table
-            .keys
-            .oldest_first()
-            .map(|(key, expires_at)| RouteKeyImage {
-                key: BlockKey(key),
-                expires_at: expires_at.map(Timestamp),
-            });
-        once(ImagePiece::RouteTable(Box::new(image)))
-            .chain(into_pieces(keys, ImagePiece::RouteKeys))
-    });
+    let pieces = routes
+        .tables()
+        .flat_map(|(publisher, kind, table)| route_table_pieces(publisher, kind, table));
     begin.into_iter().chain(pieces)
+}
+
+fn route_table_pieces(
+    publisher: &Publisher,
+    kind: RouteKind,
+    table: &RouteTable,
+) -> impl Iterator<Item = ImagePiece> {
+    let image = RouteTableImage {
+        publisher: publisher.clone(),
+        kind,
+        holder: table.holder,
+        touched: table.last_used,
+        keys: table.keys.len() as u64,
+    };
+    let keys = table
+        .keys
+        .oldest_first()
+        .map(|(key, expires_at)| RouteKeyImage {
+            key: BlockKey(key),
+            expires_at: expires_at.map(Timestamp),
+        });
+
+    once(ImagePiece::RouteTable(Box::new(image))).chain(into_pieces(keys, ImagePiece::RouteKeys))
 }

@@ -36,8 +36,8 @@ pub struct StateLimits {
     /// route names, the least recently used keys are dropped.
     pub route_keys_per_publisher: usize,
     /// Keys of all routes together. At the limit a table evicts its own keys. If that leaves a
-    /// table no room at all, the least recently used publisher known by routes only is evicted. A
-    /// key takes about 60 bytes.
+    /// table no capacity at all, the least recently used publisher known by routes only is evicted.
+    /// A key takes about 60 bytes.
     pub route_keys: usize,
 }
 
@@ -73,7 +73,7 @@ pub struct Counters {
     pub refused: u64,
     /// Removals of blocks that were not held.
     pub removals_unknown: u64,
-    /// Parked copies dropped to make room.
+    /// Parked copies dropped because of the limits on them.
     pub parked_dropped: u64,
     /// Blocks that were refused or dropped because of the limits on blocks.
     pub blocks_refused: u64,

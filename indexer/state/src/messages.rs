@@ -21,6 +21,7 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
                 _ => OrderVerdict::Gap,
             };
         }
+
         match verdict {
             OrderVerdict::Apply => {
                 changes.message(message);
@@ -30,7 +31,9 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
             OrderVerdict::Duplicate => {
                 // A replay begins with the newest message that the state has.
                 let state = &mut changes.state;
-                state.is_unconfirmed &= message.sequence + 1 != state.position.next;
+                if message.sequence + 1 == state.position.next {
+                    state.is_unconfirmed = false;
+                }
                 outcome.duplicates += 1;
             }
             OrderVerdict::Stale => outcome.stale += 1,
@@ -75,15 +78,15 @@ pub(crate) fn spaces_fit(
 ) -> bool {
     let named = command.spaces.len();
     let known = state.map_or(0, |state| state.spaces.len());
-    let fits = known + named <= limits.spaces() || {
-        let is_new = |space: &&_| state.is_none_or(|state| state.space_index(space).is_none());
-        let mut new: Vec<_> = command.spaces.iter().filter(is_new).collect();
-        new.sort_unstable();
-        new.dedup();
-        known + new.len() <= limits.spaces()
-    };
-    let messages = command.messages.iter();
-    fits && messages
+
+    // Counting the new spaces takes time, and matters only near the limit.
+    if known + named > limits.spaces() && known + new_spaces(command, state) > limits.spaces() {
+        return false;
+    }
+
+    command
+        .messages
+        .iter()
         .flat_map(|message| &message.changes)
         .all(|change| match change {
             Change::Stored { space, .. } | Change::StoredByHash { space, .. } => {
@@ -94,4 +97,13 @@ pub(crate) fn spaces_fit(
             | Change::GroupExcluded { .. }
             | Change::Unreadable => true,
         })
+}
+
+/// The number of the command's distinct spaces that the publisher does not have yet.
+fn new_spaces(command: &EventsCommand, state: Option<&PublisherState>) -> usize {
+    let is_new = |space: &&_| state.is_none_or(|state| state.space_index(space).is_none());
+    let mut new: Vec<_> = command.spaces.iter().filter(is_new).collect();
+    new.sort_unstable();
+    new.dedup();
+    new.len()
 }

@@ -25,6 +25,8 @@
 //! - A new incarnation whose first visible message has the expected sequence looks like the old one.
 //!   So a writer with a new connection and no replay appends an empty `Gap`.
 
+use std::cmp::Ordering;
+
 use proto_model::{Message, StreamId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -76,72 +78,57 @@ pub(crate) enum OrderVerdict {
 impl PublisherPosition {
     /// Judges one message by the table above.
     pub(crate) fn judge(&self, message: &Message) -> OrderVerdict {
-        let Message {
-            sequence,
-            timestamp,
-            stream,
-            ..
-        } = message;
-        if *sequence == END_MARK {
+        if message.sequence == END_MARK {
             return OrderVerdict::Stale;
         }
-        if let (Some(known), Some(seen)) = (self.stream, *stream) {
-            if known == seen {
-                return self.judge_sequence(
-                    *sequence,
-                    || OrderVerdict::Duplicate,
-                    || OrderVerdict::Gap,
-                );
-            }
-            let newest = self.last.max(self.shown).max(self.floor);
-            let newer = newest.is_none_or(|newest| *timestamp > newest) && is_known(*timestamp);
-            return if newer {
-                OrderVerdict::Restart
-            } else {
-                OrderVerdict::Stale
-            };
+
+        match (self.stream, message.stream) {
+            (Some(known), Some(seen)) if known == seen => self.judge_by_sequence(message.sequence),
+            (Some(_), Some(_)) => self.judge_other_stream(message.timestamp),
+            _ if is_known(message.timestamp) => self.judge_by_time(message),
+            _ => self.judge_by_sequence(message.sequence),
         }
-        if !is_known(*timestamp) {
-            return self.judge_sequence(
-                *sequence,
-                || OrderVerdict::Duplicate,
-                || OrderVerdict::Gap,
-            );
-        }
-        if self.floor.is_some_and(|floor| *timestamp <= floor) {
-            return OrderVerdict::Stale;
-        }
-        let newest = self.last.max(self.shown);
-        self.judge_sequence(
-            *sequence,
-            || match self.last {
-                Some(last) if *timestamp > last => OrderVerdict::Restart,
-                _ => OrderVerdict::Duplicate,
-            },
-            || match newest {
-                Some(newest) if *timestamp < newest => OrderVerdict::Stale,
-                _ => OrderVerdict::Gap,
-            },
-        )
     }
 
-    fn judge_sequence(
-        &self,
-        sequence: u64,
-        before: impl FnOnce() -> OrderVerdict,
-        beyond: impl FnOnce() -> OrderVerdict,
-    ) -> OrderVerdict {
+    fn judge_by_sequence(&self, sequence: u64) -> OrderVerdict {
         match sequence.cmp(&self.next) {
-            std::cmp::Ordering::Less => before(),
-            std::cmp::Ordering::Equal => OrderVerdict::Apply,
-            std::cmp::Ordering::Greater => beyond(),
+            Ordering::Less => OrderVerdict::Duplicate,
+            Ordering::Equal => OrderVerdict::Apply,
+            Ordering::Greater => OrderVerdict::Gap,
+        }
+    }
+
+    fn judge_other_stream(&self, timestamp: Timestamp) -> OrderVerdict {
+        let newest = self.last.max(self.shown).max(self.floor);
+        if is_known(timestamp) && newest.is_none_or(|newest| timestamp > newest) {
+            OrderVerdict::Restart
+        } else {
+            OrderVerdict::Stale
+        }
+    }
+
+    /// Without stream ids to compare, timestamps tell incarnations apart.
+    fn judge_by_time(&self, message: &Message) -> OrderVerdict {
+        let timestamp = message.timestamp;
+        if self.floor.is_some_and(|floor| timestamp <= floor) {
+            return OrderVerdict::Stale;
+        }
+
+        let is_after_last = self.last.is_some_and(|last| timestamp > last);
+        let newest = self.last.max(self.shown);
+        let is_before_newest = newest.is_some_and(|newest| timestamp < newest);
+
+        match self.judge_by_sequence(message.sequence) {
+            OrderVerdict::Duplicate if is_after_last => OrderVerdict::Restart,
+            OrderVerdict::Gap if is_before_newest => OrderVerdict::Stale,
+            verdict => verdict,
         }
     }
 
     /// Advances past `message`, which must be next in order.
     pub(crate) fn advance(&mut self, message: &Message) {
-        let first = !self.last.is_some_and(is_known) && is_known(message.timestamp);
-        if first && self.floor != Some(NO_FLOOR) {
+        let is_first_time = !self.last.is_some_and(is_known) && is_known(message.timestamp);
+        if is_first_time && self.floor != Some(NO_FLOOR) {
             let earliest = message
                 .timestamp
                 .0
@@ -149,6 +136,7 @@ impl PublisherPosition {
                 .map(Timestamp);
             self.floor = self.floor.max(earliest);
         }
+
         self.next = message.sequence.saturating_add(1);
         self.last = self.last.max(Some(message.timestamp));
         self.stream = self.stream.or(message.stream);

@@ -47,6 +47,7 @@ impl Parked {
     pub(crate) fn push(&mut self, copy: ParkedCopy) {
         let id = self.next_id;
         self.next_id += 1;
+
         self.by_needs.insert((copy.needs, id));
         self.by_location
             .insert((copy.hash, copy.group, copy.medium, id));
@@ -87,8 +88,8 @@ impl Parked {
     }
 
     /// Drops the copies that match, and returns their number.
-    pub(crate) fn drop_where(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) -> usize {
-        let copies = self.copies.iter().filter(|(_, copy)| dropped(copy));
+    pub(crate) fn drop_where(&mut self, is_dropped: impl Fn(&ParkedCopy) -> bool) -> usize {
+        let copies = self.copies.iter().filter(|(_, copy)| is_dropped(copy));
         let ids: Vec<u64> = copies.map(|(id, _)| *id).collect();
         for id in &ids {
             self.remove(*id);

@@ -9,7 +9,7 @@
 //! | a new incarnation, a reset, `Cleared` of all media | exact |
 //! | `Gap` for an unknown publisher | partial |
 //! | `Gap` for a known one, an unreadable message | at most suspect |
-//! | a block or a parked copy is refused or dropped for lack of room | at most partial |
+//! | a block or a parked copy is refused or dropped for lack of capacity | at most partial |
 //! | an excluded group gets a space while blocks are held, which earlier writers left out | at most partial |
 //! | a copy is not counted, or a held hash is stored with another content | at most suspect |
 //! | the state is restored from a backup | at most suspect, until a message is applied or the newest is repeated |
@@ -29,7 +29,7 @@ use crate::order::PublisherPosition;
 use crate::parked::Parked;
 use crate::table::{SlotId, Table};
 
-/// A key space of a publisher. Slots name it by its index in the publisher's list.
+/// A key space of a publisher. Runs name it by its index in the publisher's list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KnownSpace {
     pub(crate) space: KeySpace,
@@ -80,6 +80,12 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) cache_ended: bool,
 }
 
+/// What has happened to a key's membership.
+enum KeyChange {
+    Gained,
+    Lost,
+}
+
 impl PublisherState {
     pub(crate) fn new(holder: Holder) -> Self {
         Self {
@@ -99,14 +105,17 @@ impl PublisherState {
     }
 
     pub(crate) fn cursor(&self) -> Cursor {
+        let trust = if self.is_unconfirmed {
+            self.trust.min(Trust::Suspect)
+        } else {
+            self.trust
+        };
+
         Cursor {
             incarnation: self.incarnation,
             next: self.position.next,
             timestamp: self.position.last.unwrap_or_default(),
-            trust: match self.is_unconfirmed {
-                true => self.trust.min(Trust::Suspect),
-                false => self.trust,
-            },
+            trust,
         }
     }
 
@@ -150,10 +159,13 @@ impl PublisherState {
     fn begin_incarnation(&mut self, position: PublisherPosition, context: &mut ApplyContext<'_>) {
         // The engine may have been started with other groups.
         self.spaces.retain(|known| !known.is_group);
+
+        // `empty` renews the holder only of a table with members, but every incarnation needs one.
         if !self.table.has_members() {
             self.renew_holder(context);
         }
         self.empty(context);
+
         self.groups = Groups::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
@@ -201,6 +213,7 @@ impl PublisherState {
             }
             return;
         };
+
         context.deltas.push(Delta::HolderEnded {
             holder: self.holder,
         });
@@ -209,6 +222,7 @@ impl PublisherState {
             publisher: context.publisher.clone(),
             source: Source::Confirmed,
         });
+
         // Readers track a group's requirements per holder, so the new holder needs them again.
         for known in self.spaces.iter().filter(|known| known.is_group) {
             context.deltas.push(Delta::Space(SpaceAnnounced {
@@ -216,6 +230,7 @@ impl PublisherState {
                 space: known.space.clone(),
             }));
         }
+
         context.deltas.switch_holder(holder);
         self.holder = holder;
     }
@@ -236,9 +251,10 @@ impl PublisherState {
 
     /// Where the table counts the block's copies in the group; `None` if they do not count.
     pub(crate) fn column(&self, id: SlotId, group: u16) -> Option<usize> {
-        match self.is_marker(id) {
-            true => Some(MARKERS),
-            false => self.groups.index(group),
+        if self.is_marker(id) {
+            Some(MARKERS)
+        } else {
+            self.groups.index(group)
         }
     }
 
@@ -249,32 +265,37 @@ impl PublisherState {
         medium: Medium,
         deltas: &mut DeltaWriter<'_>,
     ) {
-        if let Some(member) = self.sync_membership(id, medium) {
-            let key = self.table.key(id);
-            match member {
-                true => deltas.stored(medium, key),
-                false => deltas.removed(medium, key),
-            }
+        match self.sync_membership(id, medium) {
+            Some(KeyChange::Gained) => deltas.stored(medium, self.table.key(id)),
+            Some(KeyChange::Lost) => deltas.removed(medium, self.table.key(id)),
+            None => {}
         }
     }
 
-    /// Brings every membership in line with the copies, frees slots without any, and writes the
+    /// Brings every membership in line with the copies, drops blocks without any, and writes the
     /// differences in ascending order of keys.
     pub(crate) fn update_all_members(&mut self, deltas: &mut DeltaWriter<'_>) {
         let slots: Vec<SlotId> = self.table.ids().collect();
         for medium in Medium::ALL {
-            let (mut lost, mut gained) = (Vec::new(), Vec::new());
+            let mut lost = Vec::new();
+            let mut gained = Vec::new();
             for id in &slots {
                 match self.sync_membership(*id, medium) {
-                    Some(true) => gained.push(self.table.key(*id)),
-                    Some(false) => lost.push(self.table.key(*id)),
+                    Some(KeyChange::Gained) => gained.push(self.table.key(*id)),
+                    Some(KeyChange::Lost) => lost.push(self.table.key(*id)),
                     None => {}
                 }
             }
+
             remove_common(&mut lost, &mut gained);
-            lost.iter().for_each(|key| deltas.removed(medium, *key));
-            gained.iter().for_each(|key| deltas.stored(medium, *key));
+            for key in lost {
+                deltas.removed(medium, key);
+            }
+            for key in gained {
+                deltas.stored(medium, key);
+            }
         }
+
         self.table.release_all();
     }
 
@@ -287,22 +308,29 @@ impl PublisherState {
 
     /// Updates the block's membership on `medium` from its copies. `Some` if that changed whether
     /// its *key* is a member.
-    fn sync_membership(&mut self, id: SlotId, medium: Medium) -> Option<bool> {
-        let marker = self.is_marker(id);
-        let member = if marker {
-            self.table.copies(id, MARKERS, medium) > 0
+    fn sync_membership(&mut self, id: SlotId, medium: Medium) -> Option<KeyChange> {
+        let is_marker = self.is_marker(id);
+        let has_copy = |column| self.table.copies(id, column, medium) > 0;
+        let is_member = if is_marker {
+            has_copy(MARKERS)
         } else {
-            let mut groups = self.groups.on(medium).peekable();
-            groups.peek().is_some() && groups.all(|group| self.table.copies(id, group, medium) > 0)
+            let mut columns = self.groups.on(medium).peekable();
+            columns.peek().is_some() && columns.all(has_copy)
         };
-        if !self.table.set_member(id, medium, member) {
+
+        if !self.table.set_member(id, medium, is_member) {
             return None;
         }
-        if marker {
+
+        if is_marker {
             let count = &mut self.markers[medium as usize];
-            *count = if member { *count + 1 } else { *count - 1 };
+            *count = if is_member { *count + 1 } else { *count - 1 };
         }
-        Some(member)
+        if is_member {
+            Some(KeyChange::Gained)
+        } else {
+            Some(KeyChange::Lost)
+        }
     }
 }
 
@@ -311,6 +339,7 @@ impl PublisherState {
 fn remove_common(lost: &mut Vec<u64>, gained: &mut Vec<u64>) {
     lost.sort_unstable();
     gained.sort_unstable();
+
     let both: Vec<u64> = lost
         .iter()
         .copied()

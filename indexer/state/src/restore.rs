@@ -81,37 +81,35 @@ impl Restorer {
 
     /// Takes the next piece.
     ///
+    /// # Errors
     /// If the piece is invalid or out of order.
     pub fn push(&mut self, piece: ImagePiece) -> Result<(), RestoreError> {
         let seen = name(&piece);
         let expect = |expected| RestoreError::Order { seen, expected };
+        if let Some(expected) = self.expected_instead_of(&piece) {
+            return Err(expect(expected));
+        }
+
         match piece {
-            _ if self.ended => return Err(expect("nothing")),
             ImagePiece::Begin {
                 next_holder,
                 publishers,
-            } if self.announced.is_none() => {
+            } => {
                 self.state.holders.next = next_holder;
                 self.announced = Some(publishers);
-            }
-            ImagePiece::Begin { .. } => return Err(expect("Publisher")),
-            _ if self.announced.is_none() => return Err(expect("Begin")),
-            ImagePiece::Configured { configuration, .. } if configuration.rules > Rules::NEWEST => {
-                return Err(RestoreError::Rules(configuration.rules));
             }
             ImagePiece::Configured {
                 configuration,
                 hash,
                 unconfirmed,
             } => {
+                if configuration.rules > Rules::NEWEST {
+                    return Err(RestoreError::Rules(configuration.rules));
+                }
                 self.state.adopt(configuration, hash);
                 self.unconfirmed = unconfirmed.into_iter().collect();
             }
-            ImagePiece::Publisher(_) | ImagePiece::Blocks(_) | ImagePiece::Parked(_)
-                if self.tables.is_some() =>
-            {
-                return Err(expect("RouteTable"));
-            }
+
             ImagePiece::Publisher(image) => {
                 self.close_publisher()?;
                 let mut state = open_publisher(&image, self.holders())?;
@@ -130,10 +128,7 @@ impl Restorer {
                     restore_parked(image, state, copy)?;
                 }
             }
-            ImagePiece::Routes { .. } if self.tables.is_some() => {
-                self.close_publisher()?;
-                return Err(expect("RouteTable"));
-            }
+
             ImagePiece::Routes { tables } => {
                 self.close_publisher()?;
                 self.tables = Some((tables, 0));
@@ -151,14 +146,38 @@ impl Restorer {
                     restore_key(image, table, key)?;
                 }
             }
-            ImagePiece::End => {
-                self.close_publisher()?;
-                self.close_table()?;
-                let (announced, found) = self.tables.unwrap_or_default();
-                check_count("tables of routes", announced, found)?;
-                self.ended = true;
-            }
+
+            ImagePiece::End => self.end()?,
         }
+        Ok(())
+    }
+
+    /// What must come next, if the piece belongs to another part of an image.
+    fn expected_instead_of(&self, piece: &ImagePiece) -> Option<&'static str> {
+        if self.ended {
+            return Some("nothing");
+        }
+
+        let has_begun = self.announced.is_some();
+        let is_among_routes = self.tables.is_some();
+        match piece {
+            ImagePiece::Begin { .. } => has_begun.then_some("Publisher"),
+            _ if !has_begun => Some("Begin"),
+            ImagePiece::Publisher(_)
+            | ImagePiece::Blocks(_)
+            | ImagePiece::Parked(_)
+            | ImagePiece::Routes { .. } => is_among_routes.then_some("RouteTable"),
+            _ => None,
+        }
+    }
+
+    fn end(&mut self) -> Result<(), RestoreError> {
+        self.close_publisher()?;
+        self.close_table()?;
+
+        let (announced, found) = self.tables.unwrap_or_default();
+        check_count("tables of routes", announced, found)?;
+        self.ended = true;
         Ok(())
     }
 
@@ -171,6 +190,7 @@ impl Restorer {
                 expected: "End",
             });
         }
+
         let found = self.state.publishers.len() as u64;
         check_count("publishers", self.announced.unwrap_or(0), found)?;
         Ok(self.state)
@@ -186,12 +206,14 @@ impl Restorer {
         let Some((image, state)) = self.open.take() else {
             return Ok(());
         };
+
         check_count("blocks", image.blocks, state.table.len() as u64)?;
         check_count("parked copies", image.parked, state.parked.len() as u64)?;
         let last = self.state.publishers.last_key_value();
         if last.is_some_and(|(last, _)| **last >= image.publisher) {
             return Err(repeated("the publisher".to_owned(), &image.publisher));
         }
+
         self.state.parked_total += state.parked.len();
         self.state.blocks_total += state.table.weight();
         let publishers = &mut self.state.publishers;
@@ -204,8 +226,9 @@ impl Restorer {
         if self.last_table.as_ref().is_some_and(|last| *last >= name) {
             return Err(repeated("a table of routes".to_owned(), &image.publisher));
         }
-        let (publisher, holder) = (&image.publisher, u64::from(image.holder.0));
-        check_range(publisher, "holder", holder, self.holders())?;
+        let holder = u64::from(image.holder.0);
+        check_range(&image.publisher, "holder", holder, self.holders())?;
+
         let mut table = RouteTable::new(image.holder);
         table.last_used = image.touched;
         self.last_table = Some(name);
@@ -218,10 +241,12 @@ impl Restorer {
             return Ok(());
         };
         check_count("routed keys", image.keys, table.keys.len() as u64)?;
+
         // Publishers come before tables of routes.
         let by_events = self.state.publishers.contains_key(&image.publisher);
-        let (publisher, kind) = (image.publisher, image.kind);
-        self.state.routes.restore(publisher, by_events, kind, table);
+        self.state
+            .routes
+            .restore(image.publisher, by_events, image.kind, table);
         Ok(())
     }
 }
@@ -248,6 +273,7 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
     for (field, seen, limit) in counts {
         check_range(&image.publisher, field, seen, limit)?;
     }
+
     let mut state = PublisherState::new(image.holder);
     state.incarnation = image.incarnation;
     state.position = PublisherPosition {
@@ -261,11 +287,12 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
     state.lost = image.lost;
     state.model.clone_from(&image.model);
     state.spaces = image.spaces.iter().map(KnownSpace::new).collect();
-    let groups = image.groups.iter().map(|(id, media)| Group {
-        id: *id,
-        media: *media,
-    });
-    let groups: Vec<Group> = groups.collect();
+
+    let groups: Vec<Group> = image
+        .groups
+        .iter()
+        .map(|&(id, media)| Group { id, media })
+        .collect();
     state.groups.restore(&groups, &image.excluded);
 
     let blocks = image.blocks.min(RESERVED_BLOCKS_MAX);
@@ -284,11 +311,11 @@ fn restore_block(
         let what = format!("block {:016x} (or no copy)", block.hash.0);
         return Err(repeated(what, publisher));
     }
+    let columns = state.groups.columns();
     for copy in &block.copies {
-        let (group, columns) = (copy.group.into(), state.groups.columns());
-        check_index(publisher, "copy's group", group, columns)?;
-        let (count, most) = (copy.count.into(), COPIES_MAX.into());
-        check_range(publisher, "count of copies", count, most)?;
+        check_index(publisher, "copy's group", copy.group.into(), columns)?;
+        let count = u64::from(copy.count);
+        check_range(publisher, "count of copies", count, COPIES_MAX.into())?;
     }
 
     // An image is sorted by hash and names no parents, so the order of chains is lost.
@@ -310,8 +337,8 @@ fn restore_parked(
     state: &mut PublisherState,
     copy: ParkedCopy,
 ) -> Result<(), RestoreError> {
-    let (publisher, spaces) = (&image.publisher, image.spaces.len());
-    check_index(publisher, "parked copy's space", copy.space, spaces)?;
+    let spaces = image.spaces.len();
+    check_index(&image.publisher, "parked copy's space", copy.space, spaces)?;
     state.parked.push(copy);
     Ok(())
 }
@@ -321,7 +348,7 @@ fn restore_key(
     table: &mut RouteTable,
     key: RouteKeyImage,
 ) -> Result<(), RestoreError> {
-    let expires_at = key.expires_at.map(|at| at.0);
+    let expires_at = key.expires_at.map(|time| time.0);
     if !table.keys.touch(key.key.0, expires_at) {
         let what = format!("routed key {:016x}", key.key.0);
         return Err(repeated(what, &image.publisher));

@@ -85,7 +85,7 @@ impl RecordedRoutes {
     /// `by_events`: whether the publisher is also known by its events.
     ///
     /// # Errors
-    /// If a limit leaves no room for it; then nothing changes.
+    /// If a limit leaves no capacity for it; then nothing changes.
     pub(crate) fn record(
         &mut self,
         route: &RouteRecorded,
@@ -94,16 +94,19 @@ impl RecordedRoutes {
         holders: &mut HolderNumbers,
         deltas: &mut Vec<Delta>,
     ) -> Result<(), Refusal> {
-        let has_expired = |at| at <= route.recorded_at;
+        let has_expired = |expires_at| expires_at <= route.recorded_at;
         if route.keys.is_empty() || route.expires_at.is_some_and(has_expired) {
             return Ok(());
         }
+
+        // Everything that can fail comes before the first change.
         let displaced = self.displaced(route, by_events, limits)?;
         let known = self.table(route).map(|table| table.holder);
         let holder = match known {
             Some(holder) => holder,
             None => holders.take().ok_or(Refusal::TooManyPublishers)?,
         };
+
         if let Some(publisher) = displaced {
             self.remove(&publisher, deltas);
             let publisher = Publisher::clone(&publisher);
@@ -116,22 +119,24 @@ impl RecordedRoutes {
                 source: route.kind.source(),
             });
         }
+
         let elsewhere = self.keys_elsewhere(route);
         let name = match self.known.get_key_value(&route.publisher) {
             Some((name, _)) => Arc::clone(name),
             None => Arc::new(route.publisher.clone()),
         };
-        let tables = self.known.entry(Arc::clone(&name)).or_default();
-        let tables = Arc::make_mut(tables);
+        let tables = Arc::make_mut(self.known.entry(Arc::clone(&name)).or_default());
         let before = tables.last_used();
+
         let table = tables
             .slot(route.kind)
             .get_or_insert_with(|| RouteTable::new(holder));
         table.last_used = table.last_used.max(route.recorded_at);
         table.drop_expired(route.recorded_at, deltas);
         let keys = route.keys.iter().map(|key| key.0);
-        let room = room(route, limits, elsewhere);
-        table.touch(keys, route.expires_at, room, deltas);
+        let capacity = capacity(route, limits, elsewhere);
+        table.touch(keys, route.expires_at, capacity, deltas);
+
         self.keys = elsewhere + table.keys.len();
         if !by_events {
             self.routed_only.used(&name, before, tables.last_used());
@@ -139,7 +144,7 @@ impl RecordedRoutes {
         Ok(())
     }
 
-    /// The publisher to evict to make room for the route: the least recently used of those known by
+    /// The publisher to evict so that the route fits: the least recently used of those known by
     /// routes only.
     fn displaced(
         &self,
@@ -148,7 +153,7 @@ impl RecordedRoutes {
         limits: &StateLimits,
     ) -> Result<Option<Arc<Publisher>>, Refusal> {
         let mut others = self.routed_only.oldest_first();
-        if room(route, limits, self.keys_elsewhere(route)) == 0 {
+        if capacity(route, limits, self.keys_elsewhere(route)) == 0 {
             let has_keys = |name: &&Arc<Publisher>| {
                 let tables = self.known.get(name.as_ref());
                 ***name != route.publisher && tables.is_some_and(|tables| tables.keys() > 0)
@@ -156,8 +161,9 @@ impl RecordedRoutes {
             let found = others.find(has_keys).ok_or(Refusal::TooManyRoutes)?;
             return Ok(Some(Arc::clone(found)));
         }
-        let new = !by_events && !self.known.contains_key(&route.publisher);
-        if new && self.routed_only.len() >= limits.routed_publishers {
+
+        let is_new = !by_events && !self.known.contains_key(&route.publisher);
+        if is_new && self.routed_only.len() >= limits.routed_publishers {
             let found = others.next().ok_or(Refusal::TooManyPublishers)?;
             return Ok(Some(Arc::clone(found)));
         }
@@ -182,11 +188,12 @@ impl RecordedRoutes {
         table: RouteTable,
     ) {
         self.keys += table.keys.len();
+
         let name = Arc::new(publisher);
-        let tables = self.known.entry(Arc::clone(&name)).or_default();
+        let tables = Arc::make_mut(self.known.entry(Arc::clone(&name)).or_default());
         let before = tables.last_used();
-        let tables = Arc::make_mut(tables);
         *tables.slot(kind) = Some(table);
+
         if !by_events {
             self.routed_only.used(&name, before, tables.last_used());
         }
@@ -211,6 +218,7 @@ impl RecordedRoutes {
                 publisher: publisher.clone(),
                 source: kind.source(),
             });
+
             let keys: Vec<BlockKey> = table.keys.newest_first().map(BlockKey).collect();
             deltas.extend(keys.chunks(KEYS_PER_DELTA).map(|keys| Delta::Stored {
                 holder,
@@ -236,6 +244,7 @@ impl RecordedRoutes {
             self.remove(publisher, deltas);
             return;
         }
+
         let Some(tables) = self.known.get_mut(publisher) else {
             return;
         };
@@ -243,6 +252,8 @@ impl RecordedRoutes {
         let Some(known) = speculative.filter(|table| table.keys.len() > 0) else {
             return;
         };
+
+        // Looking first spares the copy of a table that a snapshot shares.
         let dropped: Vec<u64> = deltas[from..]
             .iter()
             .flat_map(|delta| removed_keys(delta).chunks(PREFETCHED_BLOCKS))
@@ -251,6 +262,7 @@ impl RecordedRoutes {
         if dropped.is_empty() {
             return;
         }
+
         let Some(table) = Arc::make_mut(tables).slot(RouteKind::Speculative) else {
             return;
         };
@@ -281,35 +293,29 @@ impl RecordedRoutes {
     /// Drops the keys that expire at or before `until`, and tables that have long been empty.
     /// Returns the publishers that have no table left.
     pub(crate) fn expire(&mut self, until: Timestamp, deltas: &mut Vec<Delta>) -> Vec<Publisher> {
-        let mut without = Vec::new();
-        let (total, routed_only) = (&mut self.keys, &mut self.routed_only);
+        let mut without_tables = Vec::new();
         self.known.retain(|publisher, tables| {
             if !tables.list().any(|(_, table)| table.is_due(until)) {
                 return true;
             }
+
             let tables = Arc::make_mut(tables);
-            let (before, used) = (tables.keys(), tables.last_used());
-            for slot in tables.slots() {
-                let Some(table) = slot else { continue };
-                table.drop_expired(until, deltas);
-                if table.is_over(until) {
-                    deltas.push(Delta::HolderEnded {
-                        holder: table.holder,
-                    });
-                    *slot = None;
-                }
+            let keys_before = tables.keys();
+            let used_before = tables.last_used();
+            tables.expire(until, deltas);
+            self.keys -= keys_before - tables.keys();
+
+            let has_tables = tables.list().next().is_some();
+            let was_routed_only = self.routed_only.remove(publisher, used_before);
+            if !has_tables {
+                without_tables.push(Publisher::clone(publisher));
+            } else if was_routed_only {
+                self.routed_only
+                    .used(publisher, used_before, tables.last_used());
             }
-            *total -= before - tables.keys();
-            let kept = tables.list().next().is_some();
-            if routed_only.remove(publisher, used) && kept {
-                routed_only.used(publisher, used, tables.last_used());
-            }
-            if !kept {
-                without.push(Publisher::clone(publisher));
-            }
-            kept
+            has_tables
         });
-        without
+        without_tables
     }
 }
 
@@ -321,7 +327,7 @@ fn removed_keys(delta: &Delta) -> &[BlockKey] {
 }
 
 /// Keys that the route's table may have.
-fn room(route: &RouteRecorded, limits: &StateLimits, elsewhere: usize) -> usize {
+fn capacity(route: &RouteRecorded, limits: &StateLimits, elsewhere: usize) -> usize {
     let wanted = usize::try_from(route.capacity.max(1)).unwrap_or(usize::MAX);
     wanted
         .min(limits.route_keys_per_publisher)

@@ -1,9 +1,9 @@
-//! Who gives way when a command needs more room than the limits on blocks leave.
+//! Who gives way when a command needs more capacity than the limits on blocks leave.
 //!
-//! Blocks off the GPU go first, those of their largest holder before the others. A publisher loses
-//! all of them at once: the state knows neither their age nor their place in a prompt, and a hole
-//! makes the rest of a prompt useless. Blocks on the GPU go only if their publisher holds far more
-//! than the others. If nobody gives way, new blocks are refused.
+//! Blocks off the GPU go first, beginning with the publisher that has most. A publisher loses all
+//! of them at once: an image knows neither their age nor their place in a prompt, and a hole makes
+//! the rest of a prompt useless. Blocks on the GPU go only if their publisher holds far more than
+//! the others. If nobody gives way, new blocks are refused.
 //!
 //! Every choice depends on what an image holds and on nothing else, so all copies choose alike.
 //!
@@ -26,7 +26,7 @@ const WORTHWHILE_PART: usize = 8;
 /// store that is too small for a uniform fleet, engines would otherwise displace each other in turn.
 const OVERSIZED: usize = 4;
 
-/// The room that a command's new messages may need, in blocks.
+/// The capacity that a command's new messages may need, in blocks.
 #[derive(Default)]
 struct Demand {
     stored: usize,
@@ -35,30 +35,35 @@ struct Demand {
 
 impl State {
     /// Drops blocks until those of the command fit, or nobody else has to give way.
-    pub(crate) fn make_room(&mut self, command: &EventsCommand, deltas: &mut Vec<Delta>) {
-        let asker = &command.publisher;
-        let state = self.publishers.get(asker);
-        let Some(state) = state.filter(|_| self.limits.rules >= Rules::SECOND) else {
+    pub(crate) fn free_capacity_for(&mut self, command: &EventsCommand, deltas: &mut Vec<Delta>) {
+        if self.limits.rules < Rules::SECOND {
+            return;
+        }
+        let requester = &command.publisher;
+        let Some(state) = self.publishers.get(requester) else {
             return;
         };
         let Demand { stored, removed } = Demand::of(command, state);
         if stored == 0 {
             return;
         }
+
         if state.table.weight() + stored > self.limits.blocks_per_publisher && state.off_gpu() > 0 {
-            self.give_way(asker, deltas, PublisherState::keep_gpu_only);
+            self.give_way(requester, deltas, PublisherState::keep_gpu_only);
         }
+
         while self.blocks_total + stored > self.limits.blocks
-            && let Some(holder) = self.most_off_gpu(asker)
+            && let Some(publisher) = self.most_off_gpu(requester)
         {
-            self.give_way(&holder, deltas, PublisherState::keep_gpu_only);
+            self.give_way(&publisher, deltas, PublisherState::keep_gpu_only);
         }
+
         let growth = stored.saturating_sub(removed);
         if growth > 0
             && self.blocks_total + growth > self.limits.blocks
-            && let Some(holder) = self.oversized(asker)
+            && let Some(publisher) = self.oversized(requester)
         {
-            self.give_way(&holder, deltas, PublisherState::empty_table);
+            self.give_way(&publisher, deltas, PublisherState::empty_table);
         }
     }
 
@@ -66,39 +71,49 @@ impl State {
         state.table.weight() <= self.limits.blocks / self.publishers.len()
     }
 
-    /// An asker beyond its share takes nothing from publishers within theirs.
-    fn most_off_gpu(&self, asker: &Publisher) -> Option<Arc<Publisher>> {
-        let asks_fairly = self.is_within_share(self.publishers.get(asker)?);
-        let holders = self.publishers.iter();
-        let holders = holders.filter(|(_, state)| asks_fairly || !self.is_within_share(state));
-        let (name, state) = holders.max_by_key(|(_, state)| state.off_gpu())?;
+    /// A requester beyond its share takes nothing from publishers within theirs.
+    fn most_off_gpu(&self, requester: &Publisher) -> Option<Arc<Publisher>> {
+        let may_take_from_all = self.is_within_share(self.publishers.get(requester)?);
+        let (name, state) = self
+            .publishers
+            .iter()
+            .filter(|(_, state)| may_take_from_all || !self.is_within_share(state))
+            .max_by_key(|(_, state)| state.off_gpu())?;
         (state.off_gpu() > 0).then(|| Arc::clone(name))
     }
 
-    fn oversized(&self, asker: &Publisher) -> Option<Arc<Publisher>> {
-        if !self.is_within_share(self.publishers.get(asker)?) {
+    fn oversized(&self, requester: &Publisher) -> Option<Arc<Publisher>> {
+        if !self.is_within_share(self.publishers.get(requester)?) {
             return None;
         }
-        let holders = self.publishers.iter();
-        let (name, state) = holders.max_by_key(|(_, state)| state.table.weight())?;
-        let held = state.table.weight();
-        let mean = (self.blocks_total - held).checked_div(self.publishers.len() - 1)?;
-        (!self.is_within_share(state) && held > OVERSIZED * mean).then(|| Arc::clone(name))
+
+        let (name, largest) = self
+            .publishers
+            .iter()
+            .max_by_key(|(_, state)| state.table.weight())?;
+        let held = largest.table.weight();
+        let mean_of_others = (self.blocks_total - held).checked_div(self.publishers.len() - 1)?;
+
+        let is_oversized = !self.is_within_share(largest) && held > OVERSIZED * mean_of_others;
+        is_oversized.then(|| Arc::clone(name))
     }
 
     fn give_way(
         &mut self,
-        holder: &Publisher,
+        publisher: &Publisher,
         deltas: &mut Vec<Delta>,
         shrink: fn(&mut PublisherState, &mut ApplyContext<'_>),
     ) {
-        self.change(holder, deltas, |state, context| {
-            let (held, before) = (state.table.weight(), state.status(holder));
+        self.change(publisher, deltas, |state, context| {
+            let held = state.table.weight();
+            let before = state.status(publisher);
+
             shrink(state, context);
             context.counters.blocks_refused += (held - state.table.weight()) as u64;
             state.lower_trust(Trust::Partial);
-            // A new count of markers alone does not cause a status.
-            let status = state.status(holder);
+
+            // `change` sends no status if only the count of markers is new.
+            let status = state.status(publisher);
             if status.cursor == before.cursor && status != before {
                 context.deltas.push(Delta::Status(status));
             }
@@ -108,11 +123,12 @@ impl State {
 }
 
 impl StateLimits {
-    /// The most trust in a publisher of which a block was refused for lack of room.
+    /// The most trust in a publisher of which a block was refused for lack of capacity.
     pub(crate) fn trust_when_full(&self) -> Trust {
-        match self.rules >= Rules::SECOND {
-            true => Trust::Partial,
-            false => Trust::Suspect,
+        if self.rules >= Rules::SECOND {
+            Trust::Partial
+        } else {
+            Trust::Suspect
         }
     }
 }
@@ -120,9 +136,14 @@ impl StateLimits {
 impl Demand {
     /// Messages that the state has already are not counted, so a repeated command drops nothing.
     fn of(command: &EventsCommand, state: &PublisherState) -> Self {
-        let (mut demand, messages) = (Self::default(), command.messages.iter());
-        let new = messages.filter(|message| message.sequence >= state.position.next);
-        for change in new.flat_map(|message| &message.changes) {
+        let new_changes = command
+            .messages
+            .iter()
+            .filter(|message| message.sequence >= state.position.next)
+            .flat_map(|message| &message.changes);
+
+        let mut demand = Self::default();
+        for change in new_changes {
             match change {
                 Change::Stored { blocks, .. } => demand.stored += blocks.len(),
                 Change::StoredByHash { hashes, .. } => demand.stored += hashes.len(),
@@ -135,11 +156,13 @@ impl Demand {
 }
 
 impl PublisherState {
-    /// About the room that [`Self::keep_gpu_only`] frees; 0 if that is not worth its cost.
+    /// About the capacity that [`Self::keep_gpu_only`] frees; 0 if that is not worth its cost.
     fn off_gpu(&self) -> usize {
         let members = |medium| usize::try_from(self.table.members(medium)).unwrap_or(usize::MAX);
-        let (held, on_gpu) = (self.table.weight(), members(Medium::Gpu));
+        let held = self.table.weight();
+        let on_gpu = members(Medium::Gpu);
         let elsewhere = Medium::ALL.map(members).iter().sum::<usize>() - on_gpu;
+
         let freed = elsewhere.min(held - on_gpu);
         if freed < held / WORTHWHILE_PART {
             0

@@ -83,12 +83,15 @@ impl State {
                 Outcome::default()
             }
         };
+
         if let Some(fingerprint) = &mut self.fingerprint {
-            deltas[from..]
-                .iter()
-                .for_each(|delta| fingerprint.add(delta));
+            for delta in &deltas[from..] {
+                fingerprint.add(delta);
+            }
         }
-        self.counters.refused += u64::from(outcome.refused.is_some());
+        if outcome.refused.is_some() {
+            self.counters.refused += 1;
+        }
         outcome
     }
 
@@ -144,6 +147,7 @@ impl State {
             counters: self.counters,
             ..StateStats::default()
         };
+
         for state in self.publishers.values() {
             stats.blocks += state.table.len() as u64;
             let members = Medium::ALL.map(|medium| state.table.members(medium));
@@ -169,6 +173,7 @@ impl State {
                 ..Outcome::default()
             };
         }
+
         if state.is_none() {
             if let Some(outcome) = outcome_if_unknown(command) {
                 return outcome;
@@ -177,7 +182,8 @@ impl State {
                 return refused(Refusal::TooManyPublishers);
             }
         }
-        self.make_room(command, deltas);
+
+        self.free_capacity_for(command, deltas);
         self.change(&command.publisher, deltas, |state, context| {
             let mut changes = Changes::new(state, context, &command.spaces);
             let outcome = apply_messages(&mut changes, command);
@@ -198,6 +204,7 @@ impl State {
         let Some(state) = self.publishers.get(publisher) else {
             return self.join_at(publisher, incarnation, next, deltas);
         };
+
         // An empty gap means that the following messages may belong to another incarnation. Without
         // an incarnation, an empty gap is the duplicate of an earlier command.
         let has_effect = match incarnation {
@@ -207,6 +214,7 @@ impl State {
         if !has_effect {
             return unchanged(state);
         }
+
         self.change(publisher, deltas, |state, _| {
             state.skip_to(next, Trust::Suspect);
             Outcome::default()
@@ -227,6 +235,7 @@ impl State {
         if !self.add_publisher(publisher, deltas) {
             return refused(Refusal::TooManyPublishers);
         }
+
         self.change(publisher, deltas, |state, _| {
             state.skip_to(next, Trust::Partial);
             Outcome::default()
@@ -245,6 +254,7 @@ impl State {
         if state.incarnation != incarnation {
             return unchanged(state);
         }
+
         self.change(publisher, deltas, |state, context| {
             state.reset(context);
             Outcome {
@@ -255,12 +265,14 @@ impl State {
     }
 
     fn apply_route(&mut self, route: &RouteRecorded, deltas: &mut Vec<Delta>) -> Outcome {
-        let (limits, holders) = (&self.limits, &mut self.holders);
         let by_events = self.publishers.contains_key(&route.publisher);
-        let recorded = self
-            .routes
-            .record(route, by_events, limits, holders, deltas);
-        self.counters.routes_recorded += u64::from(recorded.is_ok());
+        let recorded =
+            self.routes
+                .record(route, by_events, &self.limits, &mut self.holders, deltas);
+        if recorded.is_ok() {
+            self.counters.routes_recorded += 1;
+        }
+
         Outcome {
             refused: recorded.err(),
             ..Outcome::default()
@@ -288,16 +300,19 @@ impl State {
 
     /// The publishers of an endpoint, in order, known by events or by routes.
     fn ranks_of(&self, endpoint: &Endpoint, rank: Option<Rank>) -> Vec<Publisher> {
-        let (low, high) = rank.map_or((Rank(0), Rank(u32::MAX)), |rank| (rank, rank));
+        let low = rank.unwrap_or(Rank(0));
+        let high = rank.unwrap_or(Rank(u32::MAX));
         let first = Publisher {
             endpoint: endpoint.clone(),
             rank: low,
         };
         let from = Bound::Included(&first);
+
         let is_selected =
             |publisher: &&Publisher| publisher.endpoint == *endpoint && publisher.rank <= high;
         let by_events = self.publishers_from(from).take_while(is_selected);
         let by_routes = self.routes.publishers_from(from).take_while(is_selected);
+
         let mut ranks: Vec<Publisher> = by_events.chain(by_routes).cloned().collect();
         ranks.sort_unstable();
         ranks.dedup();
@@ -313,7 +328,7 @@ impl State {
         }
     }
 
-    /// False if there is no room for the publisher.
+    /// False if the limit on publishers is reached, or no holder number is left.
     fn add_publisher(&mut self, publisher: &Publisher, deltas: &mut Vec<Delta>) -> bool {
         if self.publishers.len() >= self.limits.publishers {
             return false;
@@ -321,6 +336,7 @@ impl State {
         let Some(holder) = self.holders.take() else {
             return false;
         };
+
         deltas.push(Delta::HolderBegan {
             holder,
             publisher: publisher.clone(),
@@ -345,6 +361,7 @@ impl State {
         let before = state.progress();
         let from = deltas.len();
         let blocks_elsewhere = self.blocks_total.saturating_sub(state.table.weight());
+
         let mut context = ApplyContext {
             publisher,
             deltas: DeltaWriter::new(deltas, state.holder),
@@ -358,6 +375,7 @@ impl State {
         let mut outcome = state.change(|state| change(state, &mut context));
         context.deltas.flush();
         let cache_ended = context.cache_ended;
+
         self.blocks_total = blocks_elsewhere.saturating_add(state.table.weight());
         outcome.cursor = Some(state.cursor());
         if !self.routes.is_empty() {

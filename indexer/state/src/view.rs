@@ -36,10 +36,13 @@ fn by_events(state: &PublisherState, publisher: &Publisher) -> Vec<Delta> {
         publisher: publisher.clone(),
         source: Source::Confirmed,
     }];
-    deltas.extend(state.spaces.iter().map(|known| {
-        let (publisher, space) = (publisher.clone(), known.space.clone());
-        Delta::Space(SpaceAnnounced { publisher, space })
-    }));
+    for known in &state.spaces {
+        deltas.push(Delta::Space(SpaceAnnounced {
+            publisher: publisher.clone(),
+            space: known.space.clone(),
+        }));
+    }
+
     for medium in Medium::ALL {
         let keys = state.table.member_keys(medium);
         deltas.extend(keys.chunks(KEYS_PER_DELTA).map(|keys| Delta::Stored {
@@ -48,6 +51,7 @@ fn by_events(state: &PublisherState, publisher: &Publisher) -> Vec<Delta> {
             keys: keys.to_vec(),
         }));
     }
+
     deltas.push(Delta::Status(state.status(publisher)));
     deltas
 }

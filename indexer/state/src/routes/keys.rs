@@ -20,7 +20,7 @@ use crate::slot_index::SparseIndex;
 /// The null slot number.
 const NONE: u32 = u32::MAX;
 
-/// The expiry of a key that stays as long as there is room.
+/// The expiry of a key that stays as long as the table has capacity.
 const NEVER: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy)]
@@ -89,20 +89,19 @@ impl RouteKeys {
         for key in keys {
             self.by_key.prefetch(key.0);
         }
-        let keys = keys.iter().map(|key| key.0);
-        keys.filter(|key| self.find(*key).is_some())
+        keys.iter()
+            .map(|key| key.0)
+            .filter(|key| self.find(*key).is_some())
     }
 
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = u64> {
-        let at = |at: u32| self.slots.get(at as usize);
-        let slots = std::iter::successors(at(self.newest), move |slot| at(slot.older));
+        let slots = std::iter::successors(self.slot(self.newest), |slot| self.slot(slot.older));
         slots.map(|slot| slot.key)
     }
 
     /// Keys and expiries.
     pub(crate) fn oldest_first(&self) -> impl Iterator<Item = (u64, Option<u64>)> {
-        let at = |at: u32| self.slots.get(at as usize);
-        let slots = std::iter::successors(at(self.oldest), move |slot| at(slot.newer));
+        let slots = std::iter::successors(self.slot(self.oldest), |slot| self.slot(slot.newer));
         slots.map(|slot| {
             let expires_at = (slot.expires_at != NEVER).then_some(slot.expires_at);
             (slot.key, expires_at)
@@ -113,18 +112,21 @@ impl RouteKeys {
     /// Returns whether the key is new.
     pub(crate) fn touch(&mut self, key: u64, expires_at: Option<u64>) -> bool {
         let expires_at = expires_at.unwrap_or(NEVER);
-        let expected = self.slots.get(self.expected as usize);
-        let expected = expected.is_some_and(|slot| slot.key == key);
-        let Some(at) = expected.then_some(self.expected).or_else(|| self.find(key)) else {
+        let found = match self.slot(self.expected) {
+            Some(slot) if slot.key == key => Some(self.expected),
+            _ => self.find(key),
+        };
+        let Some(number) = found else {
             self.insert(key, expires_at);
             return true;
         };
-        let slot = &mut self.slots[at as usize];
+
+        let slot = &mut self.slots[number as usize];
         self.expected = slot.newer;
         slot.expires_at = slot.expires_at.max(expires_at);
-        if self.newest != at {
-            self.unlink(at);
-            self.link_newest(at);
+        if self.newest != number {
+            self.unlink(number);
+            self.link_newest(number);
         }
         false
     }
@@ -146,24 +148,26 @@ impl RouteKeys {
 
     /// Marks the key as known to readers. False if it is missing or was already marked.
     pub(crate) fn announce(&mut self, key: u64) -> bool {
-        let Some(at) = self.find(key) else {
+        let Some(number) = self.find(key) else {
             return false;
         };
-        !std::mem::replace(&mut self.slots[at as usize].announced, true)
+        !std::mem::replace(&mut self.slots[number as usize].announced, true)
     }
 
     /// Returns whether the key was present.
     pub(crate) fn remove(&mut self, key: u64) -> bool {
-        let found = self.find(key);
-        found.into_iter().for_each(|at| self.remove_slot(at));
-        found.is_some()
+        let Some(number) = self.find(key) else {
+            return false;
+        };
+        self.remove_slot(number);
+        true
     }
 
     /// Whether [`Self::expire`] may find something.
     pub(crate) fn is_due(&self, until: u64) -> bool {
         self.due
             .first_key_value()
-            .is_some_and(|(at, _)| *at <= until)
+            .is_some_and(|(due_at, _)| *due_at <= until)
     }
 
     /// Drops and returns the keys that expire at or before `until`. They are sorted, the most
@@ -173,24 +177,30 @@ impl RouteKeys {
         while let Some(due) = self.due.first_entry()
             && *due.key() <= until
         {
-            for at in due.remove() {
-                let slot = &mut self.slots[at as usize];
+            for number in due.remove() {
+                let slot = &mut self.slots[number as usize];
                 slot.due_at = NEVER;
-                let (key, used, expires_at) = (slot.key, slot.used, slot.expires_at);
+                let expires_at = slot.expires_at;
                 if expires_at <= until {
-                    expired.push((used, key));
-                    self.remove_slot(at);
+                    expired.push((slot.used, slot.key));
+                    self.remove_slot(number);
                 } else {
-                    self.schedule(at, expires_at);
+                    self.schedule(number, expires_at);
                 }
             }
         }
+
         expired.sort_unstable();
         expired.into_iter().rev().map(|(_, key)| key).collect()
     }
 
+    /// `None` for [`NONE`].
+    fn slot(&self, number: u32) -> Option<&RouteSlot> {
+        self.slots.get(number as usize)
+    }
+
     fn find(&self, key: u64) -> Option<u32> {
-        let matches = |at| self.slots[at as usize].key == key;
+        let matches = |number| self.slots[number as usize].key == key;
         self.by_key.find(key, matches)
     }
 
@@ -205,42 +215,45 @@ impl RouteKeys {
             newer: NONE,
             announced: false,
         };
-        let at = if let Some(free) = self.slots.get_mut(self.free as usize) {
-            let at = self.free;
+
+        let number = if let Some(free) = self.slots.get_mut(self.free as usize) {
+            let number = self.free;
             self.free = free.newer;
             *free = slot;
-            at
+            number
         } else {
             self.slots.push(slot);
             // Limits keep tables far below 2^32 keys.
             u32::try_from(self.slots.len() - 1).unwrap_or(NONE)
         };
-        let key_of = |at| self.slots[at as usize].key;
-        self.by_key.insert(key, at, key_of);
-        self.link_newest(at);
-        self.schedule(at, expires_at);
+
+        let key_of = |number| self.slots[number as usize].key;
+        self.by_key.insert(key, number, key_of);
+        self.link_newest(number);
+        self.schedule(number, expires_at);
     }
 
     /// Adds an unscheduled slot to `due` under `time`.
-    fn schedule(&mut self, at: u32, time: u64) {
+    fn schedule(&mut self, number: u32, time: u64) {
         if time == NEVER {
             return;
         }
         let listed = self.due.entry(time).or_default();
-        let slot = &mut self.slots[at as usize];
+        let slot = &mut self.slots[number as usize];
         slot.due_at = time;
         slot.due_index = u32::try_from(listed.len()).unwrap_or(NONE);
-        listed.push(at);
+        listed.push(number);
     }
 
     /// Takes the slot out of `due`.
-    fn unschedule(&mut self, at: u32) {
+    fn unschedule(&mut self, number: u32) {
         let RouteSlot {
             due_at, due_index, ..
-        } = self.slots[at as usize];
+        } = self.slots[number as usize];
         let Entry::Occupied(mut due) = self.due.entry(due_at) else {
             return;
         };
+
         let listed = due.get_mut();
         listed.swap_remove(due_index as usize);
         if let Some(moved) = listed.get(due_index as usize) {
@@ -251,33 +264,39 @@ impl RouteKeys {
         }
     }
 
-    fn remove_slot(&mut self, at: u32) {
-        let key = self.slots[at as usize].key;
-        self.unlink(at);
-        self.unschedule(at);
-        self.by_key.remove(key, at);
-        self.slots[at as usize].newer = self.free;
-        (self.free, self.expected) = (at, NONE);
+    fn remove_slot(&mut self, number: u32) {
+        let key = self.slots[number as usize].key;
+        self.unlink(number);
+        self.unschedule(number);
+        self.by_key.remove(key, number);
+
+        self.slots[number as usize].newer = self.free;
+        self.free = number;
+        self.expected = NONE;
+
         if self.by_key.len() == 0 {
             // Frees the memory that a burst took.
             *self = Self::default();
         }
     }
 
-    fn link_newest(&mut self, at: u32) {
+    fn link_newest(&mut self, number: u32) {
         let before = self.newest;
         self.uses += 1;
-        let slot = &mut self.slots[at as usize];
-        (slot.used, slot.older, slot.newer) = (self.uses, before, NONE);
+        let slot = &mut self.slots[number as usize];
+        slot.used = self.uses;
+        slot.older = before;
+        slot.newer = NONE;
+
         match self.slots.get_mut(before as usize) {
-            Some(before) => before.newer = at,
-            None => self.oldest = at,
+            Some(before) => before.newer = number,
+            None => self.oldest = number,
         }
-        self.newest = at;
+        self.newest = number;
     }
 
-    fn unlink(&mut self, at: u32) {
-        let RouteSlot { older, newer, .. } = self.slots[at as usize];
+    fn unlink(&mut self, number: u32) {
+        let RouteSlot { older, newer, .. } = self.slots[number as usize];
         match self.slots.get_mut(older as usize) {
             Some(older) => older.newer = newer,
             None => self.oldest = newer,

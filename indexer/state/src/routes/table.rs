@@ -31,8 +31,18 @@ impl RouteTables {
         &mut self.by_kind[index(kind)]
     }
 
-    pub(super) fn slots(&mut self) -> impl Iterator<Item = &mut Option<RouteTable>> {
-        self.by_kind.iter_mut()
+    /// Drops the keys that expire at or before `until`, and tables that have long been empty.
+    pub(super) fn expire(&mut self, until: Timestamp, deltas: &mut Vec<Delta>) {
+        for slot in &mut self.by_kind {
+            let Some(table) = slot else { continue };
+            table.drop_expired(until, deltas);
+            if table.is_over(until) {
+                deltas.push(Delta::HolderEnded {
+                    holder: table.holder,
+                });
+                *slot = None;
+            }
+        }
     }
 
     pub(super) fn list(&self) -> impl Iterator<Item = (RouteKind, &RouteTable)> {
@@ -97,22 +107,23 @@ impl RouteTable {
     }
 
     /// Makes the keys the most recently used, the first one most of all, and drops the least
-    /// recently used beyond `room`.
+    /// recently used beyond `capacity`.
     pub(super) fn touch(
         &mut self,
         keys: impl DoubleEndedIterator<Item = u64>,
         expires_at: Option<Timestamp>,
-        room: usize,
+        capacity: usize,
         deltas: &mut Vec<Delta>,
     ) {
         let mut new = Vec::new();
         for key in keys.rev() {
-            if self.keys.touch(key, expires_at.map(|at| at.0)) {
+            if self.keys.touch(key, expires_at.map(|time| time.0)) {
                 new.push(key);
             }
         }
+
         let mut deltas = DeltaWriter::new(deltas, self.holder);
-        for key in self.keys.evict(self.keys.len().saturating_sub(room)) {
+        for key in self.keys.evict(self.keys.len().saturating_sub(capacity)) {
             deltas.removed(MEDIUM, key);
         }
         for key in new.into_iter().rev() {
@@ -138,10 +149,10 @@ impl RoutedOnly {
         self.0.len()
     }
 
-    /// A route was recorded at `at`, and the one before at `before`.
-    pub(super) fn used(&mut self, publisher: &Arc<Publisher>, before: Timestamp, at: Timestamp) {
+    /// A route was recorded at `now`, and the previous one at `before`.
+    pub(super) fn used(&mut self, publisher: &Arc<Publisher>, before: Timestamp, now: Timestamp) {
         self.remove(publisher, before);
-        self.0.insert((at, Arc::clone(publisher)));
+        self.0.insert((now, Arc::clone(publisher)));
     }
 
     /// Returns whether the publisher was present.
