@@ -92,15 +92,24 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, mut hashes: &[EngineHash], medium: Medium, group: u16) {
+    fn removed(&mut self, hashes: &[EngineHash], medium: Medium, group: u16) {
         self.context.deltas.reserve(hashes.len());
-        let is_first_group = self.state.groups.index(group) == Some(0);
+        if self.state.groups.index(group).is_some() {
+            return self.remove_copies(hashes, medium, group);
+        }
 
+        // A group that takes no part in memberships has only markers.
+        let markers: SmallVec<[EngineHash; PREFETCHED_BLOCKS]> = hashes
+            .iter()
+            .map(|hash| marker_hash(group, *hash))
+            .collect();
+        self.remove_copies(&markers, medium, group);
+    }
+
+    fn remove_copies(&mut self, mut hashes: &[EngineHash], medium: Medium, group: u16) {
         while !hashes.is_empty() {
-            let PublisherState { table, spaces, .. } = &mut *self.state;
-            let is_plain = |space: u16| is_first_group && !spaces[usize::from(space)].is_group;
-            let on_removed = |key| self.context.deltas.removed(medium, key);
-            let mut done = table.remove_stretch(hashes, medium, is_plain, on_removed);
+            let deltas = &mut self.context.deltas;
+            let mut done = self.state.remove_stretch(hashes, medium, group, deltas);
 
             if done == 0 {
                 // Unusual blocks come in stretches too.
@@ -115,12 +124,6 @@ impl<'a, 'c> Changes<'a, 'c> {
 
     #[inline(never)]
     fn remove_copy(&mut self, hash: EngineHash, medium: Medium, group: u16) {
-        // A group that takes no part in memberships has only markers.
-        let hash = match self.state.groups.index(group) {
-            Some(_) => hash,
-            None => marker_hash(group, hash),
-        };
-
         if let Some(id) = self.state.table.find(hash.0)
             && let Some(column) = self.state.column(id, group)
             && self.state.table.take_copy(id, column, medium)

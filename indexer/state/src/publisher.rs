@@ -18,8 +18,8 @@
 //! does a parked copy, because no prompt can hit it without its parent.
 
 use proto_model::{
-    Cursor, Delta, Holder, Incarnation, KeySpace, Medium, Message, Publisher, PublisherStatus,
-    Scope, Source, SpaceAnnounced, Trust,
+    Cursor, Delta, EngineHash, Holder, Incarnation, KeySpace, Medium, Message, Publisher,
+    PublisherStatus, Scope, Source, SpaceAnnounced, Trust,
 };
 
 use crate::deltas::{DeltaWriter, HolderNumbers};
@@ -256,6 +256,35 @@ impl PublisherState {
         } else {
             self.groups.index(group)
         }
+    }
+
+    /// Removes the copies of the leading blocks or markers that have only this one on the medium,
+    /// and writes the deltas. Returns their number.
+    #[inline]
+    pub(crate) fn remove_stretch(
+        &mut self,
+        hashes: &[EngineHash],
+        medium: Medium,
+        group: u16,
+        deltas: &mut DeltaWriter<'_>,
+    ) -> usize {
+        // A stretch counts only copies in the first column.
+        let of_markers = match self.groups.index(group) {
+            Some(0) => false,
+            Some(_) => return 0,
+            None => true,
+        };
+
+        let is_selected = |space: u16| self.spaces[usize::from(space)].is_group == of_markers;
+        let on_removed = |key| deltas.removed(medium, key);
+        let removed = self
+            .table
+            .remove_stretch(hashes, medium, is_selected, on_removed);
+
+        if of_markers {
+            self.markers[medium as usize] -= removed as u64;
+        }
+        removed
     }
 
     /// Updates the block's membership on `medium` from its copies, and writes the delta.

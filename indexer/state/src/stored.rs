@@ -219,15 +219,24 @@ impl Changes<'_, '_> {
         };
         self.context.deltas.reserve(blocks.len());
 
-        for block in blocks {
-            let hash = marker_hash(group, *block);
-            if let Some(id) = self.state.table.find(hash.0) {
-                self.add_copy(id, target);
-            } else if let Some(derived) = self.marker_key(*block, group) {
-                self.add_new(hash, derived, target);
-            } else {
-                self.park(hash, *block, None, target);
+        for blocks in blocks.chunks(PREFETCHED_BLOCKS) {
+            for block in blocks {
+                self.state.table.prefetch_hash(marker_hash(group, *block).0);
             }
+            for block in blocks {
+                self.add_marker(*block, target);
+            }
+        }
+    }
+
+    fn add_marker(&mut self, block: EngineHash, target: CopyTarget) {
+        let hash = marker_hash(target.group, block);
+        if let Some(id) = self.state.table.find(hash.0) {
+            self.add_copy(id, target);
+        } else if let Some(derived) = self.marker_key(block, target.group) {
+            self.add_new(hash, derived, target);
+        } else {
+            self.park(hash, block, None, target);
         }
     }
 

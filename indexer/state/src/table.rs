@@ -359,10 +359,15 @@ impl Table {
     #[inline]
     fn vacate(&mut self, number: RunNumber, blocks: u64) {
         let run = &mut self.runs[number];
-        for position in positions(run.heads & blocks) {
+        let heads = positions(run.heads & blocks);
+        for position in heads.clone().skip(1) {
+            self.index.by_key.prefetch(run.block(position).key);
+        }
+        for position in heads {
             let key = run.block(position).key;
             self.index.by_key.remove(key, slot_id(number, position));
         }
+
         run.live &= !blocks;
         run.heads &= !blocks;
         run.shared &= !blocks;

@@ -54,6 +54,11 @@ impl Table {
         probes
     }
 
+    #[inline]
+    pub(crate) fn prefetch_hash(&self, hash: u64) {
+        self.index.by_hash.prefetch(hash);
+    }
+
     /// Makes the leading blocks whose hash and key are new members, with one copy in the first
     /// column. Returns their number.
     pub(crate) fn add_stretch(&mut self, stretch: Stretch<'_>) -> usize {
@@ -136,14 +141,14 @@ impl Table {
     }
 
     /// Takes the copy on `medium` from the leading blocks that have only one there, are members by
-    /// it, have a key of their own, and lie in a space that `is_plain`. Gives their keys to
+    /// it, have a key of their own, and lie in a space that `is_selected`. Gives their keys to
     /// `on_removed`, and returns their number.
     #[inline]
     pub(crate) fn remove_stretch(
         &mut self,
         hashes: &[EngineHash],
         medium: Medium,
-        is_plain: impl Fn(u16) -> bool,
+        is_selected: impl Fn(u16) -> bool,
         mut on_removed: impl FnMut(u64),
     ) -> usize {
         let mut removal = RunRemoval::default();
@@ -166,7 +171,7 @@ impl Table {
                 if removal.run != Some(number) {
                     // This moves only blocks of the previous run, so `found` stays valid.
                     self.finish_removal(&removal, medium);
-                    removal = self.begin_removal(number, medium, &is_plain);
+                    removal = self.begin_removal(number, medium, &is_selected);
 
                     runs_met += 1;
                     if runs_met == SCATTERED_RUNS {
@@ -219,7 +224,7 @@ impl Table {
         &self,
         number: RunNumber,
         medium: Medium,
-        is_plain: impl Fn(u16) -> bool,
+        is_selected: impl Fn(u16) -> bool,
     ) -> RunRemoval {
         let run = &self.runs[number];
         let mut removal = RunRemoval {
@@ -227,7 +232,7 @@ impl Table {
             ..RunRemoval::default()
         };
 
-        if is_plain(run.space) {
+        if is_selected(run.space) {
             let masks = run.media[medium as usize];
             let unusual = run.shared | run.with_further_copies();
             removal.removable = masks.members & masks.first_copies & !unusual;
