@@ -58,6 +58,7 @@ pub fn negotiate(
     };
     let offers = offers.iter().map(|offer| offer.unwrap_or(silent));
     let rules = offers.clone().map(|offer| offer.rules).min()?;
+
     let agreed = Configuration {
         history,
         rules: rules.max(current.map_or(Rules::FIRST, |current| current.rules)),
@@ -77,18 +78,19 @@ pub fn configuring(configuration: Configuration, is_restored: bool) -> Batch {
 }
 
 /// Raises the finding that this process's copy of `store` differed and is loaded again.
-pub fn report_divergence(store: &str, at: Revision) {
+pub fn report_divergence(store: &str, revision: Revision) {
     let diagnoses = Diagnoses::default();
     diagnoses.set(vec![Diagnosis {
         level: Level::Warning,
         subject: format!("the copy of {store}"),
         seen: format!(
             "its hash differed at revision {}, so it is loaded again: the store went back, or a copy was computed otherwise",
-            at.0
+            revision.0
         ),
         expected: "equal copies at one revision".to_owned(),
         advice: "none if data was put back, or store.blocks differed before an upgrade; otherwise check this machine's memory, and report a bug".to_owned(),
     }]);
+
     tokio::spawn(async move {
         tokio::time::sleep(DIVERGENCE_SHOWN).await;
         diagnoses.clear();

@@ -96,9 +96,13 @@ pub fn stamped(batch: &Batch, now: impl FnOnce() -> Timestamp) -> Cow<'_, Batch>
     if !needs_store_time(batch) {
         return Cow::Borrowed(batch);
     }
+
     let now = now();
-    let commands = batch.commands.iter().cloned();
-    let commands = commands.map(|command| stamp(command, now)).collect();
+    let commands = batch
+        .commands
+        .iter()
+        .map(|command| stamp(command.clone(), now))
+        .collect();
     Cow::Owned(Batch { commands })
 }
 

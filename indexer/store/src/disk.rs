@@ -111,6 +111,7 @@ pub fn read_directory(
         }
         return Ok(None);
     }
+
     let _lock = files::lock_for_reading(directory)?;
     let read = read(directory, settings, &LoadProgress::default())?;
     Ok(read.map(|(history, _)| history))
@@ -129,13 +130,19 @@ fn load(
     let Some((history, last)) = read(directory, settings, progress)? else {
         return initialise(directory, settings);
     };
-    // Only a backup has no journal.
-    let (current, is_restored) = (history.configuration(), last.is_none());
-    let id = current.filter(|_| !is_restored).map(|it| it.history);
-    let id = id.unwrap_or_else(|| HistoryId(rand::random()));
+
+    // Only a backup has no journal. A restored store begins a history of its own.
+    let is_restored = last.is_none();
+    let current = history.configuration();
+    let id = match current {
+        Some(current) if !is_restored => current.history,
+        _ => HistoryId(rand::random()),
+    };
     let agreed = negotiate(id, current, &[Some(settings.offer())]);
+
     let format = frame::format(agreed.or(current).is_some());
     let mut journal = last_journal(directory, history.revision(), format, last)?;
+
     if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
         let written = journal.append_one(Revision(history.revision().0 + 1), &batch);
         if written.is_err() && is_restored {
@@ -170,6 +177,7 @@ fn last_journal(
             std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
         }
     }
+
     let path = files::path(directory, FileKind::Journal, head);
     Journal::create(directory, format, head).map_err(io_error("create", path))
 }
@@ -190,12 +198,15 @@ fn read(
         }
         return Ok(None);
     };
+
     journals.retain(|(base, _)| *base >= revision);
     for path in journals.iter().map(|(_, path)| path).chain([&path]) {
         progress.plan(files::length(path)?);
     }
+
     let state = snapshot::read(&path, revision, settings.limits.clone(), progress)?;
     let history = History::new(state, revision, settings.clone());
+
     let mut last = None;
     let count = journals.len();
     for (index, (base, path)) in journals.into_iter().enumerate() {
@@ -204,6 +215,7 @@ fn read(
             let _ = history.apply(batch);
             history.revision()
         })?;
+
         if read.torn && index + 1 < count {
             let what = "the file ends within a group, and a later journal exists".to_owned();
             return Err(OpenError::Damaged {
@@ -220,6 +232,7 @@ fn read(
         }
         last = Some((base, path, read));
     }
+
     history.shared.core.lock().batches = 0;
     Ok(Some((history, last)))
 }
@@ -233,10 +246,12 @@ fn initialise(directory: &Path, settings: &HistorySettings) -> Result<DirectoryC
         return Err(OpenError::RaftNode { path });
     }
     snapshot::refuse_renamed(directory)?;
+
     let history = History::fresh(settings.clone());
     let (revision, state) = history.state();
     snapshot::write(directory, &state, revision)
         .map_err(io_error("write the first snapshot in", directory))?;
+
     let format = frame::format(state.configuration().is_some());
     let journal = last_journal(directory, revision, format, None)?;
     Ok(DirectoryContent { history, journal })

@@ -82,7 +82,7 @@ impl EmbeddedStore {
         self.history.revision()
     }
 
-    /// A copy-on-write copy of the whole state.
+    /// A snapshot of the whole state, which costs what changes while it is held.
     #[must_use]
     pub fn backup(&self) -> Backup {
         Backup::of(&self.history)
@@ -113,19 +113,24 @@ impl EmbeddedStore {
 #[async_trait]
 impl IndexWriter for EmbeddedStore {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let (bytes, limit) = (batch_weight(batch), self.batch_bytes_max);
+        let bytes = batch_weight(batch);
+        let limit = self.batch_bytes_max;
         if bytes > limit {
             return Err(AppendError::TooLarge { bytes, limit });
         }
+
         let batch = stamped(batch, clock);
         if let Some(journal) = &self.journal {
             return journal.append(&batch).await;
         }
+
         let applying = Arc::clone(&self.applying).lock_owned().await;
         if bytes <= INLINE_BYTES_MAX {
             return self.history.apply(&batch);
         }
-        let (history, batch) = (self.history.clone(), batch.into_owned());
+
+        let history = self.history.clone();
+        let batch = batch.into_owned();
         let applied = tokio::task::spawn_blocking(move || {
             let _applying = applying;
             history.apply(&batch)

@@ -28,8 +28,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     if host_and_port(address).is_none() {
         return Err("expected host:port".to_owned());
     }
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|error| error.to_string())?;
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     Ok(endpoint.tcp_nodelay(true))
 }
 

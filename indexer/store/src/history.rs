@@ -59,11 +59,10 @@ impl History {
     pub(crate) fn fresh(settings: HistorySettings) -> Self {
         let mut state = State::new(settings.limits.clone());
         let agreed = negotiate(HistoryId(rand::random()), None, &[Some(settings.offer())]);
-        for command in agreed
-            .into_iter()
-            .flat_map(|it| configuring(it, false).commands)
-        {
-            state.apply(&command, &mut Vec::new());
+        if let Some(configuration) = agreed {
+            for command in configuring(configuration, false).commands {
+                state.apply(&command, &mut Vec::new());
+            }
         }
         Self::new(state, Self::fresh_revision(), settings)
     }
@@ -90,12 +89,15 @@ impl History {
         if let Some(reason) = self.closed() {
             return Err(AppendError::Closed { reason });
         }
+
         let mut deltas = Vec::new();
         let apply = |command| state.apply(command, &mut deltas);
         let outcomes = batch.commands.iter().map(apply).collect();
+
         let revision = self.shared.core.lock().applied(&state, deltas);
-        let history = state.fingerprint().map(|it| it.history);
+        let history = state.fingerprint().map(|fingerprint| fingerprint.history);
         drop(state);
+
         self.shared.changed.send_replace(());
         Ok(Appended {
             revision,
@@ -108,11 +110,13 @@ impl History {
     /// at other revisions have lagged.
     pub fn replace(&self, state: State, revision: Revision) {
         let old = {
-            let (mut current, mut core) = (self.shared.state.lock(), self.shared.core.lock());
+            let mut current = self.shared.state.lock();
+            let mut core = self.shared.core.lock();
             core.restart(&state, revision);
             (std::mem::replace(&mut *current, state), core.pinned.take())
         };
         self.shared.changed.send_replace(());
+
         // Freeing a large state takes time, so do it outside the lock.
         drop(old);
     }
@@ -190,7 +194,8 @@ impl History {
 
     #[must_use]
     pub fn stats(&self) -> HistoryStats {
-        let (state, core) = (self.shared.state.lock(), self.shared.core.lock());
+        let state = self.shared.state.lock();
+        let core = self.shared.core.lock();
         HistoryStats {
             revision: core.ring.head(),
             resumable: core.ring.floor(),
@@ -213,9 +218,12 @@ impl History {
     /// Refuses batches and ends all watches. Only the first reason is kept.
     pub fn close(&self, reason: &str) {
         // Waits for a batch that is being applied, so that watchers get it before their end.
-        let (state, mut core) = (self.shared.state.lock(), self.shared.core.lock());
+        let state = self.shared.state.lock();
+        let mut core = self.shared.core.lock();
         core.closed.get_or_insert_with(|| reason.to_owned());
-        drop((core, state));
+        drop(core);
+        drop(state);
+
         self.shared.changed.send_replace(());
     }
 }

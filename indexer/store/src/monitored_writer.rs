@@ -46,10 +46,13 @@ impl MonitoredWriter {
     /// Why the store counts as unavailable; `None` if it accepts batches.
     pub fn unavailable_reason(&self) -> Option<String> {
         let last = self.last.lock();
-        let slow = last.pending_since.map(|since| since.elapsed());
+        let is_slow = last
+            .pending_since
+            .is_some_and(|since| since.elapsed() > SLOW_APPEND);
+
         match (&last.error, last.answered) {
             (Some(reason), _) => Some(reason.clone()),
-            (None, Some(_)) if slow.is_some_and(|slow| slow > SLOW_APPEND) => {
+            (None, Some(_)) if is_slow => {
                 Some(format!("the store has not answered within {SLOW_APPEND:?}"))
             }
             (None, None) => Some("the store has not answered yet".to_owned()),
@@ -60,11 +63,13 @@ impl MonitoredWriter {
     /// Appends an empty batch if the store has not answered for `quiet`, or if the last append
     /// failed.
     pub async fn probe(&self, quiet: Duration) {
-        let known = {
+        let is_known_available = {
             let last = self.last.lock();
-            last.error.is_none() && last.answered.is_some_and(|at| at.elapsed() < quiet)
+            let is_recent = |answered_at: Instant| answered_at.elapsed() < quiet;
+            last.error.is_none() && last.answered.is_some_and(is_recent)
         };
-        if !known {
+
+        if !is_known_available {
             // `append` records the result.
             let _ = self.append(&Batch::default()).await;
         }
@@ -90,6 +95,7 @@ impl IndexWriter for MonitoredWriter {
             .lock()
             .pending_since
             .get_or_insert_with(Instant::now);
+
         let span = info_span!(target: SPANS, "append", commands = batch.commands.len());
         let result = self.writer.append(batch).instrument(span).await;
         self.record(&result);

@@ -41,11 +41,13 @@ impl Default for HistorySettings {
 impl HistorySettings {
     #[must_use]
     pub fn offer(&self) -> Offer {
+        let rules = if self.keep_format {
+            Rules::FIRST
+        } else {
+            Rules::NEWEST
+        };
         Offer {
-            rules: match self.keep_format {
-                true => Rules::FIRST,
-                false => Rules::NEWEST,
-            },
+            rules,
             blocks: self.limits.blocks as u64,
         }
     }
@@ -121,7 +123,9 @@ impl fmt::Display for LoadProgress {
         if expected == 0 {
             return f.write_str("opening the store");
         }
-        let (percent, megabytes) = (read.saturating_mul(100) / expected, expected / 1_000_000);
+
+        let percent = read.saturating_mul(100) / expected;
+        let megabytes = expected / 1_000_000;
         write!(f, "reading the store: {percent} % of {megabytes} MB")
     }
 }

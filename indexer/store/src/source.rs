@@ -58,6 +58,7 @@ impl StoreSource {
             }
         }
         mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
+
         let mut wrong_backend = |key: &str, backend: &str| {
             let saw = format!("settings of another backend than {:?}", self.backend);
             let want = format!("{section}.backend: {backend}, or no {section}.{key}");
@@ -69,6 +70,7 @@ impl StoreSource {
         if self.backend != Backend::Redis && !self.redis.urls.is_empty() {
             wrong_backend("redis.urls", "redis");
         }
+
         match self.backend {
             Backend::Embedded if allow_embedded || !self.addresses.is_empty() => {}
             Backend::Embedded => mistakes.push(

@@ -42,6 +42,7 @@ pub(super) fn list(
             found.push((Revision(revision), path));
         }
     }
+
     found.sort();
     Ok(found)
 }
@@ -138,8 +139,8 @@ pub(super) fn sync_directory(directory: &Path) -> std::io::Result<()> {
 /// Removes all snapshots and journals older than `revision`.
 pub(super) fn remove_before(directory: &Path, revision: Revision) -> Result<(), OpenError> {
     for kind in [FileKind::Journal, FileKind::Snapshot] {
-        for (of, path) in list(directory, kind)? {
-            if of < revision {
+        for (file_revision, path) in list(directory, kind)? {
+            if file_revision < revision {
                 fs::remove_file(&path).map_err(io_error("remove", &path))?;
             }
         }

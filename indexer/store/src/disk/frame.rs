@@ -69,6 +69,7 @@ pub(super) fn write_frame(out: &mut Vec<u8>, payload: &[u8]) -> io::Result<()> {
     if payload.len() > PAYLOAD_MAX {
         return Err(too_long());
     }
+
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&length_check(length));
     out.extend_from_slice(&xxh3_64_with_seed(payload, PAYLOAD_SEED).to_le_bytes());
@@ -111,6 +112,7 @@ impl FrameReader {
             offset: 0,
             length,
         };
+
         if length < FILE_HEADER as u64 {
             return Err(reader.damaged("the header is incomplete".to_owned()));
         }
@@ -122,6 +124,7 @@ impl FrameReader {
                 "it begins with {seen_magic:02x?}, not {magic:02x?}"
             )));
         }
+
         let (format, revision) = rest.split_at(4);
         let seen = le_u32(format);
         if !(FORMAT_MIN..=FORMAT).contains(&seen) {
@@ -132,6 +135,7 @@ impl FrameReader {
             });
         }
         reader.format = seen;
+
         let seen = le_u64(revision);
         let (checked, check) = header.split_at(FILE_HEADER_CHECKED);
         let intact = xxh3_64_with_seed(checked, HEADER_SEED) == le_u64(check);
@@ -162,6 +166,7 @@ impl FrameReader {
         if left < FRAME_HEADER as u64 {
             return Ok(Frame::Torn);
         }
+
         let header = self.take(FRAME_HEADER)?;
         let (length_bytes, rest) = header.split_at(4);
         let (check, payload_check) = rest.split_at(4);
@@ -178,6 +183,7 @@ impl FrameReader {
             self.offset = begin;
             return Ok(Frame::Torn);
         }
+
         let payload = self.take(length as usize)?;
         if xxh3_64_with_seed(&payload, PAYLOAD_SEED) != le_u64(payload_check) {
             self.offset = begin;

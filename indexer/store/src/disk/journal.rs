@@ -48,6 +48,7 @@ impl Journal {
             .create_new(true)
             .append(true)
             .open(path)?;
+
         let header = file_header(MAGIC, format, revision);
         file.write_all(&header)?;
         file.sync_data()?;
@@ -101,8 +102,10 @@ impl Journal {
             payload.extend_from_slice(&length.to_le_bytes());
             payload.extend_from_slice(batch);
         }
+
         self.frame.clear();
         write_frame(&mut self.frame, &payload)?;
+
         if let Err(error) = self.file.write_all(&self.frame) {
             if !is_full(&error) {
                 return Err(error.into());
@@ -110,6 +113,7 @@ impl Journal {
             self.file.set_len(self.length)?;
             return Err(WriteError::Full(error));
         }
+
         self.file.sync_data()?;
         self.length += self.frame.len() as u64;
         Ok(())
@@ -147,6 +151,7 @@ pub(super) fn read(
             torn: true,
         });
     }
+
     let mut frames = FrameReader::open(path, MAGIC, base)?;
     let format = frames.format();
     let read = |length, torn| ReadOutcome {
@@ -154,24 +159,26 @@ pub(super) fn read(
         length,
         torn,
     };
-    let mut at = base;
-    if at != expected {
-        let (path, expected, found) = (path.to_owned(), expected.0, at.0);
+    if base != expected {
         return Err(OpenError::Hole {
-            path,
-            expected,
-            found,
+            path: path.to_owned(),
+            expected: expected.0,
+            found: base.0,
         });
     }
+
+    let mut revision = base;
     loop {
         let begin = frames.offset();
         match frames.next()? {
             Frame::Payload(payload) => {
                 progress.add(frames.offset() - begin);
-                at = read_group(&payload, at, &mut apply).map_err(|what| OpenError::Damaged {
-                    path: path.to_owned(),
-                    offset: begin,
-                    what,
+                revision = read_group(&payload, revision, &mut apply).map_err(|what| {
+                    OpenError::Damaged {
+                        path: path.to_owned(),
+                        offset: begin,
+                        what,
+                    }
                 })?;
             }
             Frame::End => return Ok(read(begin, false)),
@@ -182,19 +189,20 @@ pub(super) fn read(
 
 fn read_group(
     payload: &[u8],
-    mut at: Revision,
+    mut revision: Revision,
     apply: &mut impl FnMut(&Batch) -> Revision,
 ) -> Result<Revision, String> {
     let (first, mut rest) = payload
         .split_first_chunk::<8>()
         .ok_or_else(|| "a group has no revision".to_owned())?;
     let first = u64::from_le_bytes(*first);
-    if first != at.0 + 1 {
+    if first != revision.0 + 1 {
         return Err(format!(
             "a group begins with revision {first} after revision {}",
-            at.0
+            revision.0
         ));
     }
+
     while let Some((length, tail)) = rest.split_first_chunk::<4>() {
         let length = u32::from_le_bytes(*length) as usize;
         let (bytes, tail) = tail
@@ -202,11 +210,12 @@ fn read_group(
             .ok_or_else(|| "a batch is longer than its group".to_owned())?;
         let batch: Batch = postcard::from_bytes(bytes)
             .map_err(|error| format!("a batch cannot be read: {error}"))?;
-        at = apply(&batch);
+        revision = apply(&batch);
         rest = tail;
     }
+
     if rest.is_empty() {
-        Ok(at)
+        Ok(revision)
     } else {
         Err("a group ends within a length".to_owned())
     }

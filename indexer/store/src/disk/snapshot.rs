@@ -38,6 +38,7 @@ pub(super) fn write(directory: &Path, state: &State, revision: Revision) -> io::
 fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut buffer = file_header(MAGIC, format(state.configuration().is_some()), revision);
     let mut pieces = state.image();
+
     std::iter::from_fn(move || {
         while buffer.len() < BUFFER
             && let Some(piece) = pieces.next()
@@ -47,6 +48,7 @@ fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Result<
                 return Some(Err(error));
             }
         }
+
         let full = std::mem::take(&mut buffer);
         (!full.is_empty()).then_some(Ok(full))
     })
@@ -89,6 +91,7 @@ pub(super) fn read(
 ) -> Result<State, OpenError> {
     let mut frames = FrameReader::open(path, MAGIC, revision)?;
     let mut restorer = Restorer::new(limits);
+
     loop {
         let begin = frames.offset();
         let damaged = |what: String| OpenError::Damaged {
@@ -96,6 +99,7 @@ pub(super) fn read(
             offset: begin,
             what,
         };
+
         match frames.next()? {
             Frame::Payload(payload) => {
                 progress.add(frames.offset() - begin);

@@ -50,6 +50,7 @@ impl JournalHandle {
         let lock = files::lock(directory)?;
         let loaded = load(directory, &settings.history, &disk.progress)?;
         let history = loaded.history;
+
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
         let mut writer = JournalWriter {
             directory: directory.to_owned(),
@@ -66,13 +67,12 @@ impl JournalHandle {
             .name("kva-journal".to_owned())
             .spawn(work)
             .map_err(io_error("start the journal thread of", directory))?;
-        Ok((
-            history,
-            Self {
-                jobs,
-                thread: Arc::new(Mutex::new(Some(thread))),
-            },
-        ))
+
+        let handle = Self {
+            jobs,
+            thread: Arc::new(Mutex::new(Some(thread))),
+        };
+        Ok((history, handle))
     }
 
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
@@ -85,6 +85,7 @@ impl JournalHandle {
             encoded,
             answer,
         };
+
         let closed = || AppendError::Closed {
             reason: "the journal is closed".to_owned(),
         };
@@ -119,39 +120,28 @@ struct CommitGroup {
     encoded: Vec<Vec<u8>>,
     answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>,
     bytes: usize,
+    /// Whether the store is to be closed after these batches.
+    is_last: bool,
 }
 
 impl JournalWriter {
     fn run(&mut self, mut queue: mpsc::Receiver<Job>) {
-        let mut closing = false;
-        while !closing {
-            let mut group = CommitGroup::default();
-            let mut next = queue.blocking_recv();
-            while let Some(job) = next {
-                let Job::Append {
-                    batch,
-                    encoded,
-                    answer,
-                } = job
-                else {
-                    closing = true;
-                    break;
-                };
-                group.push(batch, encoded, answer);
-                next = if group.bytes < GROUP_BYTES {
-                    queue.try_recv().ok()
-                } else {
-                    None
-                };
-            }
+        loop {
+            let group = CommitGroup::take_from(&mut queue);
+            let is_last = group.is_last;
             if group.batches.is_empty() {
                 break;
             }
+
             if let Err(reason) = self.commit(group) {
                 self.history.close(&reason);
                 break;
             }
+            if is_last {
+                break;
+            }
         }
+
         self.history.close("the store was shut down");
         self.compactor.wait();
     }
@@ -164,6 +154,7 @@ impl JournalWriter {
         let first = Revision(self.history.revision().0 + 1);
         let encoded = group.encoded.iter().map(Vec::as_slice);
         let directory = self.directory.display();
+
         match self.journal.append(first, encoded) {
             Ok(()) => {}
             Err(WriteError::Full(error)) => {
@@ -180,6 +171,7 @@ impl JournalWriter {
                 return Err(reason);
             }
         }
+
         for (batch, answer) in group.batches.iter().zip(group.answers) {
             let _ = answer.send(self.history.apply(batch));
         }
@@ -224,6 +216,28 @@ fn refuse(answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>, error: &
 }
 
 impl CommitGroup {
+    /// Waits for a job, and takes those that are queued behind it.
+    fn take_from(queue: &mut mpsc::Receiver<Job>) -> Self {
+        let mut group = Self::default();
+        let mut next = queue.blocking_recv();
+
+        while let Some(job) = next {
+            match job {
+                Job::Append {
+                    batch,
+                    encoded,
+                    answer,
+                } => group.push(batch, encoded, answer),
+                Job::Close => group.is_last = true,
+            }
+            if group.is_last || group.bytes >= GROUP_BYTES {
+                break;
+            }
+            next = queue.try_recv().ok();
+        }
+        group
+    }
+
     fn push(
         &mut self,
         batch: Batch,

@@ -87,7 +87,8 @@ impl RemoteStore {
 #[async_trait]
 impl IndexWriter for RemoteStore {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let (bytes, limit) = (batch_weight(batch), self.shared.settings.batch_bytes_max);
+        let bytes = batch_weight(batch);
+        let limit = self.shared.settings.batch_bytes_max;
         if bytes > limit {
             self.shared.metrics.append_ended("too_large");
             return Err(AppendError::TooLarge { bytes, limit });

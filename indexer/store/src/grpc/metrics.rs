@@ -69,6 +69,7 @@ impl ClientMetrics {
             Unit::Seconds,
             self.append_seconds.clone(),
         );
+
         registry.register(
             "watch_connects",
             "Watches opened at a node, by result",
@@ -137,6 +138,7 @@ impl ServerMetrics {
             Unit::Seconds,
             self.append_seconds.clone(),
         );
+
         registry.register("watches", "Watches open", self.watches.clone());
         registry.register(
             "watch_messages",

@@ -81,9 +81,12 @@ impl StoreService {
         watch: Arc<dyn IndexWatch>,
         settings: StoreServiceSettings,
     ) -> Self {
-        let (drain, metrics) = (CancellationToken::new(), ServerMetrics::default());
-        let (appends, waiting) = (settings.appends_max, settings.appends_waiting_max);
+        let drain = CancellationToken::new();
+        let metrics = ServerMetrics::default();
+        let appends = Arc::new(Semaphore::new(settings.appends_max));
+        let appends_waiting = Arc::new(Semaphore::new(settings.appends_waiting_max));
         let message_bytes = settings.batch_bytes_max;
+
         let calls = Calls {
             writer,
             watch,
@@ -94,8 +97,8 @@ impl StoreService {
         };
         Self {
             server: StoreServer::new(calls).max_decoding_message_size(message_bytes),
-            appends: Arc::new(Semaphore::new(appends)),
-            appends_waiting: Arc::new(Semaphore::new(waiting)),
+            appends,
+            appends_waiting,
             drain,
             metrics,
         }
@@ -128,6 +131,7 @@ impl StoreService {
                 }
             }
         };
+
         match permit {
             Ok(permit) if !self.drain.is_cancelled() => Ok(AppendPermit {
                 _permit: Arc::new(permit),
@@ -169,6 +173,7 @@ impl Service<Request<Body>> for StoreService {
         if request.uri().path() != "/kvatlas.v1.Store/Append" {
             return self.server.call(request);
         }
+
         let mut service = self.clone();
         Box::pin(async move {
             match service.admit_append().await {

@@ -16,7 +16,7 @@ use crate::batch::now_ms;
 /// The subject of the finding that a store has reached its block limit.
 pub const STORE_FULL: &str = "blocks of the store";
 
-/// How long that finding stays after blocks have given way, which frees much room at once.
+/// How long that finding stays after blocks have given way, which frees much capacity at once.
 const GAVE_WAY_MS: u64 = 600_000;
 
 /// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
@@ -57,8 +57,10 @@ pub(crate) struct Core {
     pub(crate) compactions: u64,
     /// Set while the state is at its block limit.
     full: Option<Diagnoses>,
-    /// The state's count of blocks left out, and until when they are reported.
-    left_out: (u64, u64),
+    /// The state's count of blocks left out, after the previous batch.
+    blocks_left_out: u64,
+    /// Until when it is reported that blocks have given way.
+    gave_way_until_ms: u64,
 }
 
 impl Core {
@@ -75,7 +77,8 @@ impl Core {
             snapshots: 0,
             compactions: 0,
             full: None,
-            left_out: (0, 0),
+            blocks_left_out: 0,
+            gave_way_until_ms: 0,
         }
     }
 
@@ -91,6 +94,7 @@ impl Core {
         let revision = self.ring.push(applied_at_ms, deltas, state.fingerprint());
         self.configuration = state.configuration();
         self.batches += 1;
+
         if self
             .pinned
             .as_ref()
@@ -99,6 +103,7 @@ impl Core {
             // The ring lacks the deltas after the snapshot, so its readers could not continue.
             self.pinned = None;
         }
+
         self.report_full(state, applied_at_ms);
         revision
     }
@@ -106,12 +111,13 @@ impl Core {
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
     fn report_full(&mut self, state: &State, now_ms: u64) {
         let (blocks, limit) = state.blocks_and_limit();
-        let (count, until_ms) = &mut self.left_out;
         let left_out = state.counters().blocks_refused;
-        if std::mem::replace(count, left_out) < left_out && blocks < limit {
-            *until_ms = now_ms + GAVE_WAY_MS;
+        if left_out > self.blocks_left_out && blocks < limit {
+            self.gave_way_until_ms = now_ms + GAVE_WAY_MS;
         }
-        let gave_way = now_ms < *until_ms;
+        self.blocks_left_out = left_out;
+
+        let gave_way = now_ms < self.gave_way_until_ms;
         if (blocks >= limit || gave_way) && self.full.is_none() {
             self.full.insert(Diagnoses::default()).set(vec![Diagnosis {
                 level: Level::Error,
@@ -122,9 +128,9 @@ impl Core {
                     "raise store.blocks in all processes of this store, and restart one at a time"
                         .to_owned(),
             }]);
-        } else if let Some(full) = self
-            .full
-            .take_if(|_| !gave_way && blocks < limit - limit / 10)
+        } else if !gave_way
+            && blocks < limit - limit / 10
+            && let Some(full) = self.full.take()
         {
             full.clear();
         }
@@ -132,16 +138,20 @@ impl Core {
 
     /// The snapshot that other watchers are already reading, or a new one of `state`.
     pub(crate) fn pin(&mut self, state: &State) -> Arc<PinnedSnapshot> {
-        let new = || {
-            let stats = state.stats();
-            let bytes = (stats.memberships + stats.route_keys) * HELD_BYTES_PER_KEY
-                + stats.publishers * HELD_BYTES_PER_PUBLISHER;
-            self.ring.held_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
-            Arc::new(PinnedSnapshot {
-                state: state.clone(),
-                revision: self.ring.head(),
-            })
-        };
-        Arc::clone(self.pinned.get_or_insert_with(new))
+        if let Some(pinned) = &self.pinned {
+            return Arc::clone(pinned);
+        }
+
+        let stats = state.stats();
+        let bytes = (stats.memberships + stats.route_keys) * HELD_BYTES_PER_KEY
+            + stats.publishers * HELD_BYTES_PER_PUBLISHER;
+        self.ring.held_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
+
+        let pinned = Arc::new(PinnedSnapshot {
+            state: state.clone(),
+            revision: self.ring.head(),
+        });
+        self.pinned = Some(Arc::clone(&pinned));
+        pinned
     }
 }

@@ -97,6 +97,7 @@ impl Ring {
         let revision = Revision(self.head().0 + 1);
         let weigh = |delta| size_of::<Delta>() + delta_weight(delta);
         let bytes = size_of::<Applied>() + deltas.iter().map(weigh).sum::<usize>();
+
         self.items.push_back(Applied {
             revision,
             applied_at_ms,
@@ -109,15 +110,15 @@ impl Ring {
         revision
     }
 
-    /// Keeps the deltas after `at` until [`Self::release`], as far as `held_bytes_max` allows.
-    pub(crate) fn hold(&mut self, at: Revision) {
-        *self.holds.entry(at).or_default() += 1;
+    /// Keeps the deltas after `revision` until [`Self::release`], as far as `held_bytes_max` allows.
+    pub(crate) fn hold(&mut self, revision: Revision) {
+        *self.holds.entry(revision).or_default() += 1;
     }
 
-    pub(crate) fn release(&mut self, at: Revision) {
-        match self.holds.get_mut(&at) {
+    pub(crate) fn release(&mut self, revision: Revision) {
+        match self.holds.get_mut(&revision) {
             Some(readers) if *readers > 1 => *readers -= 1,
-            _ => drop(self.holds.remove(&at)),
+            _ => drop(self.holds.remove(&revision)),
         }
         self.evict();
     }
@@ -125,33 +126,38 @@ impl Ring {
     /// A hold below the floor has lapsed: its reader has lagged.
     fn evict(&mut self) {
         while self.bytes > self.bytes_max {
-            let has_room = self.bytes - self.bytes_max <= self.held_bytes_max;
-            if has_room && self.holds.contains_key(&self.floor) {
+            let may_hold = self.bytes - self.bytes_max <= self.held_bytes_max;
+            if may_hold && self.holds.contains_key(&self.floor) {
                 break;
             }
+
             let Some(oldest) = self.items.pop_front() else {
                 break;
             };
             self.bytes -= oldest.bytes;
-            (self.floor, self.floor_fingerprint) = (oldest.revision, oldest.fingerprint);
+            self.floor = oldest.revision;
+            self.floor_fingerprint = oldest.fingerprint;
         }
     }
 
-    /// Empties the ring and continues from `at`.
-    pub(crate) fn restart(&mut self, at: Revision, fingerprint: Option<Fingerprint>) {
+    /// Empties the ring and continues from `revision`.
+    pub(crate) fn restart(&mut self, revision: Revision, fingerprint: Option<Fingerprint>) {
         self.items.clear();
-        (self.floor, self.floor_fingerprint, self.bytes) = (at, fingerprint, 0);
+        self.bytes = 0;
+        self.floor = revision;
+        self.floor_fingerprint = fingerprint;
     }
 
-    pub(crate) fn after(&self, at: Position) -> After {
-        let index = at.revision.0.checked_sub(self.floor.0);
-        let index = index.and_then(|index| usize::try_from(index).ok());
-        let Some(index) = index.filter(|index| *index <= self.items.len()) else {
+    pub(crate) fn after(&self, position: Position) -> After {
+        if position.revision < self.floor || position.revision > self.head() {
             return After::Unknown;
-        };
-        if at.fingerprint.is_some() && at.fingerprint != self.fingerprint_after(index) {
+        }
+
+        let index = (position.revision.0 - self.floor.0) as usize;
+        if position.fingerprint.is_some() && position.fingerprint != self.fingerprint_after(index) {
             return After::Diverged;
         }
+
         let next = self.items.get(index).cloned();
         next.map_or(After::AtHead, After::Next)
     }

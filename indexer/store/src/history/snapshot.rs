@@ -39,10 +39,9 @@ impl PinnedSnapshot {
                     last: None,
                 };
             };
-            self.state
-                .view_of(publisher)
-                .into_iter()
-                .for_each(|delta| piece.push(delta));
+            for delta in self.state.view_of(publisher) {
+                piece.push(delta);
+            }
             last = Some(publisher);
         }
         Pieces {

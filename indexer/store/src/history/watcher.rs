@@ -98,8 +98,11 @@ impl Drop for SnapshotGuard {
     fn drop(&mut self) {
         let mut core = self.0.core.lock();
         core.pinned_readers -= 1;
-        let last = core.pinned_readers == 0;
-        let unread = core.pinned.take_if(|_| last);
+        if core.pinned_readers > 0 {
+            return;
+        }
+
+        let unread = core.pinned.take();
         // Freeing a large state takes time, so do it outside the lock.
         drop(core);
         drop(unread);
@@ -130,6 +133,7 @@ impl HistoryWatcher {
                 reason: reason.clone(),
             });
         }
+
         let limit = self.shared.settings.watchers_max;
         if core.watchers >= limit {
             let reason = format!("{limit} watches are open already (watchers_max)");
@@ -137,23 +141,34 @@ impl HistoryWatcher {
         }
         core.watchers += 1;
         self.guard = Some(WatchGuard(Arc::clone(&self.shared)));
-        if let Some(at) = after
-            && !matches!(core.ring.after(at), After::Unknown)
+
+        if let Some(position) = after
+            && !matches!(core.ring.after(position), After::Unknown)
         {
             self.phase = WatchPhase::Live {
-                at,
+                at: position,
                 heartbeat_due: true,
             };
             return Ok(None);
         }
+
+        // The state's lock must be taken first.
         drop(core);
-        let (state, mut core) = (self.shared.state.lock(), self.shared.core.lock());
+        self.begin_snapshot();
+        Ok(Some(WatchItem::SnapshotBegin))
+    }
+
+    fn begin_snapshot(&mut self) {
+        let state = self.shared.state.lock();
+        let mut core = self.shared.core.lock();
         let pinned = core.pin(&state);
+
         core.ring.hold(pinned.revision);
         self.hold = Some(RingHold {
             shared: Arc::clone(&self.shared),
             at: pinned.revision,
         });
+
         core.pinned_readers += 1;
         core.snapshots += 1;
         self.phase = WatchPhase::Snapshot(Snapshot {
@@ -167,7 +182,6 @@ impl HistoryWatcher {
             complete: false,
             _guard: SnapshotGuard(Arc::clone(&self.shared)),
         });
-        Ok(Some(WatchItem::SnapshotBegin))
     }
 
     async fn next_of_snapshot(&mut self) -> Result<Option<WatchItem>, WatchError> {
@@ -177,6 +191,7 @@ impl HistoryWatcher {
         if let Some(piece) = snapshot.pieces.pop_front() {
             return Ok(Some(WatchItem::Snapshot(piece)));
         }
+
         let at = snapshot.at;
         if snapshot.complete {
             self.phase = WatchPhase::Live {
@@ -185,6 +200,7 @@ impl HistoryWatcher {
             };
             return Ok(Some(WatchItem::SnapshotEnd(at.revision, at.fingerprint)));
         }
+
         let Some(pinned) = snapshot.pinned.upgrade() else {
             return Err(self.lagged(at.revision));
         };
@@ -194,6 +210,7 @@ impl HistoryWatcher {
         let next = next.map_err(|error| WatchError::Unavailable {
             reason: error.to_string(),
         })?;
+
         snapshot.pieces = next.pieces.into();
         snapshot.complete = next.last.is_none();
         snapshot.last = next.last;
@@ -206,6 +223,7 @@ impl HistoryWatcher {
         };
         self.changed.mark_unchanged();
         let was_due = std::mem::replace(heartbeat_due, false);
+
         match read_ring(&self.shared, *at) {
             RingRead::Applied(item, position) => {
                 *at = position;
@@ -224,6 +242,7 @@ impl HistoryWatcher {
             RingRead::UpToDate(heartbeat) if was_due => return Ok(Some(heartbeat)),
             RingRead::UpToDate(_) => self.hold = None,
         }
+
         let waited = tokio::time::timeout(self.shared.settings.heartbeat, self.changed.changed());
         if waited.await.is_err() {
             *heartbeat_due = true;
@@ -250,20 +269,17 @@ fn read_ring(shared: &SharedHistory, at: Position) -> RingRead {
     let core = shared.core.lock();
     match core.ring.after(at) {
         After::Next(applied) => {
-            let (revision, fingerprint) = (applied.revision, applied.fingerprint);
-            let (applied_at_ms, deltas) = (applied.applied_at_ms, applied.deltas);
-            RingRead::Applied(
-                WatchItem::Deltas {
-                    revision,
-                    applied_at_ms,
-                    deltas,
-                    fingerprint,
-                },
-                Position {
-                    revision,
-                    fingerprint,
-                },
-            )
+            let position = Position {
+                revision: applied.revision,
+                fingerprint: applied.fingerprint,
+            };
+            let item = WatchItem::Deltas {
+                revision: applied.revision,
+                applied_at_ms: applied.applied_at_ms,
+                deltas: applied.deltas,
+                fingerprint: applied.fingerprint,
+            };
+            RingRead::Applied(item, position)
         }
         After::Unknown => RingRead::Lagged,
         After::Diverged => RingRead::Diverged,

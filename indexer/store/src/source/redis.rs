@@ -89,31 +89,17 @@ impl RedisSource {
                 mistakes.push(format!("urls.{index}"), saw, want);
             }
         }
+
         self.check_mode(mistakes);
-        let targets = self.targets();
-        if let Some(first) = targets.first() {
-            let same =
-                |other: &RedisUrl| (other.tls, other.database) == (first.tls, first.database);
-            if !targets.iter().all(same) {
-                let want = "the same scheme and database in all of them";
-                mistakes.push("urls", "different schemes or databases", want);
-            }
-            if self.mode == RedisMode::Cluster && first.database != 0 {
-                let want = "no database: a cluster has only 0";
-                mistakes.push("urls", format!("database {}", first.database), want);
-            }
-            let tls_files = [&self.ca, &self.certificate, &self.key];
-            if !first.tls && tls_files.iter().any(|file| file.is_some()) {
-                let want = "rediss://, or no ca, certificate and key";
-                mistakes.push("urls", "redis://, but files for TLS", want);
-            }
-        }
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_/".contains(c);
+        self.check_targets(mistakes);
+
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_/".contains(letter);
         let prefix = &self.prefix;
         if prefix.is_empty() || prefix.len() > PREFIX_MAX || !prefix.chars().all(is_allowed) {
             let want = format!("1 to {PREFIX_MAX} letters, digits or . : - _ /");
             mistakes.push("prefix", format!("{prefix:?}"), want);
         }
+
         if self.certificate.is_some() != self.key.is_some() {
             let saw = "only one of certificate and key";
             mistakes.push("certificate", saw, "both or neither");
@@ -121,11 +107,37 @@ impl RedisSource {
         self.check_files(mistakes);
     }
 
+    /// All URLs must agree with each other, and with the other settings.
+    fn check_targets(&self, mistakes: &mut Mistakes) {
+        let targets = self.targets();
+        let Some(first) = targets.first() else {
+            return;
+        };
+
+        let is_alike =
+            |other: &RedisUrl| other.tls == first.tls && other.database == first.database;
+        if !targets.iter().all(is_alike) {
+            let want = "the same scheme and database in all of them";
+            mistakes.push("urls", "different schemes or databases", want);
+        }
+        if self.mode == RedisMode::Cluster && first.database != 0 {
+            let want = "no database: a cluster has only 0";
+            mistakes.push("urls", format!("database {}", first.database), want);
+        }
+
+        let tls_files = [&self.ca, &self.certificate, &self.key];
+        if !first.tls && tls_files.iter().any(|file| file.is_some()) {
+            let want = "rediss://, or no ca, certificate and key";
+            mistakes.push("urls", "redis://, but files for TLS", want);
+        }
+    }
+
     fn check_mode(&self, mistakes: &mut Mistakes) {
         if self.mode == RedisMode::Standalone && self.urls.len() > 1 {
             let saw = format!("{} URLs of one server", self.urls.len());
             mistakes.push("urls", saw, "one URL, or mode sentinel or cluster");
         }
+
         match (self.mode, self.master.as_deref()) {
             (RedisMode::Sentinel, None | Some("")) => {
                 let want = "the master's name in the Sentinels' configuration";
@@ -177,6 +189,7 @@ impl RedisUrl {
         if rest.contains('@') {
             return Err("a login in the URL, where logs may show it; use password_file".to_owned());
         }
+
         let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
         let database = match database {
             "" => 0,
@@ -184,15 +197,19 @@ impl RedisUrl {
                 .parse()
                 .map_err(|_| format!("the database {number:?}"))?,
         };
+
         let has_port = authority.contains(':') && !authority.ends_with(']');
-        let address = match (has_port, mode) {
-            (true, _) => authority.to_owned(),
-            (false, RedisMode::Sentinel) => format!("{authority}:26379"),
-            (false, _) => format!("{authority}:6379"),
+        let address = if has_port {
+            authority.to_owned()
+        } else if mode == RedisMode::Sentinel {
+            format!("{authority}:26379")
+        } else {
+            format!("{authority}:6379")
         };
         if !host_port::is_host_port(&address) {
             return Err(format!("the address {authority:?}"));
         }
+
         Ok(Self {
             address,
             tls,

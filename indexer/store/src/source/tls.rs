@@ -29,6 +29,7 @@ impl StoreTls {
         if *self == Self::default() {
             return;
         }
+
         for (key, file, label, what) in [
             (
                 "certificate",
@@ -51,13 +52,15 @@ impl StoreTls {
 
 /// Checks that the file has at least one PEM block with this label.
 fn check_file(path: &Path, label: &str) -> Result<(), String> {
-    let text = read_text(path, FILE_LIMIT);
-    let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
+    let text =
+        read_text(path, FILE_LIMIT).map_err(|error| format!("{}: {error}", path.display()))?;
+
     let end = format!("{label}-----");
     let begins = |line: &str| line.starts_with("-----BEGIN ") && line.ends_with(&end);
-    match text.lines().any(|line| begins(line.trim_end())) {
-        true => Ok(()),
-        false => Err(format!("{}: no {label} block in it", path.display())),
+    if text.lines().any(|line| begins(line.trim_end())) {
+        Ok(())
+    } else {
+        Err(format!("{}: no {label} block in it", path.display()))
     }
 }
 

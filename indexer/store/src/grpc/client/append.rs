@@ -35,8 +35,15 @@ impl Acknowledged {
         let is_lost = before.is_some_and(|(history, revision)| {
             history != appended.history || revision >= appended.revision
         });
-        self.losses += u64::from(is_lost);
-        if is_lost || self.newest.is_none_or(|(_, at)| at < appended.revision) {
+        if is_lost {
+            self.losses += 1;
+        }
+
+        if is_lost
+            || self
+                .newest
+                .is_none_or(|(_, newest)| newest < appended.revision)
+        {
             self.newest = Some((appended.history, appended.revision));
         }
     }
@@ -54,11 +61,13 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
         hints: 0,
         tried: 0,
     };
+
     let before = client.acknowledged.lock().newest;
     let result = attempts.run().await;
     if let Ok(appended) = &result {
         client.acknowledged.lock().record(before, appended);
     }
+
     client.metrics.append_ended(match &result {
         Ok(_) => "ok",
         Err(AppendError::TooLarge { .. }) => "too_large",
@@ -107,10 +116,12 @@ impl Attempts<'_> {
                 }
                 Err(failure) => failure,
             };
+
             tracing::debug!(node = self.target, %failure, "an append was not taken");
             if self.tried + 1 >= nodes.len() || self.begun.elapsed() >= SLOW {
                 self.client.warnings.warn(&self.target, &failure);
             }
+
             let pause = match self.next_step(&failure) {
                 Next::GiveUp(error) => return Err(error),
                 Next::Hint(address) => {
@@ -127,11 +138,13 @@ impl Attempts<'_> {
                 Next::SameNode => true,
             };
             if pause {
-                (self.tried, self.hints) = (0, 0);
+                self.tried = 0;
+                self.hints = 0;
                 pauses += 1;
                 let delay = self.client.settings.backoff.delay(pauses);
                 sleep(delay.min(self.time_left())).await;
             }
+
             if self.time_left() < ATTEMPT_MIN {
                 let waited = self.client.settings.append_deadline;
                 let reason = format!("not taken within {waited:?}; last: {failure}");
@@ -141,21 +154,28 @@ impl Attempts<'_> {
     }
 
     async fn attempt(&self) -> Result<Appended, StoreFailure> {
-        let (settings, nodes) = (&self.client.settings, &self.client.nodes);
+        let settings = &self.client.settings;
+        let nodes = &self.client.nodes;
         self.client.metrics.attempts.inc();
-        let channel = nodes.connection(&self.target, settings);
-        let channel = channel.map_err(unavailable)?;
-        let limit = settings.append_attempt.min(self.time_left());
-        let limit = limit.max(ATTEMPT_MIN);
+        let channel = nodes
+            .connection(&self.target, settings)
+            .map_err(unavailable)?;
+
+        let limit = settings
+            .append_attempt
+            .min(self.time_left())
+            .max(ATTEMPT_MIN);
         let mut request = Request::new(self.request.clone());
         request.set_timeout(limit);
         inject_current(request.metadata_mut().as_mut());
+
         let mut store = StoreClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         let Ok(answer) = timeout(limit, store.append(request)).await else {
             nodes.disconnect(&self.target);
             return Err(unavailable(format!("no answer within {limit:?}")));
         };
         let answer = answer.map_err(|status| failure(&status, settings.tls.is_some()))?;
+
         let history = answer.get_ref().history.map(HistoryId);
         let read = answer.into_inner().read(self.commands);
         let (revision, outcomes) = read.map_err(unavailable)?;

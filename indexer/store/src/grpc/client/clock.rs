@@ -66,6 +66,7 @@ impl NodeClock {
     fn delay(&mut self, now: Instant, at_ms: u64) -> u64 {
         let local = milliseconds(now.saturating_duration_since(self.begin));
         let offset = local.saturating_sub(i64::try_from(at_ms).unwrap_or(i64::MAX));
+
         let fresh = MinOffset { offset, since: now };
         let current = match self.current {
             None => fresh,
@@ -81,6 +82,7 @@ impl NodeClock {
             },
         };
         self.current = Some(current);
+
         let smallest = self
             .previous
             .map_or(current.offset, |previous| previous.min(current.offset));

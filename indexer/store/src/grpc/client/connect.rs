@@ -33,8 +33,10 @@ pub(super) async fn open(
     let until = begun + client.settings.watch_patience;
     let mut rounds = 0;
     loop {
-        let (mut last, mut failed_at) = (unavailable("no node was tried"), String::new());
+        let mut last = unavailable("no node was tried");
+        let mut failed_node = String::new();
         let mut snapshot = None;
+
         for address in client.nodes.in_order() {
             if snapshot.is_some() && client.nodes.failed_recently(&address) {
                 continue;
@@ -52,14 +54,16 @@ pub(super) async fn open(
                     if begun.elapsed() >= SLOW {
                         client.warnings.warn(&address, &failure);
                     }
-                    (last, failed_at) = (failure, address);
+                    last = failure;
+                    failed_node = address;
                 }
             }
         }
         if let Some(watch) = snapshot {
             return Ok(opened(client, watch));
         }
-        client.warnings.warn(&failed_at, &last);
+
+        client.warnings.warn(&failed_node, &last);
         rounds += 1;
         let delay = client.settings.backoff.delay(rounds);
         if Instant::now() + delay >= until {
@@ -88,14 +92,18 @@ async fn open_at(
     address: &str,
     after: Option<Position>,
 ) -> Result<NodeWatch, StoreFailure> {
-    let (settings, tls) = (&client.settings, client.settings.tls.is_some());
+    let settings = &client.settings;
+    let tls = settings.tls.is_some();
     let channel = settings.channel(address).map_err(unavailable)?;
     let mut store = StoreClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = Request::new(v1::WatchRequest {
-        after: after.map(|at| at.revision.0),
-        fingerprint: after.and_then(|at| at.fingerprint).map(Into::into),
+        after: after.map(|position| position.revision.0),
+        fingerprint: after
+            .and_then(|position| position.fingerprint)
+            .map(Into::into),
         ..Default::default()
     });
+
     let opening = async {
         let mut stream = store.watch(request).await?.into_inner();
         let first = stream.message().await?;
@@ -106,6 +114,7 @@ async fn open_at(
         .await
         .map_err(|_| unavailable(format!("said nothing within {limit:?}")))?
         .map_err(|status| failure(&status, tls))?;
+
     if first.is_none() {
         return Err(unavailable("ended the watch without a word"));
     }

@@ -37,6 +37,7 @@ impl Warnings {
         }
         *last = Some(now);
         drop(last);
+
         tracing::warn!(node, %failure, "the store cannot be used; trying on");
     }
 }
@@ -62,6 +63,7 @@ pub fn call_failure(status: &Status, tls: bool) -> String {
     let Some(source) = status.source() else {
         return message.to_owned();
     };
+
     let mut text = with_causes(source);
     if !text.contains(message) {
         text = format!("{message}: {text}");

@@ -39,6 +39,7 @@ impl Nodes {
     pub(super) fn new(mut addresses: Vec<String>) -> Self {
         let mut seen = HashSet::new();
         addresses.retain(|address| seen.insert(address.clone()));
+
         let begin = rand::random_range(0..addresses.len());
         addresses.rotate_left(begin);
         Self {
@@ -67,8 +68,8 @@ impl Nodes {
     /// The next node in the list; the first one if `address` is not in the list.
     pub(super) fn after(&self, address: &str) -> String {
         let mut addresses = self.addresses();
-        let at = addresses.iter().position(|other| other == address);
-        let next = at.map_or(0, |at| (at + 1) % addresses.len());
+        let found = addresses.iter().position(|other| other == address);
+        let next = found.map_or(0, |index| (index + 1) % addresses.len());
         addresses.swap_remove(next)
     }
 
@@ -125,6 +126,7 @@ impl Nodes {
         if let Some(channel) = connections.get(address) {
             return Ok(channel.clone());
         }
+
         let channel = settings.channel(address)?;
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();

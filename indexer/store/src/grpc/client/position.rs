@@ -34,8 +34,8 @@ pub(super) enum MessageAction {
 impl ResumePosition {
     pub(super) fn new(after: Option<Position>, revision_bytes_max: usize) -> Self {
         Self {
-            at: after.map(|at| at.revision),
-            fingerprint: after.and_then(|at| at.fingerprint),
+            at: after.map(|position| position.revision),
+            fingerprint: after.and_then(|position| position.fingerprint),
             begun: false,
             within_snapshot: false,
             partial: PartialRevision::default(),
@@ -70,11 +70,12 @@ impl ResumePosition {
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
         };
+
         if let MessageAction::Deliver(item) = &action {
             self.begun = true;
-            self.fingerprint = item
-                .position()
-                .map_or(self.fingerprint, |at| at.fingerprint);
+            if let Some(position) = item.position() {
+                self.fingerprint = position.fingerprint;
+            }
         }
         Ok(action)
     }
@@ -84,7 +85,7 @@ impl ResumePosition {
             return Err(NodeFault::Unexpected("the beginning of a snapshot"));
         }
         match self.at {
-            Some(at) if self.begun => Ok(MessageAction::NeedsSnapshot(at)),
+            Some(revision) if self.begun => Ok(MessageAction::NeedsSnapshot(revision)),
             _ => {
                 self.within_snapshot = true;
                 Ok(MessageAction::Deliver(WatchItem::SnapshotBegin))
@@ -93,35 +94,48 @@ impl ResumePosition {
     }
 
     fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, NodeFault> {
-        let (revision, fingerprint) = (Revision(end.revision), end.fingerprint.map(Into::into));
+        let revision = Revision(end.revision);
+        let fingerprint = end.fingerprint.map(Into::into);
         if !self.within_snapshot {
             return Err(NodeFault::Unexpected("the end of a snapshot"));
         }
+
         // The node is behind, or has another history. `within_snapshot` stays set, so
         // that the watch ends and the reader keeps what it had.
-        if let Some(at) = self.at
-            && revision < at
+        if let Some(reached) = self.at
+            && revision < reached
         {
             return Err(NodeFault::OlderSnapshot {
                 offered: revision,
-                at,
+                at: reached,
             });
         }
-        (self.at, self.within_snapshot) = (Some(revision), false);
+
+        self.at = Some(revision);
+        self.within_snapshot = false;
         Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(
             revision,
             fingerprint,
         )))
     }
 
-    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
-        let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
-            return Err(NodeFault::Unexpected("a change"));
-        };
-        if changes.revision <= at.0 {
-            let (found, at) = (changes.revision, at.0);
-            return Err(NodeFault::WrongRevision { found, at });
+    /// The revision that changes and heartbeats continue from. `what` names the item for the fault.
+    fn reached(&self, what: &'static str) -> Result<Revision, NodeFault> {
+        match self.at {
+            Some(revision) if !self.within_snapshot => Ok(revision),
+            _ => Err(NodeFault::Unexpected(what)),
         }
+    }
+
+    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
+        let reached = self.reached("a change")?;
+        if changes.revision <= reached.0 {
+            return Err(NodeFault::WrongRevision {
+                found: changes.revision,
+                at: reached.0,
+            });
+        }
+
         let revision = Revision(changes.revision);
         let complete = self.partial.add(changes, bytes, self.revision_bytes_max)?;
         Ok(match complete {
@@ -134,16 +148,18 @@ impl ResumePosition {
     }
 
     fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, NodeFault> {
-        let Some(at) = self.at.filter(|_| !self.within_snapshot) else {
-            return Err(NodeFault::Unexpected("a heartbeat"));
-        };
-        // Below `at`, the node is behind. Above it, a change was lost.
-        if heartbeat.revision != at.0 || self.partial.is_open() {
-            let (found, at) = (heartbeat.revision, at.0);
-            return Err(NodeFault::WrongRevision { found, at });
+        let reached = self.reached("a heartbeat")?;
+
+        // With a lower revision the node is behind. With a higher one a change was lost.
+        if heartbeat.revision != reached.0 || self.partial.is_open() {
+            return Err(NodeFault::WrongRevision {
+                found: heartbeat.revision,
+                at: reached.0,
+            });
         }
+
         Ok(MessageAction::Deliver(WatchItem::Heartbeat {
-            revision: at,
+            revision: reached,
             at_ms: heartbeat.at_ms,
             fingerprint: heartbeat.fingerprint.map(Into::into),
         }))
@@ -170,7 +186,8 @@ impl PartialRevision {
         bytes: usize,
         bytes_max: usize,
     ) -> Result<Option<WatchItem>, NodeFault> {
-        let (revision, applied_at_ms) = (changes.revision, changes.applied_at_ms);
+        let revision = changes.revision;
+        let applied_at_ms = changes.applied_at_ms;
         let fingerprint = changes.fingerprint.map(Into::into);
         let complete = |deltas| WatchItem::Deltas {
             revision: Revision(revision),
@@ -181,6 +198,7 @@ impl PartialRevision {
         if !changes.more && !self.is_open() {
             return Ok(Some(complete(deltas(changes.deltas)?)));
         }
+
         if self.is_open() && self.revision != revision {
             return Err(NodeFault::Unexpected("a part of another revision"));
         }
@@ -188,6 +206,7 @@ impl PartialRevision {
         if self.bytes > bytes_max {
             return Err(NodeFault::RevisionTooLarge { limit: bytes_max });
         }
+
         self.revision = revision;
         for delta in changes.deltas {
             self.deltas.push(delta.try_into()?);

@@ -72,6 +72,7 @@ impl RemoteSettings {
                 mistakes.push(format!("addresses: {address:?}: {error}"));
             }
         }
+
         for (name, value) in [
             ("connect_timeout", self.connect_timeout),
             ("append_attempt", self.append_attempt),
@@ -86,12 +87,14 @@ impl RemoteSettings {
                 mistakes.push(format!("{name} is 0; give the time that may pass"));
             }
         }
+
         let Backoff { min, max } = self.backoff;
         if min > max {
             mistakes.push(format!(
                 "backoff.min ({min:?}) is more than backoff.max ({max:?})"
             ));
         }
+
         if mistakes.is_empty() {
             return Ok(());
         }

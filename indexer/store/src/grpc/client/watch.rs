@@ -77,9 +77,11 @@ impl RemoteWatcher {
                     node
                 }
             };
+
             match self.read(&mut node).await {
                 Ok(MessageAction::Deliver(item)) => {
-                    (self.node, self.failing) = (Some(node), None);
+                    self.node = Some(node);
+                    self.failing = None;
                     return Ok(self.clock.translate(item));
                 }
                 Ok(MessageAction::Incomplete) => self.node = Some(node),
@@ -103,8 +105,10 @@ impl RemoteWatcher {
                 .map_err(|status| StoreFailure::from(&status))?
                 .ok_or(NodeFault::Finished)?,
         };
+
         let bytes = message.wire_len();
         self.client.metrics.watch_bytes.inc_by(bytes as u64);
+
         let item = message.item.ok_or(InvalidResponse::Missing("item"))?;
         let action = self.position.take(item, bytes)?;
         if matches!(action, MessageAction::Deliver(WatchItem::SnapshotBegin)) {
@@ -121,6 +125,7 @@ impl RemoteWatcher {
         } else {
             self.client.nodes.failed(address);
         }
+
         if let NodeFault::Failed(StoreFailure::Diverged { at }) = *fault {
             return Err(WatchError::Diverged { at });
         }
@@ -131,6 +136,7 @@ impl RemoteWatcher {
             let reason = format!("the snapshot from {address} broke off: {fault}");
             return Err(WatchError::Unavailable { reason });
         }
+
         self.position.drop_partial();
         tracing::info!(node = address, reason = %fault, "watching at another node of the store");
         Ok(())
@@ -148,6 +154,7 @@ impl RemoteWatcher {
             let reason = format!("no node of the store leads further; last: {fault}");
             return Err(WatchError::Unavailable { reason });
         }
+
         failing.attempts += 1;
         sleep(settings.backoff.delay(failing.attempts)).await;
         Ok(())

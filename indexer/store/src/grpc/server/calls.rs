@@ -40,6 +40,7 @@ impl Calls {
         let memory_max = self.settings.batch_bytes_max.saturating_mul(MEMORY_FACTOR);
         let batch = request.batch(memory_max)?;
         self.metrics.append_bytes.inc_by(request.len() as u64);
+
         let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit));
         let limit = self.settings.append_deadline;
         match timeout(limit, work).await {
@@ -74,10 +75,12 @@ impl Store for Calls {
         let since = Instant::now();
         let permit = request.extensions_mut().remove::<AppendPermit>();
         let result = self.append_batch(&request.into_inner(), permit).await;
+
         let kind = result.as_ref().map_or_else(StoreFailure::as_str, |_| "ok");
         self.metrics.append_ended(kind);
         let seconds = since.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
+
         let appended = result?;
         let response =
             v1::AppendResponse::of(appended.revision, appended.history, &appended.outcomes);
@@ -98,6 +101,7 @@ impl Store for Calls {
             let message = format!("{limit} watches are open already; watch at another node");
             return Err(StoreFailure::Busy { message }.into());
         };
+
         let items = self
             .watch
             .watch_from(Position::requested(request.get_ref()));

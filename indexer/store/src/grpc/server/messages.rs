@@ -32,7 +32,7 @@ pub(super) struct MessageBuilder {
 }
 
 struct SplitRevision {
-    at: Position,
+    position: Position,
     applied_at_ms: u64,
     deltas: Arc<[Delta]>,
     sent: usize,
@@ -51,14 +51,14 @@ impl MessageBuilder {
     }
 
     /// Whether another item may be pushed before the next message is taken.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.split.is_none()
             && self.last.is_none()
             && self.revisions < REVISIONS_MAX
             && self.gathered_bytes < self.bytes_max
     }
 
-    /// Call only if [`has_room`](Self::has_room).
+    /// Call only if [`has_capacity`](Self::has_capacity).
     pub(super) fn push(&mut self, item: WatchItem) {
         let bytes = match item {
             WatchItem::Deltas {
@@ -67,11 +67,11 @@ impl MessageBuilder {
                 deltas,
                 fingerprint,
             } => {
-                let at = Position {
+                let position = Position {
                     revision,
                     fingerprint,
                 };
-                return self.push_revision(at, applied_at_ms, deltas);
+                return self.push_revision(position, applied_at_ms, deltas);
             }
             WatchItem::Snapshot(ref deltas) => deltas.iter().map(wire_weight).sum(),
             _ => 0,
@@ -79,20 +79,22 @@ impl MessageBuilder {
         self.last = Some((item.into(), 16 + bytes));
     }
 
-    fn push_revision(&mut self, at: Position, applied_at_ms: u64, deltas: Arc<[Delta]>) {
+    fn push_revision(&mut self, position: Position, applied_at_ms: u64, deltas: Arc<[Delta]>) {
         let bytes = deltas.iter().map(wire_weight).sum::<usize>();
         if self.gathered_bytes + bytes > self.bytes_max {
             self.split = Some(SplitRevision {
-                at,
+                position,
                 applied_at_ms,
                 deltas,
                 sent: 0,
             });
             return;
         }
+
         let changes = self.gathered.get_or_insert_default();
-        (changes.revision, changes.applied_at_ms) = (at.revision.0, applied_at_ms);
-        changes.fingerprint = at.fingerprint.map(Into::into);
+        changes.revision = position.revision.0;
+        changes.applied_at_ms = applied_at_ms;
+        changes.fingerprint = position.fingerprint.map(Into::into);
         changes.deltas.extend(deltas.iter().map(v1::Delta::from));
         self.gathered_bytes += bytes;
         self.revisions += 1;
@@ -105,6 +107,7 @@ impl MessageBuilder {
             self.revisions = 0;
             return Some((message(Item::Changes(changes)), bytes));
         }
+
         if let Some(split) = &mut self.split {
             let part = split.next_part(self.bytes_max);
             if split.sent == split.deltas.len() {
@@ -127,9 +130,10 @@ impl SplitRevision {
         };
         let part: Vec<_> = rest.iter().take_while(fits).map(v1::Delta::from).collect();
         self.sent += part.len();
+
         let changes = v1::Changes {
-            revision: self.at.revision.0,
-            fingerprint: self.at.fingerprint.map(Into::into),
+            revision: self.position.revision.0,
+            fingerprint: self.position.fingerprint.map(Into::into),
             applied_at_ms: self.applied_at_ms,
             deltas: part,
             more: self.sent < self.deltas.len(),
@@ -145,8 +149,10 @@ fn message(item: Item) -> v1::WatchResponse {
 impl From<WatchItem> for v1::WatchResponse {
     fn from(item: WatchItem) -> Self {
         let wire = |deltas: &[Delta]| deltas.iter().map(v1::Delta::from).collect();
-        let at = item.position().unwrap_or_else(|| Revision(0).into());
-        let (revision, fingerprint) = (at.revision.0, at.fingerprint.map(Into::into));
+        let position = item.position().unwrap_or_else(|| Revision(0).into());
+        let revision = position.revision.0;
+        let fingerprint = position.fingerprint.map(Into::into);
+
         message(match item {
             WatchItem::SnapshotBegin => Item::SnapshotBegin(v1::SnapshotBegin {}),
             WatchItem::Snapshot(deltas) => Item::Snapshot(v1::SnapshotPiece {
@@ -229,7 +235,7 @@ mod tests {
     fn small_revisions_go_together_and_a_heartbeat_comes_after_them() {
         let mut messages = MessageBuilder::new(1 << 16);
         for revision in 1..=3 {
-            assert!(messages.has_room());
+            assert!(messages.has_capacity());
             messages.push(changes(revision, vec![stored(0..2)]));
         }
         messages.push(WatchItem::Heartbeat {
@@ -237,7 +243,10 @@ mod tests {
             at_ms: 9,
             fingerprint: None,
         });
-        assert!(!messages.has_room(), "nothing may overtake the heartbeat");
+        assert!(
+            !messages.has_capacity(),
+            "nothing may overtake the heartbeat"
+        );
         assert_eq!(pop(&mut messages), Some((3, 3, false)));
         let (last, _) = messages.pop().expect("the heartbeat");
         assert!(matches!(last.item, Some(Item::Heartbeat(_))));
@@ -249,13 +258,13 @@ mod tests {
         let mut messages = MessageBuilder::new(1000);
         messages.push(changes(1, vec![stored(0..2)]));
         messages.push(changes(2, (0..5).map(|_| stored(0..50)).collect()));
-        assert!(!messages.has_room());
+        assert!(!messages.has_capacity());
         assert_eq!(pop(&mut messages), Some((1, 1, false)));
         assert_eq!(pop(&mut messages), Some((2, 2, true)));
         assert_eq!(pop(&mut messages), Some((2, 2, true)));
         assert_eq!(pop(&mut messages), Some((2, 1, false)));
         assert!(messages.pop().is_none());
-        assert!(messages.has_room());
+        assert!(messages.has_capacity());
     }
 
     #[test]
@@ -272,7 +281,7 @@ mod tests {
     fn many_empty_revisions_do_not_gather_for_ever() {
         let mut messages = MessageBuilder::new(1 << 20);
         let mut revision = 0;
-        while messages.has_room() {
+        while messages.has_capacity() {
             revision += 1;
             messages.push(changes(revision, vec![]));
         }

@@ -62,6 +62,7 @@ impl WatchMessages {
         }));
         let weak = Arc::downgrade(&source);
         tokio::spawn(cut_off_if_slow(weak, settings.slow_after, metrics.clone()));
+
         metrics.watches.inc();
         Self {
             source,
@@ -78,7 +79,8 @@ impl WatchMessages {
     fn gather(&mut self, cx: &mut Context<'_>) {
         let mut source = self.source.lock();
         source.idle_since = None;
-        while self.end.is_none() && self.messages.has_room() {
+
+        while self.end.is_none() && self.messages.has_capacity() {
             let Some(items) = &mut source.items else {
                 self.end = Some(StoreFailure::Lagged { at: source.at });
                 return;
@@ -86,7 +88,9 @@ impl WatchMessages {
             match items.poll_next_unpin(cx) {
                 Poll::Pending => return,
                 Poll::Ready(Some(Ok(item))) => {
-                    source.at = item.position().map_or(source.at, |at| at.revision);
+                    if let Some(position) = item.position() {
+                        source.at = position.revision;
+                    }
                     self.messages.push(item);
                 }
                 Poll::Ready(Some(Err(error))) => self.end = Some(error.into()),
@@ -111,6 +115,7 @@ impl Stream for WatchMessages {
             self.ended = true;
             return Poll::Ready(Some(Err(draining().into())));
         }
+
         self.gather(cx);
         if let Some((message, bytes)) = self.messages.pop() {
             self.metrics.watch_messages.inc();
@@ -118,6 +123,7 @@ impl Stream for WatchMessages {
             self.source.lock().idle_since = Some(Instant::now());
             return Poll::Ready(Some(Ok(message)));
         }
+
         match self.end.take() {
             Some(failure) => {
                 self.ended = true;
@@ -144,6 +150,7 @@ async fn cut_off_if_slow(
         let Some(source) = source.upgrade() else {
             return;
         };
+
         let cut_off = {
             let mut source = source.lock();
             let idle = source.idle_since.map(|since| since.elapsed());
