@@ -104,8 +104,8 @@ impl ChainEngine {
     fn extend(&mut self, mut prompt: Prompt, count: usize) -> Change {
         let start = prompt.blocks.len();
         for _ in 0..count {
-            let parent = prompt.blocks.last();
-            let parent = parent.map_or(u64::from(prompt.space), |parent| parent.hash.0);
+            let root = u64::from(prompt.space);
+            let parent = prompt.blocks.last().map_or(root, |parent| parent.hash.0);
             let local = self.below(6) as u64;
             let hash = scramble(scramble(parent) ^ local);
             prompt.blocks.push(block(hash, local));

@@ -173,7 +173,7 @@ pub(crate) fn reload(state: &State, limits: StateLimits) -> State {
     restorer.finish().expect("complete")
 }
 
-pub(crate) fn compare(state: &State, replica: &Replica, model: &Naive) {
+fn compare(state: &State, replica: &Replica, model: &Naive) {
     let known: Vec<_> = state.publishers().cloned().collect();
     let expected: Vec<_> = model.publishers.keys().cloned().collect();
     assert_eq!(known, expected);

@@ -18,6 +18,8 @@ pub(crate) struct NaiveBlocks {
     /// What is on the GPU, and what was there since [`Self::take_news`].
     on_gpu: BTreeSet<BlockKey>,
     news: News,
+    /// Looking for news after every block takes too long with many blocks.
+    has_news: bool,
     excluded: BTreeSet<u16>,
     /// Hashes that stand for "this group has this block".
     markers: BTreeSet<u64>,
@@ -34,6 +36,7 @@ impl Default for NaiveBlocks {
             groups: BTreeSet::new(),
             on_gpu: BTreeSet::new(),
             news: News::default(),
+            has_news: true,
             excluded: BTreeSet::new(),
             markers: BTreeSet::new(),
         }
@@ -60,14 +63,21 @@ pub(crate) struct Parked {
 }
 
 impl NaiveBlocks {
+    /// For a test without routes.
+    pub(crate) fn without_news() -> Self {
+        Self {
+            has_news: false,
+            ..Self::default()
+        }
+    }
+
     /// Every (medium, key) with a copy in every group known on the medium, and
     /// every marker where it has a copy.
     pub(crate) fn members(&self) -> BTreeSet<(Medium, BlockKey)> {
         let mut members = BTreeSet::new();
         for (hash, (key, _)) in &self.meaning {
             if self.markers.contains(hash) {
-                let copies = self.copies.keys().filter(|(of, ..)| of == hash);
-                members.extend(copies.map(|(.., medium)| (*medium, *key)));
+                members.extend(self.media_of(*hash).map(|medium| (medium, *key)));
                 continue;
             }
             for medium in Medium::ALL {
@@ -81,12 +91,21 @@ impl NaiveBlocks {
         members
     }
 
+    /// The medium of each group's copies of the hash.
+    fn media_of(&self, hash: u64) -> impl Iterator<Item = Medium> {
+        let copies = self.copies.range((hash, 0, Medium::Gpu)..);
+        copies.map_while(move |((of, _, medium), _)| (*of == hash).then_some(*medium))
+    }
+
     pub(crate) fn take_news(&mut self) -> News {
         std::mem::take(&mut self.news)
     }
 
     /// Notes what has left the GPU.
     fn look(&mut self) {
+        if !self.has_news {
+            return;
+        }
         let members = self.members();
         let on_gpu = members.iter().filter(|(medium, _)| *medium == Medium::Gpu);
         let on_gpu: BTreeSet<_> = on_gpu.map(|(_, key)| *key).collect();
@@ -272,7 +291,9 @@ impl NaiveBlocks {
         };
         if let Some(count) = self.copies.get_mut(&(hash, group, medium)) {
             *count -= 1;
-            self.copies.retain(|_, count| *count > 0);
+            if *count == 0 {
+                self.copies.remove(&(hash, group, medium));
+            }
         } else if let Some(at) = self
             .parked
             .iter()
@@ -280,7 +301,10 @@ impl NaiveBlocks {
         {
             self.parked.remove(at);
         }
-        self.forget_what_has_no_copies();
+        if self.media_of(hash).next().is_none() {
+            self.meaning.remove(&hash);
+        }
+        self.look();
     }
 
     /// The key of a copy whose parent (or, without content, whose own hash) is held.

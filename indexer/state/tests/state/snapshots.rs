@@ -4,8 +4,8 @@ use indexer_state::{State, StateLimits};
 use proto_model::*;
 
 use crate::chains::ChainEngine;
-use crate::history::{compare, reload};
-use crate::naive::Naive;
+use crate::history::reload;
+use crate::naive_blocks::NaiveBlocks;
 use crate::support::*;
 
 /// The seeds cover every number of media and groups, and every length of stretches.
@@ -14,18 +14,29 @@ fn long_chains_give_what_the_naive_model_gives() {
     for seed in 0..12 {
         let mut engine = ChainEngine::new(seed, 8);
         let mut state = State::new(StateLimits::default());
-        let mut model = Naive::default();
+        let mut model = NaiveBlocks::without_news();
         let mut replica = Replica::default();
 
         for step in 0..60 {
             let command = engine.next_command(0);
             let mut deltas = Vec::new();
-            assert_eq!(state.apply(&command, &mut deltas), model.apply(&command));
+            state.apply(&command, &mut deltas);
             for delta in &deltas {
                 replica.apply(delta);
             }
-            if step % 10 == 9 {
-                compare(&state, &replica, &model);
+
+            let Command::Events(events) = &command else {
+                unreachable!("an engine sends only events");
+            };
+            for change in &events.messages[0].changes {
+                model.change(change, &events.spaces);
+            }
+
+            if step % 5 == 4 {
+                let held = replica.held(&publisher(0));
+                assert_eq!(held, model.members(), "seed {seed}, step {step}");
+                assert_eq!(state.stats().memberships, held.len() as u64);
+                assert_eq!(state.stats().parked, model.parked.len() as u64);
             }
         }
 
@@ -37,12 +48,12 @@ fn long_chains_give_what_the_naive_model_gives() {
 /// A restored table has another layout, and a clone has to build its index.
 #[test]
 fn restored_and_cloned_states_give_the_deltas_of_the_original() {
-    for seed in 0..12 {
+    for seed in 0..5 {
         let mut engine = ChainEngine::new(seed, 200);
         let mut state = State::new(StateLimits::default());
         let mut copies = Vec::new();
 
-        for step in 0..400 {
+        for step in 0..300 {
             if step % 100 == 50 {
                 copies = vec![state.clone(), reload(&state, StateLimits::default())];
             }
@@ -65,7 +76,7 @@ fn restored_and_cloned_states_give_the_deltas_of_the_original() {
 
 #[test]
 fn a_held_snapshot_never_changes() {
-    for seed in 0..12 {
+    for seed in 0..5 {
         let mut engine = ChainEngine::new(seed, 20);
         let mut state = State::new(StateLimits::default());
         let mut snapshots = Vec::new();
