@@ -13,7 +13,9 @@
 //! | *head*: any other block | in `by_key` |
 //!
 //! If two different prefixes collide in all 64 bits of their keys, and the older block is linked,
-//! the collision goes unnoticed. Readers then hear of that key twice, and the table stays sound.
+//! the collision goes unnoticed. Readers then hear of that key twice, and the table stays sound. But
+//! a copy that has restored the older block from an image holds it as a head and notices, so the
+//! fingerprints of the two copies part.
 
 use hashbrown::HashMap;
 use proto_model::Medium;
