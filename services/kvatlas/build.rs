@@ -14,16 +14,23 @@ const RECORDINGS: &str = "../../testdata/vllm";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rustc-env=KVATLAS_COMMIT={}", commit()?);
-    let packed = PathBuf::from(std::env::var("OUT_DIR")?).join("recordings.gz");
-    let mut packed = GzEncoder::new(File::create(packed)?, Compression::best());
+    pack_recordings(&PathBuf::from(std::env::var("OUT_DIR")?).join("recordings.gz"))
+}
+
+/// Writes for each file a line with its name and length, and then its content.
+fn pack_recordings(archive: &Path) -> Result<(), Box<dyn Error>> {
+    let mut packed = GzEncoder::new(File::create(archive)?, Compression::best());
+
     for folder in ["model", "traces"] {
         let folder = Path::new(RECORDINGS).join(folder);
         println!("cargo:rerun-if-changed={}", folder.display());
+
+        // The files are sorted, so that builds are reproducible.
         let mut files = fs::read_dir(folder)?
             .map(|entry| Ok(entry?.path()))
             .collect::<Result<Vec<_>, std::io::Error>>()?;
-        // Sorted, for reproducible builds.
         files.sort();
+
         for file in files {
             let name = file.strip_prefix(RECORDINGS)?.display();
             // The demo does not use replay.
@@ -35,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             packed.write_all(&content)?;
         }
     }
+
     packed.finish()?;
     Ok(())
 }
@@ -50,6 +58,7 @@ fn commit() -> Result<String, Box<dyn Error>> {
     if std::env::var("PROFILE")? != "release" {
         return Ok("development build".to_owned());
     }
+
     let git = Command::new("git")
         .args([
             "rev-parse",
@@ -62,6 +71,7 @@ fn commit() -> Result<String, Box<dyn Error>> {
         .output();
     let printed = git.map(|output| output.stdout).unwrap_or_default();
     let lines = String::from_utf8(printed)?;
+
     // Any other prefix means an unpacked archive inside an unrelated repository.
     let ["services/kvatlas/", log, commit] = lines.lines().collect::<Vec<_>>()[..] else {
         return Ok("commit unknown".to_owned());

@@ -18,10 +18,12 @@
 
 mod address;
 mod append;
+mod claims;
 pub mod decode;
 mod driver;
 mod expiry;
 mod findings;
+mod http;
 mod ingestor;
 mod metrics;
 mod order;
@@ -30,18 +32,24 @@ mod pool;
 mod publishers;
 mod receive;
 mod replay;
+mod report;
 mod settings;
 #[cfg(test)]
 mod simulation;
 mod translate;
+mod warm_up;
 mod zmtp;
 
 pub use address::{AddressError, TcpAddress};
+pub use claims::Claimant;
 pub use expiry::{Expiry, StoredPublishers, cursors};
 pub use findings::{Description, Finding, FindingKind, Findings};
+pub use http::http_routes;
 pub use ingestor::{Ingestor, Monitor, StartError};
 pub use pool::{FollowedPool, PoolEngine, RankSockets};
 pub use publishers::PublisherView;
+pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };
+pub use warm_up::wait_for_replays;

@@ -8,6 +8,8 @@
 //!  host, types, disk, state_machine, rpc       what openraft needs
 //!  proposals, watch, leadership, membership    what a node does
 //!  node, admin, store                          wiring, and the operators' calls
+//!  bootstrap, http, member_findings,           what the program runs beside a node,
+//!  remote_status                               or beside a client
 //!  recovery                                    a new cluster from one node's data
 //!  compat                                      for members of the first release
 //! ```
@@ -17,17 +19,21 @@
 //! state is on its disk. `docs/store.md` says what operators can rely on.
 
 mod admin;
+mod bootstrap;
 mod compat;
 pub mod disk;
 #[cfg(test)]
 mod golden;
 #[cfg(not(test))]
 mod host;
+mod http;
 mod leadership;
+mod member_findings;
 mod membership;
 mod node;
 mod proposals;
 mod recovery;
+mod remote_status;
 mod rpc;
 mod settings;
 #[cfg(test)]
@@ -39,7 +45,11 @@ mod watch;
 
 pub use admin::status::{NodeStatus, Role};
 pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
+pub use bootstrap::bootstrap;
+pub use http::http_routes;
+pub use member_findings::{MemberFindings, check_members, member_state};
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
+pub use remote_status::{StatusClient, learn_members};
 pub use rpc::client::server;
 pub use settings::{RaftSettings, RaftTuning};
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! share: the state, recent deltas and watchers. `conformance` tests every implementation.
 
 mod agreement;
+mod backup_http;
 mod batch;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -18,6 +19,7 @@ mod settings;
 mod source;
 
 pub use agreement::{Offer, configuring, negotiate, report_divergence};
+pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, clock, needs_store_time, stamped};
 pub use common_server::backoff::Backoff;
 pub use disk::{Backup, FORMAT, OpenError, read_directory};

@@ -33,6 +33,9 @@ mod decide;
 mod decider;
 mod lifecycle;
 
+// Upkeep of the index, beside the decisions.
+mod departed;
+
 // What the steps share.
 mod hash;
 mod history;
@@ -48,6 +51,7 @@ pub use decide::{
     Transfers, allowed, needs_prefill,
 };
 pub use decider::Decider;
+pub use departed::DepartureRemover;
 pub use filter::EngineUse;
 pub use hash::stable_hash;
 pub use lifecycle::{End, Explanation, RequestEvent, ResponseObserver};

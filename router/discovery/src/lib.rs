@@ -9,6 +9,7 @@
 //! Each stage takes a [`Discovery`] and gives another. The first stages also report a [`Departure`]
 //! when an endpoint is gone for good.
 
+mod announced;
 mod control;
 mod departures;
 mod endpoint;
@@ -20,6 +21,7 @@ mod several_pools;
 mod source;
 mod view;
 
+pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
     EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl, PoolControlError, Strangers,
 };

@@ -12,6 +12,7 @@
 mod access_log;
 mod admit;
 mod gateway;
+mod key_metrics;
 mod own_answers;
 mod respond;
 mod send;
@@ -22,5 +23,6 @@ mod subset;
 pub use access_log::{GatewayStats, KeyStats};
 pub use admit::api_keys::{Keys, KeysError};
 pub use gateway::Gateway;
+pub use key_metrics::KeyCollector;
 pub use server::{PROTOCOLS, serve};
 pub use settings::GatewaySettings;

@@ -1,5 +1,5 @@
-//! The front end for schedulers that send requests themselves: `kvatlas.v1.Picker`, without its
-//! protocols.
+//! The front end for schedulers that send requests themselves: `kvatlas.v1.Picker`. `service` speaks
+//! its gRPC.
 //!
 //! ```text
 //!  PickRequest ─ prompt ─ candidates ─ place ─ tickets ─▶ PickResponse
@@ -11,6 +11,7 @@ mod batch;
 mod candidates;
 mod place;
 mod prompt;
+mod service;
 mod tickets;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use router_discovery::{PoolControl, Strangers};
 
 use crate::candidates::{NamedCandidates, Resolved};
 use crate::prompt::Prompt;
+pub use crate::service::PickService;
 use crate::tickets::Tickets;
 
 /// The choice and its fallbacks. One request reaches at most three engines.

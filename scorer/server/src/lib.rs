@@ -24,6 +24,7 @@ mod listing;
 mod metrics;
 mod models;
 mod panics;
+mod peer_sync;
 mod relay;
 mod replica;
 mod routes;
@@ -39,6 +40,7 @@ pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use listing::index_listing;
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, ModelsSettings};
+pub use peer_sync::{PeerGateways, PeerSampleCollector, follow_peer};
 pub use relay::{KeySampler, ReadingRelay};
 pub use replica::{
     Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,

@@ -1,6 +1,5 @@
 //! The commands that run once and exit, and the client and terminal output that they share.
 
-pub(crate) mod administer;
 mod client;
 pub(crate) mod config;
 pub(crate) mod demo;

@@ -43,8 +43,11 @@ pub(crate) fn load(
             .ok_or_else(|| anyhow!("--set {pair}: write section.key=value"))?;
         overrides.push((key.to_owned(), value.to_owned()));
     }
+
     let sources = Sources::new(args.config.as_deref(), overrides).with_process_environment();
     let mut config = sources.load(|config: &Config, mistakes| config.check(role, mistakes))?;
+
+    // A private process takes events from other machines only at sockets that are named.
     for bind in &mut config.ingest.bind {
         if bind.is_default && config.access.is_private() {
             bind.address = bind.address.replace('*', "127.0.0.1");
@@ -76,7 +79,7 @@ impl Role {
     }
 
     /// Whether the role includes an ingestor.
-    fn ingests(self) -> bool {
+    pub(crate) fn ingests(self) -> bool {
         matches!(self, Self::Standalone | Self::Ingestor | Self::Gateway)
     }
 }
@@ -123,32 +126,36 @@ impl Default for Config {
 impl Config {
     /// `epp.peers` without this cluster.
     pub(crate) fn peers(&self) -> impl Iterator<Item = &PeerSettings> {
-        let peers = self.epp.peers.iter();
-        peers.filter(|peer| peer.name != self.cluster)
+        self.epp
+            .peers
+            .iter()
+            .filter(|peer| peer.name != self.cluster)
     }
 
     /// Records the mistakes that apply to every role, and those for `role`.
     pub(crate) fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
-        let of_pool = self.epp.cluster.iter().map(|name| ("epp.cluster", name));
-        for (key, name) in of_pool.chain([("cluster", &self.cluster)]) {
-            if let Err(error) = proto_model::Endpoint::new(name, "a") {
-                mistakes.push(key, error, "a name such as `default` or `eu-west-1`");
-            }
+        if let Some(name) = &self.epp.cluster {
+            check_cluster_name("epp.cluster", name, mistakes);
         }
+        check_cluster_name("cluster", &self.cluster, mistakes);
         mistakes.below("telemetry", |mistakes| self.telemetry.validate(mistakes));
+
         mistakes.below("access", |mistakes| self.access.check(mistakes));
-        let plain = self.store.tls == StoreTls::default();
-        if role == Some(Role::Store) && self.access.clients.is_some() && plain {
+        let is_plaintext_node = role == Some(Role::Store) && self.store.tls == StoreTls::default();
+        if is_plaintext_node && self.access.clients.is_some() {
             let want = "store.tls too: a node knows its callers by their certificates";
             mistakes.push("access.clients", "set, without store.tls", want);
         }
+
         let ingests = role.is_none_or(Role::ingests);
         mistakes.below("ingest", |mistakes| self.ingest.validate(ingests, mistakes));
+
         let has_own_stores = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
         mistakes.below("store", |mistakes| {
             self.store.check(role, has_own_stores, mistakes)
         });
         mistakes.below("scorer", |mistakes| self.scorer.validate(mistakes));
+
         let routes = matches!(role, Some(Role::Epp | Role::Gateway));
         mistakes.below("epp", |mistakes| self.epp.validate(routes, mistakes));
         let receives_events = match role {
@@ -160,8 +167,16 @@ impl Config {
             let want = "addresses: engines do not publish their events to this process";
             mistakes.push("epp.endpoints", "announced", want);
         }
+
         mistakes.below("gateway", |mistakes| self.gateway.validate(mistakes));
         mistakes.below("models", |mistakes| models::check(&self.models, mistakes));
         mistakes.below("hub", |mistakes| self.hub.check(mistakes));
+    }
+}
+
+/// A cluster's name must be valid as the first part of an endpoint's name.
+fn check_cluster_name(setting: &str, name: &str, mistakes: &mut Mistakes) {
+    if let Err(error) = proto_model::Endpoint::new(name, "a") {
+        mistakes.push(setting, error, "a name such as `default` or `eu-west-1`");
     }
 }

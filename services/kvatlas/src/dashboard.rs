@@ -1,7 +1,8 @@
 //! The page for operators, served on the HTTP port of every role that has something to show. The
 //! page queries the JSON routes of the same port, and hides the parts whose routes are missing.
 
-pub(crate) mod overview;
+mod api;
+mod overview;
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
 
+pub(crate) use self::overview::{Overview, PoolParts};
 use crate::config::Config;
 use crate::roles::Process;
 
@@ -46,24 +48,28 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// The overview, and the page unless it is turned off. Starts the overview's history.
 pub(crate) fn routes(config: &Config, process: &Process) -> Router {
-    let follow = Arc::clone(&process.overview).follow();
-    tokio::spawn(process.roles.stop().run_until_cancelled_owned(follow));
-    let files = FILES.into_iter().filter(|_| config.dashboard);
-    files.fold(
-        process.overview.routes(),
-        |router, (path, kind, content)| {
-            router.route(path, get(move || async move { file(kind, content) }))
-        },
-    )
+    let recording = Arc::clone(&process.overview).record_history();
+    tokio::spawn(process.roles.stop().run_until_cancelled_owned(recording));
+
+    let mut router = api::routes(Arc::clone(&process.overview));
+    if config.dashboard {
+        for (path, content_type, content) in FILES {
+            router = router.route(
+                path,
+                get(move || async move { file(content_type, content) }),
+            );
+        }
+    }
+    router
 }
 
 pub(crate) fn is_file(path: &str) -> bool {
     FILES.iter().any(|(file, ..)| *file == path)
 }
 
-fn file(kind: &'static str, content: &'static str) -> impl IntoResponse {
+fn file(content_type: &'static str, content: &'static str) -> impl IntoResponse {
     let headers = [
-        (CONTENT_TYPE, kind),
+        (CONTENT_TYPE, content_type),
         (CONTENT_SECURITY_POLICY, POLICY),
         (CACHE_CONTROL, "no-cache"),
     ];

@@ -1,8 +1,11 @@
-//! `kvatlas`: the binary. Subcommands, configuration and wiring; nothing else.
+//! The program `kvatlas`. It reads the command line and the configuration, and then either runs one
+//! of the `commands` or starts one of the `roles`.
 
 mod commands;
+mod compat;
 mod config;
 mod dashboard;
+mod findings;
 mod roles;
 
 use std::process::ExitCode;
@@ -18,6 +21,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     exit_on_broken_pipe();
     let cli = Cli::read();
+
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error.into()),
@@ -27,7 +31,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
-    let done = |()| ExitCode::SUCCESS;
+    let succeeded = |()| ExitCode::SUCCESS;
     match command {
         Command::Standalone(args) => {
             roles::run(Role::Standalone, &args, flags, roles::standalone::start).await
@@ -47,29 +51,29 @@ async fn run(Cli { command, flags }: Cli) -> anyhow::Result<ExitCode> {
         Command::Config { action } => commands::config::run(&action).await,
         Command::Completion { shell } => Ok(Cli::print_completion(shell)),
         Command::Why(args) => commands::why::run(args).await,
-        Command::Report(args) => commands::report::run(args).await.map(done),
+        Command::Report(args) => commands::report::run(args).await.map(succeeded),
         Command::Forget(args) => commands::forget::run(args).await,
         Command::Doctor(args) => commands::doctor::run(args).await,
-        Command::Demo(args) => Box::pin(commands::demo::run(&args)).await.map(done),
-        Command::Score(args) => commands::score::run(args).await.map(done),
-        Command::Endpoints(args) => commands::endpoints::run(args).await.map(done),
+        Command::Demo(args) => Box::pin(commands::demo::run(&args)).await.map(succeeded),
+        Command::Score(args) => commands::score::run(args).await.map(succeeded),
+        Command::Endpoints(args) => commands::endpoints::run(args).await.map(succeeded),
         Command::Pool(args) => commands::pool::run(args).await,
     }
 }
 
 /// Exits successfully if a reader such as `head` closes standard output.
 fn exit_on_broken_pipe() {
-    let report = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let text = panic.payload().downcast_ref::<String>();
         if text.is_some_and(|text| text.starts_with("failed printing to stdout: Broken pipe")) {
             std::process::exit(0);
         }
-        report(panic);
+        default_hook(panic);
     }));
 }
 
-#[expect(clippy::print_stderr, reason = "the last word of a failed command")]
+#[expect(clippy::print_stderr, reason = "a failed command prints its error")]
 fn failed(error: &anyhow::Error) -> ExitCode {
     eprintln!("kvatlas: {error:#}");
     ExitCode::from(2)

@@ -52,39 +52,45 @@ impl Interceptor for AddToken {
 
 impl AskArgs {
     pub(crate) fn http_url(&self) -> String {
-        let usual = || at_port(None, Config::default().scorer.http.port());
+        let usual = || url_with_port(None, Config::default().scorer.http.port());
         self.http.clone().unwrap_or_else(usual)
     }
 
-    /// With only `--http`, that process is asked for its gRPC port. A picker has none, and then the
-    /// usual port of this machine applies, as it does with a warning if the process is silent.
+    /// With only `--http`, that process is asked for its gRPC port. The usual port of this machine
+    /// applies if the process has none, like a picker, and with a warning if it does not answer.
     pub(crate) async fn grpc_url(&self) -> Result<String> {
         if let Some(server) = &self.server {
             return Ok(server.clone());
         }
-        let usual = at_port(None, Config::default().scorer.grpc.port());
+        let usual = url_with_port(None, Config::default().scorer.grpc.port());
         let Some(http) = &self.http else {
             return Ok(usual);
         };
-        let ports = match self.http("GET", format!("{http}/v1/ports"), None).await {
+
+        let text = match self.get(&format!("{http}/v1/ports")).await {
             Ok((status @ (401 | 403), text)) => bail!("{http} answers {status}: {}", text.trim()),
-            Ok((_, ports)) => ports,
+            Ok((_, text)) => text,
             Err(error) => {
                 eprintln!("kvatlas: {error} Asking {usual}");
                 return Ok(usual);
             }
         };
-        let ports = serde_json::from_str::<serde_json::Value>(&ports).unwrap_or_default();
+
+        let ports: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let port = serde_json::from_value::<u16>(ports["grpc"].clone());
-        Ok(port.map_or(usual, |port| at_port(Some(http), port)))
+        Ok(port.map_or(usual, |port| url_with_port(Some(http), port)))
+    }
+
+    pub(crate) async fn get(&self, url: &str) -> Result<(u16, String)> {
+        self.http("GET", url, None).await
     }
 
     /// Sends an HTTP request and returns the response's status, and its body or its error's message.
     /// `body` is JSON.
     pub(crate) async fn http(
         &self,
-        method: &'static str,
-        url: String,
+        method: &str,
+        url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
         self.http_within(HTTP_TIMEOUT, method, url, body).await
@@ -93,58 +99,66 @@ impl AskArgs {
     pub(crate) async fn http_within(
         &self,
         timeout: Duration,
-        method: &'static str,
-        url: String,
+        method: &str,
+        url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
         let _progress = Progress::of(format!("asking {url}"));
         let authorization = self.bearer()?;
-        let answered = self
-            .exchange(timeout, authorization, method, url.clone(), body)
-            .await;
-        let advised = |error| not_reached(&url, &format!("{error:#}"), "is --http right?");
-        let (status, text) = answered.map_err(advised)?;
-        let failure = (status >= 400).then(|| serde_json::from_str(&text).ok());
-        let failure: serde_json::Value = failure.flatten().unwrap_or_default();
-        Ok((
-            status,
-            failure["error"].as_str().map_or(text, str::to_owned),
-        ))
+        let (status, text) = self
+            .exchange(timeout, authorization, method, url, body)
+            .await
+            .map_err(|error| not_reached(url, &format!("{error:#}"), "is --http right?"))?;
+
+        if status >= 400
+            && let Ok(failure) = serde_json::from_str::<serde_json::Value>(&text)
+            && let Some(message) = failure["error"].as_str()
+        {
+            return Ok((status, message.to_owned()));
+        }
+        Ok((status, text))
     }
 
     async fn exchange(
         &self,
         timeout: Duration,
         authorization: Option<String>,
-        method: &'static str,
-        url: String,
+        method: &str,
+        url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
-        let tls = match url.starts_with("https://") {
-            true => self.http_tls()?,
-            false => TlsConfig::builder().build(),
+        let tls = if url.starts_with("https://") {
+            self.http_tls()?
+        } else {
+            TlsConfig::builder().build()
         };
-        let exchange = move || {
-            let config = ureq::Agent::config_builder()
-                .timeout_global(Some(timeout))
-                .timeout_connect(Some(HTTP_TIMEOUT))
-                .http_status_as_error(false)
-                .tls_config(tls)
-                .build();
-            let mut request = ureq::http::Request::builder()
-                .method(method)
-                .uri(url)
-                .header("content-type", "application/json");
-            if let Some(authorization) = authorization {
-                request = request.header("authorization", authorization);
-            }
-            let request = request.body(body.unwrap_or_default())?;
-            let mut answer = ureq::Agent::from(config).run(request)?;
-            let body = answer.body_mut().with_config().limit(ANSWER_LIMIT as u64);
-            let body = body.read_to_string().context("the answer breaks off")?;
-            Ok((answer.status().as_u16(), body))
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(timeout))
+            .timeout_connect(Some(HTTP_TIMEOUT))
+            .http_status_as_error(false)
+            .tls_config(tls)
+            .build();
+
+        let mut request = ureq::http::Request::builder()
+            .method(method)
+            .uri(url)
+            .header("content-type", "application/json");
+        if let Some(authorization) = authorization {
+            request = request.header("authorization", authorization);
+        }
+        let request = request.body(body.unwrap_or_default())?;
+
+        let send = move || {
+            let mut response = ureq::Agent::from(config).run(request)?;
+            let text = response
+                .body_mut()
+                .with_config()
+                .limit(ANSWER_LIMIT as u64)
+                .read_to_string()
+                .context("the answer breaks off")?;
+            Ok((response.status().as_u16(), text))
         };
-        tokio::task::spawn_blocking(exchange).await?
+        tokio::task::spawn_blocking(send).await?
     }
 
     /// Opens a gRPC channel. The error includes advice.
@@ -156,6 +170,7 @@ impl AskArgs {
             // hung process.
             .http2_keep_alive_interval(HTTP_TIMEOUT / 2)
             .keep_alive_timeout(HTTP_TIMEOUT);
+
         if url.starts_with("https://") {
             let tls = match self.authority()? {
                 Some(pem) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)),
@@ -163,8 +178,12 @@ impl AskArgs {
             };
             endpoint = endpoint.tls_config(tls).context("--ca")?;
         }
-        let token = self.bearer()?.map(AsciiMetadataValue::try_from);
-        let token = token.transpose().context("--token-file")?;
+        let token = self
+            .bearer()?
+            .map(AsciiMetadataValue::try_from)
+            .transpose()
+            .context("--token-file")?;
+
         let _progress = Progress::of(format!("connecting to {url}"));
         let channel = endpoint.connect().await.map_err(|error| {
             let otherwise = "is `kvatlas standalone` running, and is --server right?";
@@ -178,54 +197,52 @@ impl AskArgs {
         let Some(path) = &self.token_file else {
             return Ok(None);
         };
-        let text = read_text(path, ANSWER_LIMIT as u64);
-        let text = text.with_context(|| format!("--token-file {}", path.display()))?;
+        let text = read_text(path, ANSWER_LIMIT as u64)
+            .with_context(|| format!("--token-file {}", path.display()))?;
+
         // A file of one token may begin with `#`, or be empty where the port is open.
-        let first = entries(&text).next().map(|(_, token)| token);
-        Ok(Some(format!(
-            "Bearer {}",
-            first.unwrap_or_else(|| text.trim())
-        )))
+        let token = match entries(&text).next() {
+            Some((_, token)) => token,
+            None => text.trim(),
+        };
+        Ok(Some(format!("Bearer {token}")))
     }
 
+    /// The certificates of `--ca`, in PEM.
     fn authority(&self) -> Result<Option<Vec<u8>>> {
-        let read = self.ca.as_ref().map(|path| {
-            let pem = read_bounded(path, ANSWER_LIMIT as u64);
-            let pem = pem.with_context(|| format!("--ca {}", path.display()))?;
-            Ok(decode_text(&pem).map_or(pem, String::into_bytes))
-        });
-        read.transpose()
+        let Some(path) = &self.ca else {
+            return Ok(None);
+        };
+        let pem = read_bounded(path, ANSWER_LIMIT as u64)
+            .with_context(|| format!("--ca {}", path.display()))?;
+        Ok(Some(decode_text(&pem).map_or(pem, String::into_bytes)))
     }
 
     fn http_tls(&self) -> Result<TlsConfig> {
-        let authorities: Vec<_> = match self.authority()? {
-            None => system_authorities()
-                .iter()
-                .map(|der| ureq::tls::Certificate::from_der(der).to_owned())
-                .collect(),
-            Some(pem) => parse_pem(&pem)
-                .filter_map(|item| match item {
-                    Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
-                    Ok(_) => None,
-                    Err(error) => Some(Err(error)),
-                })
-                .collect::<Result<_, _>>()
-                .context("--ca")?,
-        };
+        let mut authorities = Vec::new();
+        if let Some(pem) = self.authority()? {
+            for item in parse_pem(&pem) {
+                if let PemItem::Certificate(certificate) = item.context("--ca")? {
+                    authorities.push(certificate);
+                }
+            }
+        } else {
+            for der in system_authorities().iter() {
+                authorities.push(ureq::tls::Certificate::from_der(der).to_owned());
+            }
+        }
+
         let tls = TlsConfig::builder().root_certs(RootCerts::from(authorities));
         Ok(tls.build())
     }
 }
 
 /// Another port of the host of `url`, or of this machine.
-fn at_port(url: Option<&str>, port: u16) -> String {
+fn url_with_port(url: Option<&str>, port: u16) -> String {
     let uri: ureq::http::Uri = url.and_then(|url| url.parse().ok()).unwrap_or_default();
-    let (scheme, host) = (uri.scheme_str(), uri.host());
-    format!(
-        "{}://{}:{port}",
-        scheme.unwrap_or("http"),
-        host.unwrap_or("127.0.0.1")
-    )
+    let scheme = uri.scheme_str().unwrap_or("http");
+    let host = uri.host().unwrap_or("127.0.0.1");
+    format!("{scheme}://{host}:{port}")
 }
 
 /// A connection error with advice: about TLS if that may be the reason, else `otherwise`.
@@ -260,6 +277,7 @@ pub(crate) async fn endpoints(
             .await
             .map_err(|status| status_error(&status, url))?
             .into_inner();
+
         all.extend(page.endpoints);
         page_token = page.next_page_token;
         if page_token.is_empty() {

@@ -1,5 +1,6 @@
 //! `kvatlas config`: check or print the configuration.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::commands::progress::Progress;
 use crate::config::cli::{ConfigAction, ConfigArgs};
 use crate::config::wiring;
 use crate::config::{self, Config, Role};
-use crate::roles::epp::Pool;
+use crate::roles::Pool;
 
 /// Checks or prints. A wrong configuration is an error that lists every mistake.
 #[expect(
@@ -37,15 +38,19 @@ pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
                 println!("{}", json!({ "mistakes": mistakes, "notes": notes }));
                 return Ok(ExitCode::from(if checked.is_ok() { 0 } else { 2 }));
             }
+
             let notes = checked?;
             println!("configuration is right");
-            notes.iter().for_each(|note| println!("{note}"));
+            for note in notes {
+                println!("{note}");
+            }
         }
         ConfigAction::Print { source, json } => {
             let config = config::load(source, Vec::new(), None)?;
-            match json {
-                true => println!("{}", serde_json::to_string(&config)?),
-                false => print!("{}", to_yaml(&config)?),
+            if *json {
+                println!("{}", serde_json::to_string(&config)?);
+            } else {
+                print!("{}", to_yaml(&config)?);
             }
         }
     }
@@ -70,6 +75,7 @@ fn mistakes(error: &Error) -> Vec<Value> {
 /// Checks the configuration, and returns notes on settings that are valid but noteworthy.
 async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Result<Vec<String>> {
     let config = config::load(source, Vec::new(), role)?;
+
     let mut notes = config.notes().await;
     if !no_files {
         check_files(&config, role, &mut notes).await?;
@@ -85,61 +91,87 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
 /// Reads the files that `role` reads at its start, or those of all roles. A file that the role
 /// starts without is a note.
 async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String>) -> Result<()> {
-    let is = |roles: &[Role]| role.is_none_or(|role| roles.contains(&role));
-    let (epp, gateway) = (&config.epp, &config.gateway);
-    let mut read: Vec<(&str, Result<()>)> = Vec::new();
-    let mut ports = vec![("access.certificate", config.access.server_tls())];
+    let is_one_of = |roles: &[Role]| role.is_none_or(|role| roles.contains(&role));
+    let epp = &config.epp;
+    let gateway = &config.gateway;
+    let mut results: Vec<(&str, Result<()>)> = Vec::new();
+    let mut certificates = vec![("access.certificate", config.access.server_tls())];
+
     if let Some(file) = &config.access.clients {
-        read.push((
-            "access.clients",
-            check_clients(file).await.map(drop).map_err(Error::from),
+        let checked = check_clients(file).await;
+        results.push(("access.clients", checked.map(drop).map_err(Error::from)));
+    }
+    if is_one_of(&[Role::Standalone, Role::Epp, Role::Gateway]) {
+        results.push(("epp.manifests", Pool::check_files(epp).await));
+    }
+    if is_one_of(&[Role::Standalone, Role::Epp]) && epp.is_used() {
+        certificates.push(("epp.serve.certificates", epp.serve.tls_source()));
+    }
+    if is_one_of(&[Role::Store]) {
+        certificates.push(("store.tls", wiring::stores::server_tls(&config.store.tls)?));
+    }
+    if is_one_of(&[Role::Gateway]) {
+        results.push((
+            "gateway.keys",
+            check_api_keys(gateway.keys.clone(), None, notes),
         ));
+        results.push((
+            "gateway.engine_key",
+            check_api_keys(None, gateway.engine_key.clone(), notes),
+        ));
+        if let Some(folder) = &gateway.certificates {
+            certificates.push(("gateway.certificates", TlsSource::directory(folder)));
+        }
     }
-    if is(&[Role::Standalone, Role::Epp, Role::Gateway]) {
-        read.push(("epp.manifests", Pool::check_files(epp).await));
-    }
-    if is(&[Role::Standalone, Role::Epp]) && epp.is_used() {
-        ports.push(("epp.serve.certificates", epp.serve.tls_source()));
-    }
-    if is(&[Role::Store]) {
-        ports.push(("store.tls", wiring::stores::server_tls(&config.store.tls)?));
-    }
-    if is(&[Role::Gateway]) {
-        let mut keys = |clients, engines| {
-            let doubt = Keys::check_files(clients, engines)?;
-            notes.extend(doubt.map(|it| format!("gateway.keys, {it}; the whole line is the key")));
-            Ok(())
-        };
-        read.push(("gateway.keys", keys(gateway.keys.clone(), None)));
-        read.push(("gateway.engine_key", keys(None, gateway.engine_key.clone())));
-        let source = gateway.certificates.as_deref().map(TlsSource::directory);
-        ports.extend(source.map(|source| ("gateway.certificates", source)));
-    }
-    for (key, source) in ports {
+
+    for (setting, source) in certificates {
         let loaded = Certificates::load(&source, &[], Duration::from_secs(60)).await;
-        read.push((key, loaded.map(drop).map_err(Error::from)));
+        results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
-    for (key, file) in [
-        ("access.token_file", &config.access.token_file),
-        ("epp.scrape.key_file", &epp.scrape.key_file),
-        ("scorer.engines.key_file", &config.scorer.engines.key_file),
-    ]
-    .into_iter()
-    .chain(
-        config
-            .peers()
-            .map(|peer| ("epp.peers[].key_file", &peer.key_file)),
-    ) {
-        let error = file.as_deref().and_then(|file| read_keys(file).err());
-        notes.extend(error.map(|error| format!("{key}: no key is sent: {error}")));
-    }
+    notes.extend(unreadable_key_files(config));
+
     let mut mistakes = Mistakes::new();
-    for (key, result) in read {
+    for (setting, result) in results {
         if let Err(error) = result {
-            mistakes.push(key, format!("{error:#}"), "files that can be used");
+            mistakes.push(setting, format!("{error:#}"), "files that can be used");
         }
     }
     Ok(mistakes.into_result()?)
+}
+
+fn check_api_keys(
+    of_clients: Option<PathBuf>,
+    of_engines: Option<PathBuf>,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    if let Some(doubt) = Keys::check_files(of_clients, of_engines)? {
+        notes.push(format!("gateway.keys, {doubt}; the whole line is the key"));
+    }
+    Ok(())
+}
+
+/// A note for each unreadable file with a key that this process would send.
+fn unreadable_key_files(config: &Config) -> Vec<String> {
+    let mut files = vec![
+        ("access.token_file", &config.access.token_file),
+        ("epp.scrape.key_file", &config.epp.scrape.key_file),
+        ("scorer.engines.key_file", &config.scorer.engines.key_file),
+    ];
+    files.extend(
+        config
+            .peers()
+            .map(|peer| ("epp.peers[].key_file", &peer.key_file)),
+    );
+
+    let mut notes = Vec::new();
+    for (setting, file) in files {
+        if let Some(file) = file
+            && let Err(error) = read_keys(file)
+        {
+            notes.push(format!("{setting}: no key is sent: {error}"));
+        }
+    }
+    notes
 }
 
 /// Loads every model's tokenizer and chat template, as a scorer does, but without
@@ -148,7 +180,9 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
     let mut library = wiring::library(&config.hub)?;
     let offline = std::mem::replace(&mut library.hub.offline, true);
     let library = ModelLibrary::new(wiring::models(config)?.with_sources(library));
-    let (mut notes, mut unusable) = (Vec::new(), Vec::new());
+
+    let mut notes = Vec::new();
+    let mut unusable = Vec::new();
     for model in config.models.iter().filter(|model| model.source.is_some()) {
         let name = &model.name;
         let _progress = Progress::of(format!("loading the tokenizer of {name}"));
@@ -165,13 +199,14 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
                 notes.push(format!("model {name}: left to its engines: {reason}"));
             }
             Err(error) => unusable.push(format!("\n  model {name}: {}", with_causes(&error))),
-            Ok(loaded) => notes.extend(
-                loaded
-                    .chat_error()
-                    .map(|reason| format!("model {name}: chats have no tokens here: {reason}")),
-            ),
+            Ok(loaded) => {
+                if let Some(reason) = loaded.chat_error() {
+                    notes.push(format!("model {name}: chats have no tokens here: {reason}"));
+                }
+            }
         }
     }
+
     if !unusable.is_empty() {
         bail!(
             "{} models cannot be used{}",

@@ -1,5 +1,6 @@
 //! `kvatlas endpoints`: the known endpoints with their blocks, freshness and trust.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,9 +15,11 @@ use crate::config::cli::AskArgs;
 pub(crate) async fn run(args: AskArgs) -> Result<()> {
     let server = args.grpc_url().await?;
     let connection = args.connect(&server).await?;
+
     let progress = Progress::of("reading the list");
     let endpoints = client::endpoints(&mut client::index(connection), &server).await?;
     drop(progress);
+
     if args.json {
         println!("{}", serde_json::to_string(&endpoints)?);
     } else if endpoints.is_empty() {
@@ -42,15 +45,9 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
         "lost",
         "last event",
     ]);
+
     for endpoint in endpoints {
         let blocks = endpoint.blocks.unwrap_or_default();
-        let mut sizes: Vec<u32> = endpoint
-            .spaces
-            .iter()
-            .map(|space| space.block_size)
-            .collect();
-        sizes.sort_unstable();
-        sizes.dedup();
         table.row([
             format!("{}/{}", endpoint.cluster, endpoint.address),
             endpoint.rank.to_string(),
@@ -60,11 +57,7 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
             blocks.cpu.to_string(),
             blocks.disk.to_string(),
             blocks.remote.to_string(),
-            sizes
-                .iter()
-                .map(u32::to_string)
-                .collect::<Vec<_>>()
-                .join("/"),
+            block_sizes(endpoint),
             endpoint.next_sequence.to_string(),
             endpoint.lost.to_string(),
             match endpoint.last_event_us {
@@ -74,4 +67,15 @@ fn as_table(endpoints: &[EndpointInfo]) -> String {
         ]);
     }
     table.render()
+}
+
+/// The distinct block sizes of the endpoint's key spaces, such as `16/64`.
+fn block_sizes(endpoint: &EndpointInfo) -> String {
+    let sizes: BTreeSet<u32> = endpoint
+        .spaces
+        .iter()
+        .map(|space| space.block_size)
+        .collect();
+    let texts: Vec<String> = sizes.iter().map(u32::to_string).collect();
+    texts.join("/")
 }

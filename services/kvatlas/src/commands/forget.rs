@@ -23,7 +23,8 @@ pub(crate) async fn run(args: ForgetArgs) -> Result<ExitCode> {
         .map_or_else(String::new, |rank| format!("&rank={rank}"));
     // Zones of IPv6 addresses have a `%`.
     let request_url = format!("{url}?endpoint={endpoint}{rank}").replace('%', "%25");
-    match args.ask.http("DELETE", request_url, None).await? {
+
+    match args.ask.http("DELETE", &request_url, None).await? {
         (200..=299, _) => {}
         (404, text) => {
             eprintln!("kvatlas: {}", text.trim());
@@ -34,9 +35,11 @@ pub(crate) async fn run(args: ForgetArgs) -> Result<ExitCode> {
         ),
         (status, text) => bail!("DELETE {url}: {status}: {}", text.trim()),
     }
-    match args.ask.json {
-        true => println!("{}", json!({ "forgotten": endpoint.to_string() })),
-        false => println!("{endpoint} is forgotten"),
+
+    if args.ask.json {
+        println!("{}", json!({ "forgotten": endpoint.to_string() }));
+    } else {
+        println!("{endpoint} is forgotten");
     }
     Ok(ExitCode::SUCCESS)
 }

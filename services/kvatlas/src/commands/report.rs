@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_analytics::{ModelSavings, Savings, span};
+use scorer_analytics::{Cause, ModelSavings, Savings, span};
 
-use crate::commands::table::{Table, escaped};
+use crate::commands::table::{Table, escaped, or_dash};
 use crate::config::cli::ReportArgs;
 
 #[expect(clippy::print_stdout, reason = "the report is this command's output")]
@@ -15,7 +15,7 @@ pub(crate) async fn run(args: ReportArgs) -> Result<()> {
         args.ask.http_url(),
         args.minutes
     );
-    let savings: Savings = match args.ask.http("GET", url.clone(), None).await? {
+    let savings: Savings = match args.ask.get(&url).await? {
         (200, text) => {
             serde_json::from_str(&text).with_context(|| format!("the answer of {url}"))?
         }
@@ -25,39 +25,42 @@ pub(crate) async fn run(args: ReportArgs) -> Result<()> {
         ),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
     };
-    match args.ask.json {
-        true => println!("{}", serde_json::to_string(&savings)?),
-        false => print!("{}", as_text(&savings)),
+
+    if args.ask.json {
+        println!("{}", serde_json::to_string(&savings)?);
+    } else {
+        print!("{}", as_text(&savings));
     }
     Ok(())
 }
 
 fn as_text(savings: &Savings) -> String {
     let period = span(Duration::from_secs(savings.seconds));
-    let sections = match savings.models.len() {
-        0 => {
-            return format!(
-                "no request has ended, and no engine has announced a block, in the last {period}; \
-                 if engines have work, `kvatlas doctor` says what is missing\n"
-            );
-        }
-        count => (count > 1)
-            .then_some(&savings.fleet)
-            .into_iter()
-            .chain(&savings.models),
+    if savings.models.is_empty() {
+        return format!(
+            "no request has ended, and no engine has announced a block, in the last {period}; \
+             if engines have work, `kvatlas doctor` says what is missing\n"
+        );
+    }
+
+    let mut sections = Vec::new();
+    if savings.models.len() > 1 {
+        sections.push(section(&savings.fleet, &period));
+    }
+    sections.extend(savings.models.iter().map(|sums| section(sums, &period)));
+    sections.join("\n")
+}
+
+fn section(sums: &ModelSavings, period: &str) -> String {
+    let name = match &sums.model {
+        Some(model) => escaped(model),
+        None => "all models".to_owned(),
     };
-    let sections = sections.map(|sums| {
-        let name = sums
-            .model
-            .as_deref()
-            .map_or_else(|| "all models".to_owned(), escaped);
-        format!(
-            "{name}, in the last {period}\n{}{}",
-            of_requests(sums),
-            of_events(sums)
-        )
-    });
-    sections.collect::<Vec<_>>().join("\n")
+    format!(
+        "{name}, in the last {period}\n{}{}",
+        of_requests(sums),
+        of_events(sums)
+    )
 }
 
 fn percent(share: f64) -> String {
@@ -68,41 +71,42 @@ fn of_requests(sums: &ModelSavings) -> String {
     let Some(hit_rate) = sums.hit_rate else {
         return "\nKVAtlas routed no request, so the figures are from events alone.\n".to_owned();
     };
-    let (requests, prompt, hit_rate) = (sums.requests, sums.prompt_tokens, percent(hit_rate));
-    let mut text =
-        format!("\n{requests} requests, {prompt} prompt tokens, {hit_rate} from caches.\n");
-    for cause in &sums.causes {
-        let detail = cause.detail.as_ref().map(|it| format!(", {it}"));
-        let (tokens, share, detail) = (
-            cause.tokens,
-            percent(cause.share),
-            detail.unwrap_or_default(),
-        );
-        let example = cause
-            .example
-            .iter()
-            .filter(|id| is_shell_word(id))
-            .map(|id| format!("        For example: kvatlas why {id}"));
-        let lines = [
-            format!(
-                "{share:>6}  {tokens} tokens computed: {}{detail}",
-                cause.label
-            ),
-            format!("        {}", cause.remedy),
-        ];
-        text.extend(
-            lines
-                .into_iter()
-                .chain(example)
-                .map(|line| escaped(&line) + "\n"),
-        );
+
+    let mut text = format!(
+        "\n{} requests, {} prompt tokens, {} from caches.\n",
+        sums.requests,
+        sums.prompt_tokens,
+        percent(hit_rate)
+    );
+    for line in sums.causes.iter().flat_map(lines_of_cause) {
+        text += &format!("{}\n", escaped(&line));
     }
     text
 }
 
+fn lines_of_cause(cause: &Cause) -> Vec<String> {
+    let share = percent(cause.share);
+    let mut headline = format!(
+        "{share:>6}  {} tokens computed: {}",
+        cause.tokens, cause.label
+    );
+    if let Some(detail) = &cause.detail {
+        headline += &format!(", {detail}");
+    }
+
+    let mut lines = vec![headline, format!("        {}", cause.remedy)];
+    if let Some(id) = &cause.example
+        && is_shell_word(id)
+    {
+        lines.push(format!("        For example: kvatlas why {id}"));
+    }
+    lines
+}
+
 /// Clients choose the ids, and operators paste the example's command.
 fn is_shell_word(id: &str) -> bool {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.:/".contains(it);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "-_.:/".contains(character);
     !id.starts_with('-') && id.chars().all(is_plain)
 }
 
@@ -110,18 +114,17 @@ fn of_events(sums: &ModelSavings) -> String {
     let Some(events) = &sums.events else {
         return "\nWhat more cache would give is unknown without the engines' events.\n".to_owned();
     };
+
     let mut text = format!(
         "\nEngines computed {} tokens, replies included.\n{:>6}  {} tokens while another engine held them\n",
         events.computed_tokens,
         percent(events.share),
         events.held_elsewhere_tokens,
     );
-    text.extend(
-        events
-            .remedy
-            .iter()
-            .map(|it| format!("        {}\n", escaped(it))),
-    );
+    if let Some(remedy) = &events.remedy {
+        text += &format!("        {}\n", escaped(remedy));
+    }
+
     let Some(seconds) = events.evicted_seconds_before else {
         return text + "Eight times the cache would have saved nothing in this time.\n";
     };
@@ -131,13 +134,13 @@ fn of_events(sums: &ModelSavings) -> String {
         events.evicted_tokens,
         span(Duration::from_secs(seconds)),
     );
+
     let mut table = Table::new(["cache", "tokens saved", "hit rate"]);
     for more in &sums.more_cache {
-        let hit_rate = more.hit_rate.map_or_else(|| "-".to_owned(), percent);
         table.row([
             format!("{} times", more.times),
             more.saved_tokens.to_string(),
-            hit_rate,
+            or_dash(more.hit_rate.map(percent)),
         ]);
     }
     text + table.render().as_str()

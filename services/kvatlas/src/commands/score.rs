@@ -24,13 +24,17 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
         candidates: args.candidate,
         ..Default::default()
     };
+
     let server = &args.ask.grpc_url().await?;
     let connection = args.ask.connect(server).await?;
     let progress = Progress::of("waiting for the scorer, which may be loading the model");
-    let answer = client::scorer(connection).score(request).await;
+    let answer = client::scorer(connection)
+        .score(request)
+        .await
+        .map_err(|status| status_error(&status, server))?
+        .into_inner();
     drop(progress);
-    let answer = answer.map_err(|status| status_error(&status, server));
-    let answer = answer?.into_inner();
+
     if args.ask.json {
         let mut json = serde_json::to_value(&answer)?;
         json["prompt_tokens"] = answer.prompt_tokens.into();
@@ -42,22 +46,16 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
 }
 
 fn input(input: ScoreInput) -> Result<Input> {
-    Ok(match input {
-        ScoreInput {
-            prompt: Some(text), ..
-        } => Input::Text(text),
-        ScoreInput {
-            chat: Some(path), ..
-        } => Input::Chat(read(&path)?.into()),
-        ScoreInput {
-            responses: Some(path),
-            ..
-        } => Input::Responses(read(&path)?.into()),
-        ScoreInput {
-            messages: Some(path),
-            ..
-        } => Input::Messages(read(&path)?.into()),
-        ScoreInput { tokens, .. } => Input::Tokens(TokenIds { ids: tokens }),
+    Ok(if let Some(text) = input.prompt {
+        Input::Text(text)
+    } else if let Some(path) = input.chat {
+        Input::Chat(read(&path)?.into())
+    } else if let Some(path) = input.responses {
+        Input::Responses(read(&path)?.into())
+    } else if let Some(path) = input.messages {
+        Input::Messages(read(&path)?.into())
+    } else {
+        Input::Tokens(TokenIds { ids: input.tokens })
     })
 }
 
@@ -74,6 +72,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
             .with_context(|| format!("cannot open the request body {}", path.display()))?;
         file.take(BODY_LIMIT + 1).read_to_end(&mut body)?;
     }
+
     ensure!(
         body.len() as u64 <= BODY_LIMIT,
         "the request body {} exceeds {} MiB",
@@ -97,6 +96,7 @@ fn print_table(answer: &ScoreResponse) {
         answer.revision,
         answer.age_ms
     );
+
     for warning in &answer.warnings {
         println!("warning: {}", escaped(warning));
     }
@@ -106,19 +106,30 @@ fn print_table(answer: &ScoreResponse) {
             escaped(candidate)
         );
     }
-    print!("{}", holders(answer));
+
+    print!("{}", matches_table(answer));
 }
 
 /// This cluster's endpoints, then its peers.
-fn holders(answer: &ScoreResponse) -> String {
+fn matches_table(answer: &ScoreResponse) -> String {
     if answer.endpoints.is_empty() && answer.peers.is_empty() {
         return "no endpoint holds any block of this prompt\n".to_owned();
     }
+
     let mut table = Table::new([
         "endpoint", "rank", "reusable", "gpu", "cpu", "disk", "remote", "score", "trust",
     ]);
-    let own = (answer.endpoints.iter()).map(|it| (format!("{}/{}", it.cluster, it.address), it));
-    let peers = (answer.peers.iter()).map(|it| (format!("peer {}", it.cluster), it));
+    let own = answer.endpoints.iter().map(|endpoint| {
+        (
+            format!("{}/{}", endpoint.cluster, endpoint.address),
+            endpoint,
+        )
+    });
+    let peers = answer
+        .peers
+        .iter()
+        .map(|peer| (format!("peer {}", peer.cluster), peer));
+
     for (name, endpoint) in own.chain(peers) {
         let medium = endpoint.by_medium.unwrap_or_default();
         table.row([
@@ -143,13 +154,13 @@ mod tests {
     #[test]
     fn a_peer_that_holds_the_prompt_is_listed() {
         let mut answer = ScoreResponse::default();
-        assert!(holders(&answer).starts_with("no endpoint"));
+        assert!(matches_table(&answer).starts_with("no endpoint"));
         answer.peers.push(proto_api::v1::EndpointScore {
             cluster: "ohio".to_owned(),
             reusable_tokens: 4096,
             ..Default::default()
         });
-        let text = holders(&answer);
+        let text = matches_table(&answer);
         assert!(
             text.contains("peer ohio") && text.contains("4096"),
             "{text}"

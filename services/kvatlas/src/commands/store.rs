@@ -1,5 +1,6 @@
 //! `kvatlas store init`, `join` and so on: commands to the nodes of the replicated store.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
@@ -8,106 +9,151 @@ use indexer_store_raft::{AdminClient, AdminError, ClusterStatus, MemberStatus, N
 use serde_json::{Value, json};
 
 use crate::commands::progress::Progress;
-use crate::commands::table::Table;
-use crate::config::cli::{AdminArgs, StoreAction};
+use crate::commands::table::{Table, or_dash};
+use crate::config::cli::{AdminArgs, ConfigArgs, StoreAction};
 use crate::config::wiring::stores;
 use crate::config::{self, Role};
 
-#[expect(clippy::print_stdout, reason = "what was done is a command's output")]
+/// `flags` are the settings that the command's flags stand for.
 pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Result<ExitCode> {
-    let (as_json, done, text) = match action {
-        StoreAction::Init { admin, node } => {
-            ask(&admin, async |client| client.init(&node).await).await?;
-            let nodes = node.iter().map(|(id, address)| node_json(*id, address));
-            let done = json!({ "nodes": nodes.collect::<Value>() });
-            (admin.json, done, "the store is made\n".to_owned())
+    match action {
+        StoreAction::Init { admin, node: nodes } => {
+            ask(&admin, async |client| client.init(&nodes).await).await?;
+            let nodes: Value = nodes
+                .iter()
+                .map(|(id, address)| node_json(*id, address))
+                .collect();
+            print_result(admin.json, &json!({ "nodes": nodes }), "the store is made");
         }
         StoreAction::Join { admin, node } => {
             let (id, address) = node;
             ask(&admin, async |client| client.join(id, &address).await).await?;
-            let text = format!("node {id} is a member; if it is a learner, promote it\n");
-            (admin.json, node_json(id, &address), text)
+            let text = format!("node {id} is a member; if it is a learner, promote it");
+            print_result(admin.json, &node_json(id, &address), &text);
         }
         StoreAction::Update { admin, node } => {
             let (id, address) = node;
             ask(&admin, async |client| client.update(id, &address).await).await?;
-            let text = format!("node {id} is reached at {address}\n");
-            (admin.json, node_json(id, &address), text)
+            let text = format!("node {id} is reached at {address}");
+            print_result(admin.json, &node_json(id, &address), &text);
         }
         StoreAction::Promote { admin, id } => {
             ask(&admin, async |client| client.promote(id).await).await?;
-            let done = json!({ "node_id": id, "voter": true });
-            (admin.json, done, format!("node {id} votes\n"))
+            let text = format!("node {id} votes");
+            print_result(admin.json, &json!({ "node_id": id, "voter": true }), &text);
         }
         StoreAction::Remove { admin, id } => {
             ask(&admin, async |client| client.remove(id).await).await?;
-            let text = format!("node {id} is removed; only `join` adds it again\n");
-            (admin.json, json!({ "node_id": id, "removed": true }), text)
+            let text = format!("node {id} is removed; only `join` adds it again");
+            print_result(
+                admin.json,
+                &json!({ "node_id": id, "removed": true }),
+                &text,
+            );
         }
-        StoreAction::Transfer { admin, id } => {
-            let status = ask(&admin, async |client| {
-                client.transfer(id).await?;
-                client.status().await
-            });
-            let leader = status.await?.leader_id;
-            let leader =
-                leader.context("the leader has stepped down, and no other is known yet")?;
-            let text = format!("node {leader} leads\n");
-            (admin.json, json!({ "leader_id": leader }), text)
-        }
+        StoreAction::Transfer { admin, id } => transfer_leadership(&admin, id).await?,
         StoreAction::Verify {
             backup,
             source,
             json,
-        } => {
-            let history = stores::history(&config::load(&source, flags, None)?.store.source());
-            let progress = Progress::of(format!("reading {}", backup.display()));
-            let held = indexer_store_raft::check_backup(&backup, &history).await?;
-            drop(progress);
-            let text = format!(
-                "the backup is whole: revision {}, {} publishers, {} memberships\n",
-                held.revision, held.publishers, held.memberships
-            );
-            (json, serde_json::to_value(held)?, text)
-        }
-        StoreAction::Recover { from, source, json } => {
-            let config = config::load(&source, flags, Some(Role::Store))?;
-            let settings = stores::raft(&config)?;
-            let progress = Progress::of(format!("reading {}", from.display()));
-            let recovered = Box::pin(indexer_store_raft::recover(&from, &settings)).await;
-            drop(progress);
-            let recovered = recovered.with_context(|| format!("--from {}", from.display()))?;
-            let text = format!(
-                "{} holds store {} with {} publishers; start the node there, then add nodes with \
-                 empty folders, by store.peers or by `join` and `promote`\n",
-                settings.data.display(),
-                recovered.cluster,
-                recovered.publishers
-            );
-            let done = json!({
-                "data": settings.data, "cluster": recovered.cluster,
-                "publishers": recovered.publishers,
-            });
-            (json, done, text)
-        }
-        StoreAction::Status { admin } => {
-            let status = ask(&admin, async |client| client.status().await).await?;
-            match admin.json {
-                true => println!("{}", serde_json::to_string(&status)?),
-                false => print!("{}", table(&status)),
-            }
-            let mixed = status.nodes.iter().any(|member| status.is_foreign(member));
-            return Ok(match status.leader_id.is_some() && !mixed {
-                true => ExitCode::SUCCESS,
-                false => ExitCode::FAILURE,
-            });
-        }
-    };
-    match as_json {
-        true => println!("{done}"),
-        false => print!("{text}"),
+        } => verify(&backup, &source, flags, json).await?,
+        StoreAction::Recover { from, source, json } => recover(&from, &source, flags, json).await?,
+        StoreAction::Status { admin } => return status(&admin).await,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn transfer_leadership(admin: &AdminArgs, to: Option<u64>) -> Result<()> {
+    let status = ask(admin, async |client| {
+        client.transfer(to).await?;
+        client.status().await
+    })
+    .await?;
+
+    let leader = status
+        .leader_id
+        .context("the leader has stepped down, and no other is known yet")?;
+    let text = format!("node {leader} leads");
+    print_result(admin.json, &json!({ "leader_id": leader }), &text);
+    Ok(())
+}
+
+async fn verify(
+    backup: &Path,
+    source: &ConfigArgs,
+    flags: Vec<(String, String)>,
+    as_json: bool,
+) -> Result<()> {
+    let config = config::load(source, flags, None)?;
+    let history = stores::history(&config.store.source());
+
+    let progress = Progress::of(format!("reading {}", backup.display()));
+    let summary = indexer_store_raft::check_backup(backup, &history).await?;
+    drop(progress);
+
+    let text = format!(
+        "the backup is whole: revision {}, {} publishers, {} memberships",
+        summary.revision, summary.publishers, summary.memberships
+    );
+    print_result(as_json, &serde_json::to_value(summary)?, &text);
+    Ok(())
+}
+
+async fn recover(
+    from: &Path,
+    source: &ConfigArgs,
+    flags: Vec<(String, String)>,
+    as_json: bool,
+) -> Result<()> {
+    let config = config::load(source, flags, Some(Role::Store))?;
+    let settings = stores::raft(&config)?;
+
+    let progress = Progress::of(format!("reading {}", from.display()));
+    let recovered = Box::pin(indexer_store_raft::recover(from, &settings))
+        .await
+        .with_context(|| format!("--from {}", from.display()))?;
+    drop(progress);
+
+    let text = format!(
+        "{} holds store {} with {} publishers; start the node there, then add nodes with \
+         empty folders, by store.peers or by `join` and `promote`",
+        settings.data.display(),
+        recovered.cluster,
+        recovered.publishers
+    );
+    let json = json!({
+        "data": settings.data,
+        "cluster": recovered.cluster,
+        "publishers": recovered.publishers,
+    });
+    print_result(as_json, &json, &text);
+    Ok(())
+}
+
+/// Exits with status 1 if the store has no leader, or a node of another store answers for a member.
+#[expect(clippy::print_stdout, reason = "the status is this command's output")]
+async fn status(admin: &AdminArgs) -> Result<ExitCode> {
+    let status = ask(admin, async |client| client.status().await).await?;
+    if admin.json {
+        println!("{}", serde_json::to_string(&status)?);
+    } else {
+        print!("{}", table(&status));
+    }
+
+    let has_foreign_node = status.nodes.iter().any(|member| status.is_foreign(member));
+    if status.leader_id.is_none() || has_foreign_node {
+        return Ok(ExitCode::FAILURE);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[expect(clippy::print_stdout, reason = "what was done is a command's output")]
+fn print_result(as_json: bool, json: &Value, text: &str) {
+    if as_json {
+        println!("{json}");
+    } else {
+        println!("{text}");
+    }
 }
 
 fn node_json(id: u64, address: &str) -> Value {
@@ -120,21 +166,24 @@ async fn ask<T>(
     request: impl AsyncFn(AdminClient) -> Result<T, AdminError>,
 ) -> Result<T> {
     let config = config::load(&admin.source, Vec::new(), None)?;
-    let addresses = match admin.at.is_empty() {
-        false => &admin.at,
-        true => &config.store.addresses,
-    };
     let tls = stores::client_tls(&config.store.tls)?;
-    let mut last = None;
+    let addresses = if admin.at.is_empty() {
+        &config.store.addresses
+    } else {
+        &admin.at
+    };
+
+    let mut last_error = None;
     for address in addresses.iter().flat_map(|text| host_port::split(text)) {
         let address = &host_port::plain(address);
         let _progress = Progress::of(format!("asking node {address}"));
         match request(AdminClient::new(address, tls.clone())).await {
-            Err(error @ AdminError::Unreachable { .. }) => last = Some(error),
+            Err(error @ AdminError::Unreachable { .. }) => last_error = Some(error),
             answered => return Ok(answered?),
         }
     }
-    match last {
+
+    match last_error {
         Some(error) => Err(error).context("no node answers; is --at right?"),
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
@@ -148,6 +197,7 @@ fn table(status: &ClusterStatus) -> String {
     for member in &status.nodes {
         table.row(row(status, member));
     }
+
     let cluster = status.cluster.as_deref().unwrap_or("none");
     let leader = match status.leader_id {
         Some(leader) => leader.to_string(),
@@ -164,6 +214,7 @@ fn table(status: &ClusterStatus) -> String {
             joint.old_voters, joint.new_voters
         )
     });
+
     format!(
         "cluster {cluster}, leader {leader}\n{joint}{}",
         table.render()
@@ -171,8 +222,6 @@ fn table(status: &ClusterStatus) -> String {
 }
 
 fn row(status: &ClusterStatus, member: &MemberStatus) -> [String; 11] {
-    let number =
-        |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
     let node = member.node.as_ref();
     let votes = if member.voter { "yes" } else { "no" };
     let ready = match (node, &member.unreachable) {
@@ -181,17 +230,18 @@ fn row(status: &ClusterStatus, member: &MemberStatus) -> [String; 11] {
         (Some(node), _) => node.reason.clone(),
         (None, seen) => seen.clone().unwrap_or_else(|| "unreachable".to_owned()),
     };
+
     [
         member.node_id.to_string(),
         member.address.clone(),
-        node.map_or_else(|| "-".to_owned(), NodeStatus::role_name),
+        or_dash(node.map(NodeStatus::role_name)),
         votes.to_owned(),
-        number(node.map(|node| node.term)),
-        number(node.and_then(|node| node.applied)),
-        number(node.and_then(|node| node.revision)),
-        number(member.lag),
-        number(node.map(|node| node.log_bytes)),
-        number(node.map(|node| node.disk_bytes)),
+        or_dash(node.map(|node| node.term)),
+        or_dash(node.and_then(|node| node.applied)),
+        or_dash(node.and_then(|node| node.revision)),
+        or_dash(member.lag),
+        or_dash(node.map(|node| node.log_bytes)),
+        or_dash(node.map(|node| node.disk_bytes)),
         ready,
     ]
 }

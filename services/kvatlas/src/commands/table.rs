@@ -1,6 +1,5 @@
 //! Terminal output: relative times, escaped names, and tables that fit the width.
 
-use std::array;
 use std::io::stdout;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -30,6 +29,11 @@ pub(crate) fn ago(time: Duration) -> String {
     scorer_analytics::span(now.saturating_sub(time)) + " ago"
 }
 
+/// A cell for a value that may be missing.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// Rows of text under a heading. Numeric columns are aligned right, others left.
 pub(crate) struct Table<const N: usize> {
     rows: Vec<[String; N]>,
@@ -53,52 +57,81 @@ impl<const N: usize> Table<N> {
         self.render_within(terminal.map_or(usize::MAX, |(width, _)| width.0.into()))
     }
 
-    fn render_within(&self, room: usize) -> String {
-        let width = |at: usize| self.rows.iter().map(move |row| row[at].chars().count());
-        let mut widths: [usize; N] = array::from_fn(|at| width(at).max().unwrap_or(0));
-        let beside = |width: usize| room.saturating_sub(width + GAP.len()).max(COLUMN_WIDTH_MIN);
-        widths[0] = widths[0].min(beside(COLUMN_WIDTH_MIN));
-        let widest = beside(widths[0]);
-        let (mut text, mut columns, mut used) = (String::new(), vec![(0, widths[0])], widths[0]);
-        for (at, width) in widths.into_iter().enumerate().skip(1) {
-            let width = width.min(widest);
-            if columns.len() > 1 && used + GAP.len() + width > room {
+    fn render_within(&self, line_width: usize) -> String {
+        let width_beside = |width: usize| {
+            line_width
+                .saturating_sub(width + GAP.len())
+                .max(COLUMN_WIDTH_MIN)
+        };
+        let first = self.column(0, width_beside(COLUMN_WIDTH_MIN));
+
+        let mut text = String::new();
+        let mut columns = vec![first];
+        let mut used_width = first.width;
+        for index in 1..N {
+            let column = self.column(index, width_beside(first.width));
+            if columns.len() > 1 && used_width + GAP.len() + column.width > line_width {
                 text += &self.lines(&columns);
                 text.push('\n');
                 columns.truncate(1);
-                used = widths[0];
+                used_width = first.width;
             }
-            columns.push((at, width));
-            used += GAP.len() + width;
+            columns.push(column);
+            used_width += GAP.len() + column.width;
         }
+
         text + self.lines(&columns).as_str()
     }
 
-    /// `columns` are pairs of index and width.
-    fn lines(&self, columns: &[(usize, usize)]) -> String {
-        let is_number = |cell: &str| {
-            cell.chars()
-                .all(|c| c.is_ascii_digit() || ".-%".contains(c))
-        };
-        let numeric: [bool; N] =
-            array::from_fn(|at| self.rows[1..].iter().all(|row| is_number(&row[at])));
+    fn column(&self, index: usize, width_max: usize) -> Column {
+        let cells = || self.rows.iter().map(|row| &row[index]);
+        let widest = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
+        Column {
+            index,
+            width: widest.min(width_max),
+            is_numeric: cells().skip(1).all(|cell| is_number(cell)),
+        }
+    }
+
+    fn lines(&self, columns: &[Column]) -> String {
         let mut text = String::new();
         for row in &self.rows {
-            let cells = columns.iter().map(|&(at, width)| -> String {
-                let cell = &row[at];
-                if cell.chars().count() > width {
-                    cell.chars().take(width - 1).chain(['…']).collect()
-                } else if numeric[at] {
-                    format!("{cell:>width$}")
-                } else {
-                    format!("{cell:<width$}")
-                }
-            });
-            text += cells.collect::<Vec<_>>().join(GAP).trim_end();
+            let cells: Vec<String> = columns
+                .iter()
+                .map(|column| column.fit(&row[column.index]))
+                .collect();
+            text += cells.join(GAP).trim_end();
             text.push('\n');
         }
         text
     }
+}
+
+#[derive(Clone, Copy)]
+struct Column {
+    index: usize,
+    /// In characters.
+    width: usize,
+    is_numeric: bool,
+}
+
+impl Column {
+    /// Pads or truncates the cell to the column's width.
+    fn fit(self, cell: &str) -> String {
+        let width = self.width;
+        if cell.chars().count() > width {
+            cell.chars().take(width - 1).chain(['…']).collect()
+        } else if self.is_numeric {
+            format!("{cell:>width$}")
+        } else {
+            format!("{cell:<width$}")
+        }
+    }
+}
+
+fn is_number(cell: &str) -> bool {
+    cell.chars()
+        .all(|character| character.is_ascii_digit() || ".-%".contains(character))
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use proto_api::v1::{ConsideredEndpoint, Decision};
+use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
 use serde::{Deserialize, Serialize};
 
-use crate::commands::table::{Table, ago, escaped};
+use crate::commands::table::{Table, ago, escaped, or_dash};
 use crate::config::cli::WhyArgs;
 
 /// Decisions that the command lists.
@@ -38,40 +38,44 @@ impl Decisions {
     reason = "the explanation is this command's output"
 )]
 pub(crate) async fn run(args: WhyArgs) -> Result<ExitCode> {
-    let mut found = ask(&args).await?;
+    let mut found = fetch_decisions(&args).await?;
     if !found.has_ended() && args.request_id.is_some() {
         tokio::time::sleep(REPORT_DELAY_MAX).await;
-        found = ask(&args).await?;
+        found = fetch_decisions(&args).await?;
     }
+
     if args.ask.json {
         println!("{}", serde_json::to_string(&found)?);
-    }
-    match (&args.request_id, &found.decisions[..]) {
-        (Some(id), []) => {
-            eprintln!(
-                "kvatlas: no decision for request {}: its picker does not ask this scorer, \
-                 or it is more than ten minutes old",
-                escaped(id)
-            );
-            return Ok(ExitCode::from(1));
+    } else if args.request_id.is_some() {
+        for decision in &found.decisions {
+            print!("{}", explained(decision));
         }
-        _ if args.ask.json => {}
-        (Some(_), found) => found
-            .iter()
-            .for_each(|decision| print!("{}", explained(decision))),
-        (None, latest) => print!("{}", as_table(latest)),
+    } else {
+        print!("{}", as_table(&found.decisions));
+    }
+
+    if let Some(id) = &args.request_id
+        && found.decisions.is_empty()
+    {
+        eprintln!(
+            "kvatlas: no decision for request {}: its picker does not ask this scorer, \
+             or it is more than ten minutes old",
+            escaped(id)
+        );
+        return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn ask(args: &WhyArgs) -> Result<Decisions> {
+async fn fetch_decisions(args: &WhyArgs) -> Result<Decisions> {
     let mut url = format!("{}/v1/decisions?limit={LISTED_MAX}", args.ask.http_url());
     if let Some(id) = &args.request_id {
         url += "&request_id=";
         // Pickers report only the beginning of a long id.
         url.extend(router_openai::truncated(id).bytes().map(percent_encoded));
     }
-    match args.ask.http("GET", url.clone(), None).await? {
+
+    match args.ask.get(&url).await? {
         (200, text) => serde_json::from_str(&text).with_context(|| format!("the answer of {url}")),
         (404, _) => bail!(
             "{url}: no decisions there; ask a scorer, a standalone, or a gateway without --scorer"
@@ -89,10 +93,6 @@ fn percent_encoded(byte: u8) -> String {
     }
 }
 
-fn or_dash<T: ToString>(value: Option<T>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
 fn age(decision: &Decision) -> String {
     ago(Duration::from_millis(decision.decided_at_ms))
 }
@@ -102,22 +102,21 @@ fn choice(decision: &Decision) -> Option<&ConsideredEndpoint> {
 }
 
 fn name(endpoint: &ConsideredEndpoint) -> String {
-    let peer = endpoint.peer.as_ref();
-    peer.map_or_else(
-        || endpoint.address.clone(),
-        |peer| format!("peer {}", peer.name),
-    )
+    match &endpoint.peer {
+        Some(peer) => format!("peer {}", peer.name),
+        None => endpoint.address.clone(),
+    }
 }
 
 /// The prompt tokens that were predicted to be cached at the endpoint that got the request.
 fn predicted(decision: &Decision) -> Option<u32> {
-    let of_answer = decision
-        .result
-        .as_ref()
-        .and_then(|result| result.predicted_tokens);
-    let of_choice =
-        || choice(decision).map(|it| it.cached_tokens.saturating_add(decision.fetched_tokens));
-    of_answer.or_else(of_choice)
+    if let Some(result) = &decision.result
+        && result.predicted_tokens.is_some()
+    {
+        return result.predicted_tokens;
+    }
+    let chosen = choice(decision)?;
+    Some(chosen.cached_tokens.saturating_add(decision.fetched_tokens))
 }
 
 fn as_table(decisions: &[Decision]) -> String {
@@ -133,6 +132,7 @@ fn as_table(decisions: &[Decision]) -> String {
         "reported",
         "status",
     ]);
+
     for decision in decisions {
         let result = decision.result.as_ref();
         table.row([
@@ -151,14 +151,8 @@ fn as_table(decisions: &[Decision]) -> String {
     table.render()
 }
 
+/// The whole story of one request, from its arrival to its end.
 fn explained(decision: &Decision) -> String {
-    let reason = match &*decision.reason {
-        "prefix" => "it has more of the prompt than another",
-        "load" => "it costs the least; nobody has more of the prompt",
-        "spill" => "another has more of the prompt, but costs more",
-        "only" => "there is no other",
-        other => other,
-    };
     let mut text = format!(
         "request {}, {}, picker {}, model {}",
         escaped(&decision.request_id),
@@ -166,34 +160,67 @@ fn explained(decision: &Decision) -> String {
         escaped(&decision.picker),
         escaped(&decision.model),
     );
-    let refusal = decision.result.as_ref().and_then(|result| {
-        let (status, code) = (or_dash(result.status), escaped(result.refusal.as_ref()?));
-        Some(match result.status {
-            Some(..400) => format!("its answer failed: {code}\n"),
-            _ => format!("refused with status {status}: {code}\n"),
-        })
-    });
-    if let (Some(refusal), None) = (&refusal, choice(decision)) {
+
+    let refusal = decision.result.as_ref().and_then(explain_refusal);
+    if let Some(refusal) = &refusal
+        && choice(decision).is_none()
+    {
         return format!("{text}\n{refusal}");
     }
-    text += &format!(
-        ", {} tokens\nsent to {}, one of {}: {}\n",
-        decision.prompt_tokens,
+
+    text += &format!(", {} tokens\n", decision.prompt_tokens);
+    text += &explain_choice(decision);
+    text += &explain_candidates(decision);
+
+    text += &explain_answer(decision);
+    text.extend(refusal);
+    if let Some(micros) = decision
+        .result
+        .as_ref()
+        .and_then(|result| result.duration_us)
+    {
+        text += &format!("it took {:.3} s\n", micros as f64 / 1e6);
+    }
+
+    for line in decision
+        .causes
+        .iter()
+        .flat_map(scorer_analytics::causes_in_words)
+    {
+        text += &format!("{}\n", escaped(&line));
+    }
+    text
+}
+
+fn explain_choice(decision: &Decision) -> String {
+    let reason = match decision.reason.as_str() {
+        "prefix" => "it has more of the prompt than another",
+        "load" => "it costs the least; nobody has more of the prompt",
+        "spill" => "another has more of the prompt, but costs more",
+        "only" => "there is no other",
+        other => other,
+    };
+    let mut text = format!(
+        "sent to {}, one of {}: {}\n",
         escaped(&or_dash(choice(decision).map(name))),
         decision.eligible,
         escaped(reason),
     );
+
     if let Some(micros) = decision.queue_us {
         text += &format!("it waited {:.3} s in the queue\n", micros as f64 / 1e6);
     }
     if let Some(prefill) = &decision.prefill {
         text += &format!("its prompt was left to {}\n", escaped(prefill));
     }
-    if let Some(source) = &decision.source {
-        let reported = decision.result.as_ref().and_then(|it| it.fetched_tokens);
+    if let Some(p2p_source) = &decision.source {
+        let reported = decision
+            .result
+            .as_ref()
+            .and_then(|result| result.fetched_tokens);
         text += &format!(
             "fetched from {}: {} tokens predicted, {} reported\n",
-            escaped(source),
+            escaped(p2p_source),
             decision.fetched_tokens,
             or_dash(reported)
         );
@@ -204,33 +231,32 @@ fn explained(decision: &Decision) -> String {
             escaped(fallback)
         );
     }
+    text
+}
+
+/// A table of the candidates with the terms of their costs.
+fn explain_candidates(decision: &Decision) -> String {
     let mut table = Table::new([
         "endpoint", "cached", "cost", "wait", "compute", "decode", "displace", "requests",
         "waiting", "running",
     ]);
+    let seconds = |seconds: f32| format!("{seconds:.3}");
     for endpoint in &decision.endpoints {
-        let ConsideredEndpoint {
-            wait,
-            compute,
-            decode,
-            displace,
-            ..
-        } = endpoint;
-        let seconds = |seconds: f32| format!("{seconds:.3}");
         table.row([
             name(endpoint),
             endpoint.cached_tokens.to_string(),
-            seconds(wait + compute + decode + displace),
-            seconds(*wait),
-            seconds(*compute),
-            seconds(*decode),
-            seconds(*displace),
+            seconds(endpoint.wait + endpoint.compute + endpoint.decode + endpoint.displace),
+            seconds(endpoint.wait),
+            seconds(endpoint.compute),
+            seconds(endpoint.decode),
+            seconds(endpoint.displace),
             endpoint.requests.to_string(),
             or_dash(endpoint.waiting),
             or_dash(endpoint.running),
         ]);
     }
-    text += &table.render();
+
+    let mut text = table.render();
     if let Some(peer) = choice(decision).and_then(|endpoint| endpoint.peer.as_ref()) {
         text += &format!(
             "{:.3} s of its wait are the way there; `kvatlas why` in {} names the engine\n",
@@ -238,35 +264,38 @@ fn explained(decision: &Decision) -> String {
             escaped(&peer.name)
         );
     }
-    text += &match &decision.result {
-        None => "its answer has not ended, or nobody saw it end\n".to_owned(),
-        Some(result) if result.refusal.is_some() && result.status >= Some(400) => {
-            format!("{} was tried last\n", escaped(&result.served_by))
-        }
-        Some(result) => format!(
-            "answered by {} with status {}{}; cached tokens: {} predicted, {} reported\n",
-            escaped(&result.served_by),
-            or_dash(result.status),
-            if result.complete { "" } else { ", broken off" },
-            or_dash(predicted(decision)),
-            or_dash(result.cached_tokens),
-        ),
-    };
-    text.extend(refusal);
-    if let Some(micros) = decision.result.as_ref().and_then(|it| it.duration_us) {
-        text += &format!("it took {:.3} s\n", micros as f64 / 1e6);
-    }
-    let causes = decision
-        .causes
-        .iter()
-        .flat_map(scorer_analytics::causes_in_words);
-    text.extend(causes.map(|line| escaped(&line) + "\n"));
     text
+}
+
+fn explain_answer(decision: &Decision) -> String {
+    let Some(result) = &decision.result else {
+        return "its answer has not ended, or nobody saw it end\n".to_owned();
+    };
+    if result.refusal.is_some() && result.status >= Some(400) {
+        return format!("{} was tried last\n", escaped(&result.served_by));
+    }
+
+    format!(
+        "answered by {} with status {}{}; cached tokens: {} predicted, {} reported\n",
+        escaped(&result.served_by),
+        or_dash(result.status),
+        if result.complete { "" } else { ", broken off" },
+        or_dash(predicted(decision)),
+        or_dash(result.cached_tokens),
+    )
+}
+
+fn explain_refusal(result: &DecisionResult) -> Option<String> {
+    let code = escaped(result.refusal.as_ref()?);
+    Some(match result.status {
+        Some(..400) => format!("its answer failed: {code}\n"),
+        status => format!("refused with status {}: {code}\n", or_dash(status)),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use proto_api::v1::{Causes, DecisionResult};
+    use proto_api::v1::Causes;
 
     use super::*;
 

@@ -68,8 +68,9 @@ impl AccessSection {
         }
     }
 
-    /// A client for the HTTP port of another process.
-    pub(crate) fn peer(&self, url: &str, name: Option<&str>) -> PeerClient {
+    /// A client for the HTTP port of another process. `name` replaces the URL's host in the check of
+    /// the certificate.
+    pub(crate) fn client_for(&self, url: &str, name: Option<&str>) -> PeerClient {
         PeerClient::new(url, name, self.client_tls(), self.token_file.clone())
     }
 

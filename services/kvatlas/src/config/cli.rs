@@ -1,6 +1,7 @@
 //! The command line: subcommands, flags and help texts.
 
 mod client;
+mod engines;
 mod flags;
 mod other_pickers;
 mod other_routers;
@@ -8,19 +9,33 @@ mod store;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 pub(crate) use client::{
     AskArgs, DoctorArgs, ForgetArgs, PoolAction, PoolArgs, ReportArgs, ScoreArgs, ScoreInput,
     WhyArgs,
 };
+pub(crate) use engines::EngineAction;
 pub(crate) use other_pickers::RoleFlags;
 pub(crate) use store::{AdminArgs, StoreAction, StoreArgs};
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::commands::doctor::KEY_VARIABLE;
 use crate::config::Role;
-use crate::roles::LONG_VERSION;
+
+/// With the commit and the formats of stored data, which decide whether a downgrade is possible.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "{} ({}; stored formats: standalone {}, Raft {}, Redis {})",
+        env!("CARGO_PKG_VERSION"),
+        env!("KVATLAS_COMMIT"),
+        indexer_store::FORMAT,
+        indexer_store_raft::disk::FORMAT,
+        indexer_store_redis::FORMAT,
+    )
+});
 
 /// One map of every KV-cache block in a fleet of inference engines.
 #[derive(Debug, Parser)]
@@ -71,11 +86,10 @@ impl Cli {
 
     /// The environment variables that any command reads, beside those of settings.
     pub(crate) fn variables() -> Vec<String> {
-        let (all, mut names) = (
-            Self::command(),
-            vec![crate::commands::doctor::KEY_VARIABLE.to_owned()],
-        );
-        let mut commands = vec![&all];
+        let root = Self::command();
+        let mut names = vec![KEY_VARIABLE.to_owned()];
+
+        let mut commands = vec![&root];
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands());
             let variables = command.get_arguments().filter_map(clap::Arg::get_env);
@@ -101,16 +115,19 @@ impl Cli {
 
     fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut cli = Self::from_arg_matches(matches)?;
-        if let Some((_, command_matches)) = matches.subcommand() {
-            let command_matches = command_matches
-                .subcommand()
-                .map_or(command_matches, |(_, inner)| inner);
-            cli.flags = RoleFlags::of_other_pickers(command_matches)?;
-            if matches!(cli.command, Command::Gateway(_)) {
-                other_routers::apply(command_matches, &mut cli.flags)?;
-            }
-            cli.flags.settings.extend(flags::settings(command_matches));
+        let Some((_, of_command)) = matches.subcommand() else {
+            return Ok(cli);
+        };
+        // The flags of a nested command, such as `store recover`, are in its own matches.
+        let innermost = of_command
+            .subcommand()
+            .map_or(of_command, |(_, nested)| nested);
+
+        cli.flags = RoleFlags::of_other_pickers(innermost)?;
+        if matches!(cli.command, Command::Gateway(_)) {
+            other_routers::apply(innermost, &mut cli.flags)?;
         }
+        cli.flags.settings.extend(flags::settings(innermost));
         Ok(cli)
     }
 }

@@ -70,6 +70,11 @@ impl ModelSection {
             ..Self::default()
         }
     }
+
+    /// The model `name` on the hub, at this section's revision.
+    pub(super) fn hub_model(&self, name: &str) -> Result<HubModel, HubError> {
+        HubModel::at_revision(name, self.revision.as_deref().unwrap_or("main"))
+    }
 }
 
 /// How a model's engines hash blocks.
@@ -111,11 +116,12 @@ pub(crate) fn is_directory(source: &str) -> bool {
 fn format_unless_auto<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<ContentFormat>, D::Error> {
-    let text = Option::<String>::deserialize(deserializer)?;
-    let format = text.filter(|text| text != "auto");
-    format
-        .map(|text| ContentFormat::deserialize(de::value::StringDeserializer::new(text)))
-        .transpose()
+    match Option::<String>::deserialize(deserializer)? {
+        Some(text) if text != "auto" => {
+            ContentFormat::deserialize(de::value::StringDeserializer::new(text)).map(Some)
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Accepts the seed as a number too. The engine hashes its text.
@@ -126,6 +132,7 @@ fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
         Number(u64),
         Text(String),
     }
+
     let seed = Option::<Seed>::deserialize(deserializer)?;
     Ok(seed.map(|seed| match seed {
         Seed::Number(number) => number.to_string(),
@@ -170,6 +177,7 @@ impl HubSection {
         {
             mistakes.push("token_file", error, "a readable file");
         }
+
         if let Some(endpoint) = &self.endpoint
             && !(endpoint.starts_with("http://") || endpoint.starts_with("https://"))
         {
@@ -203,39 +211,45 @@ impl ModelSection {
             mistakes.push("aliases", "an empty name", "other names that requests use");
         }
         self.check_adapters(mistakes);
-        let for_tokenizer = self.chat_template.is_some()
+
+        let has_tokenizer_settings = self.chat_template.is_some()
             || self.max_model_len.is_some()
             || !self.chat_template_kwargs.is_empty();
-        if for_tokenizer && self.source.is_none() {
+        if has_tokenizer_settings && self.source.is_none() {
             mistakes.push(
                 "source",
                 "nothing, but settings of a tokenizer",
                 "the tokenizer that chat_template, chat_template_kwargs or max_model_len belong to",
             );
         }
-        let sizes = 1..=proto_api::limits::BLOCK_SIZE;
-        if let Some(size) = self.block_size.filter(|size| !sizes.contains(size)) {
+
+        if let Some(size) = self.block_size
+            && !(1..=proto_api::limits::BLOCK_SIZE).contains(&size)
+        {
             mistakes.push("block_size", size, "the engines' --block-size");
         }
-        let source = self.source.as_deref();
-        if let Some(source) = source.filter(|source| !is_directory(source)) {
-            let revision = self.revision.as_deref().unwrap_or("main");
-            match HubModel::at_revision(source, revision) {
-                Ok(_) => {}
-                Err(error @ HubError::BadRevision { .. }) => {
-                    mistakes.push("revision", error, "a branch, tag or commit");
-                }
-                Err(error) => {
-                    mistakes.push("source", error, "a directory, or a name on the hub");
-                }
-            }
+        if let Some(source) = &self.source
+            && !is_directory(source)
+        {
+            self.check_hub_name(source, mistakes);
         }
+
         if let Some(Err(error)) = self.engine.as_ref().map(EngineSection::hasher) {
             mistakes.push("engine.algorithm", error, "rules that can be reproduced");
         }
         if self.profile == Profile::Engine && self.engine.is_none() {
             let want = "algorithm and hash_seed, which profile `engine` needs";
             mistakes.push("engine", "nothing", want);
+        }
+    }
+
+    fn check_hub_name(&self, name: &str, mistakes: &mut Mistakes) {
+        match self.hub_model(name) {
+            Ok(_) => {}
+            Err(error @ HubError::BadRevision { .. }) => {
+                mistakes.push("revision", error, "a branch, tag or commit");
+            }
+            Err(error) => mistakes.push("source", error, "a directory, or a name on the hub"),
         }
     }
 

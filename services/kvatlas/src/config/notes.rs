@@ -1,31 +1,21 @@
-//! Near misses: what a process starts with, although it was probably meant otherwise.
+//! Notes on settings and variables that a process starts with, but that were probably meant
+//! otherwise.
 
 use common_server::access::check_clients;
 
 use super::Config;
 use crate::config::cli::Cli;
 
+/// The beginning of every variable that stands for a setting.
+const SETTING_PREFIX: &str = "KVATLAS__";
+
 impl Config {
     /// A role logs these at its start, and `kvatlas config check` prints them.
     pub(crate) async fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.telemetry.note());
-        let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
-        let known = Cli::variables();
-        notes.extend(
-            names
-                .filter(|name| !known.contains(name))
-                .filter_map(|name| unread(&name)),
-        );
-        notes.extend(std::env::vars_os().filter_map(|(name, value)| {
-            let name = name.into_string().ok()?;
-            let is_empty = value.to_str()?.trim().is_empty();
-            (is_empty && name.starts_with("KVATLAS__")).then(|| {
-                format!(
-                    "the variable {name} is empty, which unsets the setting, also where the \
-                     configuration file has it; give it a value or remove it"
-                )
-            })
-        }));
+        notes.extend(unread_variables());
+        notes.extend(empty_variables());
+
         if let Some(file) = &self.access.clients {
             notes.extend(check_clients(file).await.unwrap_or_default());
         }
@@ -37,37 +27,71 @@ impl Config {
     }
 }
 
-/// A note on a variable that looks like ours and is no setting.
-fn unread(name: &str) -> Option<String> {
-    let upper = name.to_uppercase();
-    let rest = upper
-        .strip_prefix("KVATLAS_")
-        .filter(|_| !name.starts_with("KVATLAS__"))?;
-    let words: Vec<_> = rest.split('_').filter(|word| !word.is_empty()).collect();
-    let mut meant = Vec::new();
-    let defaults = serde_json::to_value(Config::default()).ok()?;
-    variables_of("KVATLAS", &defaults, &mut meant);
-    let ending = format!("_{}", words.join("_"));
-    meant.retain(|variable| variable.replace("__", "_").ends_with(&ending));
-    // Kubernetes sets variables such as KVATLAS_EPP_SERVICE_HOST for each Service.
-    let is_of_service = words.contains(&"SERVICE") || words.contains(&"PORT");
-    let meant = match &meant[..] {
-        [only] if words != ["PORT"] => only.as_str(),
-        _ if is_of_service => return None,
-        _ => "KVATLAS__SECTION__KEY",
-    };
-    Some(format!(
-        "the variable {name} is not read; a setting is written {meant}"
-    ))
+/// Notes on variables that look like ours, but that no command and no setting reads.
+fn unread_variables() -> Vec<String> {
+    let of_commands = Cli::variables();
+    let mut notes = Vec::new();
+
+    for (name, _) in std::env::vars_os() {
+        let name = name.to_string_lossy().into_owned();
+        if of_commands.contains(&name) || name.starts_with(SETTING_PREFIX) {
+            continue;
+        }
+        if let Some(meant) = probably_meant(&name) {
+            notes.push(format!(
+                "the variable {name} is not read; a setting is written {meant}"
+            ));
+        }
+    }
+    notes
 }
 
-fn variables_of(name: &str, value: &serde_json::Value, found: &mut Vec<String>) {
-    match value.as_object().filter(|section| !section.is_empty()) {
-        None => found.push(name.to_owned()),
-        Some(section) => {
+fn empty_variables() -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        if let Some(name) = name.to_str()
+            && name.starts_with(SETTING_PREFIX)
+            && value.to_str().is_some_and(|value| value.trim().is_empty())
+        {
+            notes.push(format!(
+                "the variable {name} is empty, which unsets the setting, also where the \
+                 configuration file has it; give it a value or remove it"
+            ));
+        }
+    }
+    notes
+}
+
+/// The setting's variable that `name` resembles, or the general form if no single one does. `None`
+/// if `name` is not meant for this program.
+fn probably_meant(name: &str) -> Option<String> {
+    let upper = name.to_uppercase();
+    let rest = upper.strip_prefix("KVATLAS_")?;
+    let words: Vec<_> = rest.split('_').filter(|word| !word.is_empty()).collect();
+
+    let defaults = serde_json::to_value(Config::default()).ok()?;
+    let mut similar = Vec::new();
+    collect_variables("KVATLAS", &defaults, &mut similar);
+    let ending = format!("_{}", words.join("_"));
+    similar.retain(|variable| variable.replace("__", "_").ends_with(&ending));
+
+    // Kubernetes sets variables such as KVATLAS_EPP_SERVICE_HOST and KVATLAS_PORT for each Service.
+    let is_of_service = words.contains(&"SERVICE") || words.contains(&"PORT");
+    match &similar[..] {
+        [only] if words != ["PORT"] => Some(only.clone()),
+        _ if is_of_service => None,
+        _ => Some("KVATLAS__SECTION__KEY".to_owned()),
+    }
+}
+
+/// Adds the variable of each setting in `value`, whose own variable is `name`.
+fn collect_variables(name: &str, value: &serde_json::Value, found: &mut Vec<String>) {
+    match value.as_object() {
+        Some(section) if !section.is_empty() => {
             for (key, value) in section {
-                variables_of(&format!("{name}__{}", key.to_uppercase()), value, found);
+                collect_variables(&format!("{name}__{}", key.to_uppercase()), value, found);
             }
         }
+        _ => found.push(name.to_owned()),
     }
 }

@@ -1,11 +1,10 @@
 //! Section `store`: where the index is kept, and how a node of the replicated
 //! store runs.
 
-mod node;
-
 use std::collections::BTreeMap;
+use std::fs;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
 use indexer_store::{Backend, HistorySettings, RedisSource, StoreSource, StoreTls};
@@ -117,6 +116,7 @@ impl StoreSection {
                 );
             }
         }
+
         match role {
             Some(Role::Store) => {
                 self.check_node(mistakes);
@@ -135,5 +135,163 @@ impl StoreSection {
                 self.source().validate("store", true, mistakes);
             }
         }
+    }
+}
+
+/// The settings of a node of the replicated store.
+impl StoreSection {
+    /// The address at which other processes reach this node: `advertise`, else its entry in
+    /// `peers`, else `listen` if that names one host and port.
+    pub(crate) fn advertised(&self) -> Option<String> {
+        if let Some(address) = self.advertise.as_ref().or_else(|| self.own_entry()) {
+            return Some(address.clone());
+        }
+
+        let is_wildcard = ["", "0.0.0.0", "::"].contains(&self.listen.host());
+        if is_wildcard || self.listen.port() == 0 {
+            return None;
+        }
+        Some(self.listen.to_string())
+    }
+
+    /// This node's address in `peers`.
+    fn own_entry(&self) -> Option<&String> {
+        self.peers.get(&self.node_id?.to_string())
+    }
+
+    /// The nodes of `peers`, with their ids.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (u64, String)> {
+        self.peers
+            .iter()
+            .filter_map(|(id, address)| Some((id.parse().ok()?, address.clone())))
+    }
+
+    fn check_node(&self, mistakes: &mut Mistakes) {
+        match self.node_id {
+            None => mistakes.push(
+                "node_id",
+                "nothing",
+                "a number from 1 that no other node has",
+            ),
+            Some(0) => mistakes.push("node_id", 0, "a number from 1"),
+            Some(_) => {}
+        }
+
+        if let Some(address) = &self.advertise {
+            host_port::check("advertise", address, mistakes);
+        } else if self.advertised().is_none() {
+            mistakes.push(
+                "advertise",
+                format!("nothing, and store.listen is {}", self.listen),
+                "the host:port that other processes reach this node by",
+            );
+        }
+
+        self.check_members(mistakes);
+        self.check_own_entry(mistakes);
+        mistakes.below("raft", |mistakes| self.raft.validate(mistakes));
+
+        let same_port = self.listen.port() == self.http.port() && self.listen.port() != 0;
+        if same_port && self.listen.host() == self.http.host() {
+            mistakes.push("http", &self.http, "another port than store.listen");
+        }
+    }
+
+    fn has_data(&self) -> bool {
+        let data = self.data.as_deref().unwrap_or_else(|| Path::new(NODE_DATA));
+        fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    fn check_members(&self, mistakes: &mut Mistakes) {
+        for (id, address) in &self.peers {
+            if id.parse::<u64>().is_ok_and(|id| id > 0) {
+                host_port::check(format!("peers.{id}"), address, mistakes);
+            } else {
+                mistakes.push("peers", format!("the node {id:?}"), "numbers from 1");
+            }
+        }
+
+        if self.bootstrap && self.peers.is_empty() {
+            mistakes.push(
+                "bootstrap",
+                "true, but no store.peers",
+                "the nodes of the first cluster in store.peers",
+            );
+        }
+    }
+
+    fn check_own_entry(&self, mistakes: &mut Mistakes) {
+        let Some(id) = self.node_id else {
+            return;
+        };
+        let Some(listed) = self.own_entry() else {
+            if !self.peers.is_empty() {
+                let saw = format!("no node {id}, which is this one");
+                mistakes.push("peers", saw, "all nodes of the store, this one too");
+            }
+            return;
+        };
+
+        // A node with data may have moved since `peers` was written.
+        if let Some(advertised) = &self.advertise
+            && advertised != listed
+            && !self.has_data()
+        {
+            let saw = format!("{listed}, but store.advertise is {advertised}");
+            mistakes.push(format!("peers.{id}"), saw, "one address for this node");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mistakes_of(section: &StoreSection) -> String {
+        let mut mistakes = Mistakes::new();
+        mistakes.below("store", |mistakes| section.check_node(mistakes));
+        mistakes
+            .into_result()
+            .map_or_else(|errors| errors.to_string(), |()| String::new())
+    }
+
+    #[test]
+    fn a_node_needs_a_number_and_an_address() {
+        let said = mistakes_of(&StoreSection::default());
+        assert!(said.contains("store.node_id"), "{said}");
+        assert!(said.contains("store.advertise"), "{said}");
+        let right = StoreSection {
+            node_id: Some(1),
+            advertise: Some("store-1:7400".to_owned()),
+            ..StoreSection::default()
+        };
+        assert_eq!(mistakes_of(&right), "");
+    }
+
+    #[test]
+    fn the_address_is_taken_from_the_peers() {
+        let peers = [("1", "a:1"), ("2", "b:2")].map(|(id, to)| (id.to_owned(), to.to_owned()));
+        let section = StoreSection {
+            node_id: Some(2),
+            peers: BTreeMap::from(peers),
+            ..StoreSection::default()
+        };
+        assert_eq!(section.advertised().as_deref(), Some("b:2"));
+        assert_eq!(mistakes_of(&section), "");
+        let other = StoreSection {
+            advertise: Some("c:3".to_owned()),
+            ..section.clone()
+        };
+        assert!(mistakes_of(&other).contains("store.peers.2"));
+        let moved = StoreSection {
+            data: Some(env!("CARGO_MANIFEST_DIR").into()),
+            ..other
+        };
+        assert_eq!(mistakes_of(&moved), "");
+        let stranger = StoreSection {
+            node_id: Some(3),
+            ..section
+        };
+        assert!(mistakes_of(&stranger).contains("no node 3"));
     }
 }

@@ -13,14 +13,11 @@ use indexer_ingest::{EngineKind, IngestSettings};
 use indexer_store::{Backend, EmbeddedSettings};
 use proto_model::engine::EngineHasher;
 use scorer_prompt::{
-    Engine, HubModel, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
+    Engine, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
 };
 use scorer_server::ModelsSettings;
 
 use crate::config::{Config, EngineSection, HubSection, ModelSection, is_directory};
-
-/// The revision of a hub's model where none is named.
-const MAIN: &str = "main";
 
 /// The longest pause before a replay when other ingestors may subscribe to the same engine.
 const SHARED_REPLAY_PAUSE: Duration = Duration::from_secs(1);
@@ -35,6 +32,7 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
         is_alone: config.store.backend == Backend::Embedded,
         ..config.ingest.clone()
     };
+
     for model in &config.models {
         ingest.models.push(indexer_ingest::ModelSettings {
             aliases: model.aliases.clone(),
@@ -51,6 +49,7 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
             ..indexer_ingest::ModelSettings::new(&model.name)
         });
     }
+
     if !ingest.is_alone {
         ingest.replay_pause = SHARED_REPLAY_PAUSE;
     }
@@ -59,25 +58,24 @@ pub(crate) fn ingest(config: &Config) -> Result<IngestSettings> {
 
 /// The scorer's models, checked by the scorer too.
 pub(crate) fn models(config: &Config) -> Result<ModelsSettings> {
-    let models = config.models.iter().map(|model| {
-        Ok(scorer_server::ModelSettings {
+    let mut models = Vec::new();
+    for model in &config.models {
+        let source = match &model.source {
+            Some(text) => Some(source(text, model)?),
+            None => None,
+        };
+        models.push(scorer_server::ModelSettings {
             name: model.name.clone(),
             aliases: model.aliases.clone(),
-            source: model
-                .source
-                .as_deref()
-                .map(|text| source(text, model))
-                .transpose()?,
+            source,
             profile: model.profile,
             hasher: hasher(model)?,
             block_size: model.block_size,
             eagle: model.eagle,
             adapters: model.adapters.clone(),
-        })
-    });
-    Ok(ModelsSettings {
-        models: models.collect::<Result<_>>()?,
-    })
+        });
+    }
+    Ok(ModelsSettings { models })
 }
 
 /// A directory, or else a name on the hub.
@@ -85,11 +83,12 @@ fn source(text: &str, model: &ModelSection) -> Result<ModelSource> {
     let location = if is_directory(text) {
         ModelLocation::Directory(text.into())
     } else {
-        let revision = model.revision.as_deref().unwrap_or(MAIN);
-        let name = HubModel::at_revision(text, revision)
+        let name = model
+            .hub_model(text)
             .with_context(|| format!("models {}", model.name))?;
         ModelLocation::Hub(name)
     };
+
     let chat_template = model
         .chat_template
         .as_deref()
@@ -118,7 +117,7 @@ fn rendered_by(model: &ModelSection) -> Engine {
 }
 
 fn template_file(path: &Path) -> Result<String> {
-    // As it is: engines keep a byte order mark, which then begins every prompt.
+    // A byte order mark is kept, because engines keep it too and begin every prompt with it.
     read_bounded(path, TEMPLATE_LIMIT)
         .and_then(|bytes| String::from_utf8(bytes).map_err(std::io::Error::other))
         .with_context(|| format!("models[].chat_template {}", path.display()))
@@ -131,6 +130,7 @@ fn hasher(model: &ModelSection) -> Result<Option<EngineHasher>> {
 
 pub(crate) fn library(hub: &HubSection) -> Result<LibrarySettings> {
     let mut settings = HubSettings::from_variables(|name| std::env::var(name).ok());
+
     if let Some(endpoint) = &hub.endpoint {
         settings.endpoint.clone_from(endpoint);
     }
@@ -143,6 +143,7 @@ pub(crate) fn library(hub: &HubSection) -> Result<LibrarySettings> {
     }
     settings.offline |= hub.offline;
     settings.timeout = hub.timeout.duration();
+
     Ok(LibrarySettings {
         hub: settings,
         ..Default::default()
@@ -158,9 +159,10 @@ pub(crate) fn store(config: &Config) -> EmbeddedSettings {
     let mut history = stores::history(&config.store.source());
     history.ring_bytes = config.store.history.as_usize();
     if config.store.blocks.is_none() {
-        let room = memory::share(4) / BLOCK_BYTES;
-        history.limits.blocks = history.limits.blocks.max(room);
+        let capacity = memory::share(4) / BLOCK_BYTES;
+        history.limits.blocks = history.limits.blocks.max(capacity);
     }
+
     EmbeddedSettings {
         history,
         ..Default::default()

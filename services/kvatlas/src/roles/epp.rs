@@ -1,4 +1,4 @@
-//! The endpoint picker as a role: pool, loads, scorers, ext_proc.
+//! `kvatlas epp`: a picker whose front end is Envoy's external processing.
 //!
 //! ```text
 //!  manifests ─▶ pool ─┬─▶ engine monitor ───┐
@@ -6,32 +6,16 @@
 //!  Envoy ⇄ ext_proc ────────────────────────────┘
 //! ```
 
-mod administration;
-mod announced;
-mod departed;
-mod metrics;
-mod pick_routes;
-mod picker;
-mod pool;
-mod pool_metrics;
-mod pool_routes;
-mod prompts_file;
-
 use std::sync::Arc;
 
 use anyhow::Result;
-use axum::Router;
 use router_decision::Scorers;
 use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
 use tokio::net::TcpListener;
 
-pub(crate) use self::announced::follow_announced;
-pub(crate) use self::pick_routes::{PickService, without_picker};
-pub(crate) use self::picker::{Picker, picker_settings};
-pub(crate) use self::pool::Pool;
-pub(crate) use self::prompts_file::prompts_file;
 use super::Process;
-use super::port::{bind_http, bound_url};
+use super::picker::{Picker, Pool, picker_settings};
+use super::process::ports::{bind_http, bound_url};
 use crate::config::Config;
 use crate::dashboard;
 
@@ -42,30 +26,32 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     }
     let scorers = Scorers::start(picker_settings(config));
     let epp = EppRole::build(config, pool, scorers, process).await?;
+
     let http = bind_http(config, &config.epp.http).await?;
-    let (ext_proc, health) = epp.addresses()?;
     let http_url = bound_url(&http)?;
     let page = dashboard::routes(config, process);
-    process.serve_http(http, epp.routes().merge(page));
-    let grpc = epp.picks().serve_grpc(config, process).await?;
+    process.serve_http(http, epp.picker.routes().merge(page));
+    let grpc = epp.picker.serve_grpc(config, process).await?;
+
+    let (ext_proc, health) = epp.addresses()?;
     epp.spawn(process);
     tracing::info!(ext_proc, health, http = http_url, grpc, "epp is up");
     Ok(())
 }
 
-/// A picker whose ports are bound.
-pub(crate) struct EppRole {
-    picker: Picker,
+/// A picker whose ports for Envoy are bound.
+pub(super) struct EppRole {
+    pub(super) picker: Picker,
     settings: Settings,
     streams: Arc<StreamStats>,
-    grpc: TcpListener,
-    /// Of `epp.pools`, in order.
-    pools: Vec<TcpListener>,
+    ext_proc: TcpListener,
+    /// The ports of `epp.pools`, in order.
+    further_pools: Vec<TcpListener>,
     health: TcpListener,
 }
 
 impl EppRole {
-    pub(crate) async fn build(
+    pub(super) async fn build(
         config: &Config,
         pool: Pool,
         scorers: Scorers,
@@ -73,55 +59,53 @@ impl EppRole {
     ) -> Result<Self> {
         let section = &config.epp;
         let streams = Arc::new(StreamStats::default());
-        let shown = Some(Arc::clone(&streams));
-        let picker = Picker::build(section, pool, scorers, shown, process)?;
-        let mut pools = Vec::new();
+        let picker = Picker::build(section, pool, scorers, Some(&streams), process)?;
+
+        let mut further_pools = Vec::new();
         for address in section.pools.values() {
-            pools.push(address.bind().await?);
+            further_pools.push(address.bind().await?);
         }
+
         Ok(Self {
-            pools,
-            grpc: section.grpc.bind().await?,
-            health: section.health.bind().await?,
             picker,
             settings: section.ext_proc(config.drain_timeout.duration()),
             streams,
+            ext_proc: section.grpc.bind().await?,
+            further_pools,
+            health: section.health.bind().await?,
         })
     }
 
-    pub(crate) fn routes(&self) -> Router {
-        self.picker.routes()
-    }
-
-    pub(crate) fn picks(&self) -> &PickService {
-        &self.picker.service
-    }
-
     /// The bound addresses of ext_proc and of gRPC health.
-    pub(crate) fn addresses(&self) -> Result<(String, String)> {
-        Ok((
-            self.grpc.local_addr()?.to_string(),
-            self.health.local_addr()?.to_string(),
-        ))
+    pub(super) fn addresses(&self) -> Result<(String, String)> {
+        let ext_proc = self.ext_proc.local_addr()?;
+        let health = self.health.local_addr()?;
+        Ok((ext_proc.to_string(), health.to_string()))
     }
 
     /// Starts everything. When the process drains, open streams finish before the other roles stop.
-    pub(crate) fn spawn(self, process: &mut Process) {
-        let (settings, streams) = (self.settings, self.streams);
+    pub(super) fn spawn(self, process: &mut Process) {
         let shutdown = process.draining.clone();
+
         self.picker
             .spawn(process, "ext_proc", |decider, readiness| {
-                let further = (1..).map(|pool| decider.for_pool(pool));
+                let further_deciders = (1..).map(|pool| decider.for_pool(pool));
                 let listeners = Listeners {
-                    ext_proc: self.grpc,
-                    pools: self.pools.into_iter().zip(further).collect(),
+                    ext_proc: self.ext_proc,
+                    pools: self
+                        .further_pools
+                        .into_iter()
+                        .zip(further_deciders)
+                        .collect(),
                     health: Some(self.health),
                 };
                 let lifecycle = Lifecycle {
                     readiness,
                     shutdown,
                 };
-                router_ext_proc::serve(listeners, decider.for_pool(0), settings, streams, lifecycle)
+
+                let decider = decider.for_pool(0);
+                router_ext_proc::serve(listeners, decider, self.settings, self.streams, lifecycle)
             });
     }
 }

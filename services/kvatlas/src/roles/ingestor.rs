@@ -1,8 +1,6 @@
-//! The ingestor as a role: start, readiness, upkeep, drain.
+//! `kvatlas ingestor`: its start, readiness, upkeep and drain.
 
-mod claims;
-mod pool;
-mod routes;
+mod pool_engines;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,24 +9,19 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::Router;
 use common_server::admin::ReadyGate;
-use common_server::drain::Roles;
-use common_server::metrics::Metrics;
-use futures::FutureExt;
-use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
+use common_server::metrics::{Metrics, Registry};
+use indexer_ingest::{Claimant, Expiry, IngestSettings, Ingestor, Monitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::claims::Draw;
-pub(crate) use self::pool::{follow_engines, wait_for_replays};
-pub(crate) use self::routes::ingest_report;
+pub(super) use self::pool_engines::follow_engines;
 use super::Process;
-use super::backend::OpenStore;
-use super::port::{bind_http, bound_url};
-use crate::config::Config;
-use crate::config::wiring;
+use super::open_store::OpenStore;
+use super::process::ports::{bind_http, bound_url};
+use crate::config::{Config, wiring};
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
 /// How often absent publishers are expired and a quiet store is probed.
@@ -51,36 +44,49 @@ enum IngestorError {
 }
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let ingest = wiring::ingest(config)?;
+    let settings = wiring::ingest(config)?;
     let http = bind_http(config, &config.ingest.http).await?;
     let http_url = bound_url(&http)?;
+
     let gate = process.readiness.gate("ingestor");
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
-    let role = IngestorRole::start(ingest, store, None, &process.metrics, gate).await?;
-    let events = role.events();
-    let draw = Draw::default();
-    let claims = draw.routes(role.monitor(), process.readiness.clone());
-    process.serve_http(http, role.routes().merge(claims));
+    let ingestor = IngestorRole::start(settings, store, None, &process.metrics, gate).await?;
+
+    let claimant = Claimant::default();
+    let claims_route = claimant.routes(ingestor.monitor(), process.readiness.clone());
+    process.serve_http(http, ingestor.routes().merge(claims_route));
     if config.epp.is_used() {
-        let name = config.ingest.peer_name.as_deref();
-        let peers = config.ingest.peers.iter();
-        let peers = peers.map(|url| config.access.peer(url, name)).collect();
-        let (leave, left) = watch::channel(BTreeSet::new());
-        let asking = process
-            .roles
-            .stop()
-            .run_until_cancelled_owned(draw.ask_peers(peers, leave));
-        process.roles.spawn("other ingestors", asking.map(drop));
-        let follow = pool::follow_pool(config.clone(), left, role.monitor(), process.roles.stop());
-        process.roles.spawn("engines' event sources", follow);
+        share_pool(config, claimant, ingestor.monitor(), process);
     }
-    role.spawn(config, &mut process.roles);
+
+    let events = ingestor.events();
+    ingestor.spawn(config, process);
     process.stop_after_drain(std::future::ready(()));
     tracing::info!(events, http = http_url, "ingestor is up");
     Ok(())
 }
 
-pub(crate) struct IngestorRole {
+/// Connects the ingestor to those engines of the pool that no other ingestor claims.
+fn share_pool(config: &Config, claimant: Claimant, monitor: Monitor, process: &mut Process) {
+    let certificate_name = config.ingest.peer_name.as_deref();
+    let other_ingestors = config
+        .ingest
+        .peers
+        .iter()
+        .map(|url| config.access.client_for(url, certificate_name))
+        .collect();
+
+    let (sender, left_to_others) = watch::channel(BTreeSet::new());
+    process.spawn_until_stop(
+        "other ingestors",
+        claimant.follow_others(other_ingestors, sender),
+    );
+
+    let following = pool_engines::follow_pool(config.clone(), left_to_others, monitor);
+    process.spawn_until_stop("engines' event sources", following);
+}
+
+pub(super) struct IngestorRole {
     ingestor: Ingestor,
     store: OpenStore,
     writer: Arc<MonitoredWriter>,
@@ -93,19 +99,21 @@ impl IngestorRole {
     ///
     /// Pass `replica` if no other process writes to the store. Every publisher in it then expires
     /// without a connection. Otherwise only publishers that this ingestor has seen expire.
-    pub(crate) async fn start(
-        config: IngestSettings,
+    pub(super) async fn start(
+        settings: IngestSettings,
         store: OpenStore,
         replica: Option<Arc<Replica>>,
         metrics: &Metrics,
         gate: ReadyGate,
     ) -> Result<Self> {
         let writer = MonitoredWriter::new(Arc::clone(&store.writer), store.is_embedded());
-        let mut registry = prometheus_client::registry::Registry::default();
-        let ingestor = Ingestor::start(config, Arc::clone(&writer) as _, &mut registry)
+
+        let mut registry = Registry::default();
+        let ingestor = Ingestor::start(settings, Arc::clone(&writer) as _, &mut registry)
             .await
             .context("ingestor")?;
         metrics.attach(registry);
+
         Ok(Self {
             ingestor,
             store,
@@ -116,38 +124,43 @@ impl IngestorRole {
     }
 
     /// The address bound for engines, as `tcp://ip:port`; empty if nothing is bound.
-    pub(crate) fn events(&self) -> String {
-        let first = self.ingestor.bound_addresses().first();
-        first.map_or_else(String::new, |address| format!("tcp://{address}"))
+    pub(super) fn events(&self) -> String {
+        match self.ingestor.bound_addresses().first() {
+            Some(address) => format!("tcp://{address}"),
+            None => String::new(),
+        }
     }
 
-    pub(crate) fn monitor(&self) -> Monitor {
+    pub(super) fn monitor(&self) -> Monitor {
         self.ingestor.monitor()
     }
 
-    pub(crate) fn routes(&self) -> Router {
-        routes::router(self.monitor(), Arc::clone(&self.writer) as _)
+    pub(super) fn routes(&self) -> Router {
+        indexer_ingest::http_routes(self.monitor(), Arc::clone(&self.writer) as _)
     }
 
     /// At shutdown the ingestor stops before the store, so that received messages are appended and
     /// appended batches are flushed.
-    pub(crate) fn spawn(self, config: &Config, roles: &mut Roles) {
-        let (drain, stop) = (config.drain_timeout.duration(), roles.stop());
-        let forget_after = config.ingest.forget_after;
-        let stored = self
+    pub(super) fn spawn(self, config: &Config, process: &mut Process) {
+        let list_stored = self
             .replica
             .clone()
-            .map(|replica| Box::new(move || known_to(&replica)) as _);
-        let expiry = Expiry::new(forget_after, stored);
-        let (monitor, writer) = (self.ingestor.monitor(), Arc::clone(&self.writer));
+            .map(|replica| Box::new(move || stored_publishers(&replica)) as _);
+        let expiry = Expiry::new(config.ingest.forget_after, list_stored);
         let is_remote = !self.store.is_embedded();
-        let upkeep = upkeep(monitor, writer, is_remote, expiry, stop.clone());
-        roles.spawn("ingestor's upkeep", upkeep);
-        roles.spawn("ingestor", self.run(drain, stop));
+        let upkeep = upkeep(self.monitor(), Arc::clone(&self.writer), is_remote, expiry);
+        process.spawn_until_stop("ingestor's upkeep", upkeep);
+
+        let running = self.run(config.drain_timeout.duration(), process.roles.stop());
+        process.roles.spawn("ingestor", running);
     }
 
     /// Reports readiness until `stop`, then drains.
-    async fn run(self, drain: Duration, stop: CancellationToken) -> Result<(), IngestorError> {
+    async fn run(
+        self,
+        drain_timeout: Duration,
+        stop: CancellationToken,
+    ) -> Result<(), IngestorError> {
         let mut tick = tokio::time::interval(READINESS_TICK);
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             if self.ingestor.broken() {
@@ -156,50 +169,50 @@ impl IngestorRole {
             if let Some(reason) = self.store.failed() {
                 return Err(IngestorError::StoreFailed(reason));
             }
+
             match self.writer.unavailable_reason() {
                 Some(reason) => self.gate.not_ready(reason),
                 None if !self.ingestor.ready() => self.gate.not_ready("the store takes no batches"),
                 None => self.gate.ready(),
             }
         }
-        let drained = self.ingestor.shutdown(drain).await;
+
+        let is_drained = self.ingestor.shutdown(drain_timeout).await;
         self.store.close().await;
-        match drained {
-            true => Ok(()),
-            false => Err(IngestorError::NotDrained(drain)),
+        if !is_drained {
+            return Err(IngestorError::NotDrained(drain_timeout));
         }
+        Ok(())
     }
 }
 
 /// The replica's publishers, except those known only from routes, which never have a connection.
-fn known_to(replica: &Replica) -> Vec<Publisher> {
+fn stored_publishers(replica: &Replica) -> Vec<Publisher> {
     let content = replica.content();
     let directory = content.directory();
-    let names = directory
+    directory
         .publishers()
-        .filter(|known| !known.is_routed_only());
-    names.map(|known| Publisher::clone(&known.name)).collect()
+        .filter(|publisher| !publisher.is_routed_only())
+        .map(|publisher| Publisher::clone(&publisher.name))
+        .collect()
 }
 
 /// Probes a quiet store and expires absent publishers. Both may wait for the store, so they run
-/// apart from the readiness loop.
+/// outside the readiness loop. Never returns.
 async fn upkeep(
     monitor: Monitor,
     writer: Arc<MonitoredWriter>,
     is_remote: bool,
     mut expiry: Expiry,
-    stop: CancellationToken,
 ) {
     let mut tick = tokio::time::interval(UPKEEP_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let work = async {
-        loop {
-            tick.tick().await;
-            if is_remote {
-                writer.probe(PROBE_AFTER).await;
-            }
-            expiry.remove_expired(&monitor, &*writer).await;
+
+    loop {
+        tick.tick().await;
+        if is_remote {
+            writer.probe(PROBE_AFTER).await;
         }
-    };
-    let _: Option<()> = stop.run_until_cancelled(work).await;
+        expiry.remove_expired(&monitor, &*writer).await;
+    }
 }

@@ -1,9 +1,11 @@
 //! The process around the roles: configuration, telemetry, signals, the exit code.
 
-use std::future::Future;
+mod open_ports;
+pub(super) mod ports;
+
 use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -16,49 +18,13 @@ use indexer_store::LoadProgress;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
-use super::port::answer_http;
+use self::ports::answer_http;
 use crate::config::cli::{ConfigArgs, RoleFlags};
 use crate::config::{self, Config, Role};
-use crate::dashboard::overview::Overview;
-
-/// With the commit and the formats of stored data, which decide whether a downgrade is possible.
-pub(crate) static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "{} ({}; stored formats: standalone {}, Raft {}, Redis {})",
-        env!("CARGO_PKG_VERSION"),
-        env!("KVATLAS_COMMIT"),
-        indexer_store::FORMAT,
-        indexer_store_raft::disk::FORMAT,
-        indexer_store_redis::FORMAT,
-    )
-});
+use crate::dashboard::Overview;
 
 /// How often the progress of loading a store is reported.
 const PROGRESS_TICK: Duration = Duration::from_millis(200);
-
-/// Waits for `opening`. Meanwhile serves `probes` on `http`, and reports the progress through
-/// `gate`. Returns the port, which stays open, with the store.
-pub(crate) async fn load<T>(
-    http: BoundPort,
-    probes: Router,
-    gate: &ReadyGate,
-    progress: &LoadProgress,
-    opening: impl Future<Output = Result<T>>,
-) -> Result<(BoundPort, T)> {
-    let (meanwhile, http) = http.split().context("HTTP")?;
-    let stop = CancellationToken::new();
-    let _stops = stop.clone().drop_guard();
-    tokio::spawn(answer_http(meanwhile, probes, stop));
-    let mut tick = tokio::time::interval(PROGRESS_TICK);
-    let mut opening = pin!(opening);
-    let opened = loop {
-        tokio::select! {
-            opened = &mut opening => break opened?,
-            _ = tick.tick() => gate.not_ready(progress.to_string()),
-        }
-    };
-    Ok((http, opened))
-}
 
 /// Runs the roles that `start` spawns until a signal arrives or a role fails. `start` binds all
 /// ports.
@@ -71,7 +37,8 @@ pub(crate) async fn run(
     let config = config::load(source, flags.settings, Some(role))?;
     let name = format!("{role:?}").to_lowercase();
     let telemetry = common_server::telemetry::init(&config.telemetry, &name)?;
-    let _finding = super::open_ports::report(&config, role);
+
+    let _open_ports_finding = open_ports::report(&config, role);
     if !flags.ignored.is_empty() {
         let ignored = flags.ignored.join("; ");
         tracing::warn!(
@@ -82,16 +49,19 @@ pub(crate) async fn run(
     for note in config.notes().await {
         tracing::warn!("{note}");
     }
+
     raise_file_limit();
     #[cfg(target_os = "linux")]
     if matches!(role, Role::Gateway) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         refuse_huge_pages();
     }
+
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
     Box::pin(start(&config, &mut process)).await?;
-    let served = process.roles.serve(config.drain_timeout.duration());
-    let served = tokio::spawn(served).await.context("roles")?;
+
+    let serving = process.roles.serve(config.drain_timeout.duration());
+    let served = tokio::spawn(serving).await.context("roles")?;
     telemetry.shutdown().await;
     Ok(exit_code(served))
 }
@@ -110,7 +80,9 @@ fn raise_file_limit() {
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "a system call without pointers")]
 fn refuse_huge_pages() {
-    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    let on: libc::c_ulong = 1;
+    let unused: libc::c_ulong = 0;
+
     // SAFETY: the call sets a flag of the process, and touches no memory.
     if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) } != 0 {
         let error = std::io::Error::last_os_error();
@@ -169,20 +141,58 @@ impl Process {
         self.roles.spawn("HTTP", served);
     }
 
+    /// Waits for `opening`. Meanwhile serves probes on `http`, and reports the progress through
+    /// `gate`. Returns the port, which stays open, with the store.
+    pub(super) async fn answer_probes_while<T>(
+        &self,
+        http: BoundPort,
+        gate: &ReadyGate,
+        progress: &LoadProgress,
+        opening: impl Future<Output = Result<T>>,
+    ) -> Result<(BoundPort, T)> {
+        let (for_probes, http) = http.split().context("HTTP")?;
+        let stop = CancellationToken::new();
+        let _stop_on_return = stop.clone().drop_guard();
+        tokio::spawn(answer_http(for_probes, self.routes(), stop));
+
+        let mut tick = tokio::time::interval(PROGRESS_TICK);
+        let mut opening = pin!(opening);
+        loop {
+            tokio::select! {
+                opened = &mut opening => return Ok((http, opened?)),
+                _ = tick.tick() => gate.not_ready(progress.to_string()),
+            }
+        }
+    }
+
+    /// Runs `task` as a role, and drops it when the roles stop. The task may end before that, which
+    /// would otherwise count as the role's failure.
+    pub(super) fn spawn_until_stop(
+        &mut self,
+        name: impl Into<String>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let stop = self.roles.stop();
+        let task = Box::pin(task);
+        self.roles.spawn(name.into(), async move {
+            stop.run_until_cancelled(task).await;
+            stop.cancelled().await;
+        });
+    }
+
     /// Once draining begins, runs `drain` and then stops the roles. If the roles stop first,
     /// cancels `draining` and skips `drain`.
     pub(crate) fn stop_after_drain(&self, drain: impl Future<Output = ()> + Send + 'static) {
-        let (draining, stop) = (self.draining.clone(), self.roles.stop());
+        let draining = self.draining.clone();
+        let stop = self.roles.stop();
+
         tokio::spawn(async move {
-            let ended = tokio::select! {
-                () = stop.cancelled() => true,
-                () = draining.cancelled() => false,
-            };
-            if ended {
-                draining.cancel();
-            } else {
-                let _ = stop.run_until_cancelled(drain).await;
-                stop.cancel();
+            tokio::select! {
+                () = stop.cancelled() => draining.cancel(),
+                () = draining.cancelled() => {
+                    stop.run_until_cancelled(drain).await;
+                    stop.cancel();
+                }
             }
         });
     }
@@ -219,7 +229,9 @@ mod tests {
                 }
             }
         };
-        let loaded = load(http.into(), process.routes(), &gate, &progress, opening).await;
+        let loaded = process
+            .answer_probes_while(http.into(), &gate, &progress, opening)
+            .await;
         assert_eq!(loaded.unwrap().0.address().unwrap(), address);
     }
 

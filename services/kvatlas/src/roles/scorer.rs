@@ -1,4 +1,7 @@
-//! The scorer as a role: a replica of each store, gRPC and HTTP.
+//! `kvatlas scorer`: a replica of each store, gRPC and HTTP.
+
+mod in_process;
+mod peers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,21 +16,20 @@ use common_server::listener::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
 use proto_model::Revision;
 use router_decision::ScorerApi;
+use router_discovery::PeerSettings;
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, MoreServices, Prompts, Replica, Replicas,
-    RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
+    FollowSettings, InstanceNames, ModelCatalog, MoreServices, PeerSamples, Prompts, Replica,
+    Replicas, RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
-use tokio_util::sync::CancellationToken;
 
+use self::in_process::InProcess;
 use super::Process;
-use super::backend::OpenStore;
-use super::in_process::InProcess;
-use super::port::{answer_http, bind_grpc, bind_http, bound_url};
-use super::store_nodes::examine_store;
-use crate::config::Config;
-use crate::config::wiring;
+use super::open_store::{OpenStore, watch_members};
+use super::picker::routes_without_picker;
+use super::process::ports::{answer_http, bind_grpc, bind_http, bound_url};
+use crate::config::{Config, wiring};
 use crate::dashboard;
 
 const READINESS_TICK: Duration = Duration::from_millis(100);
@@ -41,16 +43,19 @@ const MODELS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let mut stores = Vec::new();
     for source in sources(config) {
-        examine_store(&source, &process.overview)?;
+        watch_members(&source, &process.overview)?;
         stores.push(OpenStore::remote(&source, &process.metrics).await?);
     }
+
     let http = bind_http(config, &config.scorer.http).await?;
     let role = ScorerRole::build(config, stores, http, process).await?;
     let (grpc, http) = role.urls()?;
     let scorer = Arc::clone(&role.scorer);
-    let delay = config.scorer.drain_delay;
-    let routes = dashboard::routes(config, process).merge(super::epp::without_picker());
+
+    let routes = dashboard::routes(config, process).merge(routes_without_picker());
     role.spawn(process, routes, MoreServices::default());
+
+    let delay = config.scorer.drain_delay;
     process.stop_after_drain(async move {
         scorer.start_draining();
         tracing::info!(?delay, "not ready; still answering");
@@ -74,17 +79,17 @@ pub(crate) struct ScorerRole {
     scorer: Arc<Scorer>,
     watches: Vec<Arc<dyn IndexWatch>>,
     /// One per store, in the same order.
-    gates: Vec<ReadyGate>,
+    replica_gates: Vec<ReadyGate>,
     models_gate: ReadyGate,
     /// The engines of this process's pool, if it has one.
     descriptions: Option<Descriptions>,
     instances: InstanceNames,
-    peers: Vec<router_discovery::PeerSettings>,
+    peers: Vec<PeerSettings>,
     /// Runs the gRPC and HTTP servers.
     runtime: ScoringRuntime,
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
-    writing: Option<RouteWriting>,
+    route_writing: Option<RouteWriting>,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -97,56 +102,52 @@ impl ScorerRole {
         http: BoundPort,
         process: &Process,
     ) -> Result<Self> {
-        let readiness = &process.readiness;
-        let max_bytes = config.scorer.index_memory;
-        let max_bytes =
-            max_bytes.map_or_else(|| common_server::memory::share(4), ByteSize::as_usize);
-        let labels: Vec<_> = stores.iter().map(|store| store.cluster.clone()).collect();
-        let limits = IndexLimits { max_bytes };
-        let replicas = Replicas::new(&labels, limits, FollowSettings::default())?;
-        let gates = replicas.iter().map(|replica| match replicas.are_several() {
-            true => readiness.gate(format!("replica of {}", replica.name())),
-            false => readiness.gate("replica"),
-        });
-        let gates = gates.collect();
-        let (mut scoring, peers) = (
-            scoring(config, &replicas)?,
-            config.peers().cloned().collect(),
-        );
-        scoring.peers = super::peers::samples(config);
-        let instances = config.scorer.instance_names();
+        let replicas = replicas(config, &stores)?;
+        let mut replica_gates = Vec::new();
+        for replica in replicas.iter() {
+            let name = if replicas.are_several() {
+                format!("replica of {}", replica.name())
+            } else {
+                "replica".to_owned()
+            };
+            replica_gates.push(process.readiness.gate(name));
+        }
+
+        let scoring = scoring(config, &replicas)?;
         let scorer_metrics = ScorerMetrics::default();
         process.metrics.register(|registry| {
             scorer_metrics.register(registry, replicas.clone());
             scoring.register(registry);
         });
         let scorer = Scorer::new(scoring, config.scorer.clone(), scorer_metrics);
+
         let overview = &process.overview;
         scorer
             .counter
             .get_or_init(|| Arc::clone(&overview.counter) as _);
         overview.scorer.get_or_init(|| Arc::clone(&scorer));
+
         let (watches, writers): (Vec<_>, Vec<_>) = stores
             .into_iter()
             .map(|store| (store.watch, store.writer))
             .unzip();
-        let (routes, writing) = match config.scorer.accept_routes {
-            true => {
-                let (routes, writing) = Routes::new(&scorer, config.cluster.clone(), writers);
-                (routes, Some(writing))
-            }
-            false => (Routes::refusing(&scorer), None),
+        let (routes, route_writing) = if config.scorer.accept_routes {
+            let (routes, writing) = Routes::new(&scorer, config.cluster.clone(), writers);
+            (routes, Some(writing))
+        } else {
+            (Routes::refusing(&scorer), None)
         };
+
         Ok(Self {
             scorer,
             watches,
             routes,
-            writing,
-            gates,
-            models_gate: readiness.gate("models"),
+            route_writing,
+            replica_gates,
+            models_gate: process.readiness.gate("models"),
             descriptions: None,
-            instances,
-            peers,
+            instances: config.scorer.instance_names(),
+            peers: config.peers().cloned().collect(),
             runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
             http,
@@ -179,8 +180,8 @@ impl ScorerRole {
         }
     }
 
-    /// The scorer's interface for a picker in this process. Other pickers record routes in a store
-    /// that is not the process's own.
+    /// The scorer's interface for a picker in this process. Without `has_own_store`, other pickers
+    /// may record routes in the same store.
     pub(crate) fn in_process(&self, has_own_store: bool) -> Arc<dyn ScorerApi> {
         Arc::new(InProcess {
             has_own_store,
@@ -189,85 +190,127 @@ impl ScorerRole {
         })
     }
 
-    /// Starts following and serving; `more` is answered on the HTTP port too, `services` by gRPC.
-    pub(crate) fn spawn(self, process: &mut Process, more: Router, services: MoreServices) {
-        super::peers::spawn(process, &self.scorer, self.peers);
-        let routes = process.routes();
-        let roles = &mut process.roles;
-        let stop = roles.stop();
-        let replicas = self.scorer.scoring().replicas().clone();
-        let followed = replicas.iter().zip(&self.watches).zip(self.gates);
-        for ((replica, watch), gate) in followed {
-            let follow = Arc::clone(replica).follow(Arc::clone(watch), stop.clone());
-            roles.spawn(format!("replica of {}", replica.name()), follow);
-            let readiness =
-                report_readiness(gate, replicas.clone(), Arc::clone(replica), stop.clone());
-            roles.spawn(format!("readiness of {}", replica.name()), readiness);
+    /// Starts following and serving. The HTTP port also serves `more_routes`, and the gRPC port
+    /// `more_services`.
+    pub(crate) fn spawn(
+        self,
+        process: &mut Process,
+        more_routes: Router,
+        more_services: MoreServices,
+    ) {
+        let stop = process.roles.stop();
+
+        peers::spawn(process, Arc::clone(&self.scorer), self.peers);
+        spawn_replicas(
+            process,
+            self.scorer.scoring().replicas(),
+            &self.watches,
+            self.replica_gates,
+        );
+        let loading = load_models(
+            self.models_gate,
+            Arc::clone(&self.scorer),
+            self.descriptions,
+        );
+        process.spawn_until_stop("models", loading);
+        if let Some(writing) = self.route_writing {
+            process.roles.spawn("routes", writing.run(stop.clone()));
         }
-        let scorer = Arc::clone(&self.scorer);
-        let models = load_models(self.models_gate, scorer, self.descriptions, stop.clone());
-        roles.spawn("models", models);
-        if let Some(writing) = self.writing {
-            roles.spawn("routes", writing.run(stop.clone()));
-        }
-        let runtime = Arc::new(self.runtime);
-        // Commands need only the HTTP address.
-        let port = self.grpc.address().ok().map(|address| address.port());
-        let ports = get(async move || Json(serde_json::json!({ "grpc": port })));
-        let grpc = scorer_server::serve_grpc(
+
+        let grpc_port = self.grpc.address().ok().map(|address| address.port());
+        let grpc = Box::pin(scorer_server::serve_grpc(
             self.grpc,
             Arc::clone(&self.scorer),
             self.watches,
             Arc::clone(&self.routes),
-            services,
+            more_services,
             Default::default(),
             stop.clone(),
-        );
-        let threads = Arc::clone(&runtime);
-        let grpc = Box::pin(grpc);
-        roles.spawn("gRPC", async move { threads.run(grpc).await });
+        ));
+        let http_runtime = Arc::new(self.runtime);
+        let grpc_runtime = Arc::clone(&http_runtime);
+        process
+            .roles
+            .spawn("gRPC", async move { grpc_runtime.run(grpc).await });
+
+        // Commands ask this route for the gRPC port, so that they need only the HTTP address.
+        let ports = get(async move || Json(serde_json::json!({ "grpc": grpc_port })));
         let router = scorer_server::http_routes(self.scorer, self.instances)
             .merge(scorer_server::record_route(self.routes))
-            .merge(routes)
+            .merge(process.routes())
             .route("/v1/ports", ports)
-            .merge(more);
+            .merge(more_routes);
         let http = answer_http(self.http, router, stop);
-        roles.spawn("HTTP", async move { runtime.run(http).await });
+        process
+            .roles
+            .spawn("HTTP", async move { http_runtime.run(http).await });
+    }
+}
+
+fn replicas(config: &Config, stores: &[OpenStore]) -> Result<Replicas> {
+    let max_bytes = config
+        .scorer
+        .index_memory
+        .map_or_else(|| common_server::memory::share(4), ByteSize::as_usize);
+    let labels: Vec<_> = stores.iter().map(|store| store.cluster.clone()).collect();
+    Ok(Replicas::new(
+        &labels,
+        IndexLimits { max_bytes },
+        FollowSettings::default(),
+    )?)
+}
+
+/// `watches` and `gates` are in the order of the replicas.
+fn spawn_replicas(
+    process: &mut Process,
+    replicas: &Replicas,
+    watches: &[Arc<dyn IndexWatch>],
+    gates: Vec<ReadyGate>,
+) {
+    for ((replica, watch), gate) in replicas.iter().zip(watches).zip(gates) {
+        let following = Arc::clone(replica).follow(Arc::clone(watch), process.roles.stop());
+        process
+            .roles
+            .spawn(format!("replica of {}", replica.name()), following);
+
+        let readiness = report_readiness(gate, replicas.clone(), Arc::clone(replica));
+        process.spawn_until_stop(format!("readiness of {}", replica.name()), readiness);
     }
 }
 
 fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
-    if let Some(note) = config.scorer.without_effect() {
+    let section = &config.scorer;
+    if let Some(note) = section.without_effect() {
         tracing::warn!("{note}");
     }
+
     let models = wiring::models(config)?;
-    let library = models.with_sources(wiring::library(&config.hub)?);
-    let catalog = ModelCatalog::new(models);
-    let prompts = Prompts::new(
-        Arc::new(ModelLibrary::new(library)),
-        config.scorer.request_limits(),
-    );
-    let weights = config.scorer.medium_weights;
-    let scoring = Scoring::new(replicas.clone(), Arc::new(catalog), prompts, weights);
-    let mut engines = config.scorer.engines.clone();
-    engines.key_file = engines
-        .key_file
-        .or_else(|| config.gateway.engine_key.clone());
-    Ok(scoring
-        .with_key_cache(config.scorer.key_cache.as_usize())
-        .with_shared_tiers(&config.scorer.shared_tiers)
-        .with_engines(engines))
+    let library = ModelLibrary::new(models.with_sources(wiring::library(&config.hub)?));
+    let catalog = Arc::new(ModelCatalog::new(models));
+    let prompts = Prompts::new(Arc::new(library), section.request_limits());
+
+    let mut engines = section.engines.clone();
+    if engines.key_file.is_none() {
+        engines.key_file.clone_from(&config.gateway.engine_key);
+    }
+
+    let mut scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
+        .with_key_cache(section.key_cache.as_usize())
+        .with_shared_tiers(&section.shared_tiers)
+        .with_engines(engines);
+    let peers = config
+        .peers()
+        .map(|peer| (peer.name.clone(), peer.url.clone()));
+    scoring.peers = PeerSamples::new(peers);
+    Ok(scoring)
 }
 
 /// Loads the configured models, and those that engines list. The scorer becomes ready even if one
-/// fails or is slow, so that the other models are served.
-async fn load_models(
-    gate: ReadyGate,
-    scorer: Arc<Scorer>,
-    descriptions: Option<Descriptions>,
-    stop: CancellationToken,
-) {
+/// fails or is slow, so that the other models are served. Never returns, because a dropped gate is
+/// not ready.
+async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<Descriptions>) {
     scorer.scoring().library().preload();
+
     let ready = async {
         gate.not_ready("tokenizers are loading");
         if !wait_for_tokenizers(&scorer).await {
@@ -283,9 +326,10 @@ async fn load_models(
             scorer.follow_engines(descriptions).await;
         }
     };
-    stop.run_until_cancelled(async { tokio::join!(biased; follow, ready) })
-        .await;
-    stop.cancelled().await;
+
+    // `follow` is polled first, so that `ready` waits for the models that engines list already.
+    tokio::join!(biased; follow, ready);
+    std::future::pending::<()>().await;
 }
 
 /// Returns `false` after [`MODELS_TIMEOUT`].
@@ -313,25 +357,22 @@ impl Tokenizers {
     }
 }
 
-/// Reports a replica's readiness until `stop`. Losing the store later does not affect it: answers
-/// are then stale and say so, but are not wrong.
-async fn report_readiness(
-    gate: ReadyGate,
-    replicas: Replicas,
-    replica: Arc<Replica>,
-    stop: CancellationToken,
-) {
+/// Reports a replica's readiness. Losing the store later does not affect it: answers are then stale
+/// and say so, but are not wrong. Never returns.
+async fn report_readiness(gate: ReadyGate, replicas: Replicas, replica: Arc<Replica>) {
     gate.not_ready("its first snapshot is not complete");
     tokio::select! {
         () = replica.reached(Revision(0)) => {}
         () = replicas.ready() => {}
-        () = stop.cancelled() => return,
     }
+
     let mut tick = tokio::time::interval(READINESS_TICK);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        match replica.is_followed() {
-            true => gate.ready(),
-            false => gate.not_ready("it is followed no longer"),
+    loop {
+        tick.tick().await;
+        if replica.is_followed() {
+            gate.ready();
+        } else {
+            gate.not_ready("it is followed no longer");
         }
     }
 }

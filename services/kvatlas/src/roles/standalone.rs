@@ -7,25 +7,34 @@
 //! ```
 //! The roles use the same interfaces as they would across processes.
 
+mod announced;
+mod prompts_file;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use futures::FutureExt;
+use common_server::admin::ReadyGate;
+use common_server::listener::BoundPort;
+use indexer_ingest::{Monitor, wait_for_replays};
 use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_decision::Scorers;
+use scorer_server::MoreServices;
 use tokio::sync::watch;
 
+use self::prompts_file::prompts_file;
+use super::Process;
+use super::epp::EppRole;
+use super::gateway::GatewayRole;
+use super::ingestor::{IngestorRole, follow_engines};
+use super::open_store::{OpenStore, watch_members};
+use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
+use super::process::ports::bind_http;
+use super::scorer::{ScorerRole, Tokenizers};
 use crate::config::Config;
-use crate::config::wiring;
-use crate::roles::Process;
-use crate::roles::backend::OpenStore;
-use crate::roles::epp::{EppRole, Pool, follow_announced, picker_settings, prompts_file};
-use crate::roles::gateway::GatewayRole;
-use crate::roles::ingestor::{IngestorRole, follow_engines, wait_for_replays};
-use crate::roles::scorer::ScorerRole;
-use crate::{dashboard, roles};
+use crate::config::wiring::{self, policy_model};
+use crate::dashboard;
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +62,7 @@ pub(crate) enum FrontEnd {
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let addresses = Box::pin(start_all(config, process, FrontEnd::ExtProc)).await?;
+
     let (ext_proc, health) = addresses.epp.unzip();
     tracing::info!(
         events = addresses.events,
@@ -66,8 +76,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 }
 
 /// Everything, with a gateway as its front end.
-pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
+pub(super) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {
     let addresses = Box::pin(start_all(config, process, FrontEnd::Gateway)).await?;
+
     tracing::info!(
         listen = addresses.listen,
         events = addresses.events,
@@ -80,146 +91,256 @@ pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Res
 
 /// Starts everything. On return, every port is bound and queries are answered.
 pub(crate) async fn start_all(
-    config: &Config,
+    configured: &Config,
     process: &mut Process,
     front_end: FrontEnd,
 ) -> Result<Addresses> {
-    let mut pool = match config.epp.is_used() {
-        true => Some(Pool::open(config).await?),
-        false => None,
-    };
-    let configured = config.models.clone();
-    let config = &with_policy(config, pool.as_ref()).await?;
-    let ingest = wiring::ingest(config)?;
-    let ingestor_gate = process.readiness.gate("ingestor");
-    let http = roles::bind_http(config, &config.scorer.http).await?;
-    let http_port = http.address()?.port();
-    let source = config.store.source();
-    let is_in_memory = source.backend == Backend::Embedded && config.store.data.is_none();
-    if let Some(pool) = pool.as_mut().filter(|_| is_in_memory) {
-        pool.prompts_file = prompts_file(http_port);
+    let mut pool = None;
+    if configured.epp.is_used() {
+        pool = Some(Pool::open(configured).await?);
     }
-    let (http, store) = match source.backend {
-        Backend::Embedded => {
-            let progress = LoadProgress::default();
-            let opening = OpenStore::embedded(config, progress.clone());
-            roles::load(http, process.routes(), &ingestor_gate, &progress, opening).await?
-        }
-        Backend::Raft | Backend::Redis => {
-            roles::examine_store(&source, &process.overview)?;
-            (http, OpenStore::remote(&source, &process.metrics).await?)
-        }
-    };
+    let config = &with_policy_model(configured, pool.as_ref()).await?;
+    let ingest_settings = wiring::ingest(config)?;
+
+    let ingestor_gate = process.readiness.gate("ingestor");
+    let http = bind_http(config, &config.scorer.http).await?;
+    let http_port = http.address()?.port();
+    let (http, store) = open_store(config, http, &ingestor_gate, process).await?;
+    let store_routes = store.routes();
+
     let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
-    let tokenizers = pool.as_ref().map(|pool| scorer.follow(pool.descriptions()));
     if matches!(front_end, FrontEnd::ExtProc) && !config.epp.endpoints.is_empty() {
         // Another router may serve these engines.
         scorer.expect_no_prompts();
     }
     let replica = Arc::clone(scorer.replicas().first());
-    let known = store.is_embedded().then(|| Arc::clone(&replica));
-    let store_routes = store.routes();
-    let (metrics, gate) = (&process.metrics, ingestor_gate);
-    let ingestor = IngestorRole::start(ingest, store, known, metrics, gate).await?;
-    if let Some(pool) = &mut pool {
-        pool.ingestor = Some(ingestor.monitor());
-        let follow = follow_engines(
-            pool.descriptions(),
-            watch::Sender::default().subscribe(),
-            ingestor.monitor(),
-            process.roles.stop(),
-        );
-        process.roles.spawn("engines' event sources", follow);
-        let (views, library) = (pool.discovery.views(), scorer.library());
-        let policy =
-            wiring::policy_model::follow(configured, config.models.clone(), views, library);
-        let policy = process.roles.stop().run_until_cancelled_owned(policy);
-        process.roles.spawn("the policy's model", policy.map(drop));
-    }
-    let listed = pool.iter().flat_map(|pool| pool.control.list());
-    let pooled = listed.filter(|it| it.endpoint.peer.is_none()).count();
-    let events = ingestor.events();
-    let (grpc_url, http_url) = scorer.urls()?;
-    let announced = match &pool {
-        Some(pool) if config.epp.is_announced() => Some(follow_announced(
-            ingestor.monitor(),
-            pool.control.clone(),
-            config.epp.announced_networks.clone(),
-            prompts_file(http_port).map(|file| file.with_extension("announced")),
-            process.roles.stop(),
-        )),
-        _ => None,
-    };
-    let (mut epp, mut gateway) = (None, None);
-    if let Some(pool) = pool {
-        let settings = picker_settings(config);
-        // Without configured scorers, the picker uses the scorer of this process.
-        let scorers = match settings.scorers.is_empty() {
-            true => Scorers::in_process(
-                scorer.in_process(source.backend == Backend::Embedded),
-                &settings,
-            ),
-            false => Scorers::start(settings),
-        };
-        match front_end {
-            FrontEnd::ExtProc => {
-                epp = Some(EppRole::build(config, pool, scorers, process).await?);
-            }
-            FrontEnd::Gateway => {
-                let role = GatewayRole::build(config, pool, scorers, tokenizers, process);
-                gateway = Some(role.await?);
-            }
-        }
-    }
-    let addresses = Addresses {
-        events,
-        grpc_url,
-        http_url,
-        epp: epp.as_ref().map(EppRole::addresses).transpose()?,
-        listen: gateway.as_ref().map(GatewayRole::url).transpose()?,
-    };
-    let (pool_routes, services) = match (&epp, &gateway) {
-        (Some(epp), _) => (epp.routes(), epp.picks().grpc()),
-        (_, Some(gateway)) => (gateway.routes(), gateway.picks().grpc()),
-        _ => (roles::epp::without_picker(), Default::default()),
-    };
-    let routes = ingestor.routes().merge(store_routes).merge(pool_routes);
-    let routes = routes.merge(dashboard::routes(config, process));
-    process.overview.ingestor.get_or_init(|| ingestor.monitor());
-    scorer.spawn(process, routes, services);
-    if let Some(announced) = announced {
-        process.roles.spawn("announced engines", announced);
-    }
+
+    let own_replica = store.is_embedded().then(|| Arc::clone(&replica));
+    let ingestor = IngestorRole::start(
+        ingest_settings,
+        store,
+        own_replica,
+        &process.metrics,
+        ingestor_gate,
+    )
+    .await?;
     let monitor = ingestor.monitor();
-    ingestor.spawn(config, &mut process.roles);
-    if gateway.is_some() && is_in_memory {
-        let engines = &config.ingest.connect;
-        let replayed = engines.iter().filter(|engine| engine.replay.is_some());
-        process
-            .draining
-            .run_until_cancelled(wait_for_replays(monitor, pooled, replayed.count()))
-            .await;
+    process.overview.ingestor.get_or_init(|| monitor.clone());
+
+    let mut pooled_engines = 0;
+    let mut picker = None;
+    if let Some(mut pool) = pool {
+        let tokenizers = scorer.follow(pool.descriptions());
+        connect_pool_to_ingestor(config, &mut pool, &monitor, http_port, process);
+        follow_policy_model(configured, config, &pool, &scorer, process);
+
+        pooled_engines = pool.engine_count();
+        picker =
+            Some(PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?);
     }
-    match (epp, gateway) {
-        // The other roles keep running until the last response has ended.
-        (Some(epp), _) => epp.spawn(process),
-        (_, Some(gateway)) => gateway.spawn(process),
-        _ => process.stop_after_drain(std::future::ready(())),
+    let addresses = Addresses::of(&ingestor, &scorer, picker.as_ref())?;
+
+    let (picker_routes, picker_services) = match &picker {
+        Some(role) => (role.picker().routes(), role.picker().grpc_services()),
+        None => (routes_without_picker(), MoreServices::default()),
+    };
+    let routes = ingestor
+        .routes()
+        .merge(store_routes)
+        .merge(picker_routes)
+        .merge(dashboard::routes(config, process));
+    scorer.spawn(process, routes, picker_services);
+    ingestor.spawn(config, process);
+
+    // With a picker, the other roles keep running until its last response has ended.
+    match picker {
+        Some(PickerRole::Epp(epp)) => epp.spawn(process),
+        Some(PickerRole::Gateway(gateway)) => {
+            refill_index(config, &monitor, pooled_engines, process).await;
+            gateway.spawn(process);
+        }
+        None => process.stop_after_drain(std::future::ready(())),
     }
+
     // Callers log the addresses, which should not answer "not ready" by then.
     let loaded = replica.reached(Revision(0));
     process.draining.run_until_cancelled(loaded).await;
     Ok(addresses)
 }
 
+/// Returns the HTTP port too, which answers probes while an embedded store loads.
+async fn open_store(
+    config: &Config,
+    http: BoundPort,
+    gate: &ReadyGate,
+    process: &Process,
+) -> Result<(BoundPort, OpenStore)> {
+    let source = config.store.source();
+    match source.backend {
+        Backend::Embedded => {
+            let progress = LoadProgress::default();
+            let opening = OpenStore::embedded(config, progress.clone());
+            process
+                .answer_probes_while(http, gate, &progress, opening)
+                .await
+        }
+        Backend::Raft | Backend::Redis => {
+            watch_members(&source, &process.overview)?;
+            Ok((http, OpenStore::remote(&source, &process.metrics).await?))
+        }
+    }
+}
+
+fn is_index_in_memory(config: &Config) -> bool {
+    config.store.backend == Backend::Embedded && config.store.data.is_none()
+}
+
+/// The ingestor subscribes to the pool's engines, and the pool takes the engines that announce
+/// themselves to the ingestor. The files that outlast a restart are named after `http_port`.
+fn connect_pool_to_ingestor(
+    config: &Config,
+    pool: &mut Pool,
+    ingestor: &Monitor,
+    http_port: u16,
+    process: &mut Process,
+) {
+    pool.ingestor = Some(ingestor.clone());
+    if is_index_in_memory(config) {
+        pool.prompts_file = prompts_file(http_port);
+    }
+
+    let none_left_to_others = watch::Sender::default().subscribe();
+    let following = follow_engines(pool.descriptions(), none_left_to_others, ingestor.clone());
+    process.spawn_until_stop("engines' event sources", following);
+
+    if config.epp.is_announced() {
+        let following = announced::follow(
+            ingestor.clone(),
+            pool.control.clone(),
+            config.epp.announced_networks.clone(),
+            prompts_file(http_port).map(|file| file.with_extension("announced")),
+            process.roles.stop(),
+        );
+        process.roles.spawn("announced engines", following);
+    }
+}
+
+/// Waits until the engines' replays have filled an in-memory index. Meanwhile clients wait in the
+/// backlog of the gateway's port.
+async fn refill_index(
+    config: &Config,
+    ingestor: &Monitor,
+    pooled_engines: usize,
+    process: &Process,
+) {
+    if !is_index_in_memory(config) {
+        return;
+    }
+
+    let configured = &config.ingest.connect;
+    let with_replay = configured
+        .iter()
+        .filter(|engine| engine.replay.is_some())
+        .count();
+    let replayed = wait_for_replays(ingestor, pooled_engines, with_replay);
+    process.draining.run_until_cancelled(replayed).await;
+}
+
+/// A picker with its front end.
+enum PickerRole {
+    Epp(Box<EppRole>),
+    Gateway(Box<GatewayRole>),
+}
+
+impl PickerRole {
+    async fn build(
+        front_end: FrontEnd,
+        config: &Config,
+        pool: Pool,
+        scorer: &ScorerRole,
+        tokenizers: Tokenizers,
+        process: &Process,
+    ) -> Result<Self> {
+        let settings = picker_settings(config);
+        let scorers = if settings.scorers.is_empty() {
+            let has_own_store = config.store.backend == Backend::Embedded;
+            Scorers::in_process(scorer.in_process(has_own_store), &settings)
+        } else {
+            Scorers::start(settings)
+        };
+
+        match front_end {
+            FrontEnd::ExtProc => {
+                let epp = EppRole::build(config, pool, scorers, process).await?;
+                Ok(Self::Epp(Box::new(epp)))
+            }
+            FrontEnd::Gateway => {
+                let gateway =
+                    GatewayRole::build(config, pool, scorers, Some(tokenizers), process).await?;
+                Ok(Self::Gateway(Box::new(gateway)))
+            }
+        }
+    }
+
+    fn picker(&self) -> &Picker {
+        match self {
+            Self::Epp(epp) => &epp.picker,
+            Self::Gateway(gateway) => &gateway.picker,
+        }
+    }
+}
+
+impl Addresses {
+    fn of(
+        ingestor: &IngestorRole,
+        scorer: &ScorerRole,
+        picker: Option<&PickerRole>,
+    ) -> Result<Self> {
+        let (grpc_url, http_url) = scorer.urls()?;
+        let mut addresses = Self {
+            events: ingestor.events(),
+            grpc_url,
+            http_url,
+            epp: None,
+            listen: None,
+        };
+
+        match picker {
+            Some(PickerRole::Epp(epp)) => addresses.epp = Some(epp.addresses()?),
+            Some(PickerRole::Gateway(gateway)) => addresses.listen = Some(gateway.url()?),
+            None => {}
+        }
+        Ok(addresses)
+    }
+}
+
+/// Follows the changes of the pool's policy after the start. `running` is `configured` with the
+/// policy as it was at the start.
+fn follow_policy_model(
+    configured: &Config,
+    running: &Config,
+    pool: &Pool,
+    scorer: &ScorerRole,
+    process: &mut Process,
+) {
+    let following = policy_model::follow(
+        configured.models.clone(),
+        running.models.clone(),
+        pool.discovery.views(),
+        scorer.library(),
+    );
+    process.spawn_until_stop("the policy's model", following);
+}
+
 /// The configuration, extended by the model that the pool's policy names.
-async fn with_policy(config: &Config, pool: Option<&Pool>) -> Result<Config> {
+async fn with_policy_model(config: &Config, pool: Option<&Pool>) -> Result<Config> {
     let mut config = config.clone();
     let Some(pool) = pool else {
         return Ok(config);
     };
+
     let view = pool.view_within(POOL_TIMEOUT).await;
-    if let Some(model) = wiring::policy_model::add_to(&mut config.models, &view)? {
+    if let Some(model) = policy_model::add_to(&mut config.models, &view)? {
         let engine = model.engine.as_ref();
         tracing::info!(
             model = model.name,

@@ -156,6 +156,17 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             ],
             &[],
         ),
+        "router-admin" => (
+            &[
+                "router-cost",
+                "router-decision",
+                "router-discovery",
+                "router-monitor",
+                SERVER,
+                ENGINE,
+            ],
+            &[],
+        ),
         SERVER => (&[], &[]),
         ENGINE => (&[SERVER], &[]),
         "kvatlas" => (ANYTHING, &[]),

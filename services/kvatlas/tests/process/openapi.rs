@@ -149,7 +149,15 @@ fn every_operation_answers_and_fails_as_described() {
     }
     assert!(found.is_empty(), "mend src/openapi.yaml: {found:#?}");
     let mut served = BTreeSet::new();
-    for folder in ["src", "../edge/src", "../../scorer/server/src"] {
+    for folder in [
+        "src",
+        "../../common/server/src",
+        "../../indexer/ingest/src",
+        "../../indexer/store/src",
+        "../../indexer/store-raft/src",
+        "../../router/admin/src",
+        "../../scorer/server/src",
+    ] {
         routes_in(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join(folder),
             &mut served,

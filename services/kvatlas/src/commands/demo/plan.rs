@@ -20,19 +20,23 @@ pub(super) fn scenarios(args: &DemoArgs, folder: &Path) -> Result<Vec<Scenario>>
     let traces = folder.join("traces");
     let by_engine_hash = args.profile == "engine";
     let only = args.only.as_deref().unwrap_or_default();
+
     let mut scenarios = Vec::new();
     for tag in Recording::tags(&traces)? {
         if !tag.contains(only) {
             continue;
         }
         let recording = Recording::load(&traces, &tag)?;
+
+        // Servers that need no hash rules share one model.
+        let model = if needs_hash_rules(&recording.meta, by_engine_hash) {
+            format!("{MODEL}/{tag}")
+        } else {
+            MODEL.to_owned()
+        };
         scenarios.push(Scenario {
             address: format!("10.0.0.{}:8000", scenarios.len() + 1),
-            // Servers that need no hash rules share one model.
-            model: match needs_hash_rules(&recording.meta, by_engine_hash) {
-                true => format!("{MODEL}/{tag}"),
-                false => MODEL.to_owned(),
-            },
+            model,
             recording,
             by_engine_hash,
             is_live: false,
@@ -48,6 +52,7 @@ pub(super) fn config(scenarios: &[Scenario], folder: &Path) -> Config {
     config.scorer.grpc = ListenAddress::loopback(0);
     config.scorer.http = ListenAddress::loopback(0);
     config.telemetry.log_level = "warn".to_owned();
+
     for scenario in scenarios {
         if config
             .models
@@ -73,13 +78,16 @@ fn model(scenario: &Scenario, folder: &Path) -> ModelSection {
         id: None,
         path: Some(path.to_owned()),
     };
+    let profile = if scenario.by_engine_hash {
+        Profile::Engine
+    } else {
+        Profile::Content
+    };
+
     ModelSection {
         name: scenario.model.clone(),
         source: Some(folder.join("model").display().to_string()),
-        profile: match scenario.by_engine_hash {
-            true => Profile::Engine,
-            false => Profile::Content,
-        },
+        profile,
         engine: needs_hash_rules(meta, scenario.by_engine_hash).then_some(rules),
         adapters: meta.adapter_path().map(adapter).into_iter().collect(),
         ..Default::default()

@@ -23,6 +23,9 @@ const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
 /// How long the index may take to show a published message.
 const VISIBLE_LIMIT: Duration = Duration::from_secs(10);
 
+/// The characters of a prompt that its label shows.
+const HEADLINE_CHARS: usize = 44;
+
 /// The scorer's prediction for one request, and the engine's own figure.
 pub(super) struct Prediction {
     /// What the prompt is, in a few words.
@@ -70,11 +73,12 @@ impl<'a> Player<'a> {
                 continue;
             }
             self.publish_until(request.sent_at).await?;
-            rows.push(self.ask(request).await?);
+            rows.push(self.predict(request).await?);
         }
         Ok(rows)
     }
 
+    /// Publishes the messages that were made before `time`, and waits until the index has them.
     pub(super) async fn publish_until(&mut self, time: f64) -> Result<()> {
         let messages = &self.scenario.recording.published[self.published..];
         let due = messages
@@ -85,6 +89,7 @@ impl<'a> Player<'a> {
             self.engine.publish(message, self.scenario.is_live).await?;
         }
         self.published += due;
+
         match messages[..due].last() {
             Some(last) => self.wait_until_indexed(last.sequence + 1).await,
             None => Ok(()),
@@ -103,6 +108,7 @@ impl<'a> Player<'a> {
             if seen >= next {
                 return Ok(());
             }
+
             if tokio::time::Instant::now() > deadline {
                 bail!(
                     "{}: message {next} published, index at {seen}",
@@ -113,8 +119,8 @@ impl<'a> Player<'a> {
         }
     }
 
-    async fn ask(&mut self, request: &RecordedRequest) -> Result<Prediction> {
-        let question = ScoreRequest {
+    async fn predict(&mut self, request: &RecordedRequest) -> Result<Prediction> {
+        let query = ScoreRequest {
             model: self.scenario.model.clone(),
             lora: (request.model() == ADAPTER).then(|| ADAPTER.to_owned()),
             input: Some(input(request)?),
@@ -125,11 +131,12 @@ impl<'a> Player<'a> {
         };
         let answer = self
             .scorer
-            .score(question)
+            .score(query)
             .await
             .map_err(|status| status_error(&status, &self.grpc_url))
             .with_context(|| format!("{}, {}", self.scenario.recording.tag, request.note))?
             .into_inner();
+
         let predicted = answer
             .endpoints
             .first()
@@ -145,7 +152,9 @@ impl<'a> Player<'a> {
 
     /// Why no reader of the event stream can know the cache at the request's start, if so.
     fn left_out(&self, request: &RecordedRequest) -> Option<&'static str> {
-        let (note, meta) = (request.note.as_str(), &self.scenario.recording.meta);
+        let note = request.note.as_str();
+        let meta = &self.scenario.recording.meta;
+
         if note.starts_with("concurrent") || note.starts_with("running") {
             Some("left out: requests overlapped")
         } else if note == "after reset" {
@@ -183,21 +192,17 @@ fn headline(request: &RecordedRequest) -> String {
     let Some(text) = message.or_else(|| body["prompt"].as_str()) else {
         return format!("{} ({} token ids)", request.note, request.token_ids.len());
     };
-    let short: String = text
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ")
-        .chars()
-        .take(44)
-        .collect();
+
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let short: String = words.join(" ").chars().take(HEADLINE_CHARS).collect();
     format!("{} \u{201c}{short}\u{2026}\u{201d}", request.note)
 }
 
 /// An engine that connects its publishing socket to a bound subscriber, as vLLM
 /// does when its endpoint holds no `*`.
 ///
-/// It is an XPUB socket, which looks like PUB to the other side but lets us see
-/// the subscription arrive: what a PUB sends before that is lost by design.
+/// The socket is an XPUB, which looks like a PUB to the subscriber but shows when the subscription
+/// arrives. Messages that are sent before that are lost.
 struct RecordedEngine {
     socket: XPubSocket,
     topic: Bytes,
@@ -208,14 +213,18 @@ impl RecordedEngine {
     /// Every message will carry `topic` in place of the recorded one.
     async fn connect(address: &str, topic: &str) -> Result<Self> {
         let mut socket = XPubSocket::new();
-        let connected = socket.connect(address).await;
-        connected.with_context(|| format!("cannot connect to {address}"))?;
+        socket
+            .connect(address)
+            .await
+            .with_context(|| format!("cannot connect to {address}"))?;
+
         let subscribed = tokio::time::timeout(SUBSCRIBE_LIMIT, socket.recv()).await;
         subscribed.ok().and_then(Result::ok).with_context(|| {
             format!(
                 "{address} accepted the connection but did not subscribe within {SUBSCRIBE_LIMIT:?}"
             )
         })?;
+
         Ok(Self {
             socket,
             topic: Bytes::from(topic.to_owned()),
@@ -224,14 +233,17 @@ impl RecordedEngine {
 
     async fn publish(&mut self, message: &Published, is_live: bool) -> Result<()> {
         let mut payload = message.payload.to_vec();
-        // MessagePack: a short array whose first item is the time, as a float of 64 bits.
-        if let (true, Some([_, 0xcb, time @ ..])) = (is_live, payload.get_mut(..10)) {
+        // The payload is a short MessagePack array whose first item is the time, as a 64-bit float.
+        if is_live && let Some([_, 0xcb, time @ ..]) = payload.get_mut(..10) {
             time.copy_from_slice(&UNIX_EPOCH.elapsed()?.as_secs_f64().to_be_bytes());
         }
+
         let mut frames = ZmqMessage::from(self.topic.clone());
         frames.push_back(message.sequence_frame.clone());
         frames.push_back(payload.into());
-        let sent = self.socket.send(frames).await;
-        sent.with_context(|| format!("cannot send message {}", message.sequence))
+        self.socket
+            .send(frames)
+            .await
+            .with_context(|| format!("cannot send message {}", message.sequence))
     }
 }

@@ -122,6 +122,7 @@ fn published(path: &Path) -> Result<Vec<Published>> {
             payload: payload.into(),
         })
     };
+
     let raw: Vec<RawPublished> = parse_lines(path)?;
     raw.iter()
         .map(|raw| message(raw).with_context(|| format!("{}, message {}", path.display(), raw.seq)))
@@ -138,16 +139,18 @@ fn made_at(payload: &[u8]) -> Option<f64> {
 
 fn parse_lines<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<Vec<T>> {
     let text = fs::read_to_string(path).with_context(|| unreadable(path))?;
-    text.lines()
-        .enumerate()
-        .filter(|(_, line)| !line.trim().is_empty())
-        .map(|(line, json)| {
-            serde_json::from_str(json).with_context(|| {
-                let (path, line) = (path.display(), line + 1);
-                format!("{path}, line {line}: not a recording's line")
-            })
-        })
-        .collect()
+
+    let mut items = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        if line.trim().is_empty() {
+            continue;
+        }
+        let item = serde_json::from_str(line).with_context(|| {
+            format!("{}, line {number}: not a recording's line", path.display())
+        })?;
+        items.push(item);
+    }
+    Ok(items)
 }
 
 #[derive(Deserialize)]
@@ -161,11 +164,13 @@ struct RawPublished {
 pub(super) fn unpack() -> Result<TempDir> {
     let folder = tempfile::tempdir().context("no temporary folder for the recordings")?;
     let mut packed = BufReader::new(GzDecoder::new(PACKED));
+
     let mut head = String::new();
     while packed.read_line(&mut head)? > 0 {
         let (name, length) = head.trim_end().split_once(' ').context("no length")?;
         let path = folder.path().join(name);
         fs::create_dir_all(path.parent().context("no folder")?)?;
+
         let mut content = packed.by_ref().take(length.parse()?);
         io::copy(&mut content, &mut File::create(&path)?)
             .with_context(|| format!("cannot write {}", path.display()))?;

@@ -37,9 +37,7 @@ impl DemoReport {
         }
     }
 
-    #[expect(clippy::print_stdout, reason = "the table is this command's output")]
-    pub(super) fn recording(&mut self, scenario: &Scenario, rows: &[Prediction]) {
-        let meta = &scenario.recording.meta;
+    pub(super) fn add_recording(&mut self, scenario: &Scenario, rows: &[Prediction]) {
         let mut counts = DemoCounts::default();
         let mut shown = Vec::new();
         for (index, row) in rows.iter().enumerate() {
@@ -48,56 +46,15 @@ impl DemoReport {
                 shown.push((row, verdict));
             }
         }
+
         self.all.equal += counts.equal;
         self.all.differing += counts.differing;
         self.all.left_out += counts.left_out;
-        if let Some(recordings) = &mut self.recordings {
-            let rows = shown.iter().map(|(row, verdict)| {
-                json!({
-                    "prompt": row.prompt, "prompt_tokens": row.prompt_tokens,
-                    "predicted": row.predicted, "reported": row.reported, "verdict": verdict,
-                })
-            });
-            recordings.push(json!({
-                "recording": scenario.recording.tag, "version": meta.vllm.version,
-                "endpoint": scenario.address, "model": scenario.model,
-                "messages": scenario.recording.published.len(),
-                "rows": rows.collect::<Value>(), "counts": counts.as_json(),
-            }));
-            return;
+
+        match &mut self.recordings {
+            Some(recordings) => recordings.push(recording_json(scenario, &shown, counts)),
+            None => print_recording(scenario, &shown, counts),
         }
-        println!(
-            "{}: vLLM {}, {}, {} tokens per block, {} messages, endpoint {}, model {}",
-            scenario.recording.tag,
-            meta.vllm.version,
-            meta.algorithm,
-            meta.block_size,
-            scenario.recording.published.len(),
-            scenario.address,
-            scenario.model,
-        );
-        let mut table = Table::new(["prompt", "tokens", "predicted", "vLLM said", "verdict"]);
-        for (row, verdict) in &shown {
-            table.row([
-                row.prompt.clone(),
-                row.prompt_tokens.to_string(),
-                row.predicted.to_string(),
-                row.reported.to_string(),
-                (*verdict).to_owned(),
-            ]);
-        }
-        print!("{}", table.render());
-        println!(
-            "{} equal, {} different, {} left out, of {} rows",
-            counts.equal,
-            counts.differing,
-            counts.left_out,
-            rows.len()
-        );
-        if shown.len() < rows.len() {
-            println!("(every row: --all-rows)");
-        }
-        println!();
     }
 
     /// Prints the verdict on everything.
@@ -124,7 +81,68 @@ impl DemoReport {
     }
 }
 
+/// `shown` are rows with their verdicts.
+fn recording_json(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: DemoCounts) -> Value {
+    let rows = shown.iter().map(|(row, verdict)| {
+        json!({
+            "prompt": row.prompt,
+            "prompt_tokens": row.prompt_tokens,
+            "predicted": row.predicted,
+            "reported": row.reported,
+            "verdict": verdict,
+        })
+    });
+
+    json!({
+        "recording": scenario.recording.tag,
+        "version": scenario.recording.meta.vllm.version,
+        "endpoint": scenario.address,
+        "model": scenario.model,
+        "messages": scenario.recording.published.len(),
+        "rows": rows.collect::<Value>(),
+        "counts": counts.as_json(),
+    })
+}
+
+#[expect(clippy::print_stdout, reason = "the table is this command's output")]
+fn print_recording(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: DemoCounts) {
+    let meta = &scenario.recording.meta;
+    println!(
+        "{}: vLLM {}, {}, {} tokens per block, {} messages, endpoint {}, model {}",
+        scenario.recording.tag,
+        meta.vllm.version,
+        meta.algorithm,
+        meta.block_size,
+        scenario.recording.published.len(),
+        scenario.address,
+        scenario.model,
+    );
+
+    let mut table = Table::new(["prompt", "tokens", "predicted", "vLLM said", "verdict"]);
+    for (row, verdict) in shown {
+        table.row([
+            row.prompt.clone(),
+            row.prompt_tokens.to_string(),
+            row.predicted.to_string(),
+            row.reported.to_string(),
+            (*verdict).to_owned(),
+        ]);
+    }
+    print!("{}", table.render());
+
+    let row_count = counts.equal + counts.differing + counts.left_out;
+    println!(
+        "{} equal, {} different, {} left out, of {row_count} rows",
+        counts.equal, counts.differing, counts.left_out,
+    );
+    if shown.len() < row_count {
+        println!("(every row: --all-rows)");
+    }
+    println!();
+}
+
 impl DemoCounts {
+    /// Counts the row, and returns its verdict.
     fn add(&mut self, row: &Prediction) -> &'static str {
         if let Some(reason) = row.left_out {
             self.left_out += 1;

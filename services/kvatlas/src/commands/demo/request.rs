@@ -51,14 +51,15 @@ impl RecordedRequest {
     }
 
     pub(super) fn media_items(&self) -> Vec<MediaItem> {
-        let spans = media_spans(&self.token_ids).into_iter();
-        let items = spans.zip(media_identifiers(&self.note));
-        let items = items.map(|((offset, length), identifier)| MediaItem {
-            identifier: (*identifier).to_owned(),
-            offset,
-            length,
-        });
-        items.collect()
+        media_spans(&self.token_ids)
+            .into_iter()
+            .zip(media_identifiers(&self.note))
+            .map(|((offset, length), identifier)| MediaItem {
+                identifier: (*identifier).to_owned(),
+                offset,
+                length,
+            })
+            .collect()
     }
 }
 
@@ -91,8 +92,10 @@ fn media_identifiers(note: &str) -> &'static [&'static str] {
 fn media_spans(token_ids: &[u32]) -> Vec<(u32, u32)> {
     let mut spans: Vec<(u32, u32)> = Vec::new();
     for (position, id) in (0..).zip(token_ids) {
+        if *id != IMAGE_PATCH {
+            continue;
+        }
         match spans.last_mut() {
-            _ if *id != IMAGE_PATCH => {}
             Some((offset, length)) if *offset + *length == position => *length += 1,
             _ => spans.push((position, 1)),
         }

@@ -7,11 +7,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::uri::Scheme;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
+use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use scorer_server::{Probe, TokenizeError};
 
-use super::{Diagnosis, Level};
 use crate::commands::client::{self, AuthorizedChannel, status_error};
 
 /// The variable with the engine's API key, where no file is named.
@@ -31,6 +31,7 @@ impl Engine {
     pub(super) fn new(url: &str, key_file: Option<PathBuf>) -> Result<Self> {
         let mut key = EngineKey::from_file("--engine-key-file", key_file.clone());
         let variable = std::env::var(KEY_VARIABLE).unwrap_or_default();
+
         if let Some(path) = key_file {
             let path = path.display();
             ensure!(
@@ -39,13 +40,16 @@ impl Engine {
                  --api-key into it"
             );
         } else if !variable.trim().is_empty() {
-            let header = HeaderValue::try_from(format!("Bearer {}", variable.trim()));
-            let mut header = header.context(KEY_VARIABLE)?;
+            let bearer = format!("Bearer {}", variable.trim());
+            let mut header = HeaderValue::try_from(bearer).context(KEY_VARIABLE)?;
             header.set_sensitive(true);
             key = EngineKey::Header(header);
         }
-        let url = url.to_owned();
-        Ok(Self { url, key })
+
+        Ok(Self {
+            url: url.to_owned(),
+            key,
+        })
     }
 
     /// One client for each address of the URL's host.
@@ -56,9 +60,11 @@ impl Engine {
             authority: uri.authority().context("the URL has no host")?.clone(),
             path_prefix: uri.path().trim_end_matches('/').to_owned(),
         };
+
         let usual_port = if url.is_https() { 443 } else { 80 };
         let lookup = tokio::net::lookup_host((url.host(), uri.port_u16().unwrap_or(usual_port)));
         let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await??;
+
         let client = |address| {
             let url = url.clone();
             EngineClient::new(EngineLocation { address, url }, self.key.clone())
@@ -66,18 +72,20 @@ impl Engine {
         Ok(addresses.map(client).collect())
     }
 
-    /// The engine's tokens of each probe that it accepts.
+    /// The engine's tokens of each probe that it accepts. An address without a connection is skipped.
     async fn tokens(&self, model: &str) -> Result<Vec<(Probe, Vec<u32>)>> {
         let mut clients = self.clients().await?.into_iter().peekable();
         let mut probes = Probe::all(model).into_iter().peekable();
-        let (mut answers, mut failure) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failure = None;
+
         while let (Some(client), Some(probe)) = (clients.peek(), probes.peek()) {
             match probe.ask(client).await {
                 Ok(tokens) => answers.extend(probes.next().zip(Some(tokens))),
                 Err(TokenizeError::Unauthorized | TokenizeError::Status(StatusCode::FORBIDDEN)) => {
                     anyhow::bail!(
                         "the engine wants a key: give its API key with --engine-key-file, or in the \
-                     variable {KEY_VARIABLE}"
+                         variable {KEY_VARIABLE}"
                     )
                 }
                 Err(error @ TokenizeError::Call(CallError::Connect(_))) => {
@@ -92,6 +100,7 @@ impl Engine {
                 Err(error) => return Err(error.into()),
             }
         }
+
         if answers.is_empty() || probes.peek().is_some() {
             return Err(failure.map_or_else(|| anyhow!("the host has no address"), Into::into));
         }
@@ -107,17 +116,21 @@ pub(super) async fn compare(
     scorer_url: &str,
 ) -> Result<Vec<Diagnosis>> {
     let model = model.context("--engine needs --model")?;
-    let answers = engine.tokens(model).await;
-    let answers = match answers.with_context(|| format!("POST {}/tokenize", engine.url)) {
+    let answers = match engine.tokens(model).await {
         Ok(answers) => answers,
-        Err(error) => return Ok(vec![not_compared(&engine.url, &error)]),
+        Err(error) => {
+            let error = error.context(format!("POST {}/tokenize", engine.url));
+            return Ok(vec![not_compared(&engine.url, &error)]);
+        }
     };
+
     let mut scorer = client::scorer(connection);
     let mut found = Vec::new();
     for (probe, theirs) in answers {
-        let input = match probe.is_chat {
-            true => Input::Chat(probe.body),
-            false => Input::Completion(probe.body),
+        let input = if probe.is_chat {
+            Input::Chat(probe.body)
+        } else {
+            Input::Completion(probe.body)
         };
         let request = ScoreRequest {
             model: model.to_owned(),
@@ -125,6 +138,7 @@ pub(super) async fn compare(
             include_token_ids: true,
             ..Default::default()
         };
+
         let ours = scorer
             .score(request)
             .await
@@ -156,6 +170,7 @@ fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosi
         .take_while(|(ours, theirs)| ours == theirs)
         .count();
     let around = |ids: &[u32]| format!("{:?}", ids.iter().skip(first).take(6).collect::<Vec<_>>());
+
     Diagnosis {
         level: Level::Error,
         subject: format!("model {model}, {name}"),

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use common_server::config::host_port;
 
-use crate::commands::administer::EngineAction;
-use crate::commands::doctor::SILENT_AFTER;
+use super::EngineAction;
+use crate::findings::SILENT_AFTER_S;
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
@@ -157,17 +157,17 @@ pub(crate) struct DoctorArgs {
     #[arg(long, requires = "engine")]
     pub(crate) model: Option<String>,
     /// Report publishers that have been silent for longer than this many seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = SILENT_AFTER)]
+    #[arg(long, value_name = "SECONDS", default_value_t = SILENT_AFTER_S)]
     pub(crate) silent_after: u64,
 }
 
 /// Accepts what [`host_port::tidy`] does. Paths can be appended to the result.
 fn url(text: &str) -> Result<String, Infallible> {
     let text = host_port::plain(text);
-    Ok(match text.contains("://") {
-        true => text,
-        false => format!("http://{text}"),
-    })
+    if text.contains("://") {
+        return Ok(text);
+    }
+    Ok(format!("http://{text}"))
 }
 
 /// An endpoint as the index names it, also from its URL.

@@ -31,116 +31,349 @@ enum FlagArity {
 /// Converts a flag's text to a setting's value, or returns an error message.
 type Parse = fn(&str) -> Result<Value, String>;
 
-#[rustfmt::skip]
 const FLAGS: &[Flag] = &[
-    flag("standalone gateway epp ingestor scorer store", "private", "BOOL", "access.private", Switch,
-        "Every port but the clients' serves only this machine, apart from probes and metrics; \
-         engines elsewhere that connect to us need --bind too"),
-    flag("standalone gateway ingestor", "bind", "tcp://ADDR:PORT", "ingest.bind", List(bind),
-        "Bind a subscriber that engines connect to"),
-    flag("standalone gateway ingestor", "connect", "TARGET", "ingest.connect", List(connect),
-        "Connect to an engine: \
-         tcp://IP:PORT[,endpoint=IP:PORT][,model=M][,replay=tcp://IP:PORT][,ranks=N]"),
-    flag("standalone gateway ingestor", "replay-port", "PORT", "ingest.replay_port", One(number),
-        "Port of the replay sockets of engines that connect to us"),
-    flag("standalone gateway scorer", "model", "NAME=SOURCE", "models", List(model),
-        "A model's tokenizer: NAME=DIRECTORY, NAME=HUB_NAME, or HUB_NAME alone"),
-    flag("standalone gateway scorer", "shared-tier", "disk|remote", "scorer.shared_tiers", List(tier),
-        "All engines read the blocks that any of them has written to this medium"),
-    flag("ingestor scorer", "store", "HOST:PORT", "store.addresses", List(text),
-        "A node of the store; store.backend is then raft"),
-    flag("standalone gateway epp ingestor", "manifests", "FILE|DIR", "epp.manifests", List(path),
-        "Manifests: a file, or a folder of them; or a file with one endpoint on each line"),
-    flag("standalone gateway epp ingestor", "endpoint", "HOST:PORT", "epp.endpoints", List(text),
-        "An endpoint beside those of manifests: IP:PORT, HOST:PORT or a URL, each also with \
-         =NAME; `announced`: every engine that publishes its events here; `candidates`: the engines \
-         that schedulers name to Pick"),
-    flag("gateway", "prefill", "HOST:PORT", "epp.prefill_endpoints", List(text),
-        "An engine that computes prompts for those of --decode; SGLang's bootstrap port may follow"),
-    flag("gateway", "decode", "HOST:PORT", "epp.decode_endpoints", List(text),
-        "An engine that answers with the KV cache of those of --prefill"),
-    flag("standalone gateway epp scorer", "peer", "NAME=URL", "epp.peers", List(peer),
-        "The gateway of another cluster: NAME=URL[,region=REGION][,key_file=FILE]"),
-    flag("standalone gateway epp", "region", "NAME", "epp.region", One(text),
-        "The region of this cluster"),
-    flag("standalone gateway epp", "fetch", "BOOL", "epp.fetch.enabled", Switch,
-        "The engines have vLLM's p2p tier: tell them where to fetch a prefix"),
-    flag("standalone gateway epp ingestor", "pool-name", "NAME", "epp.pool.name", One(text),
-        "The InferencePool"),
-    flag("standalone gateway epp ingestor", "pool-namespace", "NAME", "epp.pool.namespace", One(text),
-        "Its namespace"),
-    flag("standalone gateway epp ingestor", "pool-group", "GROUP", "epp.pool.group", One(text),
-        "Its API group"),
-    flag("standalone gateway epp ingestor", "kubernetes", "BOOL", "epp.kubernetes", Switch,
-        "The pool and its endpoints from Kubernetes; so they are too where a pool is named, and \
-         neither manifests nor endpoints are given"),
-    flag("standalone epp", "ext-proc", "ADDR:PORT", "epp.grpc", One(text),
-        "ext_proc listen address"),
-    flag("standalone epp", "grpc-port", "PORT", "epp.grpc", One(port),
-        "The same on every interface"),
-    flag("standalone epp", "health", "ADDR:PORT", "epp.health", One(text),
-        "gRPC health listen address"),
-    flag("standalone epp", "grpc-health-port", "PORT", "epp.health", One(port),
-        "The same on every interface"),
-    flag("standalone epp", "secure-serving", "BOOL", "epp.serve.tls", Switch,
-        "TLS on the ext_proc port"),
-    flag("standalone epp", "cert-path", "DIR", "epp.serve.certificates", One(path_or_none),
-        "The folder of tls.crt and tls.key"),
-    flag("standalone epp", "health-checking", "BOOL", "epp.serve.health_checking", Switch,
-        "Health checks on the ext_proc port too"),
-    flag("epp", "scorer", "HOST:PORT", "epp.scorers", List(text),
-        "A scorer; a name stands for every address that it leads to"),
-    flag("epp", "http", "ADDR:PORT", "epp.http", One(text),
-        "HTTP listen address: metrics, health"),
-    flag("epp", "metrics-port", "PORT", "epp.http", One(port),
-        "The same on every interface"),
-    flag("epp", "drain-timeout", "DURATION", "drain_timeout", One(text),
-        "How long open streams may take to end, such as 30s"),
-    flag("gateway", "listen", "ADDR:PORT", "gateway.http", One(text),
-        "Where clients ask; default: port 8080"),
-    flag("gateway", "keys", "FILE", "gateway.keys", One(path),
-        "API keys that clients must have, one per line"),
-    flag("gateway", "scorer", "HOST:PORT", "epp.scorers", List(text),
-        "Ask this scorer, and run none here"),
-    flag("standalone gateway", "data", "DIR", "store.data", One(path),
-        "Keep the index on disk, in this folder; default: memory only"),
-    flag("standalone gateway scorer", "grpc", "ADDR:PORT", "scorer.grpc", One(text),
-        "The scorer's gRPC listen address"),
-    flag("standalone gateway scorer", "http", "ADDR:PORT", "scorer.http", One(text),
-        "HTTP listen address: queries, metrics, health"),
-    flag("ingestor", "http", "ADDR:PORT", "ingest.http", One(text),
-        "HTTP listen address: metrics, health, operators"),
-    flag("standalone gateway epp ingestor scorer store", "log-level", "LEVEL", "telemetry.log_level", One(text),
-        "error, warn, info, debug or trace"),
-    flag("store", "node-id", "N", "store.node_id", One(number),
-        "The number of this node: no other node may have it"),
-    flag("store", "advertise", "HOST:PORT", "store.advertise", One(address),
-        "What others reach it by"),
-    flag("store", "listen", "ADDR:PORT", "store.listen", One(text),
-        "gRPC listen address"),
-    flag("store", "http", "ADDR:PORT", "store.http", One(text),
-        "HTTP listen address: metrics, health"),
-    flag("store", "data", "DIR", "store.data", One(path),
-        "The folder of its data; default: ./kvatlas-data"),
-];
-
-const fn flag(
-    commands: &'static str,
-    name: &'static str,
-    value_name: &'static str,
-    setting: &'static str,
-    arity: FlagArity,
-    help: &'static str,
-) -> Flag {
     Flag {
-        commands,
-        name,
-        value_name,
-        setting,
-        arity,
-        help,
-    }
-}
+        commands: "standalone gateway epp ingestor scorer store",
+        name: "private",
+        value_name: "BOOL",
+        setting: "access.private",
+        arity: Switch,
+        help: "Every port but the clients' serves only this machine, apart from probes and metrics; \
+               engines elsewhere that connect to us need --bind too",
+    },
+    Flag {
+        commands: "standalone gateway ingestor",
+        name: "bind",
+        value_name: "tcp://ADDR:PORT",
+        setting: "ingest.bind",
+        arity: List(bind),
+        help: "Bind a subscriber that engines connect to",
+    },
+    Flag {
+        commands: "standalone gateway ingestor",
+        name: "connect",
+        value_name: "TARGET",
+        setting: "ingest.connect",
+        arity: List(connect),
+        help: "Connect to an engine: \
+               tcp://IP:PORT[,endpoint=IP:PORT][,model=M][,replay=tcp://IP:PORT][,ranks=N]",
+    },
+    Flag {
+        commands: "standalone gateway ingestor",
+        name: "replay-port",
+        value_name: "PORT",
+        setting: "ingest.replay_port",
+        arity: One(number),
+        help: "Port of the replay sockets of engines that connect to us",
+    },
+    Flag {
+        commands: "standalone gateway scorer",
+        name: "model",
+        value_name: "NAME=SOURCE",
+        setting: "models",
+        arity: List(model),
+        help: "A model's tokenizer: NAME=DIRECTORY, NAME=HUB_NAME, or HUB_NAME alone",
+    },
+    Flag {
+        commands: "standalone gateway scorer",
+        name: "shared-tier",
+        value_name: "disk|remote",
+        setting: "scorer.shared_tiers",
+        arity: List(tier),
+        help: "All engines read the blocks that any of them has written to this medium",
+    },
+    Flag {
+        commands: "ingestor scorer",
+        name: "store",
+        value_name: "HOST:PORT",
+        setting: "store.addresses",
+        arity: List(text),
+        help: "A node of the store; store.backend is then raft",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "manifests",
+        value_name: "FILE|DIR",
+        setting: "epp.manifests",
+        arity: List(path),
+        help: "Manifests: a file, or a folder of them; or a file with one endpoint on each line",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "endpoint",
+        value_name: "HOST:PORT",
+        setting: "epp.endpoints",
+        arity: List(text),
+        help: "An endpoint beside those of manifests: IP:PORT, HOST:PORT or a URL, each also with \
+               =NAME; `announced`: every engine that publishes its events here; `candidates`: the engines \
+               that schedulers name to Pick",
+    },
+    Flag {
+        commands: "gateway",
+        name: "prefill",
+        value_name: "HOST:PORT",
+        setting: "epp.prefill_endpoints",
+        arity: List(text),
+        help: "An engine that computes prompts for those of --decode; SGLang's bootstrap port may follow",
+    },
+    Flag {
+        commands: "gateway",
+        name: "decode",
+        value_name: "HOST:PORT",
+        setting: "epp.decode_endpoints",
+        arity: List(text),
+        help: "An engine that answers with the KV cache of those of --prefill",
+    },
+    Flag {
+        commands: "standalone gateway epp scorer",
+        name: "peer",
+        value_name: "NAME=URL",
+        setting: "epp.peers",
+        arity: List(peer),
+        help: "The gateway of another cluster: NAME=URL[,region=REGION][,key_file=FILE]",
+    },
+    Flag {
+        commands: "standalone gateway epp",
+        name: "region",
+        value_name: "NAME",
+        setting: "epp.region",
+        arity: One(text),
+        help: "The region of this cluster",
+    },
+    Flag {
+        commands: "standalone gateway epp",
+        name: "fetch",
+        value_name: "BOOL",
+        setting: "epp.fetch.enabled",
+        arity: Switch,
+        help: "The engines have vLLM's p2p tier: tell them where to fetch a prefix",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "pool-name",
+        value_name: "NAME",
+        setting: "epp.pool.name",
+        arity: One(text),
+        help: "The InferencePool",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "pool-namespace",
+        value_name: "NAME",
+        setting: "epp.pool.namespace",
+        arity: One(text),
+        help: "Its namespace",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "pool-group",
+        value_name: "GROUP",
+        setting: "epp.pool.group",
+        arity: One(text),
+        help: "Its API group",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor",
+        name: "kubernetes",
+        value_name: "BOOL",
+        setting: "epp.kubernetes",
+        arity: Switch,
+        help: "The pool and its endpoints from Kubernetes; so they are too where a pool is named, and \
+               neither manifests nor endpoints are given",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "ext-proc",
+        value_name: "ADDR:PORT",
+        setting: "epp.grpc",
+        arity: One(text),
+        help: "ext_proc listen address",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "grpc-port",
+        value_name: "PORT",
+        setting: "epp.grpc",
+        arity: One(port),
+        help: "The same on every interface",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "health",
+        value_name: "ADDR:PORT",
+        setting: "epp.health",
+        arity: One(text),
+        help: "gRPC health listen address",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "grpc-health-port",
+        value_name: "PORT",
+        setting: "epp.health",
+        arity: One(port),
+        help: "The same on every interface",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "secure-serving",
+        value_name: "BOOL",
+        setting: "epp.serve.tls",
+        arity: Switch,
+        help: "TLS on the ext_proc port",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "cert-path",
+        value_name: "DIR",
+        setting: "epp.serve.certificates",
+        arity: One(path_or_none),
+        help: "The folder of tls.crt and tls.key",
+    },
+    Flag {
+        commands: "standalone epp",
+        name: "health-checking",
+        value_name: "BOOL",
+        setting: "epp.serve.health_checking",
+        arity: Switch,
+        help: "Health checks on the ext_proc port too",
+    },
+    Flag {
+        commands: "epp",
+        name: "scorer",
+        value_name: "HOST:PORT",
+        setting: "epp.scorers",
+        arity: List(text),
+        help: "A scorer; a name stands for every address that it leads to",
+    },
+    Flag {
+        commands: "epp",
+        name: "http",
+        value_name: "ADDR:PORT",
+        setting: "epp.http",
+        arity: One(text),
+        help: "HTTP listen address: metrics, health",
+    },
+    Flag {
+        commands: "epp",
+        name: "metrics-port",
+        value_name: "PORT",
+        setting: "epp.http",
+        arity: One(port),
+        help: "The same on every interface",
+    },
+    Flag {
+        commands: "epp",
+        name: "drain-timeout",
+        value_name: "DURATION",
+        setting: "drain_timeout",
+        arity: One(text),
+        help: "How long open streams may take to end, such as 30s",
+    },
+    Flag {
+        commands: "gateway",
+        name: "listen",
+        value_name: "ADDR:PORT",
+        setting: "gateway.http",
+        arity: One(text),
+        help: "Where clients ask; default: port 8080",
+    },
+    Flag {
+        commands: "gateway",
+        name: "keys",
+        value_name: "FILE",
+        setting: "gateway.keys",
+        arity: One(path),
+        help: "API keys that clients must have, one per line",
+    },
+    Flag {
+        commands: "gateway",
+        name: "scorer",
+        value_name: "HOST:PORT",
+        setting: "epp.scorers",
+        arity: List(text),
+        help: "Ask this scorer, and run none here",
+    },
+    Flag {
+        commands: "standalone gateway",
+        name: "data",
+        value_name: "DIR",
+        setting: "store.data",
+        arity: One(path),
+        help: "Keep the index on disk, in this folder; default: memory only",
+    },
+    Flag {
+        commands: "standalone gateway scorer",
+        name: "grpc",
+        value_name: "ADDR:PORT",
+        setting: "scorer.grpc",
+        arity: One(text),
+        help: "The scorer's gRPC listen address",
+    },
+    Flag {
+        commands: "standalone gateway scorer",
+        name: "http",
+        value_name: "ADDR:PORT",
+        setting: "scorer.http",
+        arity: One(text),
+        help: "HTTP listen address: queries, metrics, health",
+    },
+    Flag {
+        commands: "ingestor",
+        name: "http",
+        value_name: "ADDR:PORT",
+        setting: "ingest.http",
+        arity: One(text),
+        help: "HTTP listen address: metrics, health, operators",
+    },
+    Flag {
+        commands: "standalone gateway epp ingestor scorer store",
+        name: "log-level",
+        value_name: "LEVEL",
+        setting: "telemetry.log_level",
+        arity: One(text),
+        help: "error, warn, info, debug or trace",
+    },
+    Flag {
+        commands: "store",
+        name: "node-id",
+        value_name: "N",
+        setting: "store.node_id",
+        arity: One(number),
+        help: "The number of this node: no other node may have it",
+    },
+    Flag {
+        commands: "store",
+        name: "advertise",
+        value_name: "HOST:PORT",
+        setting: "store.advertise",
+        arity: One(address),
+        help: "What others reach it by",
+    },
+    Flag {
+        commands: "store",
+        name: "listen",
+        value_name: "ADDR:PORT",
+        setting: "store.listen",
+        arity: One(text),
+        help: "gRPC listen address",
+    },
+    Flag {
+        commands: "store",
+        name: "http",
+        value_name: "ADDR:PORT",
+        setting: "store.http",
+        arity: One(text),
+        help: "HTTP listen address: metrics, health",
+    },
+    Flag {
+        commands: "store",
+        name: "data",
+        value_name: "DIR",
+        setting: "store.data",
+        arity: One(path),
+        help: "The folder of its data; default: ./kvatlas-data",
+    },
+];
 
 /// One parsed occurrence of a flag.
 #[derive(Debug, Clone)]
@@ -151,32 +384,39 @@ struct FlagValue {
 
 /// The flags of a command. Two flags for the same setting conflict.
 pub(super) fn of(command: &str) -> Vec<Arg> {
-    let has = |flag: &&Flag| flag.commands.split(' ').any(|name| name == command);
-    let flags: Vec<&Flag> = FLAGS.iter().filter(has).collect();
-    let argument = |flag: &&Flag| {
-        let others = flags.iter().filter(|other| other.name != flag.name);
-        let same = others.filter(|other| other.setting == flag.setting);
-        flag.argument()
-            .conflicts_with_all(same.map(|other| other.name))
-    };
-    flags.iter().map(argument).collect()
+    let flags: Vec<&Flag> = FLAGS
+        .iter()
+        .filter(|flag| flag.commands.split(' ').any(|name| name == command))
+        .collect();
+
+    let mut arguments = Vec::new();
+    for flag in &flags {
+        let conflicting = flags
+            .iter()
+            .filter(|other| other.setting == flag.setting && other.name != flag.name)
+            .map(|other| other.name);
+        arguments.push(flag.argument().conflicts_with_all(conflicting));
+    }
+    arguments
 }
 
 impl Flag {
     fn argument(&self) -> Arg {
-        let (setting, help) = (self.setting, self.help);
+        let Self { setting, help, .. } = *self;
         let argument = Arg::new(self.name)
             .long(self.name)
             .value_name(self.value_name)
             .help(format!("{help} ({setting})"));
         let one =
             |parse: Parse| move |text: &str| parse(text).map(|value| FlagValue { setting, value });
+
         match self.arity {
             One(parse) => argument.value_parser(one(parse)),
             List(parse) => argument
                 .help(format!("{help} ({setting}). May be repeated"))
                 .action(ArgAction::Append)
                 .num_args(1..)
+                // Other routers have another name for this flag.
                 .aliases((self.name == "endpoint").then_some("worker-urls"))
                 .value_parser(move |text: &str| {
                     parse(text).map(|element| FlagValue {
@@ -199,24 +439,27 @@ pub(super) fn settings(matches: &ArgMatches) -> Vec<(String, String)> {
     let mut settings = BTreeMap::new();
     for id in matches.ids() {
         // Flags of other types stand for no setting.
-        let given = matches
-            .try_get_many::<FlagValue>(id.as_str())
-            .ok()
-            .flatten();
-        for FlagValue { setting, value } in given.into_iter().flatten() {
+        let Ok(Some(given)) = matches.try_get_many::<FlagValue>(id.as_str()) else {
+            continue;
+        };
+        for FlagValue { setting, value } in given {
             match (settings.entry(*setting).or_insert(Value::Null), value) {
                 (Value::Array(list), Value::Array(more)) => list.extend(more.iter().cloned()),
                 (present, value) => *present = value.clone(),
             }
         }
     }
+
     if settings.contains_key("store.addresses") {
         settings.insert("store.backend", "raft".into());
     }
-    let given = settings.into_iter().filter(|(_, value)| !value.is_null());
-    // JSON is YAML.
-    let given = given.map(|(setting, value)| (setting.to_owned(), value.to_string()));
-    given.collect()
+
+    // The values are printed as JSON, which is valid YAML.
+    settings
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(setting, value)| (setting.to_owned(), value.to_string()))
+        .collect()
 }
 
 fn text(text: &str) -> Result<Value, String> {
@@ -236,7 +479,10 @@ fn path(path: &str) -> Result<Value, String> {
 
 /// Charts pass an empty path where there is none.
 fn path_or_none(path: &str) -> Result<Value, String> {
-    Ok(Some(path).filter(|path| !path.is_empty()).into())
+    match path {
+        "" => Ok(Value::Null),
+        path => Ok(path.into()),
+    }
 }
 
 fn number(text: &str) -> Result<Value, String> {
@@ -267,9 +513,13 @@ fn connect(text: &str) -> Result<Value, String> {
         let (key, value) = part
             .split_once('=')
             .ok_or_else(|| format!("{part:?} is not key=value"))?;
-        let number = value.parse::<u32>().ok().filter(|_| key == "ranks");
-        target[key] = number.map_or_else(|| value.into(), Value::from);
+        target[key] = match value.parse::<u32>() {
+            Ok(ranks) if key == "ranks" => ranks.into(),
+            _ => value.into(),
+        };
     }
+
+    // Checked here, so that the error names the flag.
     serde_json::from_value::<ConnectSettings>(target.clone()).map_err(|error| error.to_string())?;
     Ok(target)
 }
@@ -277,10 +527,11 @@ fn connect(text: &str) -> Result<Value, String> {
 /// Reads `NAME=URL[,key=value]...`.
 fn peer(text: &str) -> Result<Value, String> {
     let mut pairs = text.split(',').map(|part| {
-        let pair = part.split_once('=');
-        let pair = pair.map(|(key, value)| (key.trim(), value.trim()));
-        pair.ok_or("write NAME=URL[,region=REGION][,key_file=FILE]")
+        part.split_once('=')
+            .map(|(key, value)| (key.trim(), value.trim()))
+            .ok_or("write NAME=URL[,region=REGION][,key_file=FILE]")
     });
+
     let (name, url) = pairs.next().transpose()?.unwrap_or_default();
     let mut peer = json!({ "name": name, "url": url });
     for pair in pairs {

@@ -120,10 +120,12 @@ impl RoleFlags {
         for name in names() {
             // The last occurrence wins, as in the other pickers. The lookup fails for commands that
             // lack the flag.
-            let values = matches.try_get_many::<String>(name).ok().flatten();
-            if let Some(value) = values.and_then(|mut values| values.next_back()) {
-                let applied = flags.apply(name, value);
-                applied.map_err(|reason| clap::Error::raw(ErrorKind::ValueValidation, reason))?;
+            if let Ok(Some(mut values)) = matches.try_get_many::<String>(name)
+                && let Some(value) = values.next_back()
+            {
+                flags
+                    .apply(name, value)
+                    .map_err(|reason| clap::Error::raw(ErrorKind::ValueValidation, reason))?;
             }
         }
         Ok(flags)
@@ -134,8 +136,8 @@ impl RoleFlags {
         match (name, value) {
             (CONFIG_FILE | CONFIG_TEXT, "") => {}
             (CONFIG_FILE, path) => {
-                let text = read_text(path.as_ref(), MAX_FILE_BYTES);
-                let text = text.map_err(|error| format!("--{name} {path}: {error}"))?;
+                let text = read_text(path.as_ref(), MAX_FILE_BYTES)
+                    .map_err(|error| format!("--{name} {path}: {error}"))?;
                 self.configure(name, &text)?;
             }
             (CONFIG_TEXT, text) => self.configure(name, text)?,
@@ -153,6 +155,7 @@ impl RoleFlags {
     /// Applies the parts of an EndpointPickerConfig that have a setting here.
     fn configure(&mut self, flag: &str, text: &str) -> Result<(), String> {
         let config = PickerConfig::read(text).map_err(|error| format!("--{flag}: {error}"))?;
+
         if config.by_load {
             self.set("epp.strategy", "load");
         }
@@ -171,6 +174,7 @@ impl RoleFlags {
         if config.flow_control {
             self.set("epp.flow_control.enabled", "true");
         }
+
         if !config.ignored.is_empty() {
             let names: Vec<String> = config.ignored.into_iter().collect();
             let names = names.join(", ");
@@ -191,6 +195,7 @@ pub(super) fn with_command(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
     let begins = |word: &OsString, start: &str| word.to_string_lossy().starts_with(start);
     let names_worker = |word: &OsString| begins(word, "--worker-urls") || begins(word, "--decode");
     let flag_first = args.get(1).is_some_and(|word| begins(word, "-"));
+
     if flag_first && args.iter().any(|word| begins(word, "--pool-name")) {
         args.insert(1, "epp".into());
     } else if flag_first && args.iter().any(names_worker) {
@@ -219,9 +224,12 @@ pub(super) fn flags() -> Vec<Arg> {
 }
 
 pub(super) fn hidden(name: &'static str) -> Arg {
-    let flag = Arg::new(name).long(name).hide(true);
-    let flag = flag.action(ArgAction::Append).num_args(0..=1);
-    let flag = flag.default_missing_value("true");
+    let flag = Arg::new(name)
+        .long(name)
+        .hide(true)
+        .action(ArgAction::Append)
+        .num_args(0..=1)
+        .default_missing_value("true");
     match name {
         "v" => flag.short('v'),
         _ => flag,
@@ -280,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_stand_apart_and_the_last_one_counts() {
+    fn values_may_be_separate_words_and_the_last_one_counts() {
         let flags = read(&[
             "-v",
             "2",

@@ -116,12 +116,15 @@ pub(crate) enum StoreAction {
 
 /// Parses `ID=HOST:PORT`.
 fn node(text: &str) -> Result<(u64, String), String> {
-    let pair = text.split_once('=').and_then(|(id, address)| {
-        let id = id.parse::<u64>().ok().filter(|id| *id > 0)?;
-        let address = host_port::plain(address);
-        is_host_port(&address).then_some((id, address))
-    });
-    pair.ok_or_else(|| format!("{text:?}: want ID=HOST:PORT, such as 2=store-2:7400"))
+    let mistake = || format!("{text:?}: want ID=HOST:PORT, such as 2=store-2:7400");
+    let (id, address) = text.split_once('=').ok_or_else(mistake)?;
+    let id: u64 = id.parse().map_err(|_| mistake())?;
+
+    let address = host_port::plain(address);
+    if id == 0 || !is_host_port(&address) {
+        return Err(mistake());
+    }
+    Ok((id, address))
 }
 
 #[cfg(test)]

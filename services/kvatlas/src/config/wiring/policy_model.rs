@@ -46,33 +46,36 @@ pub(crate) fn add_to<'a>(
     let Some(source) = routing.model.as_ref() else {
         return Ok(None);
     };
+
     // Engines usually serve `Qwen/Qwen3-32B` as `Qwen3-32B`.
     let short = source.rsplit('/').next().unwrap_or(source);
     let names = names(source, short, view);
-    let has_name = |model: &ModelSection, wanted: &dyn Fn(&str) -> bool| {
-        let mut own = std::iter::once(&model.name).chain(&model.aliases);
-        own.any(|name| wanted(name))
-    };
-    let of_policy = |model: &ModelSection| has_name(model, &|name| name == source || name == short);
-    let served = |model: &ModelSection| has_name(model, &|name| names.contains(name));
-    let found = models.iter().position(of_policy);
-    let index = match found.or_else(|| models.iter().position(served)) {
-        Some(index) => index,
-        None => {
-            models.push(ModelSection::named(short));
-            models.len() - 1
-        }
-    };
-    // Skip names that are already in use.
-    let free = names.into_iter().filter(|name| {
-        let known = |model: &ModelSection| has_name(model, &|own| own == name);
-        !models.iter().any(known)
+
+    // A model with the policy's own name is preferred to one with a name that the pool serves.
+    let by_policy = |model: &ModelSection| has_name(model, source) || has_name(model, short);
+    let by_pool = |model: &ModelSection| names.iter().any(|name| has_name(model, name));
+    let configured = models
+        .iter()
+        .position(by_policy)
+        .or_else(|| models.iter().position(by_pool));
+    let index = configured.unwrap_or_else(|| {
+        models.push(ModelSection::named(short));
+        models.len() - 1
     });
-    let free: Vec<_> = free.collect();
+
+    let unused_names: Vec<_> = names
+        .into_iter()
+        .filter(|name| !models.iter().any(|model| has_name(model, name)))
+        .collect();
     let model = &mut models[index];
-    model.aliases.extend(free);
+    model.aliases.extend(unused_names);
+
     complete(model, source, routing)?;
     Ok(Some(model))
+}
+
+fn has_name(model: &ModelSection, name: &str) -> bool {
+    model.name == name || model.aliases.iter().any(|alias| alias == name)
 }
 
 /// Gives the library the tokenizer of a policy that arrives or changes after the start, under each
@@ -84,24 +87,28 @@ pub(crate) async fn follow(
     mut views: watch::Receiver<Arc<PoolView>>,
     library: Arc<ModelLibrary>,
 ) {
-    let unused = Diagnoses::default();
+    let diagnoses = Diagnoses::default();
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        let mistake = take_late(configured.clone(), &running, &view, &library).err();
-        unused.set(Vec::from_iter(mistake.map(|error| Diagnosis {
-            level: Level::Error,
-            subject: "the traffic policy's model".to_owned(),
-            seen: format!("{error:#}"),
-            expected: "a policy that fits the models of this process".to_owned(),
-            advice: "correct the policy or the configuration, and restart the process".to_owned(),
-        })));
+        match apply_late_policy(configured.clone(), &running, &view, &library) {
+            Ok(()) => diagnoses.set(Vec::new()),
+            Err(error) => diagnoses.set(vec![Diagnosis {
+                level: Level::Error,
+                subject: "the traffic policy's model".to_owned(),
+                seen: format!("{error:#}"),
+                expected: "a policy that fits the models of this process".to_owned(),
+                advice: "correct the policy or the configuration, and restart the process"
+                    .to_owned(),
+            }]),
+        }
+
         if views.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
 }
 
-fn take_late(
+fn apply_late_policy(
     mut models: Vec<ModelSection>,
     running: &[ModelSection],
     view: &PoolView,
@@ -110,17 +117,21 @@ fn take_late(
     let Some(model) = add_to(&mut models, view)? else {
         return Ok(());
     };
-    let old = running.iter().find(|old| old.name == model.name);
-    if let Some(old) = old.filter(|old| old.source.is_some()) {
-        let hashes = |it: &ModelSection| (it.block_size, it.engine.clone());
-        let is_same =
-            old.engine.is_none() && old.block_size.is_none() || hashes(old) == hashes(model);
+
+    // A model that had a tokenizer at the start keeps it, so the policy must still agree with it.
+    if let Some(started) = running.iter().find(|started| started.name == model.name)
+        && started.source.is_some()
+    {
+        let had_no_hash_rules = started.engine.is_none() && started.block_size.is_none();
+        let has_same_rules =
+            started.engine == model.engine && started.block_size == model.block_size;
         anyhow::ensure!(
-            is_same && old.source == model.source,
+            (had_no_hash_rules || has_same_rules) && started.source == model.source,
             "it has changed since the start"
         );
         return Ok(());
     }
+
     let source = super::source(model.source.as_deref().unwrap_or_default(), model)?;
     for name in model.aliases.iter().chain([&model.name]) {
         library.assign(name, source.location.clone());
@@ -149,7 +160,8 @@ fn complete(
     source: &str,
     routing: &TrackingRouting,
 ) -> Result<(), Conflict> {
-    if let (Some(configured), Some(policy)) = (model.block_size, routing.block_size)
+    if let Some(configured) = model.block_size
+        && let Some(policy) = routing.block_size
         && configured != policy
     {
         return Err(Conflict {
@@ -162,33 +174,37 @@ fn complete(
     }
     model.block_size = model.block_size.or(routing.block_size);
     model.source.get_or_insert_with(|| source.to_owned());
+
     // The engines' hashes cannot be computed without a seed. SGLang has no seed.
-    let seed = routing.hash_seed.as_ref().map(ToString::to_string);
-    let Some(seed) = seed.filter(|_| matches!(model.server, Engine::Vllm(_))) else {
+    if let Some(seed) = routing.hash_seed
+        && matches!(model.server, Engine::Vllm(_))
+    {
+        complete_hash_rules(model, seed.to_string())?;
+    }
+    Ok(())
+}
+
+fn complete_hash_rules(model: &mut ModelSection, seed: String) -> Result<(), Conflict> {
+    let Some(engine) = &mut model.engine else {
+        model.profile = Profile::Engine;
+        model.engine = Some(EngineSection {
+            algorithm: ALGORITHM,
+            hash_seed: Some(seed),
+            version: None,
+            lookahead_tokens: 0,
+        });
         return Ok(());
     };
-    match &mut model.engine {
-        None => {
-            model.profile = Profile::Engine;
-            model.engine = Some(EngineSection {
-                algorithm: ALGORITHM,
-                hash_seed: Some(seed),
-                version: None,
-                lookahead_tokens: 0,
-            });
-        }
-        Some(engine) => {
-            let configured = engine.hash_seed.get_or_insert_with(|| seed.clone());
-            if *configured != seed {
-                return Err(Conflict {
-                    model: model.name.clone(),
-                    key: "engine.hash_seed",
-                    configured: configured.clone(),
-                    policy_key: "hashSeed",
-                    policy: seed,
-                });
-            }
-        }
+
+    let configured = engine.hash_seed.get_or_insert_with(|| seed.clone());
+    if *configured != seed {
+        return Err(Conflict {
+            model: model.name.clone(),
+            key: "engine.hash_seed",
+            configured: configured.clone(),
+            policy_key: "hashSeed",
+            policy: seed,
+        });
     }
     Ok(())
 }

@@ -13,9 +13,9 @@ use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
 use crate::config::{Config, NODE_DATA};
 
 pub(crate) fn remote(source: &StoreSource) -> Result<RemoteSettings> {
-    let mut options = RemoteSettings::new(source.addresses.clone());
-    options.tls = client_tls(&source.tls)?;
-    Ok(options)
+    let mut settings = RemoteSettings::new(source.addresses.clone());
+    settings.tls = client_tls(&source.tls)?;
+    Ok(settings)
 }
 
 /// The default history settings, with what the process asks of its store.
@@ -32,24 +32,28 @@ pub(crate) fn history(source: &StoreSource) -> HistorySettings {
 
 pub(crate) fn raft(config: &Config) -> Result<RaftSettings> {
     let section = &config.store;
-    // Checked with the rest of the configuration.
+
+    // These two have been checked with the rest of the configuration.
     let node_id = section.node_id.context("store.node_id")?;
     let advertise = section.advertised().context("store.advertise")?;
     let data = section.data.clone().unwrap_or_else(|| NODE_DATA.into());
-    let mut options = RaftSettings::new(node_id, advertise, data);
-    options.peers = section.numbered_peers().collect();
-    options.history = history(&section.source());
-    options.history.ring_bytes = section.history.as_usize();
-    options.tls = client_tls(&section.tls)?;
-    options.tuning = section.raft.clone();
-    Ok(options)
+
+    let mut settings = RaftSettings::new(node_id, advertise, data);
+    settings.peers = section.members().collect();
+    settings.history = history(&section.source());
+    settings.history.ring_bytes = section.history.as_usize();
+    settings.tls = client_tls(&section.tls)?;
+    settings.tuning = section.raft.clone();
+    Ok(settings)
 }
 
 pub(crate) fn redis(source: &StoreSource) -> Result<RedisSettings> {
     let section = &source.redis;
     let targets = section.targets();
     let first = targets.first().context("store.redis.urls")?;
-    let (tls, database) = (first.tls, first.database);
+    let has_tls = first.tls;
+    let database = first.database;
+
     let addresses: Vec<String> = targets.into_iter().map(|target| target.address).collect();
     let topology = match section.mode {
         RedisMode::Standalone => Topology::Standalone {
@@ -61,6 +65,7 @@ pub(crate) fn redis(source: &StoreSource) -> Result<RedisSettings> {
         },
         RedisMode::Cluster => Topology::Cluster { addresses },
     };
+
     let login = |username: &Option<String>, password_file: &Option<PathBuf>| Login {
         username: username.clone(),
         password_file: password_file.clone(),
@@ -70,7 +75,7 @@ pub(crate) fn redis(source: &StoreSource) -> Result<RedisSettings> {
         login: login(&section.username, &section.password_file),
         sentinel_login: login(&section.sentinel_username, &section.sentinel_password_file),
         database,
-        tls: tls.then(|| TlsSettings {
+        tls: has_tls.then(|| TlsSettings {
             ca: section.ca.clone(),
             identity: section.certificate.clone().zip(section.key.clone()),
         }),
@@ -86,12 +91,14 @@ pub(crate) fn client_tls(section: &StoreTls) -> Result<Option<TlsClient>> {
     let mut mistakes = Mistakes::new();
     mistakes.below("store.tls", |mistakes| section.validate(mistakes));
     mistakes.into_result()?;
-    Ok(section.ca.is_some().then(|| {
-        TlsClient::new(ClientTls {
-            authority: section.ca.clone(),
-            identity: section.certificate.clone().zip(section.key.clone()),
-        })
-    }))
+
+    if section.ca.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(TlsClient::new(ClientTls {
+        authority: section.ca.clone(),
+        identity: section.certificate.clone().zip(section.key.clone()),
+    })))
 }
 
 /// TLS for a node's port. Clients need a certificate from the same authority.

@@ -1,0 +1,113 @@
+//! The answer of `GET /v1/ingest`, which `kvatlas doctor` and the operators' page read.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Finding, Monitor, PoolEngine, PublisherView};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct IngestReport {
+    /// What is wrong, one entry per subject and kind.
+    pub findings: Vec<ReportedFinding>,
+    /// Every publisher that the ingestor has seen.
+    pub publishers: Vec<ReportedPublisher>,
+    /// The remote address of each connection that has published nothing yet.
+    #[serde(default, rename = "silent_peers")]
+    pub silent_hosts: Vec<IpAddr>,
+    /// The engines of the pool that the ingestor follows.
+    #[serde(default)]
+    pub engines: Vec<ReportedEngine>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReportedFinding {
+    /// The same label as in the metrics.
+    pub kind: String,
+    /// The publisher, or the remote address of a connection.
+    pub subject: String,
+    /// What was seen first.
+    pub seen: String,
+    pub expected: String,
+    pub advice: String,
+    pub count: u64,
+}
+
+/// One publisher as its ingestor sees it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReportedPublisher {
+    /// `cluster/address#rank`.
+    pub publisher: String,
+    /// Connections that deliver the publisher's messages.
+    pub connections: usize,
+    /// Whether the publisher's history is being fetched.
+    pub replaying: bool,
+    /// Whether the publisher's history can be fetched at all.
+    pub replayable: bool,
+    /// Restarts noticed.
+    pub restarts: u64,
+    /// Messages received but not yet in the store.
+    pub lag: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReportedEngine {
+    pub address: SocketAddr,
+    /// Whether engines of this kind can publish events.
+    pub can_publish: bool,
+    /// Another ingestor hears the engine.
+    #[serde(default, rename = "is_left_to_peer")]
+    pub is_left_to_other: bool,
+}
+
+impl IngestReport {
+    /// The report of a running ingestor.
+    pub async fn of(monitor: &Monitor) -> Self {
+        let findings = monitor.findings().list();
+        let publishers = monitor.publishers().await;
+        let pool = monitor.pool();
+
+        Self {
+            findings: findings.into_iter().map(ReportedFinding::of).collect(),
+            publishers: publishers.iter().map(ReportedPublisher::of).collect(),
+            silent_hosts: monitor.silent_peers().await,
+            engines: pool.engines.iter().map(ReportedEngine::of).collect(),
+        }
+    }
+}
+
+impl ReportedFinding {
+    fn of(finding: Finding) -> Self {
+        Self {
+            kind: finding.kind.as_str().to_owned(),
+            subject: finding.subject,
+            seen: finding.seen,
+            expected: finding.expected,
+            advice: finding.advice,
+            count: finding.count,
+        }
+    }
+}
+
+impl ReportedPublisher {
+    fn of(view: &PublisherView) -> Self {
+        Self {
+            publisher: view.publisher.to_string(),
+            connections: view.connections,
+            replaying: view.replaying,
+            replayable: view.replayable,
+            restarts: view.restarts,
+            lag: view.lag(),
+        }
+    }
+}
+
+impl ReportedEngine {
+    fn of(engine: &PoolEngine) -> Self {
+        Self {
+            address: engine.address,
+            can_publish: engine.can_publish,
+            is_left_to_other: engine.is_left_to_peer,
+        }
+    }
+}

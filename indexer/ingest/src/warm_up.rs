@@ -1,0 +1,48 @@
+//! Lets a gateway wait until the engines' replays have filled its index.
+//!
+//! An in-memory index is empty after a restart, so conversations would move to other engines.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::{Monitor, PublisherView};
+
+/// How long the engines may take to name their sockets.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the replays may take after that.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Waits a few seconds at most. `pooled` is the number of engines in the pool, and `configured` the
+/// number of engines in `ingest.connect` that have a replay socket.
+pub async fn wait_for_replays(monitor: &Monitor, pooled: usize, configured: usize) {
+    let all_described = async {
+        while monitor.pool().engines.len() < pooled {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    // An engine that does not answer must not hold up the others.
+    timeout(DESCRIPTION_TIMEOUT, all_described).await.ok();
+
+    let all_replayed = async {
+        while !has_all_replays(monitor, configured).await {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    if timeout(REPLAY_TIMEOUT, all_replayed).await.is_err() {
+        tracing::info!("not all engines have replayed their events yet; serving begins");
+    }
+}
+
+async fn has_all_replays(monitor: &Monitor, configured: usize) -> bool {
+    let expected = configured + monitor.pool().replayed.len();
+    let publishers = monitor.publishers().await;
+    let replayable = publishers.iter().filter(|view| view.replayable).count();
+    replayable >= expected && !publishers.iter().any(is_fetching)
+}
+
+/// A publisher that the store has at message 0 was found empty, so it has nothing to fetch.
+fn is_fetching(view: &PublisherView) -> bool {
+    view.replaying && view.cursor.is_none_or(|cursor| cursor.next > 0)
+}

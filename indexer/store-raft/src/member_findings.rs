@@ -1,0 +1,256 @@
+//! Findings about the members of a store. The nodes check each other. Scorers check the store that
+//! they follow, because `kvatlas doctor` asks scorers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use tokio::time::sleep;
+
+use crate::{ClusterStatus, MemberStatus, RaftStore, Role};
+
+/// Periodically checks all members from one of them. Never returns.
+pub async fn check_members(node: Arc<RaftStore>) {
+    let mut findings = MemberFindings::default();
+    loop {
+        sleep(MemberFindings::CHECK_INTERVAL).await;
+        findings.update(&node.cluster_status().await);
+    }
+}
+
+/// This process's findings about the members of one store. They end when this is dropped.
+#[derive(Default)]
+pub struct MemberFindings {
+    diagnoses: Diagnoses,
+    previous_subjects: BTreeSet<String>,
+}
+
+impl MemberFindings {
+    /// The usual time between two updates.
+    pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+    /// Reports only what two updates in a row have found, because a restarting node misses one.
+    pub fn update(&mut self, status: &ClusterStatus) {
+        let mut found = diagnose(status);
+        let subjects = found
+            .iter()
+            .map(|finding| finding.subject.clone())
+            .collect();
+
+        found.retain(|finding| self.previous_subjects.contains(&finding.subject));
+        self.diagnoses.set(found);
+        self.previous_subjects = subjects;
+    }
+}
+
+/// A member's state in a word or two, for the operators' page.
+#[must_use]
+pub fn member_state(status: &ClusterStatus, member: &MemberStatus) -> String {
+    match &member.node {
+        None if !member.voter => "silent learner".to_owned(),
+        None => "silent".to_owned(),
+        Some(_) if absence(status, member).is_some() => "foreign".to_owned(),
+        Some(_) if status.leader_id.is_none() => "without leader".to_owned(),
+        Some(node) => node.role_name(),
+    }
+}
+
+fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
+    let mut answering = status
+        .nodes
+        .iter()
+        .filter_map(|member| member.node.as_ref());
+    if answering.any(|node| node.role == Role::Removed) {
+        // The node that gave the status was removed, so it does not know the current members.
+        return Vec::new();
+    }
+
+    let absent: Vec<_> = status
+        .nodes
+        .iter()
+        .filter_map(|member| Some((member, absence(status, member)?)))
+        .collect();
+    let has_lost_majority = status.leader_id.is_none() && !status.nodes.is_empty();
+
+    let mut found = Vec::new();
+    if has_lost_majority {
+        found.push(lost_majority(status, &absent));
+    }
+    for (member, reason) in absent {
+        let advice = if has_lost_majority {
+            "start it again".to_owned()
+        } else {
+            let id = member.node_id;
+            format!("start it again; if it is lost for good: kvatlas store remove {id}")
+        };
+        found.push(Diagnosis {
+            level: Level::Warning,
+            subject: subject(member),
+            seen: reason,
+            expected: "all nodes of the store: with fewer, it may stop at the next loss".to_owned(),
+            advice,
+        });
+    }
+    found
+}
+
+/// Why a member does not take part in the cluster, if it does not.
+fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
+    let Some(node) = &member.node else {
+        let reason = member.unreachable.as_deref().unwrap_or_default();
+        return Some(format!("it does not answer: {reason}"));
+    };
+
+    if status.is_foreign(member) {
+        Some("a node of another store is there".to_owned())
+    } else if status.cluster.is_some() && node.cluster.is_none() {
+        Some("a node with an empty directory is there".to_owned())
+    } else if node.node_id != member.node_id {
+        Some(format!("node {} is there", node.node_id))
+    } else {
+        None
+    }
+}
+
+fn lost_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> Diagnosis {
+    let addresses: Vec<_> = status
+        .nodes
+        .iter()
+        .map(|member| member.address.as_str())
+        .collect();
+
+    let mut seen = "no majority of its nodes follows a leader, so nothing is appended".to_owned();
+    for (member, reason) in absent {
+        seen += &format!("; {}: {reason}", subject(member));
+    }
+
+    let mut advice = "start the nodes that are away".to_owned();
+    let with_longest_log = status
+        .nodes
+        .iter()
+        .filter_map(|member| member.node.as_ref())
+        .max_by_key(|node| node.last_log);
+    if let Some(node) = with_longest_log {
+        advice += &format!(
+            ". Only if they are lost for good, stop node {id} and go on from its folder: kvatlas \
+             store recover --from FOLDER --data NEW_FOLDER --node-id {id} --advertise {}",
+            node.address,
+            id = node.node_id
+        );
+    }
+
+    Diagnosis {
+        level: Level::Error,
+        subject: format!("store {}", addresses.join(", ")),
+        seen,
+        expected: "more than half of the nodes".to_owned(),
+        advice,
+    }
+}
+
+fn subject(member: &MemberStatus) -> String {
+    format!("store node {} at {}", member.node_id, member.address)
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreStatus};
+
+    use super::*;
+    use crate::remote_status::is_current;
+
+    /// Nodes 1 to 3. Those with a reason do not answer.
+    fn status(leader_id: Option<u64>, reasons: [&str; 3]) -> ClusterStatus {
+        let nodes = (1..).zip(reasons).map(|(node_id, reason)| StoreNodeStatus {
+            member: Some(StoreMember {
+                node_id,
+                address: format!("store-{node_id}:7400"),
+            }),
+            node: reason.is_empty().then(|| StoreNode {
+                node_id,
+                address: format!("store-{node_id}:7400"),
+                cluster: Some(7),
+                last_log: Some(node_id),
+                ..Default::default()
+            }),
+            unreachable: reason.to_owned(),
+            voter: true,
+            ..Default::default()
+        });
+        let status = StoreStatus {
+            cluster: Some(7),
+            leader_id,
+            nodes: nodes.collect(),
+            ..Default::default()
+        };
+        status.into()
+    }
+
+    #[test]
+    fn a_node_that_stays_away_is_named_until_it_is_back() {
+        let (whole, one_away) = (["", "", ""], ["", "", "refused"]);
+        let mut found = MemberFindings::default();
+        for (reasons, is_found) in [
+            (whole, false),
+            (one_away, false),
+            (one_away, true),
+            (whole, false),
+        ] {
+            found.update(&status(Some(1), reasons));
+            let mut current = common_server::diagnosis::current().into_iter();
+            let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
+            assert_eq!(is_listed, is_found);
+        }
+    }
+
+    #[test]
+    fn a_status_is_current_only_if_its_leader_answers_as_one() {
+        assert!(!is_current(&status(Some(1), ["refused", "", ""])));
+        let mut status = status(Some(1), ["", "", ""]);
+        for role in [Role::Removed, Role::Leader] {
+            status.nodes[0].node.as_mut().unwrap().role = role;
+            assert_eq!(is_current(&status), role == Role::Leader);
+        }
+    }
+
+    #[test]
+    fn a_lost_majority_has_the_reasons_and_the_command_that_goes_on() {
+        let found = diagnose(&status(None, ["refused", "", "timed out"]));
+        assert_eq!(found.len(), 3, "{found:?}");
+        for reason in ["answer: refused", "answer: timed out"] {
+            assert!(found[0].seen.contains(reason), "{}", found[0].seen);
+        }
+        let lost = status(None, ["refused", "", "timed out"]);
+        let states = lost.nodes.iter().map(|member| member_state(&lost, member));
+        assert!(states.eq(["silent", "without leader", "silent"]));
+        let command = "--node-id 2 --advertise store-2:7400";
+        assert!(found[0].advice.contains(command), "{}", found[0].advice);
+    }
+
+    #[test]
+    fn another_node_in_the_place_of_a_member_is_told_apart() {
+        let mut other = status(Some(1), ["", "", ""]);
+        for (member, cluster) in other.nodes.iter_mut().zip([7, 8]) {
+            let node = member.node.as_mut().unwrap();
+            (node.node_id, node.cluster) = (9, Some(format!("{cluster:016x}")));
+        }
+        let found = diagnose(&other);
+        let seen: Vec<_> = found.iter().map(|found| &*found.seen).collect();
+        assert_eq!(
+            seen,
+            ["node 9 is there", "a node of another store is there"]
+        );
+    }
+
+    #[test]
+    fn a_store_that_is_not_made_yet_is_no_finding() {
+        let status = ClusterStatus {
+            cluster: None,
+            leader_id: None,
+            nodes: Vec::new(),
+            joint: None,
+        };
+        assert_eq!(diagnose(&status), []);
+    }
+}

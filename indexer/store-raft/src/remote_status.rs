@@ -1,0 +1,102 @@
+//! What a process outside the store learns about the store's members.
+
+use std::time::Duration;
+
+use common_server::tls::TlsClient;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use indexer_store::grpc::{RemoteSettings, RemoteStore};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::{AdminClient, ClusterStatus, Role};
+
+const LEARN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The other nodes are asked if the first has given no current status by then.
+const HEDGE_AFTER: Duration = Duration::from_millis(250);
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Replaces [`ANSWER_TIMEOUT`] once a node has answered. A node waits 2 s for another that hangs.
+const BETTER_ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Asks several nodes of one store for the store's status.
+pub struct StatusClient(Vec<AdminClient>);
+
+impl StatusClient {
+    #[must_use]
+    pub fn new(addresses: &[String], tls: Option<&TlsClient>) -> Self {
+        let client = |address: &String| AdminClient::new(address, tls.cloned());
+        Self(addresses.iter().map(client).collect())
+    }
+
+    /// The status from a node that reaches the leader, or else from any node. A single node may be
+    /// partitioned from the others.
+    pub async fn best_status(&self) -> Option<ClusterStatus> {
+        let requests = self.0.iter().enumerate().map(|(index, client)| async move {
+            if index > 0 {
+                sleep(HEDGE_AFTER).await;
+            }
+            client.status().await
+        });
+        let mut answers: FuturesUnordered<_> = requests.collect();
+
+        let started_at = Instant::now();
+        let mut deadline = started_at + ANSWER_TIMEOUT;
+        let mut outdated = None;
+        while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
+            let Ok(status) = answer else {
+                continue;
+            };
+            if is_current(&status) {
+                return Some(status);
+            }
+            outdated = Some(status);
+            deadline = started_at + BETTER_ANSWER_TIMEOUT;
+        }
+        outdated
+    }
+}
+
+/// Periodically gives a client the store's members, so that the client outlives the nodes that it
+/// was configured with. Never returns.
+pub async fn learn_members(store: RemoteStore, settings: RemoteSettings) {
+    let tls = settings.tls.as_ref();
+    let mut cluster = None;
+    let mut members = Vec::new();
+
+    loop {
+        let mut status = current_status(&settings.addresses, tls).await;
+        if status.is_none() {
+            // Another store may have taken over a learnt address.
+            let from_members = current_status(&members, tls).await;
+            status = from_members.filter(|status| status.cluster == cluster);
+        }
+
+        if let Some(status) = status {
+            members = status
+                .nodes
+                .iter()
+                .filter(|member| !status.is_foreign(member))
+                .map(|member| member.address.clone())
+                .collect();
+            store.learn_members(members.clone());
+            cluster = status.cluster;
+        }
+        sleep(LEARN_INTERVAL).await;
+    }
+}
+
+async fn current_status(addresses: &[String], tls: Option<&TlsClient>) -> Option<ClusterStatus> {
+    let status = StatusClient::new(addresses, tls).best_status().await;
+    status.filter(is_current)
+}
+
+/// Whether the leader that the status names answers as one. A removed node names its last leader.
+pub(crate) fn is_current(status: &ClusterStatus) -> bool {
+    status
+        .nodes
+        .iter()
+        .filter_map(|member| member.node.as_ref())
+        .any(|node| Some(node.node_id) == status.leader_id && node.role == Role::Leader)
+}

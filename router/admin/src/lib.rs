@@ -1,0 +1,13 @@
+//! What operators see and change of a picker: the routes below `/v1/pool`, and the metrics that are
+//! read from the pool at each scrape. No request of a client passes through this crate.
+
+mod administer;
+mod listing;
+mod metrics;
+mod operators;
+mod pool;
+
+pub use administer::Administration;
+pub use listing::{EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing};
+pub use metrics::register_metrics;
+pub use pool::PoolAdmin;

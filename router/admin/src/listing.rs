@@ -1,0 +1,100 @@
+//! The answer of `GET /v1/pool`.
+//!
+//! Commands also read the answers of older processes, so fields that release 3e1403b lacks have
+//! defaults.
+
+use std::net::SocketAddr;
+
+use common_engine::EngineKind;
+use common_server::diagnosis::Level;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PoolListing {
+    pub endpoints: Vec<EndpointListing>,
+    /// The problems of the pool's source and of host name lookups.
+    pub troubles: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EndpointListing {
+    pub name: String,
+    pub address: SocketAddr,
+    pub url: String,
+    /// `pool` (manifests, Kubernetes), `operator`, `engine` or `caller`.
+    pub listed_by: String,
+    /// The label `llm-d.ai/role`, which `--prefill` and `--decode` set too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<String>,
+    /// A drained endpoint gets no new requests.
+    pub drained: bool,
+    /// In-flight requests from this process.
+    pub requests: u32,
+    /// Conversations that this process sent there last, and that are likely to go on.
+    #[serde(default)]
+    pub conversations: u32,
+    /// The tokens that would be computed again without this engine. Each context is weighted by the
+    /// chance that its conversation goes on.
+    #[serde(default)]
+    pub live_tokens: u64,
+    /// The engine is drained, but other engines may still be told to fetch from it.
+    #[serde(default, rename = "source")]
+    pub is_p2p_source: bool,
+    /// `None` if the engine's metrics are missing or stale.
+    pub load: Option<ListedLoad>,
+    /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.
+    #[serde(default)]
+    pub state: String,
+    /// Why the engine is not up.
+    pub cause: Option<ListedCause>,
+    #[serde(default)]
+    pub kind: EngineKind,
+    pub version: Option<String>,
+    /// The data-parallel ranks that the engine's metrics name.
+    #[serde(default)]
+    pub ranks: Vec<u32>,
+    #[serde(default)]
+    pub models: Vec<String>,
+    /// Set for another cluster. `load` is then that of the cluster's mean engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<ListedPeer>,
+}
+
+impl EndpointListing {
+    /// Whether stopping the engine would break a request or a KV transfer.
+    #[must_use]
+    pub fn is_needed(&self) -> bool {
+        self.requests > 0 || self.is_p2p_source
+    }
+
+    /// False if the engine only computes prompts or media for other engines.
+    #[must_use]
+    pub fn decodes(&self) -> bool {
+        let role = self.role.as_deref();
+        !matches!(role, Some("prefill" | "encode" | "encode-prefill"))
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedPeer {
+    pub region: Option<String>,
+    pub round_trip_ms: Option<f64>,
+    /// The peer's data-parallel ranks that take requests.
+    pub ranks: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedCause {
+    pub level: Level,
+    pub seen: String,
+    pub advice: String,
+}
+
+/// An engine's latest metrics sample.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedLoad {
+    pub waiting: u32,
+    pub running: u32,
+    /// Share of the KV cache that running requests use, 0 to 1.
+    pub kv_usage: f64,
+}

@@ -1,0 +1,44 @@
+//! The metrics that are read from the pool at each scrape. What happens to requests is counted in
+//! `router/decision`.
+
+mod inference_pool;
+mod peers;
+mod picker;
+
+use std::sync::Arc;
+
+use common_server::metrics::Registry;
+use router_cost::Load;
+use router_decision::Scorers;
+use router_discovery::SourceStatus;
+use router_monitor::Engines;
+use tokio::sync::watch;
+
+use self::inference_pool::InferencePoolCollector;
+use self::peers::PeerCollector;
+use self::picker::PickerCollector;
+
+/// Adds the metrics of a picker's engines, peers, scorers and source of endpoints.
+pub fn register_metrics(
+    registry: &mut Registry,
+    engines: &Arc<Engines>,
+    scorers: Arc<Scorers>,
+    source_status: watch::Receiver<Arc<SourceStatus>>,
+) {
+    registry.register_collector(Box::new(PickerCollector {
+        engines: Arc::clone(engines),
+        scorers,
+        source_status,
+    }));
+    registry.register_collector(Box::new(InferencePoolCollector(Arc::clone(engines))));
+    registry.register_collector(Box::new(PeerCollector(Arc::clone(engines))));
+}
+
+/// Without a known load there is no mean, because 0 would let an autoscaler stop engines.
+fn mean(loads: &[Load], value: fn(&Load) -> f64) -> Option<f64> {
+    if loads.is_empty() {
+        return None;
+    }
+    let sum: f64 = loads.iter().map(value).sum();
+    Some(sum / loads.len() as f64)
+}

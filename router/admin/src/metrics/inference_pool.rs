@@ -1,0 +1,118 @@
+//! The pool's metrics under the names of the Gateway API Inference Extension, which gateways and
+//! autoscalers read.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+use router_cost::Load;
+use router_monitor::{Engines, Roster};
+
+use super::mean;
+
+const HELP: &str =
+    "As in the Gateway API Inference Extension, for the engines that answer requests";
+
+type PoolGauge = fn(&PoolLoads) -> Option<f64>;
+
+const POOL_GAUGES: [(&str, PoolGauge); 4] = [
+    ("inference_pool_ready_pods", |pool| {
+        Some(pool.queue_by_pod.len() as f64)
+    }),
+    ("inference_pool_average_queue_size", |pool| {
+        mean(&pool.loads, |load| load.waiting.into())
+    }),
+    ("inference_pool_average_running_requests", |pool| {
+        mean(&pool.loads, |load| load.running.into())
+    }),
+    ("inference_pool_average_kv_cache_utilization", |pool| {
+        mean(&pool.loads, |load| load.kv_usage)
+    }),
+];
+
+pub(super) struct InferencePoolCollector(pub(super) Arc<Engines>);
+
+impl fmt::Debug for InferencePoolCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InferencePoolCollector")
+            .finish_non_exhaustive()
+    }
+}
+
+impl Collector for InferencePoolCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let roster = self.0.current();
+        let pools = if roster.pools.is_empty() {
+            vec![PoolLoads::of(&roster)]
+        } else {
+            roster
+                .pools
+                .iter()
+                .map(|pool| PoolLoads::of(pool))
+                .collect()
+        };
+
+        for (name, gauge) in POOL_GAUGES {
+            let mut family = encoder.encode_descriptor(name, HELP, None, MetricType::Gauge)?;
+            for pool in &pools {
+                if let Some(value) = gauge(pool) {
+                    let labels = [("name", pool.name.as_str())];
+                    family.encode_family(&labels)?.encode_gauge(&value)?;
+                }
+            }
+        }
+
+        let name = "inference_pool_per_pod_queue_size";
+        let mut family = encoder.encode_descriptor(name, HELP, None, MetricType::Gauge)?;
+        for pool in &pools {
+            for (pod, queue) in &pool.queue_by_pod {
+                if let Some(queue) = queue {
+                    let labels = [("name", pool.name.as_str()), ("model_server_pod", pod)];
+                    family.encode_family(&labels)?.encode_gauge(queue)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+struct PoolLoads {
+    name: String,
+    /// The waiting requests of each pod; `None` where no load is known.
+    queue_by_pod: BTreeMap<String, Option<f64>>,
+    loads: Vec<Load>,
+}
+
+impl PoolLoads {
+    fn of(roster: &Roster) -> Self {
+        let mut queue_by_pod: BTreeMap<String, Option<f64>> = BTreeMap::new();
+        let mut loads = Vec::new();
+
+        for engine in &roster.engines {
+            let pod = match engine.endpoint.name.split_once('/') {
+                Some((_namespace, pod)) => label_value(pod),
+                None => engine.id.address.to_string(),
+            };
+            let queue = queue_by_pod.entry(pod).or_default();
+            if let Some(sample) = engine.load() {
+                *queue.get_or_insert(0.0) += f64::from(sample.load.waiting);
+                loads.push(sample.load);
+            }
+        }
+
+        let name_without_namespace = roster.view.pool.rsplit('/').next().unwrap_or_default();
+        Self {
+            name: label_value(name_without_namespace),
+            queue_by_pod,
+            loads,
+        }
+    }
+}
+
+/// Names may come from files, and the encoder escapes nothing.
+fn label_value(name: &str) -> String {
+    name.replace(['"', '\\', '\n'], "_")
+}

@@ -1,0 +1,175 @@
+//! `GET /v1/pool`, and `POST /v1/pool/{add,drain,remove}` with `{"endpoint": "..."}`.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Json;
+use axum::routing::{get, post};
+use common_server::audit::Caller;
+use ipnet::IpNet;
+use router_decision::Decider;
+use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
+use router_monitor::{Engine, Engines, Roster};
+use serde::Deserialize;
+
+use crate::administer::administer;
+use crate::listing::{EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing};
+use crate::operators::{HttpError, authorize};
+
+/// Lists and changes a picker's pool for operators.
+pub struct PoolAdmin {
+    pub control: PoolControl,
+    pub decider: Arc<Decider>,
+    pub engines: Arc<Engines>,
+    /// The networks from which the pool may be changed.
+    pub operators: Vec<IpNet>,
+}
+
+impl PoolAdmin {
+    /// All routes below `/v1/pool`.
+    pub fn routes(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route("/v1/pool", get(list))
+            .route("/v1/pool/administer", post(administer))
+            .route("/v1/pool/{change}", post(change))
+            .with_state(Arc::clone(self))
+    }
+
+    /// What `GET /v1/pool` answers.
+    #[must_use]
+    pub fn listing(&self) -> PoolListing {
+        let mut troubles = self.control.troubles();
+        troubles.extend(self.decider.shared_p2p_port());
+
+        PoolListing {
+            endpoints: self.describe_all(&self.control.list()),
+            troubles,
+        }
+    }
+
+    fn describe_all(&self, endpoints: &[ListedEndpoint]) -> Vec<EndpointListing> {
+        let roster = self.engines.current();
+        endpoints
+            .iter()
+            .map(|listed| self.describe(listed, &roster))
+            .collect()
+    }
+
+    fn describe(&self, listed: &ListedEndpoint, roster: &Roster) -> EndpointListing {
+        let endpoint = &listed.endpoint;
+
+        // A removed engine is gone from the roster, but may still have in-flight requests.
+        let monitored = roster.of(endpoint);
+        let engine = monitored.map_or_else(|| Engine::at(endpoint.address), Arc::clone);
+        let state = monitored.map_or("removed", |engine| engine.state().as_str());
+        let cause = monitored.and_then(|engine| listed_cause(engine));
+
+        let (kind, version, ranks) = match engine.description() {
+            Some(description) => (description.kind, description.version, description.ranks),
+            None => Default::default(),
+        };
+        let models = match engine.models() {
+            Some(models) => models.iter().map(|model| model.id.clone()).collect(),
+            None => Vec::new(),
+        };
+        let requests_at = self.decider.in_flight();
+        let engine_use = self.decider.use_of(&engine);
+
+        EndpointListing {
+            name: endpoint.name.clone(),
+            address: endpoint.address,
+            url: endpoint.url.to_string(),
+            listed_by: listed.listed_by.as_str().to_owned(),
+            role: endpoint.role().map(str::to_owned),
+            drained: listed.drained,
+            requests: requests_at(&engine),
+            conversations: engine_use.conversations,
+            live_tokens: engine_use.live_tokens,
+            is_p2p_source: engine_use.is_source,
+            load: listed_load(&engine),
+            state: state.to_owned(),
+            cause,
+            kind,
+            version,
+            ranks,
+            models,
+            peer: listed_peer(&engine),
+        }
+    }
+}
+
+fn listed_load(engine: &Engine) -> Option<ListedLoad> {
+    let sample = engine.load()?;
+    Some(ListedLoad {
+        waiting: sample.load.waiting,
+        running: sample.load.running,
+        kv_usage: sample.load.kv_usage,
+    })
+}
+
+fn listed_cause(engine: &Engine) -> Option<ListedCause> {
+    let explanation = engine.cause()?.explain();
+    Some(ListedCause {
+        level: explanation.level,
+        seen: explanation.seen.to_owned(),
+        advice: explanation.advice.to_owned(),
+    })
+}
+
+fn listed_peer(engine: &Engine) -> Option<ListedPeer> {
+    let peer = engine.peer()?;
+    Some(ListedPeer {
+        region: peer.region(),
+        round_trip_ms: peer.round_trip().map(|time| time.as_secs_f64() * 1e3),
+        ranks: engine.mean_load("").map_or(0, |mean| mean.ranks),
+    })
+}
+
+async fn list(State(admin): State<Arc<PoolAdmin>>) -> Json<PoolListing> {
+    Json(admin.listing())
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PoolEdit {
+    endpoint: String,
+}
+
+/// Answers with the changed endpoints and their in-flight requests.
+async fn change(
+    State(admin): State<Arc<PoolAdmin>>,
+    Path(change): Path<String>,
+    caller: Caller,
+    Json(PoolEdit { endpoint }): Json<PoolEdit>,
+) -> Result<Json<PoolListing>, HttpError> {
+    authorize(&caller, &admin.operators)?;
+
+    let changed = match change.as_str() {
+        "add" => admin.control.add(&endpoint).await,
+        "drain" => admin.control.drain(&endpoint),
+        "remove" => admin.control.remove(&endpoint),
+        _ => {
+            let known = "there are /v1/pool/add, /v1/pool/drain and /v1/pool/remove\n";
+            return Err((StatusCode::NOT_FOUND, known.to_owned()));
+        }
+    };
+    caller.audit(&format!("pool: {change} {endpoint}"), changed.is_ok());
+
+    let changed = changed.map_err(|error| (http_status(&error), format!("{error}\n")))?;
+    Ok(Json(PoolListing {
+        endpoints: admin.describe_all(&changed),
+        troubles: Vec::new(),
+    }))
+}
+
+fn http_status(error: &PoolControlError) -> StatusCode {
+    match error {
+        PoolControlError::Unknown { .. } => StatusCode::NOT_FOUND,
+        PoolControlError::Endpoint(_) | PoolControlError::NoAddress { .. } => {
+            StatusCode::BAD_REQUEST
+        }
+        PoolControlError::ListedElsewhere { .. } | PoolControlError::Full => StatusCode::CONFLICT,
+    }
+}

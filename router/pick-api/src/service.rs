@@ -1,0 +1,133 @@
+//! `kvatlas.v1.Picker` over gRPC, and the rights of its callers in any protocol.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_server::access::Right;
+use common_server::audit::Caller;
+use common_server::guard::RequestTimeout;
+use ipnet::IpNet;
+use proto_api::v1::picker_server::{self, PickerServer};
+use proto_api::{Failure, FailureKind, limits, v1};
+use router_decision::PickerSettings;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::service::{LayerExt, Routes};
+use tonic::{Request, Response, Status};
+use tower::ServiceBuilder;
+use tower::limit::GlobalConcurrencyLimitLayer;
+
+use crate::{PickRights, Picks};
+
+/// The time for a gRPC message to arrive and for a batch to be placed. The wait in flow control is
+/// added to it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves [`Picks`] to remote callers.
+#[derive(Clone)]
+pub struct PickService {
+    picks: Arc<Picks>,
+    operators: Arc<[IpNet]>,
+    timeout: Duration,
+    /// Only half of the gRPC calls may be picks, so that reports never wait behind flow control.
+    grpc_picks: Arc<Semaphore>,
+}
+
+impl PickService {
+    /// The picks that a protocol reads or answers at a time, and likewise the reports. Further calls
+    /// wait unread.
+    pub const CALLS_MAX: usize = 1024;
+
+    #[must_use]
+    pub fn new(picks: Arc<Picks>, settings: &PickerSettings) -> Self {
+        Self {
+            picks,
+            operators: settings.operator_networks.as_slice().into(),
+            timeout: CALL_TIMEOUT.saturating_add(settings.flow_control.timeout),
+            grpc_picks: Arc::new(Semaphore::new(Self::CALLS_MAX)),
+        }
+    }
+
+    #[must_use]
+    pub fn picks(&self) -> &Picks {
+        &self.picks
+    }
+
+    /// The gRPC service, with its limits on time, size and concurrent calls.
+    #[must_use]
+    pub fn grpc_routes(&self) -> Routes {
+        let timeout = RequestTimeout {
+            limit: self.timeout,
+            refusal: |limit| {
+                let message = format!("the request was not there, and answered, within {limit:?}");
+                Status::deadline_exceeded(message).into_http()
+            },
+        };
+        let layers = ServiceBuilder::new()
+            .layer(timeout)
+            .layer(GlobalConcurrencyLimitLayer::new(2 * Self::CALLS_MAX));
+
+        let server =
+            PickerServer::new(self.clone()).max_decoding_message_size(limits::MESSAGE_BYTES);
+        Routes::new(layers.named_layer(server))
+    }
+
+    /// Without a list of clients everybody may write. Even then only operators add engines, because
+    /// an engine of the pool receives prompts and the engines' key.
+    #[must_use]
+    pub fn rights(&self, caller: &Caller) -> PickRights {
+        let writes = caller.right().is_none_or(|right| right >= Right::Write);
+        let is_listed_client = caller.right().is_some();
+        let adds = writes && (is_listed_client || caller.is_local() || self.is_operator(caller));
+        PickRights { writes, adds }
+    }
+
+    fn is_operator(&self, caller: &Caller) -> bool {
+        let Some(address) = caller.address() else {
+            return false;
+        };
+        let ip = address.ip().to_canonical();
+        self.operators.iter().any(|network| network.contains(&ip))
+    }
+
+    fn pick_permit(&self) -> Result<SemaphorePermit<'_>, Failure> {
+        self.grpc_picks.try_acquire().map_err(|_| {
+            let message = format!(
+                "{} picks wait for their answers: try again",
+                Self::CALLS_MAX
+            );
+            Failure::new(FailureKind::Busy, message)
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl picker_server::Picker for PickService {
+    async fn pick(
+        &self,
+        request: Request<v1::PickRequest>,
+    ) -> Result<Response<v1::PickResponse>, Status> {
+        let _permit = self.pick_permit()?;
+        let rights = self.rights(&Caller::of(request.extensions()));
+        let response = self.picks.pick(request.into_inner(), rights).await?;
+        Ok(response.into())
+    }
+
+    async fn pick_batch(
+        &self,
+        request: Request<v1::PickBatchRequest>,
+    ) -> Result<Response<v1::PickBatchResponse>, Status> {
+        let _permit = self.pick_permit()?;
+        let rights = self.rights(&Caller::of(request.extensions()));
+        let response = self.picks.pick_batch(request.into_inner(), rights).await?;
+        Ok(response.into())
+    }
+
+    async fn report(
+        &self,
+        request: Request<v1::PickReportRequest>,
+    ) -> Result<Response<v1::PickReportResponse>, Status> {
+        let rights = self.rights(&Caller::of(request.extensions()));
+        let response = self.picks.report(request.into_inner(), rights)?;
+        Ok(response.into())
+    }
+}

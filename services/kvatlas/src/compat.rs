@@ -1,0 +1,24 @@
+//! What commands need in order to read the answers of processes of older releases.
+
+use router_admin::EndpointListing;
+
+/// Whether this status of `GET /v1/process` means that the process has no such route. Release
+/// b1fa6af has none.
+pub(crate) fn lacks_process_report(status: u16) -> bool {
+    status == 404
+}
+
+/// The state of an endpoint in the pool of release 3e1403b, which has no engine monitor and so
+/// lists no state. `None` for later releases.
+pub(crate) fn endpoint_state(endpoint: &EndpointListing) -> Option<&'static str> {
+    if !endpoint.state.is_empty() {
+        return None;
+    }
+    Some(if endpoint.drained { "draining" } else { "open" })
+}
+
+/// The path from which release 3e1403b reads the load of every kind of engine. `None` for later
+/// releases.
+pub(crate) fn metrics_path(endpoint: &EndpointListing) -> Option<&'static str> {
+    endpoint.state.is_empty().then_some("/metrics")
+}

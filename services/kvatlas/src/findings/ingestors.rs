@@ -1,0 +1,149 @@
+//! Checks of the ingestors' reports.
+
+use std::collections::BTreeSet;
+
+use common_server::diagnosis::{Diagnosis, Level};
+use indexer_ingest::IngestReport;
+
+use super::publishers::PublisherContext;
+
+/// The kinds of an ingestor's findings that explain why a publisher is not trusted.
+const EXPLAINS_TRUST: [&str; 6] = [
+    "lost",
+    "unreadable",
+    "clock_went_back",
+    "no_replay",
+    "shared_name",
+    "shared_socket",
+];
+
+/// What all ingestors together know of publishers.
+pub(super) fn publisher_context(
+    reports: &[IngestReport],
+    is_index_full: bool,
+) -> PublisherContext<'_> {
+    let mut context = PublisherContext {
+        is_index_full,
+        ..PublisherContext::default()
+    };
+
+    for report in reports {
+        for finding in &report.findings {
+            if EXPLAINS_TRUST.contains(&finding.kind.as_str()) {
+                context.explained.insert(&finding.subject);
+            }
+        }
+
+        for reported in &report.publishers {
+            if reported.connections > 0 {
+                context.connected.insert(&reported.publisher);
+            } else {
+                context.disconnected.insert(&reported.publisher);
+            }
+        }
+
+        context.silent_hosts.extend(&report.silent_hosts);
+        for engine in &report.engines {
+            context.engines.insert(engine.address, engine.can_publish);
+            // An engine that another ingestor hears is connected too, and may be idle.
+            if engine.is_left_to_other {
+                context.silent_hosts.insert(engine.address.ip());
+            }
+        }
+    }
+
+    // A connection to one ingestor is enough.
+    context.disconnected = &context.disconnected - &context.connected;
+    context
+}
+
+/// The ingestors' findings, and the publishers that are connected to none of them.
+pub(super) fn diagnose(reports: &[IngestReport]) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+
+    // Several ingestors may subscribe to the same engine, and then have the same findings.
+    let mut listed = BTreeSet::new();
+    for finding in reports.iter().flat_map(|report| &report.findings) {
+        if listed.insert((&finding.kind, &finding.subject)) {
+            found.push(Diagnosis {
+                level: Level::Error,
+                subject: format!(
+                    "{} ({}, {} times)",
+                    finding.subject, finding.kind, finding.count
+                ),
+                seen: finding.seen.clone(),
+                expected: finding.expected.clone(),
+                advice: finding.advice.clone(),
+            });
+        }
+    }
+
+    let context = publisher_context(reports, false);
+    for &publisher in &context.disconnected {
+        if !context.may_be_idle(publisher) {
+            found.push(Diagnosis {
+                level: Level::Warning,
+                subject: publisher.to_owned(),
+                seen: "no connection delivers its messages any more".to_owned(),
+                expected: "a connection for as long as the engine runs".to_owned(),
+                advice: "if the engine is gone: kvatlas forget CLUSTER/ADDRESS, or wait for \
+                         ingest.forget_after"
+                    .to_owned(),
+            });
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use indexer_ingest::{ReportedFinding, ReportedPublisher};
+
+    use super::*;
+
+    fn report(publishers: &[(&str, usize)]) -> IngestReport {
+        let publishers = publishers
+            .iter()
+            .map(|(name, connections)| ReportedPublisher {
+                publisher: (*name).to_owned(),
+                connections: *connections,
+                replaying: false,
+                replayable: false,
+                restarts: 0,
+                lag: 0,
+            });
+        IngestReport {
+            publishers: publishers.collect(),
+            ..IngestReport::default()
+        }
+    }
+
+    #[test]
+    fn what_several_ingestors_found_is_listed_once() {
+        let lost = || ReportedFinding {
+            kind: "lost".to_owned(),
+            subject: "a".to_owned(),
+            seen: "3 messages missing".to_owned(),
+            expected: String::new(),
+            advice: String::new(),
+            count: 1,
+        };
+        let reports = [lost(), lost()].map(|finding| IngestReport {
+            findings: vec![finding],
+            ..IngestReport::default()
+        });
+        assert_eq!(diagnose(&reports).len(), 1);
+        assert_eq!(
+            publisher_context(&reports, false).explained,
+            BTreeSet::from(["a"])
+        );
+    }
+
+    #[test]
+    fn a_publisher_is_gone_only_if_no_ingestor_hears_it() {
+        let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
+        let found = diagnose(&reports);
+        let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
+        assert_eq!(subjects, ["b"]);
+    }
+}

@@ -1,0 +1,115 @@
+//! Checks of a picker's pool.
+
+use common_server::diagnosis::{Diagnosis, Level};
+use router_admin::{EndpointListing, ListedPeer, PoolListing};
+
+use crate::compat;
+
+/// Findings for engines that are not up or hide their load, and the pool's own problems.
+pub(super) fn diagnose(pool: PoolListing) -> Vec<Diagnosis> {
+    let mut found = Vec::from_iter(refuses_all_requests(&pool));
+
+    for endpoint in pool.endpoints.iter().filter(|endpoint| !endpoint.drained) {
+        found.extend(match &endpoint.peer {
+            Some(peer) => diagnose_peer(endpoint, peer),
+            None => diagnose_engine(endpoint),
+        });
+    }
+
+    for trouble in pool.troubles {
+        found.push(Diagnosis {
+            level: Level::Warning,
+            subject: "pool".to_owned(),
+            seen: trouble,
+            expected: "a pool that is known as it is".to_owned(),
+            advice: "mend what is named; it is looked at again by itself".to_owned(),
+        });
+    }
+    found
+}
+
+/// The finding for a pool that refuses every request, although its engines may all work.
+fn refuses_all_requests(pool: &PoolListing) -> Option<Diagnosis> {
+    let takes_requests = |endpoint: &EndpointListing| endpoint.decodes() && !endpoint.drained;
+    if pool.endpoints.is_empty() || pool.endpoints.iter().any(takes_requests) {
+        return None;
+    }
+
+    let (seen, advice) = if pool.endpoints.iter().any(EndpointListing::decodes) {
+        (
+            "all engines that answer are drained",
+            "kvatlas pool add ENDPOINT",
+        )
+    } else {
+        (
+            "it has no decode engine",
+            "add one with --decode, or with the label llm-d.ai/role: decode",
+        )
+    };
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: "pool".to_owned(),
+        seen: format!("{seen}, so requests get 503"),
+        expected: "an engine that takes requests".to_owned(),
+        advice: advice.to_owned(),
+    })
+}
+
+/// The reason why a peer does not answer is among the findings of the process.
+fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagnosis> {
+    let seen = match &endpoint.cause {
+        Some(cause) => format!("{}: {}", endpoint.state, cause.seen),
+        None if peer.ranks == 0 => "no engine works there".to_owned(),
+        None => return None,
+    };
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("peer {}", endpoint.name),
+        seen,
+        expected: format!("a cluster that serves at {}", endpoint.url),
+        advice: "check the link, and run kvatlas doctor in that cluster".to_owned(),
+    })
+}
+
+fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
+    let subject = format!("endpoint {}", endpoint.name);
+    let url = &endpoint.url;
+
+    if let Some(cause) = &endpoint.cause {
+        return Some(Diagnosis {
+            level: cause.level,
+            subject,
+            seen: format!("{}: {}", endpoint.state, cause.seen),
+            expected: format!("an engine that serves at {url}"),
+            advice: cause.advice.clone(),
+        });
+    }
+    if endpoint.load.is_some() {
+        return None;
+    }
+
+    if endpoint.state == "up" && endpoint.models.is_empty() {
+        return Some(Diagnosis {
+            level: Level::Warning,
+            subject,
+            seen: format!("{url} has neither a list of models nor metrics"),
+            expected: "an inference engine".to_owned(),
+            advice: "check the port; gateway.engine_key names the key that engines want".to_owned(),
+        });
+    }
+
+    // An engine of a kind without metrics is not expected to have a load.
+    let path = match &endpoint.kind.traits().metrics {
+        Some(metrics) => metrics.path,
+        None => compat::metrics_path(endpoint)?,
+    };
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject,
+        seen: format!("no load from {url}{path} at {}", endpoint.address),
+        expected: "metrics, without which only this picker's requests count as load".to_owned(),
+        advice: "start SGLang with --enable-metrics, llama-server with --metrics; \
+                 epp.scrape.key_file names the key that engines want"
+            .to_owned(),
+    })
+}

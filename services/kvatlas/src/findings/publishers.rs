@@ -1,0 +1,370 @@
+//! Checks of the publishers that the scorer lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_api::Candidate;
+use proto_api::v1::{EndpointInfo, Trust};
+
+/// What is known of publishers besides the scorer's list.
+#[derive(Debug, Default)]
+pub(super) struct PublisherContext<'a> {
+    /// Publishers whose lack of trust is explained by an ingestor's finding.
+    pub(super) explained: BTreeSet<&'a str>,
+    /// Publishers that are connected to an ingestor.
+    pub(super) connected: BTreeSet<&'a str>,
+    /// Publishers that were connected to an ingestor, and are to none.
+    pub(super) disconnected: BTreeSet<&'a str>,
+    /// The index is full, which makes every publisher suspect.
+    pub(super) is_index_full: bool,
+    /// The engines of the pool, and whether their kind can publish events.
+    pub(super) engines: BTreeMap<SocketAddr, bool>,
+    /// The hosts from which a connection has published nothing yet.
+    pub(super) silent_hosts: BTreeSet<IpAddr>,
+}
+
+impl PublisherContext<'_> {
+    /// Whether a silent connection comes from the host of this publisher or address. An engine
+    /// that has just started publishes nothing before its first request.
+    pub(super) fn may_be_idle(&self, name: &str) -> bool {
+        let host = Candidate::host_of(address_of(name)).parse();
+        host.is_ok_and(|host| self.silent_hosts.contains(&host))
+    }
+
+    /// Whether there is a harmless reason why the engine at this address has published nothing.
+    fn explains_silence(&self, address: &str) -> bool {
+        let can_publish = address
+            .parse()
+            .ok()
+            .and_then(|engine| self.engines.get(&engine));
+        can_publish == Some(&false)
+            || self.may_be_idle(address)
+            || self
+                .connected
+                .iter()
+                .any(|name| address_of(name) == address)
+    }
+}
+
+/// The address in `cluster/address#rank`.
+pub(crate) fn address_of(publisher: &str) -> &str {
+    let without_cluster = publisher
+        .split_once('/')
+        .map_or(publisher, |(_cluster, rest)| rest);
+    without_cluster
+        .split_once('#')
+        .map_or(without_cluster, |(address, _rank)| address)
+}
+
+pub(super) fn endpoints(
+    endpoints: &[EndpointInfo],
+    now_s: u64,
+    silent_after_s: u64,
+    context: &PublisherContext<'_>,
+) -> Vec<Diagnosis> {
+    // Endpoints without an incarnation are known only from routes.
+    let (heard, unheard): (Vec<_>, Vec<_>) = endpoints
+        .iter()
+        .partition(|endpoint| endpoint.incarnation > 0);
+    if heard.is_empty() {
+        return Vec::from_iter(no_publisher(context));
+    }
+
+    let mut found = Vec::new();
+    for endpoint in &heard {
+        found.extend(publisher(endpoint, now_s, silent_after_s, context));
+    }
+    found.extend(without_events(&heard, &unheard, context));
+    found
+}
+
+fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
+    // A pool is routed without events too, and a connected engine may be idle.
+    let has_connections = !context.silent_hosts.is_empty() || !context.connected.is_empty();
+    if !context.engines.is_empty() || has_connections {
+        return None;
+    }
+
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: "endpoints".to_owned(),
+        seen: "no publisher has been heard".to_owned(),
+        expected: "at least one engine with KV events on".to_owned(),
+        advice: format!("{START_WITH_EVENTS}; check the network between"),
+    })
+}
+
+const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
+    true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
+    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
+
+/// Endpoints that get requests and send no events, where others do.
+fn without_events(
+    heard: &[&EndpointInfo],
+    unheard: &[&EndpointInfo],
+    context: &PublisherContext<'_>,
+) -> Vec<Diagnosis> {
+    let addresses = |list: &[&EndpointInfo]| -> BTreeSet<String> {
+        list.iter()
+            .map(|endpoint| endpoint.address.clone())
+            .collect()
+    };
+    let heard = addresses(heard);
+
+    let mut found = Vec::new();
+    let mut heard_without_port: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for address in addresses(unheard).difference(&heard) {
+        let host = Candidate::host_of(address);
+        if heard.contains(host) || heard.contains(&format!("[{host}]")) {
+            heard_without_port
+                .entry(host.to_owned())
+                .or_default()
+                .push(address.clone());
+        } else if !context.explains_silence(address) {
+            found.push(Diagnosis {
+                level: Level::Warning,
+                subject: address.clone(),
+                seen: "it gets requests, and has never sent an event".to_owned(),
+                expected: "KV events, as from other engines".to_owned(),
+                advice: START_WITH_EVENTS.to_owned(),
+            });
+        }
+    }
+
+    // Omitting the port is fine if the host has only one engine.
+    heard_without_port.retain(|_, ports| ports.len() > 1);
+    found.extend(
+        heard_without_port
+            .into_iter()
+            .map(|(host, ports)| Diagnosis {
+                level: Level::Error,
+                subject: host,
+                seen: format!(
+                    "its events name no port, and requests go to {}",
+                    ports.join(" and ")
+                ),
+                expected: "events that say which of them holds a block".to_owned(),
+                advice: "set each engine's topic to kv@IP:PORT@MODEL".to_owned(),
+            }),
+    );
+    found
+}
+
+fn publisher(
+    endpoint: &EndpointInfo,
+    now_s: u64,
+    silent_after_s: u64,
+    context: &PublisherContext<'_>,
+) -> Vec<Diagnosis> {
+    let subject = format!(
+        "{}/{}#{}",
+        endpoint.cluster, endpoint.address, endpoint.rank
+    );
+    let mut found = Vec::new();
+
+    if !context.explained.contains(subject.as_str()) {
+        found.extend(lack_of_trust(endpoint, &subject, context));
+        if endpoint.parked > 0 {
+            found.push(warning(
+                &subject,
+                &format!(
+                    "{} blocks wait for a parent that was never seen",
+                    endpoint.parked
+                ),
+                "every block's parent known",
+                "they count again once the engine stores the parent; a replay socket avoids it",
+            ));
+        }
+    }
+
+    // An idle engine is silent too, but keeps its connection. A lost connection is its own finding.
+    let is_known_to_ingestor = context.connected.contains(subject.as_str())
+        || context.disconnected.contains(subject.as_str())
+        || context.may_be_idle(&subject);
+    let silent_s = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
+    if silent_s > silent_after_s && endpoint.last_event_us > 0 && !is_known_to_ingestor {
+        found.push(warning(
+            &subject,
+            &format!("silent for {silent_s} s"),
+            "a connection to an ingestor",
+            "if the engine is gone: kvatlas forget CLUSTER/ADDRESS",
+        ));
+    }
+    found
+}
+
+fn lack_of_trust(
+    endpoint: &EndpointInfo,
+    subject: &str,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
+    // Without lost messages, the full index is the finding.
+    if endpoint.lost == 0 && context.is_index_full {
+        return None;
+    }
+
+    match endpoint.trust() {
+        Trust::Partial if endpoint.lost == 0 => Some(warning(
+            subject,
+            "trust partial: some of its blocks were left out",
+            "trust exact",
+            "raise store.blocks if the store was full; the engine's restart restores trust",
+        )),
+        Trust::Partial => Some(warning(
+            subject,
+            "trust partial: its first messages were not seen",
+            "trust exact, the whole incarnation seen",
+            "start KVAtlas before the engine, or the engine with replay_endpoint tcp://*:5558 and \
+             KVAtlas with --replay-port 5558 (the chart's modelServers.replayPort)",
+        )),
+        // The lost connection is the finding, unless the engine is back.
+        Trust::Suspect if context.disconnected.contains(subject) => None,
+        Trust::Suspect => {
+            let seen = match endpoint.lost {
+                0 => "trust suspect: its connection was renewed, what it sent contradicts itself, \
+                      or the store was full (--process asks a store node)"
+                    .to_owned(),
+                lost => format!("trust suspect: {lost} messages lost"),
+            };
+            Some(warning(
+                subject,
+                &seen,
+                "no gap that the replay socket cannot fill",
+                "start the engine with replay_endpoint tcp://*:5558 and KVAtlas with --replay-port \
+                 5558 (the chart's modelServers.replayPort); until the engine restarts, what is \
+                 listed may be gone",
+            ))
+        }
+        _ => None,
+    }
+}
+
+fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: subject.to_owned(),
+        seen: seen.to_owned(),
+        expected: expected.to_owned(),
+        advice: advice.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoint(trust: Trust) -> EndpointInfo {
+        EndpointInfo {
+            cluster: "c".to_owned(),
+            address: "10.0.0.1:8000".to_owned(),
+            trust: trust.into(),
+            incarnation: 1,
+            last_event_us: 1_000_000_000,
+            ..Default::default()
+        }
+    }
+
+    fn at(listed: &[EndpointInfo], now_s: u64) -> Vec<Diagnosis> {
+        endpoints(listed, now_s, 300, &PublisherContext::default())
+    }
+
+    fn routed(address: &str) -> EndpointInfo {
+        EndpointInfo {
+            cluster: "c".to_owned(),
+            address: address.to_owned(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_healthy_fleet_has_no_findings() {
+        assert_eq!(at(&[endpoint(Trust::Exact)], 1_010), []);
+    }
+
+    #[test]
+    fn engines_that_are_idle_or_have_no_events_are_in_order() {
+        let pool = |can_publish| PublisherContext {
+            engines: [("10.0.0.2:8000".parse().unwrap(), can_publish)].into(),
+            ..PublisherContext::default()
+        };
+        let idle = PublisherContext {
+            silent_hosts: ["10.0.0.2".parse().unwrap()].into(),
+            ..PublisherContext::default()
+        };
+        let connected = PublisherContext {
+            connected: ["c/10.0.0.2:8000#0"].into(),
+            ..PublisherContext::default()
+        };
+        let mixed = [endpoint(Trust::Exact), routed("10.0.0.2:8000")];
+        for context in [pool(false), idle, connected] {
+            assert_eq!(endpoints(&[], 1_010, 300, &context), []);
+            assert_eq!(endpoints(&mixed, 1_010, 300, &context), []);
+        }
+        assert_eq!(endpoints(&mixed[1..], 1_010, 300, &pool(true)), []);
+        assert_eq!(endpoints(&mixed, 1_010, 300, &pool(true)).len(), 1);
+    }
+
+    #[test]
+    fn a_full_index_is_no_fault_of_a_publisher() {
+        let context = PublisherContext {
+            is_index_full: true,
+            ..PublisherContext::default()
+        };
+        let listed = [endpoint(Trust::Suspect), endpoint(Trust::Partial)];
+        assert_eq!(endpoints(&listed, 1_010, 300, &context), []);
+        assert!(at(&listed[1..], 1_010)[0].seen.contains("left out"));
+    }
+
+    #[test]
+    fn engines_that_send_no_events_are_named_where_others_do() {
+        let heard = endpoint(Trust::Exact);
+        let found = at(&[heard.clone(), routed("10.0.0.2:8000")], 1_010);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert_eq!(found[0].subject, "10.0.0.2:8000");
+        let portless = EndpointInfo {
+            address: "10.0.0.2".to_owned(),
+            ..heard
+        };
+        let one = [portless, routed("10.0.0.2:8000")];
+        assert_eq!(at(&one, 1_010), []);
+        let two = [&one[..], &[routed("10.0.0.2:8001")]].concat();
+        let found = at(&two, 1_010);
+        assert!(
+            found[0].seen.contains("10.0.0.2:8000 and 10.0.0.2:8001"),
+            "{found:?}"
+        );
+        assert!(
+            at(&[routed("10.0.0.2:8000")], 0)[0]
+                .seen
+                .contains("no publisher")
+        );
+    }
+
+    #[test]
+    fn each_trouble_is_said() {
+        let lossy = EndpointInfo {
+            lost: 7,
+            parked: 3,
+            ..endpoint(Trust::Suspect)
+        };
+        let found = at(&[lossy], 2_000).into_iter();
+        let text: Vec<String> = found.map(|found| found.seen).collect();
+        assert_eq!(text.len(), 3);
+        assert!(text[0].contains("7 messages lost"));
+        let suspect = [endpoint(Trust::Suspect)];
+        let renewed = at(&suspect, 1_010);
+        assert!(renewed[0].seen.contains("connection was renewed"));
+        assert!(text[1].contains("3 blocks wait"));
+        assert!(text[2].contains("silent for 1000 s"));
+        assert!(renewed[0].advice.contains("--replay-port"));
+        let name = BTreeSet::from(["c/10.0.0.1:8000#0"]);
+        let context = PublisherContext {
+            explained: name.clone(),
+            connected: name,
+            ..PublisherContext::default()
+        };
+        assert_eq!(endpoints(&suspect, 2_000, 300, &context), []);
+        assert!(at(&[], 0)[0].advice.contains("enable_kv_cache_events"));
+    }
+}

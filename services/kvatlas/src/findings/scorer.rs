@@ -1,0 +1,276 @@
+//! Checks of the scorer's stores, memory and models.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use common_server::diagnosis::{Diagnosis, Level};
+use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
+
+/// A replica that has had no message from its store for longer than this is reported.
+const AGE_LIMIT_MS: u64 = 10_000;
+
+/// Checks that the scorer follows its stores, and that the index is not full.
+pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
+    let mut found = Vec::new();
+
+    // Without a list of stores, the totals describe the only replica.
+    if stats.stores.is_empty() {
+        let subject = "replica".to_owned();
+        found.extend(not_followed(
+            subject,
+            stats.state,
+            stats.age_ms,
+            &stats.trouble,
+        ));
+    }
+    for store in &stats.stores {
+        if let Some(replica) = &store.standing {
+            let subject = format!("replica of {}", replica.cluster);
+            found.extend(not_followed(
+                subject,
+                replica.state,
+                replica.age_ms,
+                &store.trouble,
+            ));
+        }
+    }
+
+    if stats.left_out > 0 {
+        found.push(Diagnosis {
+            level: Level::Error,
+            subject: "index".to_owned(),
+            seen: format!(
+                "its memory is full ({} MiB); {} entries were left out",
+                stats.bytes >> 20,
+                stats.left_out
+            ),
+            expected: "room for everything that engines hold".to_owned(),
+            advice: "raise scorer.index_memory, and restart the scorer; until then matches may be \
+                     short"
+                .to_owned(),
+        });
+    }
+    found
+}
+
+fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Option<Diagnosis> {
+    let state = ReplicaState::try_from(state).unwrap_or(ReplicaState::Unspecified);
+    if state == ReplicaState::Live && age_ms <= AGE_LIMIT_MS {
+        return None;
+    }
+
+    let trouble = match trouble {
+        "" => "no reason is known",
+        trouble => trouble,
+    };
+    Some(Diagnosis {
+        level: Level::Error,
+        subject,
+        seen: format!(
+            "the store was last heard {} s ago: {trouble}",
+            age_ms / 1000
+        ),
+        expected: "changes, or a sign of life each second".to_owned(),
+        advice: "bring the store back (kvatlas store status --at NODE says how its nodes are); \
+                 answers go on as of the last change"
+            .to_owned(),
+    })
+}
+
+pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
+    let models = &stats.models;
+    let mut found = mixed_block_sizes(models);
+    found.extend(models.iter().filter_map(|model| two_names(model, models)));
+    found.extend(
+        models
+            .iter()
+            .filter_map(|model| unusable_tokenizer(model, models)),
+    );
+    found.extend(models.iter().filter_map(different_tokens));
+    found
+}
+
+fn mixed_block_sizes(models: &[ModelInfo]) -> Vec<Diagnosis> {
+    let mut sizes_by_model: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
+    for space in models.iter().flat_map(|model| &model.spaces) {
+        sizes_by_model
+            .entry(&space.model)
+            .or_default()
+            .insert(space.block_size);
+    }
+
+    sizes_by_model
+        .iter()
+        .filter(|(_, sizes)| sizes.len() > 1)
+        .map(|(model, sizes)| Diagnosis {
+            level: Level::Warning,
+            subject: format!("model {model}"),
+            seen: format!("block sizes {sizes:?}"),
+            expected: "one --block-size for all engines of a model".to_owned(),
+            advice: "every size is scored rightly, but each costs its own pass over the prompt"
+                .to_owned(),
+        })
+        .collect()
+}
+
+fn two_names(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
+    let name = &model.name;
+    let other = other_name(model, models)?;
+    Some(Diagnosis {
+        level: Level::Warning,
+        subject: format!("model {name}"),
+        seen: format!("engines announce {name}, and none announces {other}"),
+        expected: "one name for one model".to_owned(),
+        advice: format!(
+            "if both are the same model, add {name} to the aliases of {other} in models, and \
+             leave out an entry of its own"
+        ),
+    })
+}
+
+fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
+    let is_usable = model.tokenizer && model.tokenizer_error.is_empty();
+    if is_usable || model.tokenizer_unneeded || other_name(model, models).is_some() {
+        return None;
+    }
+
+    let name = &model.name;
+    let subject = format!("model {name}");
+    Some(match model.tokenizer_error.as_str() {
+        "" => Diagnosis {
+            level: Level::Warning,
+            subject,
+            seen: "no tokenizer: only token ids and block keys can be scored".to_owned(),
+            expected: "a source for its tokenizer and chat template".to_owned(),
+            advice: format!("--model {name}=DIRECTORY, or models[].source in the configuration"),
+        },
+        error if model.tokenizer => Diagnosis {
+            level: Level::Warning,
+            subject,
+            seen: error.to_owned(),
+            expected: "the tokens of its chats, from its files or from its engines".to_owned(),
+            advice: "mend what is named; until then chats are routed by their text".to_owned(),
+        },
+        error => Diagnosis {
+            level: Level::Error,
+            subject,
+            seen: error.to_owned(),
+            expected: "a tokenizer and chat template that can be loaded".to_owned(),
+            advice: "mend what is named; the scorer tries again by itself with the next \
+                     request for the model"
+                .to_owned(),
+        },
+    })
+}
+
+fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
+    if model.token_difference.is_empty() {
+        return None;
+    }
+
+    Some(Diagnosis {
+        level: Level::Error,
+        subject: format!("model {}", model.name),
+        seen: model.token_difference.clone(),
+        expected: "the same token ids and cache hits here and at the engine".to_owned(),
+        advice: format!(
+            "set models[].server, chat_template and chat_template_kwargs as the engines have them; \
+             --engine http://ENGINE --model {} compares known prompts",
+            model.name
+        ),
+    })
+}
+
+/// A configured model without engines that may be the same as `announced`. Engines often announce
+/// the path that they loaded the model from.
+fn other_name<'a>(announced: &ModelInfo, models: &'a [ModelInfo]) -> Option<&'a str> {
+    if announced.publishers == 0 {
+        return None;
+    }
+    models
+        .iter()
+        .find(|model| model.publishers == 0 && may_be_same(&announced.name, &model.name))
+        .map(|model| model.name.as_str())
+}
+
+fn may_be_same(announced: &str, configured: &str) -> bool {
+    // Two organisations may each have a model of the same name.
+    let is_path = announced.starts_with('/');
+    if !is_path && announced.contains('/') && configured.contains('/') {
+        return false;
+    }
+    announced.rsplit('/').next() == configured.rsplit('/').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_api::v1::{StoreStanding, StoreStats};
+
+    use super::*;
+
+    #[test]
+    fn a_replica_that_follows_its_store_has_no_findings() {
+        let stats = StatsResponse {
+            state: ReplicaState::Live.into(),
+            ..Default::default()
+        };
+        assert_eq!(index(&stats), []);
+    }
+
+    #[test]
+    fn a_lost_store_is_named_with_the_reason() {
+        let store = |cluster: &str, state: ReplicaState, trouble: &str| StoreStats {
+            standing: Some(StoreStanding {
+                cluster: cluster.to_owned(),
+                state: state.into(),
+                ..Default::default()
+            }),
+            trouble: trouble.to_owned(),
+            ..Default::default()
+        };
+        let stats = StatsResponse {
+            state: ReplicaState::Stale.into(),
+            stores: vec![
+                store("east", ReplicaState::Live, ""),
+                store("west", ReplicaState::Stale, "no majority"),
+            ],
+            ..Default::default()
+        };
+        let found = index(&stats);
+        assert_eq!(found.len(), 1);
+        assert_eq!(found[0].subject, "replica of west");
+        assert!(found[0].seen.contains("no majority"));
+    }
+
+    #[test]
+    fn a_full_index_names_the_setting() {
+        let stats = StatsResponse {
+            state: ReplicaState::Live.into(),
+            left_out: 7,
+            ..Default::default()
+        };
+        assert!(index(&stats)[0].advice.contains("scorer.index_memory"));
+    }
+
+    #[test]
+    fn a_path_and_a_name_for_one_model_lead_to_an_alias() {
+        let model = |name: &str, publishers| ModelInfo {
+            name: name.to_owned(),
+            publishers,
+            tokenizer: true,
+            ..Default::default()
+        };
+        let found = |announced: &str, configured: &str| {
+            let stats = StatsResponse {
+                models: vec![model(announced, 1), model(configured, 0)],
+                ..Default::default()
+            };
+            let found = models(&stats).into_iter().map(|found| found.advice);
+            found.collect::<String>()
+        };
+        let advice = found("/mnt/models/org/q", "org/q");
+        assert!(advice.contains("add /mnt/models/org/q to the aliases of org/q"));
+        assert!(found("q", "org/q").contains("aliases"));
+        assert_eq!(found("a/q", "b/q"), "", "another organisation's model");
+        assert_eq!(found("org/r", "org/q"), "");
+    }
+}

@@ -1,0 +1,106 @@
+//! Tells the ingestor what the engines of a pool say about their events.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use common_engine::{Descriptions, EngineDescription, EngineKind};
+use indexer_ingest::{Monitor, PoolEngine, RankSockets};
+use router_monitor::MonitorSettings;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::roles::Pool;
+
+/// The engines that other ingestors have claimed.
+type LeftToOthers = watch::Receiver<BTreeSet<SocketAddr>>;
+
+/// Opens the pool for an ingestor without a picker, and follows its engines.
+///
+/// One file of settings may serve all roles, so a pool that cannot be read here is only a warning.
+pub(super) async fn follow_pool(
+    mut config: Config,
+    left_to_others: LeftToOthers,
+    monitor: Monitor,
+) {
+    // An ingestor needs no other clusters and no load, only restarts and ranks.
+    config.epp.peers.clear();
+    config.epp.scrape = MonitorSettings {
+        interval: Duration::from_secs(2),
+        key_file: config.epp.scrape.key_file.take(),
+        ..MonitorSettings::default()
+    };
+
+    let mut pool = match Pool::open(&config).await {
+        Ok(pool) => pool,
+        Err(error) => {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "no pool: engines are not asked where they publish");
+            return;
+        }
+    };
+
+    // Pickers remove the endpoints that have left, so departures are only taken out of the channel.
+    let departures = pool.departures.take();
+    let discard_departures = async {
+        if let Some(mut departures) = departures {
+            while departures.recv().await.is_some() {}
+        }
+    };
+    tokio::join!(
+        follow_engines(pool.descriptions(), left_to_others, monitor),
+        discard_departures
+    );
+}
+
+/// Never returns.
+pub(crate) async fn follow_engines(
+    mut descriptions: Descriptions,
+    mut left_to_others: LeftToOthers,
+    monitor: Monitor,
+) {
+    loop {
+        let described = descriptions.borrow_and_update().clone();
+        let left = left_to_others.borrow_and_update().clone();
+        let engines = described
+            .iter()
+            .map(|engine| pool_engine(engine, left.contains(&engine.location.address)));
+        monitor.follow(engines.collect());
+
+        tokio::select! {
+            Ok(()) = descriptions.changed() => {}
+            Ok(()) = left_to_others.changed() => {}
+            else => return std::future::pending().await,
+        }
+    }
+}
+
+fn pool_engine(engine: &EngineDescription, is_left_to_other: bool) -> PoolEngine {
+    let sockets = engine
+        .event_sources
+        .iter()
+        .flatten()
+        .map(|source| RankSockets {
+            rank: source.rank,
+            port: source.port,
+            replay_port: source.replay_port,
+            topic: source.topic.clone(),
+        });
+    let base_model = engine
+        .models
+        .as_ref()
+        .and_then(|models| models.base_models().next());
+
+    PoolEngine {
+        address: engine.location.address,
+        model: base_model.map(|model| model.id.clone()),
+        can_publish: !matches!(
+            engine.kind,
+            EngineKind::TensorrtLlm | EngineKind::LlamaServer | EngineKind::Ollama
+        ),
+        sockets: sockets.collect(),
+        ranks: engine.ranks.clone(),
+        run: engine.run,
+        is_left_to_peer: is_left_to_other,
+    }
+}

@@ -1,0 +1,207 @@
+//! The store behind a role: embedded, or reached over the network.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use axum::Router;
+use common_server::metrics::{Metrics, Registry};
+use common_server::tls::watch_certificate;
+use indexer_store::grpc::RemoteStore;
+use indexer_store::{
+    Backend, EmbeddedStore, IndexWatch, IndexWriter, JournalSettings, LoadProgress, StoreSource,
+    backup_route, copy_index,
+};
+use indexer_store_raft::{MemberFindings, StatusClient, learn_members};
+use indexer_store_redis::LazyRedis;
+use tokio::time::{sleep, timeout};
+
+use crate::config::Config;
+use crate::config::wiring::{self, stores};
+use crate::dashboard::Overview;
+
+/// How often a store's members are checked while the operators' page is open.
+const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An open store. Clones share it.
+#[derive(Clone)]
+pub(crate) struct OpenStore {
+    /// The label that replaces the cluster in its endpoints' names, if any.
+    pub(crate) cluster: Option<String>,
+    pub(crate) writer: Arc<dyn IndexWriter>,
+    pub(crate) watch: Arc<dyn IndexWatch>,
+    /// Set if the store is in this process. No other process can use it then.
+    embedded: Option<Arc<EmbeddedStore>>,
+}
+
+impl OpenStore {
+    fn new<S: IndexWriter + IndexWatch>(cluster: Option<String>, store: Arc<S>) -> Self {
+        Self {
+            cluster,
+            writer: Arc::clone(&store) as _,
+            watch: store,
+            embedded: None,
+        }
+    }
+
+    /// Opens the embedded store, in memory or on disk. `progress` counts the bytes loaded.
+    pub(crate) async fn embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
+        let copy = copy_from_predecessor(config).await;
+        let opened = Self::open_embedded(config, progress.clone()).await;
+
+        // The copy may be of a newer release.
+        if let Err(error) = &opened
+            && let Some(copy) = copy
+        {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "the copied index cannot be used; starting with none");
+            std::fs::remove_file(copy).context("store.data")?;
+            return Self::open_embedded(config, progress).await;
+        }
+        opened
+    }
+
+    async fn open_embedded(config: &Config, progress: LoadProgress) -> Result<Self> {
+        let settings = wiring::store(config);
+        let store = match config.store.data.clone() {
+            None => {
+                tracing::info!(
+                    "the index is in memory only: after a restart it knows what engines replay or \
+                     store anew; --data DIR keeps it"
+                );
+                EmbeddedStore::in_memory(settings)
+            }
+            Some(directory) => {
+                let journal = JournalSettings {
+                    progress,
+                    ..JournalSettings::default()
+                };
+                tokio::task::spawn_blocking(move || {
+                    EmbeddedStore::open(&directory, settings, journal)
+                })
+                .await
+                .context("opening the store")?
+                .context("store.data")?
+            }
+        };
+
+        let store = Arc::new(store);
+        Ok(Self {
+            embedded: Some(Arc::clone(&store)),
+            ..Self::new(None, store)
+        })
+    }
+
+    /// Connects to a store in other processes. Succeeds even if the store is not reachable yet.
+    pub(crate) async fn remote(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
+        match source.backend {
+            Backend::Embedded => bail!("an embedded store belongs to one process"),
+            Backend::Raft => Self::raft(source, metrics).await,
+            Backend::Redis => Self::redis(source, metrics).await,
+        }
+    }
+
+    async fn raft(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
+        let settings = stores::remote(source)?;
+        if let Some(tls) = &settings.tls {
+            tls.check().await.context("store.tls")?;
+        }
+
+        let store = RemoteStore::connect(settings.clone())?;
+        tokio::spawn(learn_members(store.clone(), settings));
+        if let Some(certificate) = &source.tls.certificate {
+            watch_certificate(certificate);
+        }
+
+        metrics.register(|registry| store.register(labelled(registry, source.cluster.as_deref())));
+        Ok(Self::new(source.cluster.clone(), Arc::new(store)))
+    }
+
+    async fn redis(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
+        if let Some(certificate) = &source.redis.certificate {
+            watch_certificate(certificate);
+        }
+
+        let metrics = metrics.clone();
+        let cluster = source.cluster.clone();
+        let store = LazyRedis::connect(stores::redis(source)?, move |store| {
+            metrics.register(|registry| store.register(labelled(registry, cluster.as_deref())));
+        })
+        .await
+        .context("store.redis")?;
+
+        Ok(Self::new(source.cluster.clone(), store))
+    }
+
+    pub(crate) fn is_embedded(&self) -> bool {
+        self.embedded.is_some()
+    }
+
+    /// `GET /v1/store/backup`, if the index is in this process.
+    pub(crate) fn routes(&self) -> Router {
+        match self.embedded.clone() {
+            Some(store) => backup_route(move || store.backup()),
+            None => Router::new(),
+        }
+    }
+
+    /// Why the embedded store has stopped accepting batches, if it has.
+    pub(crate) fn failed(&self) -> Option<String> {
+        self.embedded.as_ref()?.closed()
+    }
+
+    /// Closes the embedded store, which flushes all appended batches.
+    pub(crate) async fn close(&self) {
+        if let Some(store) = &self.embedded {
+            store.close().await;
+        }
+    }
+}
+
+/// The file that `store.copy_from` has put into `store.data`, if it has.
+async fn copy_from_predecessor(config: &Config) -> Option<PathBuf> {
+    let url = config.store.copy_from.as_ref()?;
+    let directory = config.store.data.as_ref()?;
+    copy_index(&config.access.client_for(url, None), directory).await
+}
+
+/// Periodically checks the members of a Raft store, for this process's findings and its page. Does
+/// nothing for other stores.
+pub(super) fn watch_members(source: &StoreSource, overview: &Arc<Overview>) -> Result<()> {
+    if source.backend != Backend::Raft {
+        return Ok(());
+    }
+
+    let tls = stores::client_tls(&source.tls)?;
+    let client = StatusClient::new(&source.addresses, tls.as_ref());
+    let addresses = source.addresses.clone();
+    let overview = Arc::clone(overview);
+
+    tokio::spawn(async move {
+        let mut findings = MemberFindings::default();
+        loop {
+            sleep(WATCHED_INTERVAL).await;
+            let rest_of_interval = MemberFindings::CHECK_INTERVAL - WATCHED_INTERVAL;
+            timeout(rest_of_interval, overview.looked_at.notified())
+                .await
+                .ok();
+
+            // Without an answer the findings stay. The replica reports an unreachable store.
+            let status = client.best_status().await;
+            if let Some(status) = &status {
+                findings.update(status);
+            }
+            overview.note_store(&addresses, status.as_ref());
+        }
+    });
+    Ok(())
+}
+
+/// The registry for a store's metrics, with the label `cluster` if the store has one.
+fn labelled<'a>(registry: &'a mut Registry, cluster: Option<&str>) -> &'a mut Registry {
+    match cluster.map(str::to_owned) {
+        Some(cluster) => registry.sub_registry_with_label(("cluster".into(), cluster.into())),
+        None => registry,
+    }
+}

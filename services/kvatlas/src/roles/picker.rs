@@ -1,0 +1,257 @@
+//! The parts of a picker that all front ends share: the pool, the scorers, the decider and `Pick`.
+
+mod pick_http;
+mod pool;
+mod readiness;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::Result;
+use axum::Router;
+use common_server::admin::ReadyGate;
+use common_server::drain::RoleEnd;
+use indexer_ingest::Monitor;
+use proto_api::v1::picker_server;
+use router_admin::PoolAdmin;
+use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
+use router_discovery::Departure;
+use router_ext_proc::StreamStats;
+use router_pick_api::{PICK_CHOICES, PickService, Picks};
+use scorer_server::{GrpcSettings, MoreServices};
+use tokio::sync::{mpsc, watch};
+
+pub(super) use self::pick_http::routes_without_picker;
+pub(crate) use self::pool::Pool;
+use super::Process;
+use super::process::ports::{bind_grpc, bound_url};
+use crate::config::Config;
+use crate::dashboard::PoolParts;
+
+pub(super) struct Picker {
+    pool: Pool,
+    scorers: Arc<Scorers>,
+    decider: Arc<Decider>,
+    admin: Arc<PoolAdmin>,
+    picks: Arc<Picks>,
+    pick_service: PickService,
+    pool_gate: ReadyGate,
+    takes_candidates: bool,
+    cluster: Option<String>,
+}
+
+impl Picker {
+    /// `envoy_streams` is set if the front end is ext_proc.
+    pub(super) fn build(
+        section: &PickerSettings,
+        pool: Pool,
+        scorers: Scorers,
+        envoy_streams: Option<&StreamStats>,
+        process: &Process,
+    ) -> Result<Self> {
+        if let Some(note) = section.policy.without_effect() {
+            tracing::warn!("{note}");
+        }
+
+        let with_host_name = PickerSettings {
+            name: host_name(),
+            ..section.clone()
+        };
+        scorers.share_readings(Arc::clone(&pool.engines), &with_host_name);
+        scorers.count_into(Arc::clone(&process.overview.counter) as _);
+        let scorers = Arc::new(scorers);
+
+        let decider_settings = PickerSettings {
+            // `Pick` needs its fallbacks. Envoy gets only as many endpoints as the setting says.
+            choices: section.choices.max(PICK_CHOICES),
+            is_behind_envoy: envoy_streams.is_some(),
+            ..section.clone()
+        };
+        let decider = Decider::new(
+            Arc::clone(&pool.engines),
+            Arc::clone(&scorers),
+            decider_settings,
+        );
+        let decider = Arc::new(decider);
+        let picks = Arc::new(Picks::new(Arc::clone(&decider), pool.control.clone()));
+
+        let admin = Arc::new(PoolAdmin {
+            control: pool.control.clone(),
+            decider: Arc::clone(&decider),
+            engines: Arc::clone(&pool.engines),
+            operators: section.operator_networks.clone(),
+        });
+        process.overview.pool.get_or_init(|| PoolParts {
+            admin: Arc::clone(&admin),
+            prefill_rate: section.policy.prefill_rate,
+        });
+
+        let metrics = &process.metrics;
+        metrics.attach(picks.registry());
+        metrics.attach(Arc::clone(&decider.stats().registry));
+        metrics.attach(Arc::clone(&scorers.stats().registry));
+        if let Some(streams) = envoy_streams {
+            metrics.attach(Arc::clone(&streams.registry));
+        }
+        metrics.register(|registry| {
+            let source_status = pool.discovery.status();
+            router_admin::register_metrics(
+                registry,
+                &pool.engines,
+                Arc::clone(&scorers),
+                source_status,
+            );
+        });
+
+        if !section.scorers.is_empty() && !readiness::knows_a_scorer(&scorers) {
+            let gate = process.readiness.gate("scorers");
+            let waiting = readiness::wait_for_scorers(gate, Arc::clone(&scorers));
+            tokio::spawn(process.roles.stop().run_until_cancelled_owned(waiting));
+        }
+
+        Ok(Self {
+            pool,
+            scorers,
+            decider,
+            admin,
+            pick_service: PickService::new(Arc::clone(&picks), section),
+            picks,
+            pool_gate: process.readiness.gate("pool"),
+            takes_candidates: section.takes_candidates(),
+            cluster: section.cluster.clone(),
+        })
+    }
+
+    /// The HTTP routes below `/v1/pool` and `/v1/pick`.
+    pub(super) fn routes(&self) -> Router {
+        self.admin
+            .routes()
+            .merge(pick_http::routes(self.pick_service.clone()))
+    }
+
+    pub(super) fn grpc_services(&self) -> MoreServices {
+        MoreServices {
+            routes: self.pick_service.grpc_routes(),
+            names: vec![picker_server::SERVICE_NAME],
+        }
+    }
+
+    /// Serves `Pick` over gRPC at `epp.pick_grpc`, if that is set. Returns the port's URL.
+    pub(super) async fn serve_grpc(
+        &self,
+        config: &Config,
+        process: &mut Process,
+    ) -> Result<Option<String>> {
+        let Some(address) = &config.epp.pick_grpc else {
+            return Ok(None);
+        };
+
+        let port = bind_grpc(config, address).await?;
+        let url = bound_url(&port)?;
+        let server =
+            self.grpc_services()
+                .serve(port, GrpcSettings::default(), process.roles.stop());
+        process.roles.spawn("gRPC of Pick", Box::pin(server));
+        Ok(Some(url))
+    }
+
+    /// Starts everything, including the front end that `serve` makes of the decider and the pool's
+    /// readiness. The front end drains when the process does, and the other roles stop after it.
+    pub(super) fn spawn<F>(
+        self,
+        process: &mut Process,
+        front_end: &'static str,
+        serve: impl FnOnce(Arc<Decider>, watch::Receiver<bool>) -> F,
+    ) where
+        F: Future<Output: RoleEnd> + Send + 'static,
+    {
+        // The process ends when the front end has ended, or when a part fails.
+        process.stop_after_drain(std::future::pending());
+        let pool = self.pool;
+
+        if let Some(departures) = pool.departures {
+            let remover = DepartureRemover {
+                scorers: Arc::clone(&self.scorers),
+                views: pool.discovery.views(),
+                cluster: self.cluster,
+            };
+            process.spawn_until_stop(
+                "departures",
+                remove_departed(remover, departures, pool.ingestor),
+            );
+        }
+
+        let (ready, readiness) = watch::channel(false);
+        process.spawn_until_stop("readiness of the pool", async move {
+            // The pool gets updates for as long as this task owns these two.
+            let discovery = pool.discovery;
+            let _monitor = pool.monitor;
+            readiness::report_pool(
+                self.pool_gate,
+                ready,
+                discovery.views(),
+                self.takes_candidates,
+            )
+            .await;
+        });
+
+        if let Some(file) = pool.prompts_file {
+            let saving = self.decider.save_prompts(file, process.roles.stop());
+            process.roles.spawn("saved prompts", saving);
+        }
+        process.spawn_until_stop("tickets", async move { self.picks.expire_tickets().await });
+
+        let serving = serve(self.decider, readiness);
+        let draining = process.draining.clone();
+        let stop = process.roles.stop();
+        process.roles.spawn(front_end, async move {
+            let result = serving.await;
+            self.scorers.stop().await;
+            if draining.is_cancelled() {
+                stop.cancel();
+            }
+            result
+        });
+    }
+}
+
+/// Removes departed endpoints from the index, one at a time, until their source ends.
+async fn remove_departed(
+    remover: DepartureRemover,
+    mut departures: mpsc::Receiver<Departure>,
+    ingestor: Option<Monitor>,
+) {
+    while let Some(departure) = departures.recv().await {
+        let connected = match &ingestor {
+            Some(ingestor) => connected_addresses(ingestor).await,
+            None => BTreeSet::new(),
+        };
+        remover.remove(&departure, &connected).await;
+    }
+}
+
+async fn connected_addresses(ingestor: &Monitor) -> BTreeSet<String> {
+    ingestor
+        .publishers()
+        .await
+        .iter()
+        .filter(|view| view.connections > 0)
+        .map(|view| view.publisher.endpoint.address().to_owned())
+        .collect()
+}
+
+/// Section `epp`, with this process's name and credentials.
+pub(super) fn picker_settings(config: &Config) -> PickerSettings {
+    PickerSettings {
+        scorer_tls: config.access.client_tls(),
+        scorer_token_file: config.access.token_file.clone(),
+        name: host_name(),
+        ..config.epp.clone()
+    }
+}
+
+/// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
+fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.trim().to_owned()
+}

@@ -1,0 +1,227 @@
+//! `kvatlas.v1.Picker` in JSON, at `POST /v1/pick`, `/v1/pick/batch` and `/v1/pick/report`.
+//!
+//! These routes read bodies and report errors with the scorer's JSON reader, so that callers meet
+//! one set of limits and messages. They are here because the router does not import the scorer.
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use common_server::audit::Caller;
+use common_server::guard::catch_panics;
+use common_server::telemetry::TraceRequests;
+use proto_api::v1::pick_report::Event;
+use proto_api::v1::pick_request::Input;
+use proto_api::{Failure, FailureKind, limits, v1};
+use router_pick_api::PickService;
+use scorer_server::json::{self, Base64, HttpFailure, ReceivedBody};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tower::ServiceBuilder;
+use tower::limit::GlobalConcurrencyLimitLayer;
+
+pub(super) fn routes(service: PickService) -> Router {
+    let picks_limit = GlobalConcurrencyLimitLayer::new(PickService::CALLS_MAX);
+    // Reports free capacity for the picks that wait in flow control, so they have their own limit.
+    let reports_limit = GlobalConcurrencyLimitLayer::new(PickService::CALLS_MAX);
+
+    let layers = ServiceBuilder::new()
+        .layer(TraceRequests)
+        .layer(DefaultBodyLimit::max(limits::MESSAGE_BYTES))
+        .layer(catch_panics(|| {
+            let message = "answering failed by a fault of the picker; its log says where";
+            HttpFailure::from(Failure::new(FailureKind::Internal, message)).into_response()
+        }));
+
+    Router::new()
+        .route("/v1/pick", post(pick).layer(picks_limit.clone()))
+        .route("/v1/pick/batch", post(pick_batch).layer(picks_limit))
+        .route("/v1/pick/report", post(report).layer(reports_limit))
+        .route_layer(layers)
+        .with_state(service)
+}
+
+/// The same paths for a process that has no picker. They answer with advice.
+pub(crate) fn routes_without_picker() -> Router {
+    let refuse = post(async || {
+        let message = "this process has no picker: give it engines (--endpoint HOST:PORT), or \
+                       let callers bring them (--endpoint candidates), or ask `kvatlas epp`";
+        HttpFailure::from(Failure::new(FailureKind::FailedPrecondition, message))
+    });
+
+    Router::new()
+        .route("/v1/pick", refuse.clone())
+        .route("/v1/pick/batch", refuse.clone())
+        .route("/v1/pick/report", refuse)
+}
+
+async fn pick(
+    State(service): State<PickService>,
+    caller: Caller,
+    body: ReceivedBody,
+) -> Result<Response, HttpFailure> {
+    let request = json::read(body, "tokens", |body, tokens| {
+        let mut parsed: PickJson<'_> = json::parse(body)?;
+        parsed.tokens = tokens.or(parsed.tokens);
+        parsed.into_request(body)
+    })?;
+
+    let response = service
+        .picks()
+        .pick(request, service.rights(&caller))
+        .await?;
+    json::ok_response(&response)
+}
+
+async fn pick_batch(
+    State(service): State<PickService>,
+    caller: Caller,
+    body: ReceivedBody,
+) -> Result<Response, HttpFailure> {
+    let body = json::received(body)?;
+    let parsed: BatchJson<'_> = json::parse(&body)?;
+
+    let mut requests = Vec::with_capacity(parsed.requests.len());
+    for (index, request) in parsed.requests.into_iter().enumerate() {
+        let request = request.into_request(&body).map_err(|failure| Failure {
+            field: Some(format!("requests[{index}].input").into()),
+            ..failure
+        })?;
+        requests.push(request);
+    }
+    let batch = v1::PickBatchRequest {
+        requests,
+        candidates: parsed.candidates.unwrap_or_default(),
+    };
+
+    let response = service
+        .picks()
+        .pick_batch(batch, service.rights(&caller))
+        .await?;
+    json::ok_response(&response)
+}
+
+async fn report(
+    State(service): State<PickService>,
+    caller: Caller,
+    body: ReceivedBody,
+) -> Result<Response, HttpFailure> {
+    let parsed: ReportsJson = json::parse(&json::received(body)?)?;
+    let request = v1::PickReportRequest {
+        reports: parsed.reports.into_iter().map(Into::into).collect(),
+    };
+
+    let response = service.picks().report(request, service.rights(&caller))?;
+    json::ok_response(&response)
+}
+
+/// Fields as in `kvatlas.v1.PickRequest`. Request bodies are embedded as JSON objects.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PickJson<'a> {
+    request_id: Option<String>,
+    model: Option<String>,
+    text: Option<String>,
+    #[serde(borrow)]
+    chat: Option<&'a RawValue>,
+    #[serde(borrow)]
+    completion: Option<&'a RawValue>,
+    #[serde(borrow)]
+    responses: Option<&'a RawValue>,
+    #[serde(borrow)]
+    messages: Option<&'a RawValue>,
+    tokens: Option<Vec<u32>>,
+    token_ids_le: Option<Base64>,
+    cache_salt: Option<String>,
+    candidates: Option<Vec<String>>,
+    conversation: Option<String>,
+    priority: Option<i32>,
+    tenant: Option<String>,
+    ttl_ms: Option<u32>,
+    samples: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BatchJson<'a> {
+    #[serde(borrow)]
+    requests: Vec<PickJson<'a>>,
+    candidates: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReportsJson {
+    reports: Vec<ReportJson>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReportJson {
+    ticket: String,
+    event: EventJson,
+    endpoint: Option<String>,
+    status: Option<u32>,
+    prompt_tokens: Option<u32>,
+    cached_tokens: Option<u32>,
+    completion_tokens: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum EventJson {
+    FirstToken,
+    Done,
+    Failed,
+    Cancelled,
+}
+
+impl PickJson<'_> {
+    fn into_request(self, body: &Bytes) -> Result<v1::PickRequest, Failure> {
+        let raw = |part: &RawValue| body.slice_ref(part.get().as_bytes());
+        let input = json::one_input([
+            self.text.map(Input::Text),
+            self.chat.map(raw).map(Input::Chat),
+            self.completion.map(raw).map(Input::Completion),
+            self.responses.map(raw).map(Input::Responses),
+            self.messages.map(raw).map(Input::Messages),
+            self.tokens.map(|ids| Input::Tokens(v1::PickTokens { ids })),
+            self.token_ids_le.map(|ids| Input::TokenIdsLe(ids.0)),
+        ])?;
+
+        Ok(v1::PickRequest {
+            request_id: self.request_id.unwrap_or_default(),
+            model: self.model.unwrap_or_default(),
+            input,
+            cache_salt: self.cache_salt,
+            candidates: self.candidates.unwrap_or_default(),
+            conversation: self.conversation.unwrap_or_default(),
+            priority: self.priority,
+            tenant: self.tenant.unwrap_or_default(),
+            ttl_ms: self.ttl_ms.unwrap_or_default(),
+            samples: self.samples.unwrap_or_default(),
+        })
+    }
+}
+
+impl From<ReportJson> for v1::PickReport {
+    fn from(report: ReportJson) -> Self {
+        let event = match report.event {
+            EventJson::FirstToken => Event::FirstToken,
+            EventJson::Done => Event::Done,
+            EventJson::Failed => Event::Failed,
+            EventJson::Cancelled => Event::Cancelled,
+        };
+
+        Self {
+            ticket: report.ticket,
+            event: event.into(),
+            endpoint: report.endpoint.unwrap_or_default(),
+            status: report.status.unwrap_or_default(),
+            prompt_tokens: report.prompt_tokens,
+            cached_tokens: report.cached_tokens,
+            completion_tokens: report.completion_tokens,
+        }
+    }
+}

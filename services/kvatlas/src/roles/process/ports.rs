@@ -1,0 +1,145 @@
+//! The ports of roles, protected as section `access` says.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use axum::Router;
+use axum::http::Method;
+use axum::middleware::map_response;
+use common_server::access::{AccountOfToken, AllowedClients, Boundary, Right};
+use common_server::config::ListenAddress;
+use common_server::diagnosis::with_causes;
+use common_server::http::with_json_errors;
+use common_server::listener::BoundPort;
+use futures::FutureExt;
+use router_discovery::TokenReviewer;
+use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Config;
+use crate::dashboard;
+
+pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
+    bind(config, address, "http/1.1").await
+}
+
+pub(crate) async fn bind_grpc(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
+    bind(config, address, "h2").await
+}
+
+async fn bind(config: &Config, address: &ListenAddress, protocol: &str) -> Result<BoundPort> {
+    let tls = config.access.server_tls();
+    let access = allowed_clients(config).await?;
+    Ok(BoundPort::bind(address, &[protocol], &tls, access).await?)
+}
+
+/// The clients that section `access` lists.
+pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
+    let clients = match &config.access.clients {
+        None => AllowedClients::default(),
+        Some(file) => AllowedClients::load(file, needed_right, account_of_token())
+            .await
+            .context("access.clients")?,
+    };
+
+    Ok(clients.within(Boundary {
+        needed: needed_right,
+        is_private: config.access.is_private(),
+    }))
+}
+
+/// Reviews tokens with Kubernetes. Connects at the first review.
+fn account_of_token() -> AccountOfToken {
+    let reviewer = Arc::new(OnceCell::new());
+    Arc::new(move |token| {
+        let reviewer = Arc::clone(&reviewer);
+        let account = async move {
+            let reviewer = reviewer
+                .get_or_try_init(TokenReviewer::new)
+                .await
+                .map_err(|error| with_causes(&error))?;
+            reviewer.service_account(token).await
+        };
+        account.boxed()
+    })
+}
+
+/// The port's URL, with the address that is bound.
+pub(crate) fn bound_url(port: &BoundPort) -> Result<String> {
+    let scheme = if port.is_encrypted() { "https" } else { "http" };
+    Ok(format!("{scheme}://{}", port.address()?))
+}
+
+pub(crate) fn answer_http(
+    port: BoundPort,
+    router: Router,
+    stop: CancellationToken,
+) -> impl Future<Output = Result<(), Infallible>> + Send {
+    let layers = (map_response(with_json_errors), port.access().http());
+    let router = router.layer(layers);
+    let listener = port.listen(Default::default(), stop);
+    common_server::http::serve(listener, router, Default::default())
+}
+
+/// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
+/// The operator page's files need none either: the page asks for a token itself.
+fn needed_right(method: &Method, path: &str) -> Option<Right> {
+    const READS: [&str; 11] = [
+        "/v1/score",
+        "/v1/pick",
+        "/kvatlas.v1.Picker/",
+        "/query",
+        "/query_by_hash",
+        "/kvatlas.v1.Scorer/",
+        "/kvatlas.v1.Index/",
+        "/kvatlas.v1.Store/Watch",
+        "/kvatlas.v1.StoreAdmin/Status",
+        "/indexer.v1.IndexerService/",
+        "/grpc.reflection.",
+    ];
+    const WRITES: [&str; 5] = [
+        "/v1/routes",
+        "/kvatlas.v1.Routes/",
+        "/kvatlas.v1.Store/Append",
+        "/register",
+        "/unregister",
+    ];
+
+    let is_one_of = |paths: &[&str]| paths.iter().any(|known| path.starts_with(known));
+    if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || dashboard::is_file(path) {
+        None
+    } else if method == Method::GET || method == Method::HEAD || is_one_of(&READS) {
+        Some(Right::Ask)
+    } else if is_one_of(&WRITES) {
+        Some(Right::Write)
+    } else {
+        // Removing endpoints, changing the pool or the store's members, and Raft's own calls.
+        Some(Right::Administer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_need_more_than_queries() {
+        let of = |method, path| needed_right(&method, path);
+        assert_eq!(of(Method::GET, "/readyz"), None);
+        assert_eq!(of(Method::GET, "/"), None);
+        assert_eq!(of(Method::GET, "/metrics"), Some(Right::Ask));
+        let score = "/kvatlas.v1.Scorer/Score";
+        assert_eq!(of(Method::POST, score), Some(Right::Ask));
+        let record = "/kvatlas.v1.Routes/Record";
+        assert_eq!(of(Method::POST, record), Some(Right::Write));
+        for (method, path) in [
+            (Method::DELETE, "/v1/endpoints"),
+            (Method::POST, "/v1/pool/add"),
+            (Method::POST, "/kvatlas.v1.StoreAdmin/Remove"),
+            (Method::POST, "/kvatlas.v1.StoreRaft/Vote"),
+        ] {
+            assert_eq!(of(method, path), Some(Right::Administer), "{path}");
+        }
+    }
+}

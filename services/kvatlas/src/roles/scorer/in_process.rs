@@ -1,0 +1,89 @@
+//! The methods of a scorer's gRPC services, as direct calls of the picker in its process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use proto_api::{Failure, ScoreQuery, v1};
+use router_decision::{ScorerApi, ScorerRequest};
+use scorer_server::{Routes, Rpc, Scorer};
+
+pub(super) struct InProcess {
+    pub(super) has_own_store: bool,
+    pub(super) scorer: Arc<Scorer>,
+    pub(super) routes: Arc<Routes>,
+}
+
+#[async_trait]
+impl ScorerApi for InProcess {
+    async fn score(
+        &self,
+        request: &ScorerRequest,
+        timeout: Duration,
+    ) -> Result<v1::ScoreResponse, Failure> {
+        let query = ScoreQuery::try_from(request.request.clone()).map(|query| ScoreQuery {
+            candidates: request.candidates.clone(),
+            document: request.document.clone(),
+            ..query
+        });
+
+        let outcome = self
+            .scorer
+            .score(Rpc::Score, query.map_err(Into::into), Some(timeout))
+            .await?;
+        Ok(outcome.into_response(String::new()))
+    }
+
+    fn knows_only_own_routes(&self, model: &str) -> bool {
+        self.has_own_store && self.scorer.scoring().has_only_routes(model)
+    }
+
+    async fn record(
+        &self,
+        request: v1::RecordRouteRequest,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        self.routes
+            .record(request.try_into(), Some(timeout))
+            .await?;
+        Ok(())
+    }
+
+    async fn remove_endpoint(
+        &self,
+        request: v1::RemoveEndpointRequest,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        self.routes
+            .remove(request.try_into(), Some(timeout))
+            .await?;
+        Ok(())
+    }
+
+    async fn report_decisions(
+        &self,
+        request: v1::ReportDecisionsRequest,
+        _: Duration,
+    ) -> Result<(), Failure> {
+        self.scorer.report(request.decoded()?);
+        Ok(())
+    }
+
+    async fn sample_keys(&self, after: u64, _: Duration) -> Result<v1::KeySample, Failure> {
+        Ok(self.scorer.key_sampler.read(after))
+    }
+
+    async fn share_readings(
+        &self,
+        request: v1::ShareReadingsRequest,
+        _: Duration,
+    ) -> Result<v1::ShareReadingsResponse, Failure> {
+        let now = std::time::Instant::now();
+        Ok(self.scorer.readings().exchange(request, now))
+    }
+
+    async fn is_serving(&self) -> bool {
+        let mut replicas = self.scorer.scoring().replicas().iter();
+        replicas.all(|replica| replica.is_complete())
+    }
+}
