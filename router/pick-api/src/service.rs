@@ -33,8 +33,8 @@ pub struct PickService {
 }
 
 impl PickService {
-    /// The picks that a protocol reads or answers at a time, and likewise the reports. Further calls
-    /// wait unread.
+    /// The picks that a protocol answers at a time. Over HTTP further picks wait unread, and reports
+    /// have a limit of the same size. Over gRPC further picks are refused as busy.
     pub const CALLS_MAX: usize = 1024;
 
     #[must_use]
